@@ -117,6 +117,9 @@ class KnownHeaders:
         if found is None or headers is None:
             return None
         method, path, _, token = found
+        if token is None and SESSION in headers:
+            # An empty token leaves the same bytes as one that was cut out: another client's.
+            return None
         if token is not None:
             own = CIMultiDict(headers)
             own[SESSION] = token.decode("ascii")

@@ -71,6 +71,7 @@ bool Split(const Slice& data, Request* request) {
     if (begin > 0 || lines[at + kSessionBytes] != ' ') return false;
     begin = at + kSessionBytes + 1;
     end = std::min(lines.find('\r', begin), lines.size());
+    if (end == begin) return false;  // An empty token is an error, which Python reports.
   }
   request->token = Slice(lines.data() + begin, end - begin);
   request->headers.assign(lines, 0, begin).append(lines, end);

@@ -1,6 +1,7 @@
 """Stele-Session over HTTP: every answer gives it, and no answer is older than it."""
 
 import msgspec
+import pytest
 
 from docservice.http.bodies import BulkResponse, CreatedDocument
 from docservice.session import ENTRIES_MAX, Session, Tokens
@@ -162,3 +163,19 @@ async def test_a_token_that_is_not_ours_is_refused(served):
             assert "Leave it out" in refused.problem.detail
             assert "stele-session" not in refused.headers
     assert served.store.arrived == asked
+
+
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+async def test_an_empty_session_header_never_gets_another_clients_session(served, method):
+    """The other client sends the same headers first, with a token that lists its document."""
+    document_id, created = await create(served)
+    await served.call(
+        method, f"/documents/{ABSENT}", Stele_Session=created.headers["stele-session"]
+    )
+    await served.call(
+        "GET", f"/documents/{document_id}", Stele_Session=created.headers["stele-session"]
+    )
+    for path in (ABSENT, document_id):
+        response = await served.call(method, f"/documents/{path}", Stele_Session="")
+        assert response.problem.code == "invalid-session"
+        assert "stele-session" not in response.headers

@@ -150,7 +150,11 @@ def test_what_is_no_sound_document_is_left_to_python(database, record, deleted, 
     core_reads, document_id = reads(), sha256(record).digest()[:16]
     create = Create(b"text", 1, NEVER_MS, sha256(b"text").digest())
     sound = encode(document_id, Record(create))
-    data = b"GET /documents/" + format_document_id(document_id).encode() + HEADERS % b""
+    data = (
+        b"GET /documents/"
+        + format_document_id(document_id).encode()
+        + HEADERS % TOKENS.write(Session()).encode()
+    )
     write(database, {record_key(document_id): sound})
     expected = python_reply(document_id, create, Session(), 5)
     assert core_reads.learn(database, data, 5, FIRST, expected, bytes(16), 1)
@@ -182,7 +186,11 @@ def test_a_request_that_differs_is_left_to_python(database, change):
     core_reads, document_id = reads(), bytes(range(16))
     create = Create(b"text", 1, NEVER_MS, sha256(b"text").digest())
     write(database, {record_key(document_id): encode(document_id, Record(create))})
-    data = b"GET /documents/" + format_document_id(document_id).encode() + HEADERS % b""
+    data = (
+        b"GET /documents/"
+        + format_document_id(document_id).encode()
+        + HEADERS % TOKENS.write(Session()).encode()
+    )
     expected = python_reply(document_id, create, Session(), 5)
     assert core_reads.learn(database, data, 5, FIRST, expected, bytes(16), 1)
     assert core_reads.read(database, data, 5, *FIRST_OF, b"") is not None

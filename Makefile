@@ -16,9 +16,10 @@ STELE := $(BIN)/stele
 INSTALLED := .venv/installed
 INSTALLED_TEST := .venv/installed-test
 INSTALLED_DEV := .venv/installed-dev
-# The native core is built with the installation. If that fails, an older one must not stay.
 CORE := $(wildcard kvnode/native/*.cc kvnode/native/*.h)
-PIP_INSTALL := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pip install -qq --disable-pip-version-check
+CORE_BUILD := $(wildcard scripts/corebuild/*.py scripts/corebuild/*.cc scripts/corebuild/*.json)
+# pip would hide what the core's build downloads, so make runs that build itself.
+PIP_INSTALL := STELE_CORE_SOURCES=none PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pip install -qq --disable-pip-version-check
 PIP_NEEDS := $(PIP_INSTALL) --no-compile --no-build-isolation --only-deps
 # The tests start hundreds of processes, which should not all compile the same modules.
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/pytest -n auto --dist loadgroup
@@ -70,16 +71,15 @@ image: package ## Build an image with podman or docker: make image IMAGE=stele
 
 .PHONY: fast
 fast: ## Build the native core again, and a wheel with it for other hosts
-	@rm -rf $(INSTALLED) dist/compiled
+	@rm -rf $(INSTALLED) .venv/core dist/compiled
 	@$(MAKE) --no-print-directory $(INSTALLED)
 	@$(NEED_CORE)
 	@$(BIN)/python -m pip wheel -qq --disable-pip-version-check --no-deps --wheel-dir dist/compiled .
-	@rm -rf build
 	@echo "clusters that start from now on run it; for other hosts there is $$(ls dist/compiled/*.whl)"
 
 .PHONY: plain
 plain: ## Remove the core, until `make fast` or an installation builds it
-	@rm -f kvnode/native/core.*.so
+	@rm -rf kvnode/native/core.*.so kvnode/native/core.*.txt kvnode/native/core.libs
 
 ##@ Tests
 
@@ -108,7 +108,7 @@ pythons: $(INSTALLED_DEV) ## Run a fresh clone with each Python, as far as they 
 lint: $(INSTALLED_DEV) ## Check style, format and types
 	@$(BIN)/ruff check
 	@$(BIN)/ruff format --check
-	@$(BIN)/clang-format --dry-run -Werror $(CORE) $(wildcard tests/native/*.cc)
+	@$(BIN)/clang-format --dry-run -Werror $(CORE) $(wildcard tests/native/*.cc) scripts/corebuild/probe.cc
 	@$(BIN)/mypy
 
 .PHONY: venv
@@ -208,32 +208,35 @@ ANEW := $(if $(wildcard .venv),$(shell { [ -x .venv/bin/python ] && \
 .PHONY: anew
 anew: ;
 
-# The stamps are older than pyproject.toml when what is installed may be out of date.
-$(INSTALLED): pyproject.toml $(CORE) $(ANEW) | .venv/bin/pip
+# A stamp is older than its inputs when that step has to run again. The core is built while pip
+# installs the packages.
+$(INSTALLED) $(INSTALLED_TEST) $(INSTALLED_DEV): pyproject.toml $(CORE) $(CORE_BUILD) $(ANEW) | $(BIN)/python
+	@$(MAKE) --no-print-directory --jobs=2 ANEW= .venv/core $(subst installed,packages,$@)
+	@touch $@ $(INSTALLED) $(if $(filter %-dev,$@),$(INSTALLED_TEST))
+
+.venv/core: $(CORE) $(CORE_BUILD)
+	@echo "building the native core ..."
+	@$(BIN)/python -m scripts.corebuild
+	@touch $@
+
+.venv/packages: pyproject.toml | $(BIN)/pip
 	@echo "installing Stele into .venv ..."
-	@rm -f kvnode/native/*.so
 	@$(PIP_INSTALL) --editable '.[edge]' 2>/dev/null || { $(PIP_INSTALL) --editable . && $(NO_EDGE); }
 	@touch $@
 
 # The newest pip finds the versions of all these packages in a third of the time that Python 3.11's
-# takes. Few of their modules are ever imported, so none is compiled in advance. Meanwhile the native
-# core is built, for which setuptools has to be there.
-$(INSTALLED_TEST) $(INSTALLED_DEV): .venv/installed-%: pyproject.toml $(CORE) $(ANEW) | .venv/bin/pip
+# takes. Few of their modules are ever imported, so none is compiled in advance.
+.venv/packages-test .venv/packages-dev: .venv/packages-%: pyproject.toml | $(BIN)/pip
 	@echo "installing Stele and $(if $(filter dev,$*),its development tools,what its tests need) into .venv ..."
-	@rm -f kvnode/native/*.so
 	@$(PIP_INSTALL) --no-compile --upgrade pip 'setuptools>=75'
-	@$(MAKE) --no-print-directory --jobs=2 editable needs-$*
-	@touch $@ $(INSTALLED) $(if $(filter dev,$*),$(INSTALLED_TEST))
-
-.PHONY: editable
-editable:
 	@$(PIP_INSTALL) --no-build-isolation --no-deps --editable .
-
-.PHONY: needs-test needs-dev
-needs-test needs-dev: needs-%:
 	@$(PIP_NEEDS) '.[$*,edge]' 2>/dev/null || { $(PIP_NEEDS) '.[$*]' && $(NO_EDGE); }
+	@touch $@ .venv/packages $(if $(filter dev,$*),.venv/packages-test)
 
-.venv/bin/pip: $(ANEW)
+$(BIN)/pip:
+	@$(BIN)/python -m ensurepip --default-pip >/dev/null
+
+$(BIN)/python: $(ANEW)
 	@version=$$("$(PYTHON)" -c 'import sys; v = sys.version_info; \
 	  print("%d.%d" % v[:2], "ok" if (3, 11) <= v[:2] <= (3, 14) else "other")' 2>/dev/null || true); \
 	case "$$version" in *ok) ;; *) \
@@ -242,4 +245,4 @@ needs-test needs-dev: needs-%:
 	    "Install one of these, or name it: make PYTHON=/path/to/python3.14" >&2; \
 	  exit 1;; esac
 	@echo "making a virtual environment in .venv ..."
-	@"$(PYTHON)" -m venv --clear .venv
+	@"$(PYTHON)" -m venv --clear --without-pip .venv

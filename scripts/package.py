@@ -5,6 +5,7 @@ all that it needs, with ``scripts/install.py`` as the program. Each build has a 
 so that pip tells it from the last.
 """
 
+import os
 import platform
 import re
 import shutil
@@ -12,16 +13,21 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from email import message_from_bytes
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 from zipfile import ZIP_DEFLATED, ZipFile
+from zipfile import Path as ZipPath
 
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name, parse_wheel_filename
+
+from scripts.corebuild.build import FAILURE, MODULE, NOTICES, OUTPUTS
+from scripts.corebuild.notices import MISSING
+from scripts.corebuild.options import Options
 
 ROOT: Final = Path(__file__).parents[1]
 #: Where each distribution's pyproject.toml stands.
@@ -32,8 +38,13 @@ _LINUX: Final = ("manylinux_2_28", "manylinux_2_17", "manylinux2014", "manylinux
 _VERSION: Final = re.compile(r'(?<=__version__ = ")[^"]+')
 
 
-def run(command: Sequence[str | Path], directory: Path) -> str:
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+def run(
+    command: Sequence[str | Path], directory: Path, variables: Mapping[str, str] | None = None
+) -> str:
+    env = {**os.environ, **(variables or {})}
+    done = subprocess.run(
+        command, cwd=directory, env=env, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
     return done.stdout
 
@@ -52,11 +63,13 @@ def copy_tree(to: Path) -> Path:
     return to
 
 
-def build_wheels(tree: Path, to: Path) -> dict[str, Path]:
+def build_wheels(
+    tree: Path, to: Path, variables: Mapping[str, str] | None = None
+) -> dict[str, Path]:
     """A wheel of each distribution, with the tools that are installed here."""
     offline = ("--no-build-isolation", "--no-deps", "--no-index")
     projects = [tree / project for project in PROJECTS.values()]
-    run([sys.executable, *PIP, "wheel", *offline, "--wheel-dir", to, *projects], tree)
+    run([sys.executable, *PIP, "wheel", *offline, "--wheel-dir", to, *projects], tree, variables)
     return {name: next(to.glob(f"{name.replace('-', '_')}-[0-9]*.whl")) for name in PROJECTS}
 
 
@@ -68,18 +81,39 @@ def pythons() -> list[str]:
 
 
 def build(to: Path, build_name: str) -> Path:
-    """Build a wheel of this tree that has the name of its build in its version."""
+    """Build a wheel with a statically linked core, and the name of the build in its version."""
+    # conda-forge has LevelDB only as a shared library.
+    static = ",".join(name for name in Options.read().sources if name != "conda") or "none"
     with TemporaryDirectory(prefix="stele-package-") as scratch:
         tree = Path(scratch)
-        built = shutil.ignore_patterns("*.pyc", "*.so")
-        for package in ("cluster", "kvnode", "docservice"):
+        built = shutil.ignore_patterns("*.pyc", "*.so", *OUTPUTS)
+        for package in ("cluster", "kvnode", "docservice", "scripts"):
             shutil.copytree(ROOT / package, tree / package, ignore=built)
-        for file in ("pyproject.toml", "README.md"):
+        for file in ("pyproject.toml", "setup.py", "README.md"):
             shutil.copy(ROOT / file, tree)
         told = tree / "docservice" / "stele" / "__init__.py"
         text = _VERSION.sub(rf"\g<0>+{build_name}", told.read_text(encoding="utf-8"), count=1)
         told.write_text(text, encoding="utf-8")
-        return Path(shutil.copy(build_wheels(tree, tree)["stele"], to))
+        wheel = build_wheels(tree, tree, {"STELE_CORE_SOURCES": static})["stele"]
+        require_core(wheel)
+        return Path(shutil.copy(wheel, to))
+
+
+def require_core(wheel: Path) -> None:
+    """Exit unless the wheel has the native core and all of its licence notices."""
+    with ZipFile(wheel) as opened:
+        native = ZipPath(opened, "kvnode/native/")
+        if not (native / MODULE).exists():
+            cause = (native / FAILURE).read_text(encoding="utf-8").strip()
+            problem = f"the native core could not be built and linked statically ({cause})"
+        elif MISSING in (native / NOTICES).read_text(encoding="utf-8"):
+            problem = "a library of the native core is from no system package with a licence file"
+        else:
+            return
+    raise SystemExit(
+        f"No package was made: {problem}. Install g++ and build on Debian or Ubuntu; "
+        "see docs/install.md."
+    )
 
 
 def collect(stele: Path, versions: Sequence[str]) -> None:

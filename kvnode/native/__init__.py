@@ -20,29 +20,37 @@ its own, and changes nothing when it leaves something to Python, which can do al
 """
 
 from importlib import import_module
+from importlib.resources import files
 from importlib.util import find_spec
 from typing import Any, Final
 
 #: An older core may be left from before the source was updated.
 _INTERFACE: Final = 8
 
-core: Any
-try:
-    core = import_module("kvnode.native.core")
-except ImportError:
-    core = None
-if getattr(core, "INTERFACE", 0) != _INTERFACE:
-    core = None
+
+def _load() -> tuple[Any, str]:
+    """Return the core, or None and the reason why it is not available."""
+    try:
+        module = import_module("kvnode.native.core")
+    except ModuleNotFoundError:
+        failure = files(__name__) / "core.failure.txt"  # written by scripts/corebuild
+        cause = f" ({failure.read_text(encoding='utf-8').strip()})" if failure.is_file() else ""
+        return None, f"was not built{cause}"
+    except ImportError as error:  # For example, it was built for a newer glibc.
+        return None, f"cannot be loaded ({error})"
+    if getattr(module, "INTERFACE", 0) != _INTERFACE:
+        return None, "was built from other source code"
+    return module, ""
+
+
+core, _problem = _load()
 
 #: LevelDB by the classes of plyvel. Where the core wasn't built, plyvel serves, or plyvel-next: the
 #: same for releases of Python for which the other has no wheels. All open the same databases.
 leveldb: Any = core or import_module("plyvel_next" if find_spec("plyvel_next") else "plyvel")
 
-#: What a node loses without the core, and what to type; empty if it has it.
-WITHOUT_CORE: Final = (
-    ""
-    if core is not None
-    else "the native core of this release is missing, so requests take longer, and some of "
-    "them much longer; `apt install g++ python3-dev libleveldb-dev libsnappy-dev libssl-dev`, then "
-    "install Stele again (`make fast`)"
+#: Why the core is not running, and the remedy; empty if it is running.
+WITHOUT_CORE: Final = _problem and (
+    f"Stele runs in plain Python, which is slower: the native core {_problem}. To build it, run "
+    "`make fast` in the checkout or install Stele again; see docs/install.md"
 )

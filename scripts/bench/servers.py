@@ -189,11 +189,13 @@ def build_core(tree: Path) -> None:
     sources = [
         {file.name: file.read_bytes() for file in one.glob("*.[ch]*")} for one in (own, other)
     ]
-    if sources[0] == sources[1]:
+    if sources[0] == sources[1] and not (own / "core.libs").exists():
         for built in own.glob("*.so"):
             shutil.copy(built, other)
     elif sources[1]:
-        build = ["-c", "import setuptools; setuptools.setup()", "--quiet", "build_ext", "--inplace"]
+        older = ["-c", "import setuptools; setuptools.setup()"]
+        setup = ["setup.py"] if (tree / "setup.py").exists() else older
+        build = [*setup, "--quiet", "build_ext", "--inplace"]
         subprocess.run([sys.executable, *build], cwd=tree, check=True, capture_output=True)
 
 

@@ -1,0 +1,60 @@
+"""Builds the core into a directory, or records there why it could not be built."""
+
+import shutil
+import sys
+import textwrap
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from scripts.corebuild.cache import Report
+from scripts.corebuild.commands import BuildError
+from scripts.corebuild.notices import notices
+from scripts.corebuild.options import ROOT, Options
+from scripts.corebuild.sources import find_compiler
+from scripts.corebuild.toolchain import BUNDLE
+
+NATIVE: Final = ROOT / "kvnode" / "native"
+MODULE: Final = "core.abi3.so"
+NOTICES: Final = "core.licenses.txt"
+#: ``kvnode.native`` shows its text when there is no core.
+FAILURE: Final = "core.failure.txt"
+OUTPUTS: Final = (MODULE, NOTICES, FAILURE, BUNDLE)
+
+
+def build(target: Path, options: Options, report: Report, source: Path = NATIVE) -> None:
+    """Replace the outputs of an earlier build in ``target``. An outdated core never stays."""
+    target.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=target, prefix="core.draft-") as scratch:
+        draft = Path(scratch).absolute()
+        try:
+            _build(source, draft, options, report)
+            outputs = {file.name for file in draft.iterdir()}
+        except (BuildError, OSError) as error:
+            if isinstance(error, BuildError):
+                sys.stderr.write(error.output)
+            message = f"the native core was not built, so Stele runs in plain Python ({error})"
+            report(textwrap.fill(message, 79, break_long_words=False, break_on_hyphens=False))
+            (draft / FAILURE).write_text(f"{error}\n", encoding="utf-8")
+            outputs = {FAILURE}
+        # Running nodes have the old files mapped, so these are replaced and never overwritten.
+        if (target / BUNDLE).exists():
+            shutil.rmtree(target / BUNDLE)
+        for name in reversed(OUTPUTS):
+            if name in outputs:
+                (draft / name).replace(target / name)
+            else:
+                (target / name).unlink(missing_ok=True)
+
+
+def _build(source: Path, draft: Path, options: Options, report: Report) -> None:
+    if not options.sources:
+        raise BuildError("STELE_CORE_SOURCES is none")
+    compiler = find_compiler(options, report)
+    toolchain = compiler.toolchain
+    compiler.link(compiler.compile(list(source.glob("*.cc"))), draft / MODULE)
+    compiler.prune()
+    (draft / NOTICES).write_text(notices(toolchain.licences), encoding="utf-8")
+    report(f"built the native core with {toolchain.description}")
+    if missing := [name for name, files in toolchain.licences.items() if not files]:
+        report(f"warning: {NOTICES} lacks the licences of {', '.join(missing)}")

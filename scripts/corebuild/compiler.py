@@ -1,0 +1,102 @@
+"""Compiles C++ files in parallel, caches the object files, and links them into a module."""
+
+import os
+import re
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from scripts.corebuild.cache import digest
+from scripts.corebuild.commands import run
+from scripts.corebuild.options import Options
+from scripts.corebuild.toolchain import BUNDLE, LANGUAGE_FLAGS, Toolchain
+
+_PROBE: Final = Path(__file__).with_name("probe.cc")
+_RELEASE_FLAGS: Final = ("-O2", "-g0", "-DNDEBUG", "-fwrapv", "-fno-rtti", "-fvisibility=hidden")
+_LOCAL_INCLUDE: Final = re.compile(rb'^\s*#\s*include\s*"([^"]+)"', re.MULTILINE)
+_KEEP_UNUSED_S: Final = 30 * 24 * 3600
+
+
+def contents(source: Path) -> list[bytes]:
+    """Return the text of a source file, and of all headers beside it that it includes."""
+    texts: dict[Path, bytes] = {}
+    pending = [source]
+    while pending:
+        if (file := pending.pop().resolve()) not in texts and file.is_file():
+            texts[file] = file.read_bytes()
+            pending += [file.parent / os.fsdecode(n) for n in _LOCAL_INCLUDE.findall(texts[file])]
+    return list(texts.values())
+
+
+class Compiler:
+    """A toolchain with the flags of a release build."""
+
+    def __init__(self, toolchain: Toolchain, options: Options) -> None:
+        self.toolchain = toolchain
+        self._objects = options.cache / "objects"
+        self._link_flags = options.link_flags
+        flags = (*LANGUAGE_FLAGS, *_RELEASE_FLAGS, *toolchain.compile_flags, *options.compile_flags)
+        self._command = (*toolchain.compiler, *flags)
+
+    @cached_property
+    def _fingerprint(self) -> str:
+        """Changes with the compiler, its flags, and the headers of the libraries."""
+        version = run(*self.toolchain.compiler, "--version")
+        return digest(*self._command, version, run(*self._command, "-E", "-P", _PROBE))
+
+    def check(self) -> None:
+        """Raise ``BuildError`` unless this toolchain builds a library that can be loaded here."""
+        objects = self.compile([_PROBE])
+        with TemporaryDirectory(dir=self._objects) as scratch:
+            self.link(objects, Path(scratch, "probe.so"))
+
+    def compile(self, sources: Sequence[Path]) -> list[Path]:
+        """Return an object file for each source, from the cache if possible."""
+        fingerprint = self._fingerprint
+        self._objects.mkdir(parents=True, exist_ok=True)
+        # Large files go first, so that no processor is left with one at the end.
+        ordered = sorted(sources, key=lambda source: (-source.stat().st_size, source))
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
+            return list(pool.map(lambda source: self._compile(source, fingerprint), ordered))
+
+    def _compile(self, source: Path, fingerprint: str) -> Path:
+        before = contents(source)
+        cached = self._objects / f"{source.stem}-{digest(fingerprint, *before)}.o"
+        if cached.exists():
+            os.utime(cached)
+            return cached
+        with TemporaryDirectory(dir=self._objects) as scratch:
+            draft = Path(scratch, cached.name)
+            # A relative name keeps the checkout's path out of the object, so checkouts share it.
+            run(*self._command, "-c", source.name, "-o", draft, cwd=source.parent)
+            if contents(source) == before:
+                return draft.replace(cached)
+        return self._compile(source, fingerprint)  # It was edited meanwhile.
+
+    def link(self, objects: Sequence[Path], target: Path) -> None:
+        """Link a shared library, copy its bundled libraries beside it, and check that it loads."""
+        runtime: tuple[str, ...] = ("-static-libstdc++", "-static-libgcc", "-pthread")
+        if self.toolchain.bundled:
+            runtime = (f"-Wl,--disable-new-dtags,-rpath,$ORIGIN/{BUNDLE}",)
+            (target.parent / BUNDLE).mkdir()
+            for library in self.toolchain.bundled:
+                shutil.copyfile(library, target.parent / BUNDLE / library.name)
+        flags = (*self._link_flags, *self.toolchain.link_flags, *runtime, "-Wl,--exclude-libs,ALL")
+        run(*self.toolchain.compiler, "-shared", *objects, *flags, "-o", target)
+        # The linker accepts undefined symbols in a shared library. The loader does not.
+        run(sys.executable, "-I", "-c", "import ctypes, sys; ctypes.CDLL(sys.argv[1])", target)
+
+    def prune(self) -> None:
+        """Delete the object files that no build has used for a month."""
+        for file in self._objects.glob("*.o"):
+            try:
+                if file.stat().st_mtime < time.time() - _KEEP_UNUSED_S:
+                    file.unlink()
+            except FileNotFoundError:  # Another build was faster.
+                continue

@@ -1,0 +1,99 @@
+"""The third source: packages from conda-forge, pinned by hash, with a compiler if needed."""
+
+import json
+import os
+import platform
+import sys
+import sysconfig
+from functools import partial
+from pathlib import Path
+from typing import Final, TypedDict
+
+from scripts.corebuild import system
+from scripts.corebuild.cache import Cache, Report, digest
+from scripts.corebuild.commands import BuildError, run
+from scripts.corebuild.options import Options
+from scripts.corebuild.toolchain import Toolchain, python_headers
+
+PINS: Final = Path(__file__).with_name("conda-pins.json")
+SUBDIRS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
+RATTLER: Final = "py-rattler==0.28.0"
+#: conda-forge has no static LevelDB, so it is shipped beside the core with its dependencies.
+_BUNDLED: Final = ("libleveldb.so.1", "libsnappy.so.1", "libstdc++.so.6", "libgcc_s.so.1")
+_LICENSED: Final = {
+    "LevelDB": "leveldb",
+    "Snappy": "snappy",
+    "OpenSSL": "openssl",
+    "libstdc++": "libstdcxx",
+    "libgcc": "libgcc",
+}
+
+
+class Pin(TypedDict):
+    #: "libraries", "compiler" or "python".
+    group: str
+    #: Relative to the channel, as in linux-64/name-version-build.conda.
+    path: str
+    size: int
+    sha256: str
+
+
+def toolchain(options: Options, cache: Cache, *, with_compiler: bool) -> Toolchain:
+    """Return libraries from conda-forge, with its compiler or with the installed one."""
+    installed = () if with_compiler else system.compiler(options)
+    headers = python_headers()
+    groups = {"libraries": True, "compiler": with_compiler, "python": headers is None}
+    pins = [pin for pin in _pins() if groups[pin["group"]]]
+    root = cache.entry(
+        f"conda-{digest(*(pin['sha256'] for pin in pins))}", partial(_download, pins, cache)
+    )
+    prefix = root / "prefix"
+    includes = (prefix / "include", headers or next(prefix.glob("include/python3.*")))
+    return Toolchain(
+        description=f"{'a compiler and ' * with_compiler}libraries from conda-forge",
+        compiler=installed or (str(prefix / "bin" / f"{platform.machine()}-conda-linux-gnu-g++"),),
+        # This LevelDB has no type information for subclasses to refer to.
+        compile_flags=("-fno-rtti", *(f for path in includes for f in ("-isystem", str(path)))),
+        # A second shared libcrypto would replace the one that Python's ssl module expects.
+        link_flags=(f"-L{prefix / 'lib'}", "-lleveldb", "-l:libcrypto.a", "-pthread"),
+        bundled=tuple(prefix / "lib" / name for name in _BUNDLED),
+        licences={
+            name: sorted(
+                path for path in (root / "licences" / package).rglob("*") if path.is_file()
+            )
+            for name, package in _LICENSED.items()
+        },
+    )
+
+
+def _pins() -> list[Pin]:
+    pins: dict[str, list[Pin]] = json.loads(PINS.read_text(encoding="utf-8"))
+    if platform.libc_ver()[0] != "glibc":
+        raise BuildError("its packages need Linux with glibc")
+    if (subdir := SUBDIRS.get(platform.machine())) not in pins:
+        raise BuildError(f"no packages are pinned for {platform.machine()}")
+    return pins[subdir]
+
+
+def _download(pins: list[Pin], cache: Cache, root: Path) -> None:
+    rattler = cache.entry(RATTLER.replace("==", "-"), partial(_install_rattler, cache.report))
+    cache.report(f"downloading from conda-forge ({sum(p['size'] for p in pins) / 1e6:.0f} MB):")
+    for pin in pins:
+        cache.report(f"  {Path(pin['path']).name} ({pin['size'] / 1e6:.1f} MB)")
+    program = Path(__file__).with_name("conda_install.py")
+    # -P keeps the modules of this directory from shadowing others.
+    command = (sys.executable, "-P", program, root, json.dumps(pins))
+    run(*command, environment={"PYTHONPATH": str(rattler)})
+
+
+def _install_rattler(report: Report, target: Path) -> None:
+    """Install it on demand: as a build requirement it would be fetched by every installation."""
+    report(f"downloading with pip: {RATTLER}, which installs conda packages")
+    # The environment may have no pip, or hide it from a build. Python ships one for ensurepip.
+    bundled = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
+    wheels = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or bundled).glob("pip-*.whl")
+    what = ("--quiet", "--no-deps", "--no-compile", "--only-binary=:all:", RATTLER)
+    run(
+        *(sys.executable, "-m", "pip", "install", "--target", target, *what),
+        environment={"PYTHONPATH": os.pathsep.join(map(str, wheels)), "PIP_USER": "0"},
+    )

@@ -1,0 +1,48 @@
+"""Installs pinned conda packages: ``python conda_install.py DIRECTORY PINS_AS_JSON``.
+
+It creates ``prefix`` with the packages, and ``licences`` with a directory for each. No package
+index is read, and py-rattler rejects a download whose SHA-256 differs from its pin.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+
+async def install(root: Path, pins: list[dict[str, Any]]) -> None:
+    import rattler  # noqa: PLC0415 - only this process has it
+
+    alias = os.environ.get("CONDA_CHANNEL_ALIAS")
+    config = rattler.ChannelConfig(alias) if alias else rattler.ChannelConfig()
+    channel = rattler.Channel("conda-forge", config).base_url
+    records = []
+    for pin in pins:
+        subdir, file = pin["path"].split("/")
+        name, version, build = file.removesuffix(".conda").rsplit("-", 2)
+        sha256 = bytes.fromhex(pin["sha256"])
+        package = rattler.PackageRecord(name, version, build, 0, subdir, sha256=sha256)
+        records.append(rattler.RepoDataRecord(package, file, channel + pin["path"], channel))
+    await rattler.install(
+        records,
+        root / "prefix",
+        cache_dir=root / "packages",
+        execute_link_scripts=False,
+        show_progress=False,
+    )
+
+
+def keep_licences(root: Path) -> None:
+    """Move the licence files out of the unpacked packages, and delete the rest of those."""
+    (root / "licences").mkdir()
+    for licences in (root / "packages").glob("*/info/licenses"):
+        licences.rename(root / "licences" / licences.parents[1].name.rsplit("-", 2)[0])
+    shutil.rmtree(root / "packages")
+
+
+if __name__ == "__main__":
+    asyncio.run(install(Path(sys.argv[1]), json.loads(sys.argv[2])))
+    keep_licences(Path(sys.argv[1]))

@@ -1,0 +1,15 @@
+// A toolchain that can compile, link and load this file can build the core.
+
+#include <Python.h>
+#include <leveldb/db.h>
+#include <leveldb/env.h>
+#include <openssl/sha.h>
+
+#include <charconv>
+
+extern "C" __attribute__((visibility("default"))) bool probe(SHA256_CTX* hash, char* text) {
+  leveldb::EnvWrapper env(leveldb::Env::Default());
+  leveldb::DB* database;
+  std::to_chars(text, text + 1, SHA256_Init(hash));
+  return leveldb::DB::Open(leveldb::Options(), text, &database).ok();
+}

@@ -1,0 +1,60 @@
+"""The first source: a compiler and static libraries that are installed on this system."""
+
+import shutil
+from pathlib import Path
+from typing import Final
+
+from scripts.corebuild.commands import BuildError, run
+from scripts.corebuild.options import Options
+from scripts.corebuild.toolchain import Toolchain, python_headers
+
+STATIC_LIBRARIES: Final = ("-Wl,-Bstatic", "-lleveldb", "-lsnappy", "-lcrypto", "-Wl,-Bdynamic")
+RUNTIME: Final = {"libstdc++": "libstdc++.a", "libgcc": "libgcc.a"}
+_LIBRARIES: Final = {"LevelDB": "libleveldb.a", "Snappy": "libsnappy.a", "OpenSSL": "libcrypto.a"}
+
+
+def toolchain(options: Options) -> Toolchain:
+    """Return this system's toolchain. Only a probe tells whether it has the libraries."""
+    command, headers = compiler(options), python_headers()
+    if headers is None:
+        raise BuildError("Python's headers are not installed")
+    return Toolchain(
+        description="this system's libraries",
+        compiler=command,
+        compile_flags=("-isystem", str(headers)),
+        link_flags=STATIC_LIBRARIES,
+        licences=licences(command, _LIBRARIES | RUNTIME),
+    )
+
+
+def compiler(options: Options) -> tuple[str, ...]:
+    """Return the command of the installed C++ compiler."""
+    if options.compiler:
+        return options.compiler
+    for name in ("g++", "c++", "clang++"):
+        if path := shutil.which(name):
+            return (path,)
+    raise BuildError("no C++ compiler is installed")
+
+
+def licences(command: tuple[str, ...], archives: dict[str, str]) -> dict[str, list[Path]]:
+    """Return the licence files of the system packages that the compiler takes archives from."""
+    return {
+        name: _package_licences(Path(run(*command, f"-print-file-name={archive}").strip()))
+        for name, archive in archives.items()
+    }
+
+
+def _package_licences(archive: Path) -> list[Path]:
+    if not archive.is_absolute():  # The compiler did not find it.
+        return []
+    try:
+        if shutil.which("dpkg-query"):
+            package = run("dpkg-query", "--search", archive.resolve()).partition(":")[0]
+            files = [Path("/usr/share/doc", package, "copyright")]
+        else:
+            listed = run("rpm", "--query", "--licensefiles", "--file", archive.resolve())
+            files = [Path(line) for line in listed.splitlines()]
+    except BuildError:  # No package owns it. The build warns about the missing notice.
+        return []
+    return [file for file in files if file.is_file()]

@@ -1,11 +1,14 @@
 """Measures what Stele costs: ``python -m scripts.bench``, ``make bench`` and others.
 
-    requests.py   what is sent, as rows of a table    load.py    sends it, and times the answers
-    servers.py    starts what is measured, and counts its processor time
-    bare.py       the least that a server costs       peers.py   other stores
-    rounds.py     versions and stores in turn, and how they compare
-    results.py    tables, and their places on pages
+    requests.py    builds requests, checks responses    load.py      sends and times them
+    servers.py     counts CPU time                      rounds.py    interleaved rounds and ratios
+    versions.py    builds other commits                 clusters.py  starts clusters of any version
+    results.py     formats tables, and writes them into pages
 
-Measured in clusters of their own are ``latency.py``, ``regions.py``, ``repair.py`` and
-``growth.py``, and without any ``databases.py``.
+    kinds.py       the requests that real clients send  traffic.py   measures them side by side
+    tables.py      the tables of these measurements
+    operations.py  each API operation, next to a bare handler (bare.py) and other stores (peers.py)
+
+``latency.py``, ``regions.py``, ``repair.py`` and ``growth.py`` start clusters of their own, and
+``databases.py`` needs none.
 """

@@ -4,7 +4,7 @@ Exit codes: 0 measured; 1 not measured (something failed, or an answer was not a
 arguments; 130 interrupted. Whatever the code, nothing that was started still runs.
 """
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,30 +17,51 @@ import uvloop
 from scripts.bench import peers
 from scripts.bench.databases import measure_databases
 from scripts.bench.growth import measure_growth
+from scripts.bench.kinds import DEFAULT_CLUSTER, KINDS, Kind, with_baselines
 from scripts.bench.latency import measure_latency
+from scripts.bench.operations import measure_operations
 from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
-from scripts.bench.results import PageError, Table, renew
-from scripts.bench.rounds import DOCUMENTS, ROUNDS_MIN, compare
+from scripts.bench.results import ROOT, PageError, Table, machine, renew
+from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
+from scripts.bench.tables import balancers_table, default_table, requests_table
+from scripts.bench.traffic import Plan, measure_kinds
+from scripts.bench.versions import THIS_TREE, check_out
 from scripts.command import run
+from scripts.stage.balancers import missing
 from scripts.stage.cluster import ClusterError
 
-#: Rounds, and requests in a burst. Versions differ by little, which takes many rounds to see. What
-#: an operation costs by itself includes compactions, which take many requests.
-_ALONE: Final = (20, 2_000)
-_COMPARED: Final = (60, 600)
-_QUICK_ROUNDS: Final = 3
+#: Rounds, and requests per burst. Small differences take many rounds to see. Throughput and the
+#: full cost of an operation include compactions and replication, which take long bursts.
+_REQUESTS: Final = (20, 1_000)
+_DEFAULT: Final = (5, 6_000)
+_OPERATIONS: Final = (20, 2_000)
+_OPERATIONS_COMPARED: Final = (60, 600)
+_QUICK: Final = (3, 600)
 _QUICK_DOCUMENTS: Final = 2_000
-_Measuring = Coroutine[Any, Any, Table]
-#: What is measured in clusters of its own, with so many documents; None: as many as it takes.
-_OTHERS: Final[dict[str, Callable[[Path, int | None], _Measuring]]] = {
+#: The names of the rows in each table.
+_TABLES: Final = {
+    "default": [kind.name for kind in DEFAULT_CLUSTER],
+    "requests": [kind.name for kind in KINDS],
+    "operations": [row.name for row in ROWS],
+}
+#: Takes an empty directory, and the number of documents to load (None: its own default).
+_Measure = Callable[[Path, int | None], Coroutine[Any, Any, Table | list[Table]]]
+_OTHERS: Final[dict[str, _Measure]] = {
     "regions": measure_regions,
     "sessions": partial(measure_regions, behind=False),
     "repair": measure_repair,
     "databases": measure_databases,
     "growth": measure_growth,
 }
+_ONLY_HELP: Final = " ".join(
+    (
+        "Measure only this table or row; may be repeated.",
+        *(f"Table {table}: {', '.join(rows)}." for table, rows in _TABLES.items()),
+        f"Other tables: {', '.join(_OTHERS)}.",
+    )
+)
 
 
 def _say(sentence: str) -> None:
@@ -49,74 +70,125 @@ def _say(sentence: str) -> None:
 
 def bench(
     rounds: Annotated[
+        int | None, typer.Option(min=ROUNDS_MIN, help="Measured rounds (5 to 60 by default).")
+    ] = None,
+    requests: Annotated[
         int | None,
-        typer.Option(min=ROUNDS_MIN, help=f"{_ALONE[0]}, or {_COMPARED[0]} to compare versions."),
+        typer.Option(min=BULK_WEIGHT, help="Requests per row and round (600 to 6,000 by default)."),
     ] = None,
     documents: Annotated[
-        int | None, typer.Option(min=100, help=f"Loaded before: {DOCUMENTS:,} for most rows.")
+        int | None,
+        typer.Option(min=100, help=f"Documents to load first ({DOCUMENTS:,} for most tables)."),
     ] = None,
-    quick: Annotated[bool, typer.Option("--quick", help="A short run: does it work?")] = False,
-    only: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="ROW",
-            help=f"{', '.join(row.name for row in ROWS)}; or {', '.join(_OTHERS)}.",
-        ),
-    ] = None,
+    quick: Annotated[
+        bool, typer.Option("--quick", help="A short run, to check that the benchmark works.")
+    ] = False,
+    only: Annotated[list[str] | None, typer.Option(metavar="ROW", help=_ONLY_HELP)] = None,
     against: Annotated[
         list[str] | None,
-        typer.Option(metavar="COMMIT", help="Measure this tree beside another version."),
+        typer.Option(metavar="COMMIT", help="Compare this tree with another version."),
     ] = None,
     secure: Annotated[
-        bool, typer.Option("--secure", help="Measure this tree beside itself with TLS and tokens.")
+        bool, typer.Option("--secure", help="Also measure the operations with TLS and tokens.")
     ] = False,
     with_peers: Annotated[
-        bool, typer.Option("--peers", help="Measure this tree beside etcd and Redis.")
+        bool, typer.Option("--peers", help="Compare the operations with etcd and Redis.")
     ] = False,
     latency: Annotated[
         float | None,
-        typer.Option(metavar="MINUTES", min=0.2, help="Only how long clients wait at half load."),
+        typer.Option(metavar="MINUTES", min=0.2, help="Measure only the latency at half load."),
     ] = None,
     on_page: Annotated[
-        bool, typer.Option("--page", help="Renew the pages in docs/internals, and the README.")
+        bool, typer.Option("--page", help="Write the results into the docs and the README.")
     ] = False,
     directory: Annotated[
-        Path, typer.Option(metavar="DIR", help="Where servers and results write: on a disk.")
+        Path, typer.Option(metavar="DIR", help="Directory for servers and results; use a disk.")
     ] = Path("bench"),
 ) -> None:
-    """Measure what operations cost, in multiples of a bare HTTP handler."""
-    names = only or [*(row.name for row in ROWS), *(["regions"] if on_page else [])]
-    rows = [row for row in ROWS if row.name in names]
-    if unknown := set(names) - {row.name for row in ROWS} - set(_OTHERS):
-        raise typer.BadParameter(f"there is no row {', '.join(unknown)}; --help names all.")
-    usual, requests = _COMPARED if against or secure or quick else _ALONE
+    """Measure the throughput and the CPU cost of requests."""
+    names = _row_names(only or [*_TABLES, *(["regions"] if on_page else [])], on_page=on_page)
     documents = documents or (_QUICK_DOCUMENTS if quick else None)
     for sentence in peers.missing() if with_peers else ():
         _say(sentence)
-    comparing = partial(
-        compare,
-        rows=rows,
-        say=_say,
-        against=list(dict.fromkeys(against or ())),
-        secure=secure,
-        with_peers=with_peers,
-        rounds=rounds or (_QUICK_ROUNDS if quick else usual),
-        requests=requests,
-    )
-    work = [measure for name, measure in _OTHERS.items() if name in names]
-    if rows:
-        work.insert(0, comparing)
+    directory.mkdir(parents=True, exist_ok=True)
+    versions = {THIS_TREE: ROOT}
+
+    def plan(defaults: tuple[int, int]) -> Plan:
+        default_rounds, default_requests = _QUICK if quick else defaults
+        size = rounds or default_rounds, requests or default_requests
+        return Plan(versions, documents or DOCUMENTS, *size)
+
+    work: list[_Measure] = []
+    if kinds := _installed(with_baselines(DEFAULT_CLUSTER, names)):
+        work.append(partial(_measure_traffic, kinds, plan(_DEFAULT), [default_table]))
+    if kinds := _installed(with_baselines(KINDS, names)):
+        tables = [requests_table, balancers_table]
+        work.append(partial(_measure_traffic, kinds, plan(_REQUESTS), tables))
+    if rows := [row for row in ROWS if row.name in names]:
+        size = plan(_OPERATIONS_COMPARED if against or secure else _OPERATIONS)
+        work.append(
+            partial(
+                measure_operations,
+                rows=rows,
+                say=_say,
+                versions=versions,
+                secure=secure,
+                with_peers=with_peers,
+                rounds=size.rounds,
+                requests=size.requests,
+            )
+        )
+    work += [measure for name, measure in _OTHERS.items() if name in names]
     if latency is not None:
         work = [lambda place, _: measure_latency(place, latency)]
-    directory.mkdir(parents=True, exist_ok=True)
     try:
-        for measure in work:
-            with TemporaryDirectory(prefix="clusters-", dir=directory) as scratch:
-                table = uvloop.run(measure(Path(scratch).resolve(), documents))
-            _show(table, directory, on_page=on_page)
+        versions |= {commit: check_out(commit, directory / "versions") for commit in against or ()}
+        _run_all(work, directory, documents, on_page=on_page)
     except (ClusterError, PageError) as error:
         _say(f"bench: {error}")
         raise typer.Exit(1) from error
+
+
+def _row_names(wanted: Sequence[str], *, on_page: bool) -> list[str]:
+    """Replace the names of tables with the names of their rows. Raises BadParameter."""
+    names = [row for name in wanted for row in _TABLES.get(name, [name])]
+    if unknown := set(names).difference(_OTHERS, *_TABLES.values()):
+        raise typer.BadParameter(f"there is no row {', '.join(sorted(unknown))}; --help names all.")
+    for table, rows in _TABLES.items():
+        if on_page and 0 < len(set(rows) & set(names)) < len(rows):
+            raise typer.BadParameter(f"--page replaces whole tables; use --only {table}.")
+    return names
+
+
+def _installed(kinds: Sequence[Kind]) -> list[Kind]:
+    """Leave out the kinds whose load balancer is not installed, and report them."""
+    reasons = {kind: missing(kind.balancer) if kind.balancer else "" for kind in kinds}
+    for kind, reason in reasons.items():
+        if reason:
+            _say(f"skipping {kind.name}: {reason}.")
+    return [kind for kind, reason in reasons.items() if not reason]
+
+
+async def _measure_traffic(
+    kinds: Sequence[Kind],
+    plan: Plan,
+    tables: Sequence[Callable[..., Table]],
+    directory: Path,
+    _documents: int | None,
+) -> list[Table]:
+    notes = list(machine(directory))
+    results = await measure_kinds(directory, kinds, plan, _say)
+    return [table for make in tables if (table := make(results, plan, notes)).rows]
+
+
+def _run_all(
+    work: Sequence[_Measure], directory: Path, documents: int | None, *, on_page: bool
+) -> None:
+    for measure in work:
+        with TemporaryDirectory(prefix="clusters-", dir=directory) as scratch:
+            measured = uvloop.run(measure(Path(scratch).resolve(), documents))
+        for table in measured if isinstance(measured, list) else [measured]:
+            _show(table, directory, on_page=on_page)
 
 
 def _show(table: Table, directory: Path, *, on_page: bool) -> None:

@@ -59,6 +59,12 @@ class Link(asyncio.Protocol):
             self.connection_lost(None)
         else:
             self._transport.write(request.content)
+            if request.late:
+                asyncio.get_running_loop().call_later(_TICK_S, self._send_late, request.late)
+
+    def _send_late(self, data: bytes) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(data)
 
     def close(self) -> None:
         self._transport.close()

@@ -4,6 +4,7 @@ All requests are built before anything is measured, and only so much of an answe
 judgement takes, for a load generator must cost less than what it measures.
 """
 
+import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -22,6 +23,7 @@ _VOCABULARY: Final = 16_384
 _LETTERS: Final = "etaoinshrdlucmfwypvbgkjqxz"
 #: Stands where each request gets a new idempotency key. No content has capitals.
 _KEY: Final = b"KEY"
+_CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 
 #: Given all bytes since the request was sent: whether the answer is a success, and None while it is
 #: not whole.
@@ -32,6 +34,8 @@ class Request(NamedTuple):
     content: bytes
     judge: Judge
     kind: str = ""
+    #: Sent a moment after ``content``, in a separate TCP segment.
+    late: bytes = b""
 
 
 def succeeds(received: bytes) -> bool | None:
@@ -56,14 +60,22 @@ def _body_start(received: bytes) -> int | None:
     head_end = received.find(b"\r\n\r\n")
     if head_end < 0:
         return None
-    _, _, rest = received[: head_end + 2].lower().partition(b"content-length:")
-    length = int(rest[: rest.index(b"\r\n")]) if rest else 0
+    found = _CONTENT_LENGTH.search(received, 0, head_end)
+    length = int(found[1]) if found else 0
     return head_end + 4 if len(received) >= head_end + 4 + length else None
 
 
-def http(method: str, target: str, body: object = None, *, token: str = "", key: str = "") -> bytes:
+def http(
+    method: str,
+    target: str,
+    body: object = None,
+    *,
+    token: str = "",
+    key: str = "",
+    headers: Sequence[str] = (),
+) -> bytes:
     """A request, with a body as JSON; bytes are sent as they are."""
-    lines = [f"{method} {target} HTTP/1.1", "Host: bench"]
+    lines = [f"{method} {target} HTTP/1.1", "Host: bench", *headers]
     if token:
         lines.append(f"Authorization: Bearer {token}")
     content = (
@@ -104,6 +116,8 @@ class Material(NamedTuple):
     contents: Sequence[str]
     #: For clients of a secure one.
     token: str = ""
+    #: Further tokens of the same tenant, for rows that simulate many clients.
+    tokens: Sequence[str] = ()
 
 
 def read(document_id: str, query: str = "", token: str = "") -> Request:
@@ -151,8 +165,6 @@ class Row(NamedTuple):
     title: str
     #: Makes the requests, which are sent again and again.
     requests: Callable[[Material], list[Request]]
-    #: What takes most of the nodes' time according to a profile, the largest part first.
-    limit: str = ""
     #: Read or created by one request; an operation is one document.
     documents: int = 1
 
@@ -172,20 +184,19 @@ class Row(NamedTuple):
 #: first.
 BARE: Final = (Row("get", "bare GET", _reads), Row("post", "bare POST", _creates))
 
-_WRITES: Final = "messages between nodes, HTTP, disk"
 #: In the order in which they are measured. Reads come before writes, for a read costs more while
 #: LevelDB has yet to compact what was written, and the delete comes after all reads, for it takes
 #: the same documents.
 ROWS: Final = (
-    Row("read-1", "read, R=1", _reads, "HTTP, LevelDB"),
-    Row("read-again", "read again, R=1", partial(_reads, count=32), "HTTP"),
-    Row("read-2", "read, R=2", partial(_reads, query="?r=2"), "HTTP, messages between nodes"),
-    Row("bulk-read", "bulk read, R=1", _bulk_reads, "HTTP and JSON", BULK_DOCUMENTS),
-    Row("create-1", "create, W=1", _creates, _WRITES),
-    Row("create-2", "create, W=2", partial(_creates, query="?w=2"), _WRITES),
-    Row("create-keyed", "create with key, W=1", partial(_creates, key=_KEY.decode()), _WRITES),
-    Row("delete", "delete, W=1", _deletes, _WRITES),
-    Row("bulk-create", "bulk create, W=1", _bulk_creates, _WRITES, BULK_DOCUMENTS),
+    Row("read-1", "read, R=1", _reads),
+    Row("read-again", "read again, R=1", partial(_reads, count=32)),
+    Row("read-2", "read, R=2", partial(_reads, query="?r=2")),
+    Row("bulk-read", "bulk read, R=1", _bulk_reads, BULK_DOCUMENTS),
+    Row("create-1", "create, W=1", _creates),
+    Row("create-2", "create, W=2", partial(_creates, query="?w=2")),
+    Row("create-keyed", "create with key, W=1", partial(_creates, key=_KEY.decode())),
+    Row("delete", "delete, W=1", _deletes),
+    Row("bulk-create", "bulk create, W=1", _bulk_creates, BULK_DOCUMENTS),
 )
 
 

@@ -21,7 +21,9 @@ import msgspec
 from kvnode.native import WITHOUT_CORE, leveldb
 
 ROOT: Final = Path(__file__).parents[2]
-PAGES: Final = [ROOT / "docs" / "internals" / f"{name}.md" for name in ("performance", "growth")]
+PAGES: Final = [
+    ROOT / "docs" / f"{name}.md" for name in ("internals/performance", "internals/growth", "edge")
+]
 README: Final = ROOT / "README.md"
 _HEADLINE: Final = re.compile(r"^- On \d+ shared cores,.*?(?=^\S|^$)", re.MULTILINE | re.DOTALL)
 _LIBRARIES: Final = ("aiohttp", "uvloop", "msgspec", "msgpack", "crc32c")
@@ -42,6 +44,15 @@ class Table(msgspec.Struct, frozen=True):
     notes: list[str] = []
     #: A sentence for the README.
     headline: str = ""
+    #: Columns that pages leave out: comparisons with other versions, and figures shown elsewhere.
+    terminal_only: list[str] = []
+
+    def for_page(self) -> "Table":
+        rows = [
+            {column: value for column, value in row.items() if column not in self.terminal_only}
+            for row in self.rows
+        ]
+        return msgspec.structs.replace(self, rows=rows)
 
     def __str__(self) -> str:
         """In Markdown, which a terminal shows as well."""
@@ -86,7 +97,7 @@ def with_table(page: str, table: Table) -> str:
     _, closed, after = rest.partition(end)
     if not (found and closed):
         raise PageError(f"no page has {begin.strip()} and {end}, between which the table goes.")
-    return f"{before}{begin}{table}\n{end}{after}"
+    return f"{before}{begin}{table.for_page()}\n{end}{after}"
 
 
 def lines_of(name: str) -> list[Line]:

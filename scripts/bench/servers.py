@@ -1,43 +1,29 @@
-"""Starts what is measured, and counts its processor time.
+"""Counts the CPU time of server processes, loads documents, and starts the bare handler.
 
 Rules
 -----
-1. A cluster is started as users start it, by the ``stele`` command with default settings: three
-   copies, and an fsync before each acknowledgement. It runs the code of any tree, of which nothing
-   is imported here.
-2. The bare handler answers with bytes that a cluster gave, so both send the same.
-3. Linux has a clock for each process, which counts the nanoseconds of all its threads, also of
+1. The bare handler answers with bytes that a cluster gave, so both send the same.
+2. Linux has a clock for each process, which counts the nanoseconds of all its threads, also of
    those that have ended (``clock_getcpuclockid(3)``). What the kernel does in threads of its own,
    such as writing back pages, is not included.
 """
 
 import asyncio
-import json
-import os
 import re
-import shutil
-import ssl
 import subprocess
 import sys
-import tarfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from io import BytesIO
-from itertools import islice
-from pathlib import Path
+from itertools import count, islice
 from secrets import token_hex
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from cluster.config.nodefile import read_trust
 from docservice.http.bodies import OPERATIONS_MAX
-from kvnode.trust.contexts import to_nodes
 from scripts.bench.load import Answers, Endpoint, Load, connected
 from scripts.bench.requests import BARE, Material, Request, Row, all_succeed, bulk
-from scripts.bench.results import ROOT
-from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
-from scripts.stage.processes import process_table
+from scripts.stage.cluster import ClusterError, LocalCluster, call
 
 #: Servers that use so much more than at rest are not idle. Three nodes use 1 % of a core for gossip
 #: and deadlines.
@@ -48,8 +34,10 @@ _ID: Final = re.compile(rb'"id":"([^"]+)"')
 class Servers:
     """Processes that do something together."""
 
-    def __init__(self, pids: Iterable[int]) -> None:
+    def __init__(self, pids: Iterable[int], pause_s: float = 0.05) -> None:
         self.pids = list(pids)
+        #: After a pause of this length, no work that a burst has caused is still pending.
+        self._pause_s = pause_s
         #: How many cores they keep busy when nobody asks them anything.
         self.idle_cores = 0.0
 
@@ -75,7 +63,7 @@ class Servers:
         """
         began_s, before_s = time.monotonic(), self.cpu_s()
         answers = (await load.send(requests)).all_good()
-        await self.settle(0.05, 5.0)
+        await self.settle(self._pause_s, 5.0)
         idle_s = self.idle_cores * (time.monotonic() - began_s)
         return answers, (self.cpu_s() - before_s - idle_s) * 1e6
 
@@ -97,6 +85,8 @@ class Work(NamedTuple):
     requests: Iterator[Request]
     #: Read or created by one request; an operation is one document.
     documents: int = 1
+    #: The load balancer that listens at the endpoints, if any.
+    balancer: Servers | None = None
 
 
 class Side(NamedTuple):
@@ -106,97 +96,6 @@ class Side(NamedTuple):
     servers: Servers
     #: None: it has no part in a row.
     work: Callable[[Row], Work | None]
-
-
-class Stele(LocalCluster):
-    """A cluster of one region that runs the code of a tree."""
-
-    #: The directory of its files, and what clients need.
-    files, token = "var", ""
-    tls: ssl.SSLContext | None = None
-
-    def __init__(self, directory: Path, source: Path = ROOT) -> None:
-        directory.mkdir()
-        super().__init__(directory)
-        self._source = source
-
-    def command(self, *arguments: str) -> list[str]:
-        """``stele`` of the tree. Nodes inherit the path, which comes before what is installed."""
-        stele = ["env", f"PYTHONPATH={self._source}", sys.executable, "-m", "cluster", *arguments]
-        names_none = arguments[0] in {"cluster", "run"}
-        return stele if names_none else [*stele, "--var", self.files]
-
-    def serving(self) -> tuple[Servers, list[Endpoint]]:
-        """Its nodes, and where they serve documents."""
-        nodes = json.loads(self.stele("status", "-o", "json").stdout)["nodes"]
-        places = [urlsplit(node["http_url"]) for node in nodes]
-        endpoints = [Endpoint(str(one.hostname), one.port or 0, self.tls) for one in places]
-        own = os.fsencode(self.directory)
-
-        def is_node(typed: list[bytes]) -> bool:
-            return b"kvnode" in typed and own in b"".join(typed)
-
-        return Servers(pid for pid, typed in process_table() if is_node(typed)), endpoints
-
-
-class SecureStele(Stele):
-    """The same as it runs on other hosts, with TLS on all links, and tokens."""
-
-    files = "prod"
-    _host: subprocess.Popen[bytes] | None = None
-
-    def up(self, exit_code: int | None = 0) -> subprocess.CompletedProcess[str]:
-        assert exit_code == 0
-        ports = ("--port-base", str(self.port_base + 101))
-        done = self.stele("cluster", "new", "prod", "--node=a1=127.0.0.1", "--per-host=3", *ports)
-        run = self.command("run", "prod/a1.stele", "--directory", str(self.directory / "disk"))
-        with (self.directory / "log").open("wb") as log:
-            self._host = subprocess.Popen(run, cwd=self.directory, stdout=log, stderr=log)
-        wait_until(lambda: not self.stele("status", exit_code=None).returncode)
-        allow = "create,read,delete"
-        self.token = self.stele("token", "new", "bench", "--allow", allow).stdout.strip()
-        trust = read_trust(self.directory / "prod" / "operator.stele")
-        assert trust is not None, "it is an operator's file"
-        self.tls = to_nodes(trust.authority)
-        return done
-
-    def close(self) -> None:
-        super().close()
-        if self._host:
-            self._host.wait()
-
-
-def check_out(commit: str, to: Path) -> Path:
-    """Put the files of a commit into a new directory. Raises ClusterError."""
-    # Nothing that begins with a dash is an option here.
-    name = ["rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
-    found = subprocess.run(
-        ["git", "-C", str(ROOT), *name], capture_output=True, text=True, check=False
-    )
-    if found.returncode:
-        raise ClusterError(f"{commit!r} is no commit of {ROOT}; `git log` lists them.")
-    archive = ["git", "-C", str(ROOT), "archive", "--format=tar", found.stdout.strip()]
-    files = BytesIO(subprocess.run(archive, capture_output=True, check=True).stdout)
-    with tarfile.open(fileobj=files) as opened:
-        opened.extractall(to, filter="data")
-    build_core(to)
-    return to
-
-
-def build_core(tree: Path) -> None:
-    """Give a tree its native core, if it has one, for git keeps none."""
-    own, other = (root / "kvnode" / "native" for root in (ROOT, tree))
-    sources = [
-        {file.name: file.read_bytes() for file in one.glob("*.[ch]*")} for one in (own, other)
-    ]
-    if sources[0] == sources[1] and not (own / "core.libs").exists():
-        for built in own.glob("*.so"):
-            shutil.copy(built, other)
-    elif sources[1]:
-        older = ["-c", "import setuptools; setuptools.setup()"]
-        setup = ["setup.py"] if (tree / "setup.py").exists() else older
-        build = [*setup, "--quiet", "build_ext", "--inplace"]
-        subprocess.run([sys.executable, *build], cwd=tree, check=True, capture_output=True)
 
 
 def endpoints(cluster: LocalCluster, nodes: Iterable[str] | None = None) -> list[Endpoint]:
@@ -238,14 +137,17 @@ async def fill(
     query: str = "",
     keyed: bool = True,
     token: str = "",
+    key_prefix: str = "",
 ) -> list[str]:
     """Create documents, as the Python client does, and return their ids in any order.
 
     Args:
         keyed: Whether they have keys, as the client's do. Databases hold votes then, too.
+        key_prefix: The keys are this prefix followed by 0, 1, 2 and so on. Random by default.
     """
     ids: list[str] = []
     left = iter(contents)
+    keys = map(f"{key_prefix or token_hex(12)}{{}}".format, count())
 
     def note(received: bytes) -> bool | None:
         good = all_succeed(received)
@@ -257,7 +159,7 @@ async def fill(
         while some := list(islice(left, OPERATIONS_MAX)):
             creates = [{"op": "create", "content": text} for text in some]
             if keyed:
-                creates = [one | {"idempotency_key": token_hex(16)} for one in creates]
+                creates = [one | {"idempotency_key": next(keys)} for one in creates]
             yield bulk(creates, query, token)._replace(judge=note)
 
     async with connected(nodes, 1) as load:

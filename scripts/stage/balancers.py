@@ -76,7 +76,7 @@ def balancing(
     else:
         file.write_text(haproxy_configuration(settings, secure), encoding="utf-8")
         command = [str(program), "-db", "-f", str(file)]
-    with _running(command, directory / f"{name}.log"):
+    with running(command, directory / f"{name}.log"):
         balancer = Balancer(name, settings)
         wait_until(balancer.rotation if secure else balancer.answers)
         yield balancer
@@ -103,11 +103,12 @@ def _program(name: str) -> Path | None:
 
 
 @contextmanager
-def _running(command: list[str], log: Path) -> Iterator[None]:
+def running(command: list[str], log: Path) -> Iterator[int]:
+    """Run a program until the block is left. Yields its process id."""
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
     try:
-        yield
+        yield process.pid
     except ClusterError as error:
         said = log.read_text(errors="replace")
         raise ClusterError(f"{error}\n--- {log.name}\n{said}") from error

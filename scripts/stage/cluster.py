@@ -249,10 +249,12 @@ class LocalCluster:
             reasons += [f"{node} does not reach {one}" for one in self.nodes if one not in seen]
         return reasons
 
-    def wait_level(self) -> None:
+    def wait_level(self, within_s: float = _WITHIN_S) -> None:
         """Wait until each node knows that its region has all earlier writes of all regions."""
         now_ms = time.time() * 1000
-        wait_until(lambda: all(self._knows_all_until(node, now_ms) for node in self.nodes))
+        wait_until(
+            lambda: all(self._knows_all_until(node, now_ms) for node in self.nodes), within_s
+        )
 
     def _knows_all_until(self, node: str, at_ms: float) -> bool:
         regions = self.view(node, "regions")["regions"]

@@ -110,6 +110,15 @@ async def test_a_stall_counts_for_all_who_wait_through_it():
     assert answers.seconds >= 199 / rate_per_s
 
 
+async def test_the_late_part_of_a_request_is_a_separate_later_write():
+    server, written = Server(), asyncio.Queue()
+    server.write = written.put_nowait
+    server.link.ask(Request(b"head", requests.succeeds, late=b"body"), lambda _: None)
+    assert written.get_nowait() == b"head"
+    assert written.empty()
+    assert await written.get() == b"body"
+
+
 async def test_each_server_gets_its_share_of_each_kind():
     """In turns, one server would get all reads, and the other one all creates."""
     kinds = [Request(b"", requests.succeeds, kind) for kind in ("read", "create")]

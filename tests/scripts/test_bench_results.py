@@ -52,7 +52,10 @@ def test_a_page_without_a_place_for_the_table_is_refused(page):
 def test_all_results_have_a_place_in_the_manual():
     """So no run of minutes ends without one."""
     text = "".join(page.read_text() for page in PAGES)
-    for name in ("rows", "latency", "regions", "repair", "databases", "processes"):
+    for name in (
+        *("default", "requests", "balancers", "rows"),
+        *("latency", "regions", "repair", "databases", "processes"),
+    ):
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))
     assert lines_of("processes")[0]["nodes"] == 3
 

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from scripts.bench.operations import lines
 from scripts.bench.requests import ROWS
-from scripts.bench.rounds import headline, lines, ratio
+from scripts.bench.rounds import ratio
 
 speeds = st.lists(st.floats(0.1, 10), min_size=2, max_size=30)
 
@@ -51,12 +52,3 @@ def test_compactions_count_for_what_an_operation_costs_but_not_between_versions(
         assert (first["this tree"], second["this tree"]) == ("", "1.000 ± 0.000")
         assert (first["p50 ms"], first["p99 ms"]) == (50, 99)
         assert first["per second"] == 1000 * row.documents
-
-
-def test_the_readme_gets_the_speed_of_this_tree():
-    found = [
-        {"": title, "per second": per_s}
-        for title, per_s in (("read, R=1", 19_999), ("… main", 25_500), ("create, W=1", 4_321))
-    ]
-    assert "read 19,000 and create 4,300 documents a second." in headline(found)
-    assert headline(found[:2]) == ""

@@ -12,11 +12,12 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from scripts.bench import peers, servers
+from scripts.bench import peers, versions
 from scripts.bench.__main__ import bench
 from scripts.bench.load import connected
 from scripts.bench.requests import ROWS
-from scripts.bench.servers import Servers, check_out
+from scripts.bench.servers import Servers
+from scripts.bench.versions import check_out
 from scripts.stage.cluster import ClusterError
 
 TEXTS = [f"{number:04}" * 256 for number in range(20)]
@@ -33,7 +34,7 @@ def repository(tmp_path, monkeypatch):
         for words in (("init",), ("add", "code.py"), ("commit", "-m", text), ("tag", f"v{number}")):
             subprocess.run(["git", *who, *words], cwd=directory, check=True, capture_output=True)
     (directory / "code.py").write_text("edited")
-    monkeypatch.setattr(servers, "ROOT", directory)
+    monkeypatch.setattr(versions, "ROOT", directory)
     return directory
 
 
@@ -50,19 +51,39 @@ def test_what_names_no_commit_is_refused(commit, repository, tmp_path):
         check_out(commit, tmp_path / "old")
 
 
-def test_a_version_has_its_own_native_core(repository, tmp_path):
+def tree_with_core(tree, build_script):
+    (tree / "kvnode" / "native").mkdir(parents=True)
+    (tree / "kvnode" / "native" / "core.cc").touch()
+    (tree / "setup.py").write_text(build_script)
+    return tree
+
+
+def test_a_version_has_its_own_native_core(tmp_path):
     """Regression: git keeps none, so another version ran without it, and looked slow."""
-    for tree, source in ((repository, "same"), (tmp_path / "old", "same")):
-        (tree / "kvnode" / "native").mkdir(parents=True)
-        (tree / "kvnode" / "native" / "core.cc").write_text(source)
-    (repository / "kvnode" / "native" / "core.abi3.so").write_text("built")
-    servers.build_core(tmp_path / "old")
-    assert (tmp_path / "old" / "kvnode" / "native" / "core.abi3.so").read_text() == "built"
+    versions.build_core(tree_with_core(tmp_path, "open('kvnode/native/core.abi3.so', 'w').close()"))
+    assert (tmp_path / "kvnode" / "native" / "core.abi3.so").exists()
+
+
+def test_a_version_whose_core_does_not_build_is_an_error(tmp_path):
+    """Builds go on without the core, and the comparison would then flatter this tree."""
+    with pytest.raises(ClusterError, match=r"(?s)could not be built.*no compiler"):
+        versions.build_core(tree_with_core(tmp_path, "print('no compiler')"))
+
+
+def test_a_checked_out_version_is_reused(repository, tmp_path):
+    first = check_out("v0", tmp_path / "cache")
+    (first / "built").touch()
+    assert (check_out("HEAD~1", tmp_path / "cache") / "built").exists()
+    assert not (check_out("HEAD", tmp_path / "cache") / "built").exists()
 
 
 @pytest.mark.parametrize(
     ("words", "complaint"),
-    [(["--only", "read-3"], "there is no row read-3"), (["--rounds", "1"], "x>=2")],
+    [
+        (["--only", "read-3"], "there is no row read-3"),
+        (["--rounds", "1"], "x>=2"),
+        (["--only", "read-key", "--page"], "use --only requests"),
+    ],
 )
 def test_what_can_not_be_measured_is_refused(words, complaint):
     """Before anything is started."""

@@ -1,0 +1,166 @@
+"""The clusters that are measured, started as users start them: by the ``stele`` command.
+
+They have the default settings, which include three copies and an fsync before each acknowledgement.
+Each runs the code of a given source tree, from which nothing is imported here.
+"""
+
+import json
+import os
+import re
+import ssl
+import subprocess
+import sys
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from cluster.config.nodefile import read_trust
+from cluster.config.topology import read_cluster_file
+from kvnode.trust.contexts import to_nodes
+from kvnode.trust.tokens import Grant, Scope, Signer
+from kvnode.views.cluster import EDGE
+from scripts.bench.kinds import KEY_PREFIX, TOKENS
+from scripts.bench.load import Endpoint
+from scripts.bench.requests import Material
+from scripts.bench.results import ROOT
+from scripts.bench.servers import Servers, fill
+from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, running
+from scripts.stage.cluster import LocalCluster, wait_until
+from scripts.stage.processes import process_table
+
+#: Longer than ``ship_interval_s``, for which writes wait before they go to another region.
+_SHIPPING_PAUSE_S: Final = 0.3
+_TOKEN_LIFE_S: Final = 86_400
+_METRICS_TIMEOUT_S: Final = 30.0
+_REQUESTS_BY_PATH: Final = re.compile(
+    r'^stele_document_requests_total\{[^}]*\bpath="(\w+)"[^}]*\} (\S+)$', re.MULTILINE
+)
+_BOUND_PORT: Final = re.compile(r"^( *bind \S+:)(\d+)", re.MULTILINE)
+
+
+class Stele(LocalCluster):
+    """A cluster with three nodes per region that runs the code of a source tree."""
+
+    #: The directory of its files, and the credentials that clients need.
+    files, token = "var", ""
+    tokens: Sequence[str] = ()
+    tls: ssl.SSLContext | None = None
+
+    def __init__(
+        self,
+        directory: Path,
+        source: Path = ROOT,
+        *,
+        regions: int = 1,
+        config: str = "",
+        edge: bool = False,
+    ) -> None:
+        directory.mkdir()
+        super().__init__(directory, regions=regions, config=config, edge=edge)
+        self._source = source
+        self._node_statuses: list[dict[str, Any]] = []
+
+    def command(self, *arguments: str) -> list[str]:
+        """``stele`` of the tree. Nodes inherit the path, which comes before what is installed."""
+        stele = ["env", f"PYTHONPATH={self._source}", sys.executable, "-m", "cluster", *arguments]
+        names_none = arguments[0] in {"cluster", "run"}
+        return stele if names_none else [*stele, "--var", self.files]
+
+    def serving(self) -> tuple[Servers, list[Endpoint]]:
+        """Return the processes of all nodes, and the endpoints of the first region's nodes."""
+        self._node_statuses = json.loads(self.stele("status", "-o", "json").stdout)["nodes"]
+        first_region = self._node_statuses[: len(self.regions["a"])]
+        endpoints = [self._endpoint(node["http_url"]) for node in first_region]
+        own = os.fsencode(self.directory) + b"/"
+        pids = [
+            pid for pid, typed in process_table() if b"kvnode" in typed and own in b"".join(typed)
+        ]
+        if len(self.regions) > 1:
+            return Servers(pids, _SHIPPING_PAUSE_S), endpoints
+        return Servers(pids), endpoints
+
+    async def load(self, nodes: Sequence[Endpoint], texts: Sequence[str]) -> Material:
+        """Store one document for each text, and return what requests for them need."""
+        ids = await fill(nodes, texts, token=self.token, key_prefix=KEY_PREFIX)
+        return Material(ids, texts, self.token, self.tokens)
+
+    @contextmanager
+    def balancer(self, name: str) -> Iterator[tuple[Servers, Endpoint]]:
+        """Provide a load balancer with this tree's configuration. Needs ``edge=True``."""
+        if name == ENVOY:
+            balancer = Balancer(ENVOY, self.var.settings())
+            balancer.wait_for(self.nodes)
+            yield Servers([self.running()[EDGE]]), self._endpoint(balancer.url)
+            return
+        # Envoy already listens on the ports in the cluster file.
+        balancer = Balancer(HAPROXY, self.other_edge)
+        offset = balancer.settings.edge.port - self.edge_port
+        text = self.stele("edge", "config", "--for", HAPROXY).stdout
+        file = self.directory / "haproxy.cfg"
+        file.write_text(_BOUND_PORT.sub(lambda m: f"{m[1]}{int(m[2]) + offset}", text), "utf-8")
+        with running([HAPROXY, "-db", "-f", str(file)], self.directory / "haproxy.log") as pid:
+            balancer.wait_for(self.nodes)
+            yield Servers([pid]), self._endpoint(balancer.url)
+
+    def requests_by_path(self) -> Counter[str]:
+        """Count the requests served by "native" and by "python"; empty for older versions."""
+        counts = Counter[str]()
+        headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        for node in self._node_statuses:
+            request = urllib.request.Request(f"{node['ops_url']}/metrics", headers=headers)  # noqa: S310
+            with urllib.request.urlopen(  # noqa: S310 (a cluster that was started here)
+                request, timeout=_METRICS_TIMEOUT_S, context=self.tls
+            ) as response:
+                counts.update(counts_by_path(response.read().decode()))
+        return counts
+
+    def _endpoint(self, url: str) -> Endpoint:
+        parts = urlsplit(url)
+        return Endpoint(str(parts.hostname), parts.port or 0, self.tls)
+
+
+def counts_by_path(metrics: str) -> Counter[str]:
+    """Read ``stele_document_requests_total`` from the text of ``/metrics``."""
+    counts = Counter[str]()
+    for path, value in _REQUESTS_BY_PATH.findall(metrics):
+        counts[path] += round(float(value))
+    return counts
+
+
+class SecureStele(Stele):
+    """A cluster of one region as it runs on other hosts: TLS on all links, and tokens."""
+
+    files = "prod"
+    _host: subprocess.Popen[bytes] | None = None
+
+    def up(self, exit_code: int | None = 0) -> subprocess.CompletedProcess[str]:
+        assert exit_code == 0
+        ports = ("--port-base", str(self.port_base + 101))
+        done = self.stele("cluster", "new", "prod", "--node=a1=127.0.0.1", "--per-host=3", *ports)
+        run = self.command("run", "prod/a1.stele", "--directory", str(self.directory / "disk"))
+        with (self.directory / "log").open("wb") as log:
+            self._host = subprocess.Popen(run, cwd=self.directory, stdout=log, stderr=log)
+        wait_until(lambda: not self.stele("status", exit_code=None).returncode)
+        host_file = self.directory / "prod" / "a1.stele"
+        trust = read_trust(host_file)
+        assert trust is not None, "it is a host's file"
+        self.tls = to_nodes(trust.authority)
+        # Signed here, because `stele token new` takes most of a second for each token.
+        signer = Signer(trust.secret_bytes, read_cluster_file(host_file).cluster_id)
+        scopes = frozenset({Scope.CREATE, Scope.READ, Scope.DELETE, Scope.METRICS})
+        now_s = int(time.time())
+        self.token, *self.tokens = (
+            signer.sign(Grant(f"bench-{number:04}", "", scopes, now_s, now_s + _TOKEN_LIFE_S))
+            for number in range(1 + TOKENS)
+        )
+        return done
+
+    def close(self) -> None:
+        super().close()
+        if self._host:
+            self._host.wait()

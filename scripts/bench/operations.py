@@ -1,0 +1,143 @@
+"""Measures each operation of the API next to a bare HTTP handler, other versions and other stores.
+
+The cost of an operation is the mean of all rounds, so it includes compactions.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from random import Random
+from statistics import fmean
+from typing import Final
+
+from scripts.bench import peers
+from scripts.bench.clusters import SecureStele, Stele
+from scripts.bench.requests import Row, contents
+from scripts.bench.results import Line, Table, machine
+from scripts.bench.rounds import (
+    BULK_WEIGHT,
+    CONNECTIONS,
+    DOCUMENTS,
+    Lane,
+    interleave,
+    measure_idle,
+    ratio,
+)
+from scripts.bench.servers import Side, Work, bare_handler
+from scripts.bench.versions import THIS_TREE
+from scripts.stage.quantile import quantile
+
+#: Other stores are loaded one write at a time, which would take minutes for all documents.
+_PEER_DOCUMENTS_MAX: Final = 20_000
+_NOTES: Final = (
+    "CPU: microseconds per operation, summed over all server processes, minus their idle use. An "
+    "operation is one document, also in a bulk request; latencies are per request.",
+    "x bare: relative to one aiohttp + uvloop process that responds with the same bytes and does "
+    "nothing else. Creates are compared with its POST, all other rows with its GET.",
+)
+_PEERS: Final = (
+    "etcd: three members, over its JSON gateway. Redis: a master with two replicas, which syncs "
+    "every write and, at W=2, waits for a replica; it keeps everything in memory. Both hold at "
+    f"most {_PEER_DOCUMENTS_MAX:,} documents at the start."
+)
+_COMPARED: Final = (
+    "This tree: its CPU time relative to that row's, as the median of the ratios within a round, ± "
+    "its standard error."
+)
+
+
+def lines(row: Row, bare: Lane, here: Lane, others: Sequence[Lane]) -> Iterator[Line]:
+    """What each side of a row has cost, this tree first."""
+    for lane in (here, *others):
+        took_ms, ours = sorted(lane.took_ms), lane is here
+        yield {
+            "": row.title if ours else f"… {lane.name}",
+            "per second": row.documents * len(took_ms) / lane.seconds,
+            "p50 ms": quantile(took_ms, 0.5) or 0.0,
+            "p99 ms": quantile(took_ms, 0.99) or 0.0,
+            "CPU us": fmean(lane.cpu_us),
+            "x bare": sum(lane.cpu_us) / sum(bare.cpu_us),
+            **(
+                {"this tree": "" if ours else str(ratio(here.cpu_us, lane.cpu_us))}
+                if others
+                else {}
+            ),
+        }
+
+
+async def measure_operations(
+    directory: Path,
+    documents: int | None,
+    *,
+    rows: Sequence[Row],
+    say: Callable[[str], None],
+    versions: Mapping[str, Path],
+    secure: bool = False,
+    with_peers: bool = False,
+    rounds: int,
+    requests: int,
+) -> Table:
+    """Start all servers, measure row by row, and stop them.
+
+    Args:
+        directory: An empty directory for all files.
+        documents: At least this many are loaded; None: DOCUMENTS.
+        versions: Source trees by name, this tree first.
+        secure: Whether to measure this tree with TLS and tokens as well.
+        with_peers: Whether etcd and Redis take part.
+        requests: Per burst.
+
+    Raises:
+        ClusterError: nothing that was started still runs.
+    """
+    notes, documents = list(machine(directory)), documents or DOCUMENTS
+    clusters = {
+        name: Stele(directory / f"cluster-{number}", source)
+        for number, (name, source) in enumerate(versions.items())
+    }
+    if secure:
+        clusters["secure"] = SecureStele(directory / "secure")
+    # Enough that no burst of a row uses a document twice.
+    texts = list(contents(max(documents, requests * (rounds + 1)), Random(1)))
+    with ExitStack() as running:
+        ours = []
+        for name, cluster in clusters.items():
+            say(f"starting {name} ...")
+            running.callback(cluster.close)
+            ours.append(await _loaded(name, cluster, texts))
+        bare = running.enter_context(bare_handler(clusters[THIS_TREE].http_url("a1"), texts))
+        few = texts[: min(documents, _PEER_DOCUMENTS_MAX)]
+        others = await peers.start(directory, few, running) if with_peers else []
+        await measure_idle([[side.servers for side in ours], *([side.servers] for side in others)])
+        found: list[Line] = []
+        for row in rows:
+            say(f"{row.title} ...")
+            found += await _measured(row, [bare, *ours, *others], rounds, requests)
+    notes.insert(
+        0,
+        f"3 nodes, 3 copies, every write synced before it is acknowledged; {len(texts):,} "
+        f"documents of 1 KB loaded. {rounds} rounds of {requests:,} requests over "
+        f"{3 * CONNECTIONS} connections; a bulk request counts as {BULK_WEIGHT}.",
+    )
+    optional = {_PEERS: others, _COMPARED: [*ours[1:], *others]}
+    notes[1:1] = [*_NOTES, *(note for note, sides in optional.items() if sides)]
+    return Table("rows", found, notes)
+
+
+async def _loaded(name: str, cluster: Stele, texts: Sequence[str]) -> Side:
+    cluster.up()
+    servers, nodes = cluster.serving()
+    material = await cluster.load(nodes, texts)
+    return Side(name, servers, lambda row: Work(nodes, row.sent(material), row.documents))
+
+
+async def _measured(row: Row, sides: Sequence[Side], rounds: int, requests: int) -> list[Line]:
+    async with AsyncExitStack() as links:
+        lanes = [
+            await Lane.open(side.name, side.servers, work, links)
+            for side in sides
+            if (work := side.work(row))
+        ]
+        await interleave(lanes, rounds, requests)
+    bare, here, *others = lanes
+    return list(lines(row, bare, here, others))

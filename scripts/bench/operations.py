@@ -4,7 +4,7 @@ The cost of an operation is the mean of all rounds, so it includes compactions.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from statistics import fmean
@@ -98,7 +98,7 @@ async def measure_operations(
     if secure:
         clusters["secure"] = SecureStele(directory / "secure")
     # Enough that no burst of a row uses a document twice.
-    texts = list(contents(max(documents, requests * (rounds + 1)), Random(1)))
+    texts = list(contents(max(documents, requests * (rounds + 2)), Random(1)))
     with ExitStack() as running:
         ours = []
         for name, cluster in clusters.items():
@@ -132,12 +132,7 @@ async def _loaded(name: str, cluster: Stele, texts: Sequence[str]) -> Side:
 
 
 async def _measured(row: Row, sides: Sequence[Side], rounds: int, requests: int) -> list[Line]:
-    async with AsyncExitStack() as links:
-        lanes = [
-            await Lane.open(side.name, side.servers, work, links)
-            for side in sides
-            if (work := side.work(row))
-        ]
-        await interleave(lanes, rounds, requests)
+    lanes = [Lane(side.name, side.servers, work) for side in sides if (work := side.work(row))]
+    await interleave(lanes, rounds, requests)
     bare, here, *others = lanes
     return list(lines(row, bare, here, others))

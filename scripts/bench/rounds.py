@@ -36,6 +36,8 @@ _QUIET_S: Final = 3.0
 #: The longest time that a burst may take on average: four times that of an idle machine.
 _BURST_S_MAX: Final = 0.6
 _REQUEST_S_MAX: Final = 0.0006
+#: Connections that were idle for longer are replaced, because HAProxy closes them after 16 s.
+_IDLE_S_MAX: Final = 12.0
 #: Loaded into each cluster by default.
 DOCUMENTS: Final = 420_000
 #: A median of fewer rounds has no standard error.
@@ -45,7 +47,7 @@ ROUNDS_MIN: Final = 2
 class Lane:
     """One kind of request sent to one set of servers, and the measurements so far."""
 
-    def __init__(self, name: str, servers: Servers, load: Load, work: Work) -> None:
+    def __init__(self, name: str, servers: Servers, work: Work) -> None:
         self.name = name
         #: Per operation, by round.
         self.cpu_us: list[float] = []
@@ -54,26 +56,36 @@ class Lane:
         self.took_ms: list[float] = []
         self.seconds = 0.0
         self._servers = servers
-        self._load = load
         self._work = work
+        self._links = AsyncExitStack()
+        self._load: Load | None = None
+        self._last_used_s = 0.0
 
-    @classmethod
-    async def open(cls, name: str, servers: Servers, work: Work, links: AsyncExitStack) -> "Lane":
-        """Connect to the endpoints of ``work``. The connections close with ``links``."""
-        each = CONNECTIONS if work.documents == 1 else _BULK_CONNECTIONS
-        load = await links.enter_async_context(connected(work.endpoints, each))
-        return cls(name, servers, load, work)
+    async def disconnect(self) -> None:
+        self._load = None
+        await self._links.aclose()
+
+    async def _connected(self) -> Load:
+        """Return connections that have served a request, and that no server is about to close."""
+        if self._load is None or time.monotonic() > self._last_used_s + _IDLE_S_MAX:
+            await self.disconnect()
+            work = self._work
+            each = CONNECTIONS if work.documents == 1 else _BULK_CONNECTIONS
+            self._load = await self._links.enter_async_context(connected(work.endpoints, each))
+            await self._servers.burst(self._load, islice(work.requests, each * len(work.endpoints)))
+        return self._load
 
     async def burst(self, requests: int) -> None:
         """Send this many requests, or the equivalent number of bulk requests."""
-        work = self._work
+        work, load = self._work, await self._connected()
         requests //= 1 if work.documents == 1 else BULK_WEIGHT
         operations = requests * work.documents
         # Built in advance, so that the generator takes less CPU time from the servers.
         prepared = list(islice(work.requests, requests))
         balancer = work.balancer or Servers([])
         began_s, balancer_s, own_s = time.monotonic(), balancer.cpu_s(), time.process_time()
-        answers, cpu_us = await self._servers.burst(self._load, iter(prepared))
+        answers, cpu_us = await self._servers.burst(load, iter(prepared))
+        self._last_used_s = time.monotonic()
         balancer_s += balancer.idle_cores * (time.monotonic() - began_s)
         self.generator_cpu_us.append((time.process_time() - own_s) * 1e6 / operations)
         self.balancer_cpu_us.append((balancer.cpu_s() - balancer_s) * 1e6 / operations)
@@ -91,13 +103,17 @@ async def interleave(lanes: Sequence[Lane], rounds: int, requests: int) -> None:
     random = Random(1)
     round_s_max = len(lanes) * (_BURST_S_MAX + requests * _REQUEST_S_MAX)
     deadline_s = time.monotonic() + (rounds + 1) * round_s_max
-    for number in range(rounds + 1):
-        if number > ROUNDS_MIN and time.monotonic() > deadline_s:
-            break
-        for lane in random.sample(lanes, len(lanes)):
-            await lane.burst(requests)
-            if number == 0:
-                lane.reset()
+    try:
+        for number in range(rounds + 1):
+            if number > ROUNDS_MIN and time.monotonic() > deadline_s:
+                break
+            for lane in random.sample(lanes, len(lanes)):
+                await lane.burst(requests)
+                if number == 0:
+                    lane.reset()
+    finally:
+        for lane in lanes:
+            await lane.disconnect()
 
 
 async def measure_idle(groups: Sequence[Sequence[Servers]]) -> None:

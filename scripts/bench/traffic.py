@@ -12,7 +12,7 @@ Rules
 import asyncio
 import gc
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -141,15 +141,14 @@ async def _measure_idle(targets: _Targets) -> None:
 
 
 async def _side_by_side(kinds: Sequence[Kind], targets: _Targets, plan: Plan) -> list[Result]:
-    async with AsyncExitStack() as links:
-        lanes: dict[Kind, dict[str, Lane]] = {kind: {} for kind in kinds}
-        for kind in kinds:
-            for version, target in targets[kind.setup].items():
-                work = target.work(kind)
-                await _present_tokens(work, len(target.material.tokens))
-                lanes[kind][version] = await Lane.open(version, target.nodes, work, links)
-        every_lane = [lane for versions in lanes.values() for lane in versions.values()]
-        await interleave(every_lane, plan.rounds, plan.requests)
+    lanes: dict[Kind, dict[str, Lane]] = {kind: {} for kind in kinds}
+    for kind in kinds:
+        for version, target in targets[kind.setup].items():
+            work = target.work(kind)
+            await _present_tokens(work, len(target.material.tokens))
+            lanes[kind][version] = Lane(version, target.nodes, work)
+    every_lane = [lane for versions in lanes.values() for lane in versions.values()]
+    await interleave(every_lane, plan.rounds, plan.requests)
     return [
         Result(kind, lanes[kind], await _native_share(kind, targets[kind.setup][THIS_TREE], plan))
         for kind in kinds

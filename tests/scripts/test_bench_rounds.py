@@ -1,5 +1,7 @@
 """From bursts in turn to ratios: what hits all versions alike cancels out, and errors are true."""
 
+import asyncio
+from itertools import repeat
 from random import Random
 from types import SimpleNamespace
 
@@ -7,9 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from scripts.bench import rounds
+from scripts.bench.load import Endpoint
 from scripts.bench.operations import lines
-from scripts.bench.requests import ROWS
-from scripts.bench.rounds import ratio
+from scripts.bench.requests import ROWS, Request, succeeds
+from scripts.bench.rounds import CONNECTIONS, Lane, interleave, ratio
+from scripts.bench.servers import Servers, Work
 
 speeds = st.lists(st.floats(0.1, 10), min_size=2, max_size=30)
 
@@ -52,3 +57,29 @@ def test_compactions_count_for_what_an_operation_costs_but_not_between_versions(
         assert (first["this tree"], second["this tree"]) == ("", "1.000 ± 0.000")
         assert (first["p50 ms"], first["p99 ms"]) == (50, 99)
         assert first["per second"] == 1000 * row.documents
+
+
+@pytest.mark.parametrize(("idle_s_max", "times_connected"), [(3600, 1), (-1, 3)])
+async def test_a_lane_replaces_connections_that_were_idle_for_long(
+    monkeypatch, idle_s_max, times_connected
+):
+    """Regression: HAProxy closed a lane's connections while the other lanes were measured."""
+    monkeypatch.setattr(rounds, "_IDLE_S_MAX", idle_s_max)
+    transports = []
+
+    class Responder(asyncio.Protocol):
+        def connection_made(self, transport):
+            self.transport = transport
+            transports.append(transport)
+
+        def data_received(self, _):
+            self.transport.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+    async with await asyncio.get_running_loop().create_server(Responder, "127.0.0.1", 0) as server:
+        work = Work([Endpoint(*server.sockets[0].getsockname())], repeat(Request(b"?", succeeds)))
+        measured = Lane("lane", Servers([]), work)
+        await interleave([measured], 2, 50)
+        for transport in transports:
+            transport.abort()
+    assert len(transports) == times_connected * CONNECTIONS
+    assert len(measured.took_ms) == 2 * 50

@@ -277,6 +277,17 @@ class Connection(asyncio.Protocol):
             self._close_reason = self._close_reason or reason
             self._transport.abort()
 
+    def abandon(self) -> None:
+        """Stop using the transport of a dial that was cancelled, and that the loop has closed.
+
+        The dial may have connected in the same tick. uvloop then never calls ``connection_lost``,
+        and raises on the write of the queued HELLO.
+        """
+        self._close_reason = self._close_reason or "dial cancelled"
+        self._transport = None
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
+
     # inside
 
     def _flush_tick(self) -> None:

@@ -526,6 +526,7 @@ class Transport:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await self._loop.create_connection(lambda: connection, host, port, ssl=tls)
         except BaseException as error:
+            connection.abandon()
             # Otherwise ``close`` would wait for it for ever.
             self._connections.pop(connection, None)
             self._dialled.pop(connection, None)

@@ -3,12 +3,14 @@
 import asyncio
 import socket
 import struct
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random
 
 import crc32c
 import msgspec
 import pytest
+import uvloop
 
 from kvnode import client as client_module
 from kvnode.client import ClusterClient
@@ -19,7 +21,7 @@ from kvnode.rpc import connection as connection_module
 from kvnode.rpc import links as links_module
 from kvnode.rpc import silence as silence_module
 from kvnode.rpc import transport as transport_module
-from kvnode.rpc.connection import FLUSH_BYTES
+from kvnode.rpc.connection import FLUSH_BYTES, Connection
 from kvnode.rpc.frames import FRAME_BYTES_MAX, HELLO_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION
 from kvnode.rpc.operations import Op
@@ -125,6 +127,34 @@ async def test_answers_find_their_requests_in_whatever_order_they_come(connected
         assert peer == "a1"
         echo(connection, message)
     assert [await one.outcome() for one in asked] == [[number] for number in range(200)]
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_a_dial_that_times_out_as_it_connects_logs_no_traceback(run, monkeypatch):
+    """Regression: when a partition heals, a pending dial may connect just at its deadline."""
+
+    async def dial():
+        reported = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, error: reported.append(error))
+        acceptor = Peer("a2")
+        dialler = Peer("a1", {A2: await acceptor.listen()})
+        dialling = asyncio.create_task(dialler.transport.connect(A2))
+        connection_made = Connection.connection_made
+
+        def cancel_first(connection, transport):
+            if connection.handshake.dialer:
+                dialling.cancel()
+            connection_made(connection, transport)
+
+        monkeypatch.setattr(Connection, "connection_made", cancel_first)
+        await asyncio.wait([dialling])
+        assert dialling.cancelled()
+        await dialler.transport.close()
+        await acceptor.transport.close()
+        return reported
+
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(run, dial()).result() == []
 
 
 async def test_what_is_sent_in_one_tick_arrives_in_one_frame(connected):

@@ -1,8 +1,4 @@
-"""The commands that go on until the reader ends them: events, logs, top.
-
-Only the end of a log is read, however long the file is. One that is shorter than before was
-rotated, and is read from its start. While it is followed, a line is shown when it is complete.
-"""
+"""The commands that go on until the reader ends them: events, logs, top."""
 
 import json
 import os
@@ -13,7 +9,7 @@ import termios
 import time
 import tty
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -36,7 +32,7 @@ from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.local import admin
 from cluster.local.admin import MANY, Answers, NoAnswer, Unreachable, unreachable
 from cluster.local.launch import named
-from cluster.local.processes import lines_behind
+from cluster.local.logfiles import LogFile
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.cluster import EDGE
 from kvnode.views.nodes import LogLine
@@ -45,8 +41,6 @@ from kvnode.views.rates import Traffic, together
 #: The pause between two looks for events.
 _LOOK_S: Final = 0.5
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-#: More than the lines of a log have on average.
-_LINE_BYTES: Final = 2_000
 
 
 class _Line(NamedTuple):
@@ -167,28 +161,22 @@ def show_logs(
             f"the nodes of {call.var.root} keep their logs on hosts of their own: {there} shows "
             f"them; {call.var.command('stele events')} shows what all of them tell."
         )
-    places: dict[str, int] = {}
-    for name in dict.fromkeys(nodes or [*every, EDGE]):
-        with suppress(FileNotFoundError):
-            length = call.var.log_file(name).stat().st_size
-            places[name] = max(0, length - (lines + 1) * _LINE_BYTES)
-
-    def look(most: int | None = None) -> None:
-        news: dict[str, list[str]] = {}
-        for name, place in places.items():
-            # While it is rotated, there may be none.
+    files: dict[str, LogFile] = {}
+    with ExitStack() as opened:
+        for name in dict.fromkeys(nodes or [*every, EDGE]):
             with suppress(FileNotFoundError):
-                its, places[name] = lines_behind(call.var.log_file(name), place, whole=follow)
-                news[name] = its if most is None else its[max(0, len(its) - most) :]
-        _print(news, call)
+                files[name] = opened.enter_context(closing(LogFile(call.var.log_file(name))))
+        _print({name: file.tail(lines, partial=not follow) for name, file in files.items()}, call)
 
-    look(lines)
-    if follow:
-        watch(look, _LOOK_S)
-    missing = [name for name in nodes or () if name not in places]
+        def print_new() -> None:
+            _print({name: file.read_new() for name, file in files.items()}, call)
+
+        if follow:
+            watch(print_new, _LOOK_S)
+    missing = [name for name in nodes or () if name not in files]
     for name in missing:
         note(f"{name} has no log in {call.var.log_file(name).parent}: it was never started here")
-    if missing or not places:
+    if missing or not files:
         raise typer.Exit(EXIT_DEGRADED)
 
 

@@ -28,12 +28,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from cluster.config.topology import Listening
 from cluster.errors import CommandError
+from cluster.local.logfiles import LogFile
 from cluster.local.vardir import VarDirectory
 
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
@@ -42,7 +44,8 @@ _POLL_S: Final = 0.02
 #: The kernel frees at once what a killed process held, unless a disk hangs.
 _GONE_AFTER_KILL_S: Final = 5.0
 _SHOWN_WITHIN_S: Final = 5.0
-_LOG_TAIL_BYTES: Final = 64 * 1024
+#: How many lines at the end of a log are searched for one that is not blank.
+_LOG_TAIL_LINES: Final = 100
 #: For looking into a database that was put aside.
 _LOOK_WITHIN_S: Final = 60.0
 
@@ -277,24 +280,11 @@ def _late(processes: Iterable[Process], within_s: float) -> list[Process]:
     return late
 
 
-def lines_behind(log: Path, place: int, *, whole: bool = False) -> tuple[list[str], int]:
-    """The lines behind a place in a log, only complete ones if ``whole``, and where they end."""
-    with log.open("rb") as file:
-        length = file.seek(0, os.SEEK_END)
-        place = file.seek(place if place <= length else 0)
-        lines = file.read().splitlines(keepends=True)
-    if whole and lines and not lines[-1].endswith(b"\n"):
-        lines.pop()
-    return [one.decode(errors="replace").rstrip("\r\n") for one in lines], place + sum(
-        map(len, lines)
-    )
-
-
 def last_words(log: Path, since_bytes: int) -> str:
     """The last line that was logged after ``since_bytes``; of a JSON event, its ``detail``."""
     try:
-        place = max(since_bytes, log.stat().st_size - _LOG_TAIL_BYTES)
-        lines, _ = lines_behind(log, place)
+        with closing(LogFile(log)) as file:
+            lines = file.tail(_LOG_TAIL_LINES, partial=True, start_min=since_bytes)
     except FileNotFoundError:
         return ""
     line = next((line.strip() for line in reversed(lines) if line.strip()), "")

@@ -1,6 +1,8 @@
 """What ``stele events`` and ``stele logs`` make of several nodes: one story, in order."""
 
+import io
 import json
+from contextlib import closing, redirect_stdout
 from operator import itemgetter
 
 import pytest
@@ -8,10 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.commands import live
+from cluster.commands.options import Invocation, Output
 from cluster.config.clusterfile import render_cluster_file
 from cluster.local import admin
 from cluster.local.admin import NoAnswer, Unreachable
-from cluster.local.processes import lines_behind
+from cluster.local.logfiles import LogFile
 from kvnode.admin.events import EventRing
 from kvnode.views.nodes import LogLine
 from tests.unit.test_commands import SETTINGS, stele
@@ -19,18 +22,71 @@ from tests.unit.test_commands import SETTINGS, stele
 NODES = SETTINGS.node
 
 
-def test_lines_are_followed_through_rotation(tmp_path):
-    """And shown when they are complete."""
+ROTATIONS = ("rename", "rename and create", "rename and delete", "copytruncate")
+
+
+@given(st.lists(st.tuples(st.sampled_from(ROTATIONS), *[st.integers(0, 3)] * 3), max_size=4))
+def test_follow_shows_every_line_once_across_rotations(tmp_path_factory, rotations):
+    """Lines are written before the rotation, before the process reopens its log, and after."""
+    var = tmp_path_factory.mktemp("var")
+    (var / "cluster.toml").write_text(render_cluster_file(SETTINGS))
+    (var / "log").mkdir()
+    path, written = var / "log/a1.log", []
+
+    def write(log, count):
+        for _ in range(count):
+            written.append(f"line {len(written)}")
+            log.write(f"{written[-1]}\n".encode())
+
+    def rotate(poll, _):
+        log = path.open("ab", buffering=0)
+        for number, (kind, before, between, after) in enumerate(rotations):
+            write(log, before)
+            if kind == "copytruncate":
+                # Lines that were not read before the truncation exist only in the copy.
+                poll()
+                log.truncate(0)
+            else:
+                old = path.rename(f"{path}.{number}")
+                if kind == "rename and create":
+                    path.touch()
+                if between % 2:
+                    poll()
+                write(log, between)
+                log.close()
+                log = path.open("ab", buffering=0)
+                if kind == "rename and delete":
+                    old.unlink()
+            write(log, after)
+            poll()
+        log.close()
+
+    path.touch()
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as shown:
+        patch.setattr(live, "watch", rotate)
+        live.show_logs(Invocation(var, Output.JSON), ["a1"], follow=True)
+    assert [json.loads(line)["text"] for line in shown.getvalue().splitlines()] == written
+
+
+def test_follow_waits_for_the_end_of_a_line(tmp_path):
     path = tmp_path / "a1.log"
     path.write_text("1\n2\n3")
-    assert lines_behind(path, 2) == (["2", "3"], 5)
-    lines, place = lines_behind(path, 2, whole=True)
-    assert (lines, place) == (["2"], 4)
-    with path.open("a") as log:
-        log.write("0\n")
-    assert lines_behind(path, place, whole=True) == (["30"], 7)
-    path.write_text("4\n")
-    assert lines_behind(path, 7, whole=True) == (["4"], 2)
+    with closing(LogFile(path)) as file, path.open("ab", buffering=0) as log:
+        assert file.tail(1) == ["2"]
+        log.write(b"0\n4")
+        assert file.read_new() == ["30"]
+        log.truncate(0)
+        log.write(b"5\n")
+        assert file.read_new() == ["4", "5"]
+
+
+def test_logs_shows_the_requested_number_of_long_lines(tmp_path, capsys):
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
+    (tmp_path / "log").mkdir()
+    lines = [f"{number}" * 40_000 for number in range(5)]
+    (tmp_path / "log/a1.log").write_text("\n".join(lines))
+    shown, _ = stele(capsys, "logs", "a1", "-n", "3", "-o", "json", "--var", str(tmp_path))
+    assert [json.loads(line)["text"] for line in shown.splitlines()] == lines[2:]
 
 
 def test_logs_are_shown_by_time_and_what_is_no_event_stays_with_the_one_before(tmp_path, capsys):

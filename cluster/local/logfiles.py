@@ -1,0 +1,117 @@
+"""Reads the end of a log file, and follows it through rotation.
+
+Rules
+-----
+1. Only the end of a log is read, however long the file is.
+2. A line is returned once it is complete, or once nothing more can be appended to it.
+3. After a rename, a process keeps writing to the old file until it gets its signal, even if a new
+   file exists already. So the old file is followed too, until it is deleted or rotated again.
+4. After ``copytruncate`` the file is read from its start. It may have grown past the old offset by
+   then, so truncation is detected by the bytes before that offset and not by the file's size.
+"""
+
+import os
+from pathlib import Path
+from typing import Final
+
+_BLOCK_BYTES: Final = 65_536
+#: How many bytes are compared for rule 4. They span at least one timestamp of a typical log.
+_COMPARED_BYTES: Final = 4_096
+
+
+class _OpenFile:
+    """One inode of a log, and how far it has been read."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = path.open("rb", buffering=0)
+        self._last_read = b""
+        self._partial_line = b""
+
+    def close(self) -> None:
+        self._file.close()
+
+    def stat(self) -> os.stat_result:
+        return os.fstat(self._file.fileno())
+
+    def seek_last_lines(self, count: int, start_min: int) -> None:
+        """Seek to an offset that at least ``count`` complete lines follow, or to ``start_min``."""
+        start, newlines = self.stat().st_size, 0
+        start_min = start_min if start_min <= start else 0
+        while start > start_min and newlines <= count:
+            length = min(start - start_min, _BLOCK_BYTES)
+            start -= length
+            newlines += os.pread(self._file.fileno(), length, start).count(b"\n")
+        self._file.seek(start)
+
+    def read(self) -> list[str]:
+        """Return the lines that were completed since the last call."""
+        lines = []
+        start = self._file.tell() - len(self._last_read)
+        if os.pread(self._file.fileno(), len(self._last_read), start) != self._last_read:
+            lines = self.take_partial_line()
+            self._file.seek(0)
+            self._last_read = b""
+        added = self._file.readall()
+        self._last_read = (self._last_read + added[-_COMPARED_BYTES:])[-_COMPARED_BYTES:]
+        *complete, self._partial_line = (self._partial_line + added).split(b"\n")
+        return lines + [_decoded(line) for line in complete]
+
+    def take_partial_line(self) -> list[str]:
+        line, self._partial_line = self._partial_line, b""
+        return [_decoded(line)] if line else []
+
+
+class LogFile:
+    """A log that is read from its end and then followed. Raises OSError if it can't be opened."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._current = _OpenFile(path)
+        self._rotated: _OpenFile | None = None
+
+    def close(self) -> None:
+        self._current.close()
+        if self._rotated is not None:
+            self._rotated.close()
+
+    def tail(self, count: int, *, partial: bool = False, start_min: int = 0) -> list[str]:
+        """Return the last ``count`` lines. Call it once, before ``read_new``.
+
+        Args:
+            partial: Include a last line without a line break, as a killed process may leave.
+            start_min: Ignore the bytes before this offset, unless the file is shorter than that.
+        """
+        self._current.seek_last_lines(count, start_min)
+        lines = self._current.read()
+        if partial:
+            lines += self._current.take_partial_line()
+        return lines[max(0, len(lines) - count) :]
+
+    def read_new(self) -> list[str]:
+        """Return the lines that were written since the last call, oldest first."""
+        lines = []
+        replacement = self._open_replacement()
+        if self._rotated is not None:
+            is_finished = replacement is not None or self._rotated.stat().st_nlink == 0
+            lines += self._rotated.read()
+            if is_finished:
+                lines += self._rotated.take_partial_line()
+                self._rotated.close()
+                self._rotated = None
+        if replacement is not None:
+            lines += self._current.read()
+            self._rotated, self._current = self._current, replacement
+        return lines + self._current.read()
+
+    def _open_replacement(self) -> _OpenFile | None:
+        """Open the file that has replaced the current one under its name, if there is one."""
+        try:
+            is_same = os.path.samestat(self._path.stat(), self._current.stat())
+            return None if is_same else _OpenFile(self._path)
+        except FileNotFoundError:
+            # The log was renamed, and its process has not created the new file yet.
+            return None
+
+
+def _decoded(line: bytes) -> str:
+    return line.decode(errors="replace").rstrip("\r")

@@ -15,7 +15,8 @@ Rules
 5. A document that is asked for by key is known by ``name_of(key)`` until an answer tells its id.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+import warnings
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -91,8 +92,9 @@ class Session:
         """Return the tokens that go with every request."""
         return Header(self._inherited)
 
-    def header(self, document_ids: Sequence[str]) -> str:
+    def header(self, document_ids: Iterable[str]) -> str:
         """Return the tokens to send with a request for these documents, as far as there is room."""
+        document_ids = tuple(document_ids)
         if len(document_ids) == 1 and not self._inherited:
             tokens = self.known(document_ids[0])
             if len(tokens) < 2:
@@ -105,6 +107,19 @@ class Session:
                 # Of many answers that came at once, the latest say most.
                 tokens = tokens[1:]
         return str(header)
+
+    def has_room_for(self, document_ids: Iterable[str]) -> bool:
+        """Whether the tokens for all these documents fit into one request.
+
+        Deprecated: the client splits bulk requests by itself, so programs need not check this.
+        """
+        warnings.warn(
+            "Session.has_room_for is deprecated: the client splits bulk requests by itself",
+            DeprecationWarning,
+            stacklevel=2,
+        )
+        known = [token for document_id in document_ids for token in self.known(document_id)]
+        return Header(()).add([*self._inherited, *known])
 
     def known(self, document_id: str) -> tuple[str, ...]:
         return self._tokens.get(self._ids.get(document_id, document_id), ())

@@ -12,6 +12,7 @@ Rules
 
 import hashlib
 import re
+from collections.abc import Collection
 from typing import ClassVar, Final, NamedTuple
 
 import msgspec
@@ -21,6 +22,10 @@ from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX, is_key
 from docservice.client.wire import CONTENT_BYTES_MAX
 
 FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
+#: Other names for fields, as dumps of key-value stores have them.
+ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
+#: Some stores call the time of expiry "ttl". As a duration, this would be more than 31 years.
+_UNIX_TIME_MIN: Final = 10**9
 _WHOLE_NUMBER: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
@@ -74,7 +79,7 @@ class Duplicate(msgspec.Struct, frozen=True, gc=False):
 
 
 class Skipped(msgspec.Struct, frozen=True, gc=False):
-    """Lines that hold no documents in their format, such as a title above a table."""
+    """A part of a file that is not loaded, such as a title above a table, or a column."""
 
     place: Place
     what: str
@@ -95,7 +100,13 @@ def key_of(content: bytes, ttl_seconds: int | None, earlier: int = 0) -> str:
 
 
 def document(
-    place: Place, content: bytes, key: object = None, ttl: object = None, *, raw: bool = False
+    place: Place,
+    content: bytes,
+    key: object = None,
+    ttl: object = None,
+    *,
+    raw: bool = False,
+    names: tuple[str, str] = ("idempotency_key", "ttl_seconds"),
 ) -> Document | Refusal:
     """A document, or a refusal if its content, key or time to live is not valid.
 
@@ -103,6 +114,7 @@ def document(
         content: The text in UTF-8; it may turn out to be no text.
         key: As it stands in the file; None: it is derived from the rest.
         raw: Whether the text has no escapes. Then a NUL shows that it is no text.
+        names: What the file calls the key and the TTL.
     """
     seconds = None if ttl is None else ttl_in(ttl)
     reason = ""
@@ -110,9 +122,9 @@ def document(
         reason = f"no text: byte {content.index(0) + 1} of it is NUL"
     elif key is not None and not is_key(key):
         allowed = f"text of 1 to {KEY_LENGTH_MAX} printable ASCII characters"
-        reason = _wrong("idempotency_key", key, allowed)
+        reason = _wrong(names[0], key, allowed)
     elif ttl is not None and seconds is None:
-        reason = _wrong("ttl_seconds", ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}")
+        reason = _wrong(names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}")
     elif len(content) > CONTENT_BYTES_MAX:
         reason = f"{len(content):,} bytes, more than {CONTENT_BYTES_MAX:,}"
     if reason:
@@ -122,6 +134,36 @@ def document(
     except UnicodeDecodeError as error:
         return Refusal(place, not_text(error.start))
     return Document(place, text, str(key) if key else key_of(content, seconds), seconds)
+
+
+class Columns(NamedTuple):
+    """Which columns of a table, or fields of an object, hold the parts of a document."""
+
+    key: str
+    ttl: str
+    #: The columns that are not stored.
+    ignored: list[str]
+
+    @classmethod
+    def among(cls, names: Collection[str], content: str) -> "Columns":
+        """Choose among ``names``. An alias counts unless the full name is there too."""
+        key, ttl = (
+            alias if alias in names and alias != content and field not in names else field
+            for alias, field in ALIASES.items()
+        )
+        return cls(key, ttl, [name for name in names if name not in (content, key, ttl)])
+
+    def document(
+        self, place: Place, content: bytes, key: object, ttl: object, *, raw: bool = False
+    ) -> Document | Refusal:
+        """Like ``document``, for the values of these columns."""
+        if self.ttl in ALIASES and (ttl_in(ttl) or 0) >= _UNIX_TIME_MIN:
+            return Refusal(
+                place,
+                f"{self.ttl} is {shown(ttl)}, which looks like a Unix time; convert it to the "
+                "seconds that remain, or name the column ttl_seconds if it is a duration",
+            )
+        return document(place, content, key, ttl, raw=raw, names=(self.key, self.ttl))
 
 
 def not_text(position: int) -> str:

@@ -27,7 +27,16 @@ from cluster.encodings import (
     recognise,
 )
 from cluster.loading import jsontexts, tables
-from cluster.loading.documents import FIELDS, Document, Item, Place, Refusal, Skipped, document
+from cluster.loading.documents import (
+    ALIASES,
+    FIELDS,
+    Document,
+    Item,
+    Place,
+    Refusal,
+    Skipped,
+    document,
+)
 from docservice.client.wire import CONTENT_BYTES_MAX
 
 
@@ -159,7 +168,8 @@ def _names_columns(begun: bytes) -> bool:
     """Whether the first line names at least two columns of documents, and nothing else."""
     first = begun.splitlines()[0].decode(errors="replace") if begun else ""
     named = [{*tables.names_in(first, separator)} for separator in tables.SEPARATORS]
-    return any("content" in names and len(names) > 1 and names <= {*FIELDS} for names in named)
+    known = {*FIELDS, *ALIASES}
+    return any("content" in names and len(names) > 1 and names <= known for names in named)
 
 
 def _is_separator(line: bytes) -> bool:

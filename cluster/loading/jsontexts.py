@@ -2,9 +2,10 @@
 
 Rules
 -----
-1. An object has the field ``content``, and may have ``idempotency_key`` and ``ttl_seconds``. An
-   object with another field, or with the same field twice, is refused: the value would be lost
-   without notice. If the user has named the field of the texts, others are left out.
+1. An object has the field ``content``, and may have ``idempotency_key`` (or ``key``) and
+   ``ttl_seconds`` (or ``ttl``). An object with another field, or with the same field twice, is
+   refused: the value would be lost without notice. If the user has named the field of the texts,
+   other fields are left out, and each is reported once for a file.
 2. Commas after objects, and a comma before a closing brace, are ignored. Before the first object,
    lines that begin with ``#`` or ``//`` are comments.
 3. Where each object has a line of its own, only a line that can't be read is left out. Elsewhere it
@@ -30,13 +31,24 @@ from cluster.encodings import (
     shown,
     whole_breaks,
 )
-from cluster.loading.documents import FIELDS, Document, Place, Refusal, document, not_text
+from cluster.loading.documents import (
+    FIELDS,
+    Columns,
+    Document,
+    Item,
+    Place,
+    Refusal,
+    Skipped,
+    not_text,
+)
 
 COMMENTS: Final = (b"#", b"//")
 _TOO_LONG: Final = f"longer than {ENTRY_BYTES_MAX:,} bytes, and a document has at most 2,048"
 #: So much is read to find the end of an object that is too long for a document.
 _OBJECT_MAX: Final = 4 * ENTRY_BYTES_MAX
 _EXCERPT: Final = 20
+#: How many ignored fields of a file are named. Each object may have fields of its own.
+_REPORTED_MAX: Final = 100
 _COMMENTS_FIRST: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
 _LAST_COMMA: Final = re.compile(r",\s*}")
 #: What may stand between objects. Files that were joined may have a byte-order mark there.
@@ -50,15 +62,13 @@ def is_whole_object(line: bytes) -> bool:
         return False
 
 
-def read_lines(
-    file: str, lines: Iterable[Line], field: str | None = None
-) -> Iterator[Document | Refusal]:
+def read_lines(file: str, lines: Iterable[Line], field: str | None = None) -> Iterator[Item]:
     """Read a document from each line.
 
     Args:
         field: The field of the texts, if the user has named it. Other fields are then ignored.
     """
-    begun = False
+    begun, reported = False, set[str]()
     for number, line in lines:
         text = line.strip().removeprefix(codecs.BOM_UTF8)
         if not text or (not begun and text.startswith(COMMENTS)):
@@ -76,17 +86,16 @@ def read_lines(
         except (ValueError, RecursionError) as error:
             yield Refusal(place, _what_is_malformed(error))
         else:
-            yield _document(place, found, field)
+            yield from _items(place, found, field, reported)
 
 
-def read_objects(
-    file: str, blocks: Iterable[bytes], field: str | None = None
-) -> Iterator[Document | Refusal]:
+def read_objects(file: str, blocks: Iterable[bytes], field: str | None = None) -> Iterator[Item]:
     """Read documents from objects that span lines, or share one. Raises Unreadable."""
     pieces = codecs.iterdecode(whole_breaks(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
     at = _end_of(_COMMENTS_FIRST, text, 0)
     line += count_breaks(text[:at])
+    reported: set[str] = set()
     while True:
         begin = _end_of(_BETWEEN, text, at)
         gap, why = text[at:begin], ""
@@ -106,7 +115,7 @@ def read_objects(
                 if at - begin > ENTRY_BYTES_MAX:
                     yield Refusal(place, f"the object is {_TOO_LONG}")
                 else:
-                    yield _document(place, found, field)
+                    yield from _items(place, found, field, reported)
                 line += count_breaks(text[begin:at])
                 continue
         # The rest of the object may be in the next piece.
@@ -163,14 +172,29 @@ def _what_is_malformed(error: Exception, begin: int = 0) -> str:
     return f"not valid JSON from character {error.pos - begin + 1} on, {shown(rest)}"
 
 
-def _document(place: Place, found: object, field: str | None) -> Document | Refusal:
-    """The document in a decoded value, or why it is none."""
+def _items(place: Place, found: object, field: str | None, reported: set[str]) -> Iterator[Item]:
+    """Yield the document in a decoded value, after the ignored fields that are not ``reported``."""
     if not isinstance(found, dict):
         reason = f'{shown(found)} stands where {{"content": "..."}} should'
         if isinstance(found, _Repeated):
             reason = f"the field {shown(found.field)} stands there twice; leave one of them out"
-        return Refusal(place, reason)
-    others = [name for name in found if name not in FIELDS]
+        yield Refusal(place, reason)
+        return
+    columns = Columns.among(found, field or "content")
+    item = _document(place, found, field, columns)
+    for name in columns.ignored if isinstance(item, Document) else ():
+        if name not in reported and len(reported) <= _REPORTED_MAX:
+            reported.add(name)
+            more = ", and perhaps others," * (len(reported) > _REPORTED_MAX)
+            yield Skipped(place, f"the field {shown(name)}{more} is not stored")
+    yield item
+
+
+def _document(
+    place: Place, found: dict[str, object], field: str | None, columns: Columns
+) -> Document | Refusal:
+    """The document in an object, or why it is none."""
+    others = columns.ignored
     if others and field is None:
         near = difflib.get_close_matches(others[0], FIELDS, n=1)
         meant = f"is {near[0]} meant?" if near else "type --column content to leave it out"
@@ -191,4 +215,4 @@ def _document(place: Place, found: object, field: str | None) -> Document | Refu
         if "\udc80" <= content[error.start] <= "\udcff":
             reason = not_text(len(content[: error.start].encode()))
         return Refusal(place, reason)
-    return document(place, encoded, found.get("idempotency_key"), found.get("ttl_seconds"))
+    return columns.document(place, encoded, found.get(columns.key), found.get(columns.ttl))

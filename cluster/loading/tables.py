@@ -2,9 +2,9 @@
 
 Rules
 -----
-1. A row must name the columns: ``content``, and perhaps ``idempotency_key`` and ``ttl_seconds``, in
-   any letter case. Rows above it are a title. A table without such a row is refused, because its
-   first text could be taken for the name of a column.
+1. A row must name the columns: ``content``, and perhaps ``idempotency_key`` (or ``key``) and
+   ``ttl_seconds`` (or ``ttl``), in any letter case. Rows above it are a title. A table without such
+   a row is refused, because its first text could be taken for the name of a column.
 2. The separator is the one that separates the cells of this row. For a single column it is the
    comma, or the tab if the name of the file says so.
 3. A row with more cells than columns is refused: one of its texts has the separator in it, and the
@@ -21,7 +21,16 @@ from typing import Final
 import msgspec
 
 from cluster.encodings import ENTRY_BYTES_MAX, Line, Unreadable, shown
-from cluster.loading.documents import FIELDS, Document, Item, Place, Refusal, Skipped, document
+from cluster.loading.documents import (
+    ALIASES,
+    FIELDS,
+    Columns,
+    Document,
+    Item,
+    Place,
+    Refusal,
+    Skipped,
+)
 
 SEPARATORS: Final = (",", ";", "\t", "|")
 TAB_FIRST: Final = ("\t", ",", ";", "|")
@@ -42,6 +51,10 @@ class Header(msgspec.Struct, frozen=True):
     #: A space follows each separator, and is no part of the cells.
     is_spaced: bool = False
 
+    @property
+    def columns(self) -> Columns:
+        return Columns.among([name for name in self.names if name], self.content)
+
 
 def find_header(
     lines: Sequence[bytes], separators: Sequence[str], column: str | None = None
@@ -50,7 +63,8 @@ def find_header(
 
     Args:
         separators: Those that the table may have. A table of one column has the first.
-        column: The column of the texts, if the user has named it. Others are then ignored.
+        column: The column of the texts, if the user has named it. Unknown columns are then
+            reported and ignored.
     """
     wanted = _name(column or "content")
     rows: list[Header] = []
@@ -66,7 +80,7 @@ def find_header(
                 rows.append(Header(number, separator, names, wanted, is_spaced))
     if not rows:
         raise Unreadable("it holds no row that names its columns")
-    known = {*FIELDS, wanted}
+    known = {*FIELDS, *ALIASES, wanted}
     # A comma in a text parts that one line. The separator parts most of them.
     parted = Counter(one.separator for one in rows if len(one.names) > 1)
     found = max(
@@ -113,6 +127,9 @@ def read_table(file: str, lines: Iterable[Line], header: Header) -> Iterator[Ite
     titles = [number for number, line in enumerate(above, 1) if line.strip(b'\r\n\t ,;|"')]
     if titles and not _announced(above[titles[0] - 1].decode(errors="replace").strip()):
         yield Skipped(Place(file, titles[0]), "it stands above the names of the columns")
+    columns = header.columns
+    for name in columns.ignored:
+        yield Skipped(Place(file, header.line), f"the column {shown(name)} is not stored")
     begins, length = 0, 0
 
     def feed() -> Iterator[str]:
@@ -143,10 +160,10 @@ def read_table(file: str, lines: Iterable[Line], header: Header) -> Iterator[Ite
                 begins,
             ) from None
         if any(cell.strip() for cell in cells):
-            yield _row(Place(file, begins), cells, header)
+            yield _row(Place(file, begins), cells, header, columns)
 
 
-def _row(place: Place, cells: list[str], header: Header) -> Document | Refusal:
+def _row(place: Place, cells: list[str], header: Header, columns: Columns) -> Document | Refusal:
     names, beyond = header.names, cells[len(header.names) :]
     by_name = dict(zip(names, cells, strict=False))
     content = by_name.get(header.content, "")
@@ -162,9 +179,9 @@ def _row(place: Place, cells: list[str], header: Header) -> Document | Refusal:
         reason = "a space stands before the quote that opens a text; take it out"
     if reason:
         return Refusal(place, reason)
-    key = by_name.get("idempotency_key") or None
-    ttl = by_name.get("ttl_seconds", "").strip() or None
-    return document(place, content.encode(errors="surrogateescape"), key, ttl, raw=True)
+    key = by_name.get(columns.key) or None
+    ttl = by_name.get(columns.ttl, "").strip() or None
+    return columns.document(place, content.encode(errors="surrogateescape"), key, ttl, raw=True)
 
 
 def _too_many_cells(count: int, columns: int, separator: str) -> str:
@@ -176,11 +193,10 @@ def _too_many_cells(count: int, columns: int, separator: str) -> str:
 
 
 def _check_names(header: Header, *, is_asked_for: bool) -> None:
-    names = [name for name in header.names if name]
-    for name in (header.content, *FIELDS):
-        if names.count(name) > 1:
+    key, ttl, others = header.columns
+    for name in (header.content, *FIELDS, key, ttl):
+        if header.names.count(name) > 1:
             raise Unreadable(f"two columns are called {name}", header.line)
-    others = [name for name in names if name not in (*FIELDS, header.content)]
     if others and not is_asked_for:
         raise Unreadable(
             f"nothing but {', '.join(FIELDS)} can be stored, and there is a column "

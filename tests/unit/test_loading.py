@@ -365,12 +365,57 @@ MESSAGES = [{"id": 7, "text": "hi", "by": {"text": "ann"}}, {"text": "ho", "ttl_
 )
 def test_texts_are_taken_from_the_field_that_the_user_names(content):
     """As from a column of a table; without its name the refusal says what to type."""
-    first, second = _read(content, "a.json", column="text")
+    *ignored, first, second = _read(content, "a.json", column="text")
+    assert [item.what for item in ignored] == [
+        'the field "id" is not stored',
+        'the field "by" is not stored',
+    ]
     assert (first.content, second.content, second.ttl_seconds) == ("hi", "ho", 60)
     reason = 'there is no field content; there are: "id", "text", "by". Type --column NAME'
     assert reason in str(_read(content, "a.json")[0])
     assert 'there is no field body; there are: "id"' in str(_read(content, column="body")[0])
     assert "type --column content to leave it out" in _reason(_read('{"content": "a", "by": 1}'))
+
+
+def _dump(name, columns, *rows):
+    if name.endswith(".csv"):
+        return "".join(",".join(map(str, row)) + "\n" for row in (columns.split(), *rows))
+    objects = [dict(zip(columns.split(), row, strict=True)) for row in rows]
+    return json.dumps(objects) if name.endswith(".json") else "\n".join(map(json.dumps, objects))
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.json", "a.jsonl"])
+class TestKeyValueDumps:
+    @pytest.mark.parametrize("column", ["value", None])
+    def test_keys_and_ttls_are_loaded(self, name, column):
+        """Regression: they were dropped silently, and equal values became one document."""
+        rows = [("session:ann", "active", 3600), ("session:bob", "active", 60)]
+        items = _read(_dump(name, f"key {column or 'content'} ttl", *rows), name, column=column)
+        assert [(item.idempotency_key, item.content, item.ttl_seconds) for item in items] == rows
+
+    def test_each_ignored_column_is_named_once(self, name):
+        rows = [("k1", "a", "text", "x", 5), ("k2", "b", "text", "y", 5)]
+        dump = _dump(name, "idempotency_key key value content expires", *rows)
+        *ignored, first, second = _read(dump, name, column="value")
+        assert [item.what.split('"')[1] for item in ignored] == ["key", "content", "expires"]
+        assert (first.idempotency_key, second.idempotency_key) == ("k1", "k2")
+
+    def test_the_key_column_can_be_the_content(self, name):
+        [item] = _read(_dump(name, "key ttl", ("C major", 5)), name, column="key")
+        assert (item.content, item.idempotency_key) == ("C major", key_of(b"C major", 5))
+
+    @pytest.mark.parametrize(("ttl", "why"), [(1_800_000_000, "Unix time"), (-1, "whole number")])
+    def test_a_ttl_that_is_no_duration_is_rejected(self, name, ttl, why):
+        reason = _reason(_read(_dump(name, "key value ttl", ("k", "v", ttl)), name, column="value"))
+        assert ": ttl is " in reason
+        assert why in reason
+
+
+def test_the_number_of_reported_fields_is_limited():
+    dump = "".join(f'{{"content": "{number}", "f{number}": 0}}\n' for number in range(300))
+    ignored = [item for item in _read(dump, column="content") if isinstance(item, Skipped)]
+    assert len(ignored) == 101
+    assert "and perhaps others" in ignored[-1].what
 
 
 def test_equal_texts_are_kept_apart_on_request():

@@ -27,7 +27,7 @@ from msgspec import UNSET
 
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.cluster import BEHIND_S, NodeState, NodeView, Pair, gone_regions, region_pairs
-from kvnode.views.layout import LayoutView, moved
+from kvnode.views.layout import LayoutView, copies_in_one_zone, moved
 from kvnode.views.nodes import NodeStatus
 from kvnode.views.words import Finding, Severity, counted, found
 
@@ -77,6 +77,7 @@ def diagnose(
         *_nodes(views, stuck),
         *region_findings(settings, views),
         *layout_findings(views),
+        *_zones(settings, views),
         *_hints(views),
         # A cluster on this host alone is for trying things out.
         *_backups(views if settings.secure else []),
@@ -140,6 +141,25 @@ def _hints(views: Sequence[NodeView]) -> Iterator[Finding]:
             kept.setdefault(target, {})[view.node.id] = held.count
     for target, by_keeper in kept.items():
         yield found("hints", target, count=sum(by_keeper.values()), others=list(by_keeper))
+
+
+def _zones(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
+    """Find regions in which the loss of one zone leaves documents without a majority of copies.
+
+    A region with a single zone does not use zones, and is not reported.
+    """
+    outside = {view.node.id for view in views if view.state is NodeState.OUTSIDE}
+    nodes = {node.id: node for node in (*settings.node, *(view.node for view in views))}
+    members = [node for node in nodes.values() if node.id not in outside]
+    for region in settings.region_names:
+        node_zones = [node.zone for node in members if node.region == region]
+        zones = sorted(set(node_zones))
+        if len(zones) < 2 or region in gone_regions(views):
+            continue
+        copies = min(settings.replication.copies, len(node_zones))
+        shared = copies_in_one_zone(len(zones), copies)
+        if shared > 1 and 2 * shared >= copies:
+            yield found("zones", f"region {region}", zones=zones, count=shared, copies=copies)
 
 
 def _backups(views: Sequence[NodeView]) -> Iterator[Finding]:

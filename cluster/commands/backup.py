@@ -28,6 +28,7 @@ from cluster.commands.options import Invocation, bars, console, note
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
 from cluster.local import admin
 from cluster.local.launch import say
+from cluster.local.vardir import shown_path
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import backup_entry
 from kvnode.views.words import moment, size
@@ -171,7 +172,7 @@ def _tell(call: Invocation, taken: Taken, target: str, began_s: float) -> None:
         note(
             f"stele: {layer.lost:,} documents are gone from the cluster, and nobody has deleted "
             "them; were its disks put back from old copies? The backup keeps them, and "
-            f"`stele restore {target}` brings them back."
+            f"`stele restore {shown_path(Path(target))}` brings them back."
         )
     if incomplete or layer.lost:
         raise typer.Exit(EXIT_DEGRADED)
@@ -220,7 +221,7 @@ def _verify(call: Invocation, directory: Path, *, live: bool) -> None:
     elif compared and compared.lost:
         wrong = (
             f"the cluster lacks {compared.lost:,} documents that were not deleted there; "
-            f"`stele restore {directory}` brings them back"
+            f"`stele restore {shown_path(directory)}` brings them back"
         )
     if wrong:
         note(f"stele: {wrong}.")

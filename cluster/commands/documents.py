@@ -33,6 +33,7 @@ from cluster.commands.options import (
     TenantOption,
     VarOption,
     note,
+    path,
     print_json,
 )
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
@@ -147,7 +148,7 @@ class Access(Invocation):
 def put(
     call: Access,
     file: Annotated[
-        Path | None, typer.Argument(metavar="[FILE]", help="Standard input otherwise.")
+        Path | None, typer.Argument(metavar="[FILE]", help="Standard input otherwise.", parser=path)
     ] = None,
     encoding: EncodingOption = None,
     empty: Annotated[bool, typer.Option("--empty", help="An empty document is meant.")] = False,

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Annotated, Final, TypeVar
 
 import typer
+from msgspec.structs import replace
 
 from cluster.commands.options import (
     AllOption,
@@ -42,6 +43,7 @@ from kvnode.views.layout import (
     in_words,
     moved,
     unrelieved,
+    zone_warning,
 )
 from kvnode.views.nodes import JobView, RegionsView
 from kvnode.views.words import duration, listed
@@ -143,6 +145,7 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
     ]
     if why := unrelieved(view):
         said.append(f"{why}: `stele layout stage --add NODE --zone ZONE`")
+    _warn_about_zones(call, view.nodes)
     call.finish(view, table, *said)
 
 
@@ -150,6 +153,7 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
     """Begin the staged change, and watch it. It goes on to its end, even if nodes are restarted."""
     first = _where_staged(call.settings, region)
     view = order(first, "layout/plan", PlanView)
+    _warn_about_zones(call, view.nodes)
     order(first, "layout/commit", JobView, {"epoch": view.epoch})
     call.say(f"region {view.region}: {_extent(view)} move")
     _end(call, view.region, view.epoch, wait=wait)
@@ -181,7 +185,9 @@ def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None
         if its.leaving:
             call.say(f"{node} is leaving region {region} already")
         else:
+            staying = [member for member in view.own.members if member is not its]
             first = jobs.first_member(settings, region)
+            _warn_about_zones(call, [replace(its, leaving=True), *staying])
             job = order(first, f"nodes/{node}/leave", JobView)
             call.say(f"{node} leaves region {region}: {job.total} replicas move")
         _end(call, region, view.own.epoch, wait=wait)
@@ -193,6 +199,11 @@ def forget(call: Invocation, nodes: NodesArgument) -> None:
     """Take stopped nodes out of the cluster file. They have left, or never joined."""
     changes.forget(call.var, nodes, call.screen)
     print_state(call)
+
+
+def _warn_about_zones(call: Invocation, members: Sequence[MemberShare]) -> None:
+    if warning := zone_warning(members, call.settings.replication.copies):
+        note(warning)
 
 
 def _end(call: Invocation, region: str, epoch: int, *, wait: bool) -> None:

@@ -17,7 +17,7 @@ from typing import Annotated, Final
 import typer
 
 from cluster.commands.documents import client_options, how, reached
-from cluster.commands.options import EncodingOption, Invocation, TenantOption, bars, note
+from cluster.commands.options import EncodingOption, Invocation, TenantOption, bars, note, path
 from cluster.commands.restore import load_with_ids
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, Interrupted, UsageError, interruptible
 from cluster.loading import sending
@@ -49,7 +49,8 @@ SeparatorOption = Annotated[
     typer.Option(help="What parts the cells of a table, such as ';' or tab.", callback=_separator),
 ]
 ColumnOption = Annotated[
-    str | None, typer.Option(help="The column or field that has the texts. Others are left out.")
+    str | None,
+    typer.Option(help="Column or field with the content. Unknown ones are listed and ignored."),
 ]
 IdsOption = Annotated[
     Path | None,
@@ -65,7 +66,9 @@ def load(
     call: Invocation,
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE...", help="Files or directories; - is standard input."),
+        typer.Argument(
+            metavar="FILE...", help="Files or directories; - is standard input.", parser=path
+        ),
     ],
     url: Annotated[
         list[str] | None,
@@ -95,10 +98,10 @@ def load(
     """Load documents from files, and read everything back. Safe to repeat.
 
     JSON, one object a line or an array: {"content": "...", "idempotency_key": "...",
-    "ttl_seconds": 60}, the last two optional. CSV and TSV with columns of these names. Fortune
-    files: texts separated by lines of %. With --format text each file is a document, with --format
-    lines each line. All of them also compressed by gzip or zstd. Of a directory, files at any depth
-    are loaded; hidden ones are named and left out.
+    "ttl_seconds": 60}, the last two optional, and also accepted as "key" and "ttl". CSV and TSV
+    with columns of these names. Fortune files: texts separated by lines of %. With --format text
+    each file is a document, with --format lines each line. All of them also compressed by gzip or
+    zstd. Of a directory, files at any depth are loaded; hidden ones are named and left out.
 
     Exit code 0: all that the files hold is stored and was read back. 1: some of it is not, and is
     listed. 2: there was nothing to store, or an option is wrong.

@@ -6,6 +6,7 @@ gives it the options of that.
 
 import inspect
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -91,6 +92,20 @@ class Result:
             print_json(value)
         else:
             typer.echo(text.removesuffix("\n"))
+
+
+def path(typed: str) -> Path:
+    """Parse a path argument for which ``-`` means standard input or output.
+
+    ``Path`` shortens ``./-`` to ``-``, so a file of that name gets its absolute path. Help pages
+    show this function's name as the argument's type.
+    """
+    parsed = Path(typed)
+    if typed == "-":
+        return parsed
+    if os.path.exists(parsed) and not os.access(parsed, os.R_OK):  # noqa: PTH110 (never raises)
+        raise typer.BadParameter(f"Path {typed!r} is not readable.")
+    return parsed.absolute() if parsed == Path("-") else parsed
 
 
 def _meant(context: typer.Context, var: Path) -> Path:

@@ -19,7 +19,7 @@ from cluster.backup.nodes import Nodes, ask_about
 from cluster.backup.reading import Backup, open_backup, unpack
 from cluster.backup.restoring import Item, RestoreError, Sending, items
 from cluster.commands.backup import TEMPORARY, now_ms, run, tell_doubts, until, vouched, writing
-from cluster.commands.options import Invocation, bars, console, note
+from cluster.commands.options import Invocation, bars, console, note, path
 from cluster.encodings import Unreadable
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
 from cluster.loading.files import Source
@@ -58,7 +58,9 @@ def restore(
     call: Invocation,
     source: Annotated[
         Path,
-        typer.Argument(metavar="SOURCE", help="A directory or a tar file; - is standard input."),
+        typer.Argument(
+            metavar="SOURCE", help="A directory or a tar file; - is standard input.", parser=path
+        ),
     ],
     gently: Annotated[
         bool, typer.Option("--gently", help="Leave most of the nodes' time to clients.")
@@ -214,11 +216,16 @@ def _tell(call: Invocation, total: Restored, began_s: float, *more: str, **vouch
 def export(
     call: Invocation,
     target: Annotated[
-        Path, typer.Argument(metavar="TARGET", help="A new file or directory; - standard output.")
+        Path,
+        typer.Argument(
+            metavar="TARGET", help="A new file or directory; - standard output.", parser=path
+        ),
     ],
     source: Annotated[
         Path | None,
-        typer.Option("--from", metavar="BACKUP", help="A backup, in place of the cluster."),
+        typer.Option(
+            "--from", metavar="BACKUP", help="A backup, in place of the cluster.", parser=path
+        ),
     ] = None,
     form: Annotated[
         Form | None, typer.Option("--format", help="Where TARGET does not end with it.")

@@ -121,11 +121,12 @@ def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) 
     paths = list(paths)
     found: dict[Path, Source] = {}
     for path in paths:
-        place = path.resolve()
+        stream = standard_input if str(path) == STANDARD_INPUT else None
+        place = path.resolve() if stream is None else path
         if place in found:
             continue
-        if str(path) == STANDARD_INPUT and standard_input is not None:
-            found[place] = kept("standard input", standard_input)
+        if stream is not None:
+            found[place] = kept("standard input", stream)
         elif not path.exists():
             raise SourceError(f"{path} does not exist.")
         elif path.is_dir():

@@ -199,6 +199,28 @@ def unrelieved(view: PlanView) -> str:
     )
 
 
+def copies_in_one_zone(zone_count: int, copies: int) -> int:
+    """Return how many copies of a document must share a zone, at least."""
+    return -(-copies // zone_count)
+
+
+def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
+    """Warn if the leaving members make more copies share a zone than before. Else empty."""
+    before = dict.fromkeys(member.zone for member in members if not member.joining)
+    after = dict.fromkeys(member.zone for member in members if not member.leaving)
+    if not after:
+        return ""
+    shared = copies_in_one_zone(len(after), copies)
+    if shared <= copies_in_one_zone(len(before), copies):
+        return ""
+    emptied = [zone for zone in before if zone not in after]
+    return (
+        f"warning: zone{'s' * (len(emptied) > 1)} {listed(emptied)} will have no nodes, so "
+        f"{shared} of the {copies} copies of each document will share a zone and can fail "
+        f"together. Add a node in zone {emptied[0]} to separate them again."
+    )
+
+
 def moved(views: Sequence[LayoutView]) -> int:
     """Replicas that are in their new places, including those filled in the present step."""
     newest = max(views, key=lambda view: view.own.epoch)

@@ -353,6 +353,9 @@ note region-gone: was given up: nothing waits for it
     region back {region}` when it has nodes again
 note layout: is moving {left} of {count:replica}: {phase}
   > wait: it goes on by itself; `stele layout --watch` shows how far it is
+note zones: has nodes only in zones {zones}, so {count} of the {copies} copies of each document
+    share a zone, and an outage of that zone leaves no majority
+  > add a node in another zone; `stele layout` lists the zones
 warning layout-waits: changes its owners no further: {names} must take part
   > `stele start {names:typed}`, or `stele replace {names:typed}` if the disk is lost
 warning layout-stuck: has changed its owners no further for {for_s:duration}: {slowest} has {left}

@@ -27,6 +27,7 @@ from cluster.local.admin import NoAnswer
 from cluster.local.survey import ClusterState, judge, look
 from cluster.local.vardir import VarDirectory
 from docservice.client import errors
+from kvnode.views.backup import Line
 from kvnode.views.cluster import NodeState, NodeView, answered
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
 from kvnode.views.nodes import MemberView
@@ -368,3 +369,57 @@ def test_the_commands_on_the_pages_exist():
             if command is None or (its and second and second not in its):
                 unknown.add(f"{name} {second}".strip())
     assert unknown == set()
+
+
+def test_a_file_named_dash_is_not_a_standard_stream(capsys, tmp_path, monkeypatch):
+    """Regression: ``./-`` was shortened to ``-``."""
+    monkeypatch.chdir(tmp_path)
+    line = Line(id="01890a5d-ac96-774b-bcce-b302099a8057", content="from the file", created_at_ms=1)
+    write_backup(tmp_path / "-", [line])
+    exported, _ = stele(capsys, "export", "-", "--from", "./-")
+    assert json.loads(exported)["content"] == "from the file"
+
+    (tmp_path / "-").rename("backup")
+    assert stele(capsys, "export", "./-", "--from", "backup", "--format", "jsonl")[0] == ""
+    assert Path("-").read_text() == exported
+
+    loaded, _ = stele(capsys, "load", "--dry-run", "./-", "-", content=b'{"content": "piped"}')
+    contents = [json.loads(row)["content"] for row in loaded.splitlines()]
+    assert contents == ["from the file", "piped"]
+
+    Path("-").write_bytes(b"")
+    assert f"{tmp_path}/- is empty" in stele(capsys, "put", "./-", content=b"x", exit_code=2)[1]
+
+
+def test_restore_reads_a_backup_named_dash(capsys, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("cluster.toml").write_text(render_cluster_file(SETTINGS))
+    Path("-").mkdir()
+    monkeypatch.setattr("cluster.commands.restore.first_answer", lambda *_: None)
+    _, error = stele(capsys, "restore", "./-", "--var", ".", exit_code=2)
+    assert f"{tmp_path}/-" in error
+    assert "no manifest.json" in error
+
+
+@pytest.mark.parametrize(("leaving", "is_warned"), [("a2", True), ("a4", False)])
+def test_leave_warns_before_a_zone_loses_its_last_node(
+    capsys, tmp_path, monkeypatch, leaving, is_warned
+):
+    settings = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
+    (tmp_path / "cluster.toml").write_text(render_cluster_file(settings))
+    members = [MemberShare(node.id, node.zone, 1.0, 4, 4) for node in settings.node]
+    regions = {"a": RegionLayout("a", 1, "stable", "stable", 0, members)}
+    view = LayoutView("a1", "a", "a1", "", regions, 0, 0.0, 0, 0, {}, [], [], 0.0)
+    printed_before = []
+
+    def order(*_):
+        printed_before.append(capsys.readouterr().err)
+        return SimpleNamespace(total=4)
+
+    monkeypatch.setattr("cluster.hosts.members.given_up", lambda _: [])
+    monkeypatch.setattr(jobs, "look", lambda *_: view)
+    monkeypatch.setattr(jobs, "first_member", lambda *_: settings.node[0])
+    monkeypatch.setattr("cluster.commands.layout.order", order)
+    stele(capsys, "leave", leaving, "--no-wait", "--var", str(tmp_path))
+    [warning] = printed_before
+    assert ("zone z2 will have no nodes" in warning) == is_warned == bool(warning)

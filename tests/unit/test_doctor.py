@@ -1,6 +1,7 @@
 """What is found in a cluster: nothing in a sound one, and each fault once, by its code."""
 
 import re
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,7 +15,7 @@ from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
 from kvnode.views.cluster import NodeState, NodeView, answered
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
 from kvnode.views.nodes import DrainState, HintsKept, MemberView, RegionSeen
-from kvnode.views.words import Severity, found
+from kvnode.views.words import Severity, found, worded
 from tests.support.statuses import status_of
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
@@ -349,3 +350,38 @@ def test_a_node_that_does_not_know_the_identity_provider_is_named():
     elsewhere = replace(AUTH, jwks="/etc/keys.json")
     other = replace(WHOLE, auth=elsewhere, http=HttpSettings(connections_max=9))
     assert list(settings_findings({"a1": tables(WHOLE), "a2": tables(other)})) == []
+
+
+@pytest.mark.parametrize(
+    ("zones", "copies", "shared"),
+    [
+        ("z1 z3 z1", 3, 2),
+        ("z1 z2 z1 z2", 3, 2),
+        ("z1 z2 z1 z2 z1", 5, 3),
+        ("z1 z2 z3 z1", 3, None),
+        ("z1 z2 z3 z1 z2", 5, None),
+        ("z1 z1 z1", 3, None),
+        ("z1 z2", 3, None),
+    ],
+)
+def test_reports_a_zone_that_holds_a_majority_of_copies(zones, copies, shared):
+    nodes = [
+        replace(SETTINGS.node[0], id=f"a{number}", zone=zone)
+        for number, zone in enumerate(zones.split(), 1)
+    ]
+    replication = replace(SETTINGS.replication, copies=copies)
+    settings = SimpleNamespace(
+        node=nodes, replication=replication, region_names=["a"], secure=False
+    )
+    assert [(finding.code, finding.values["count"]) for finding in diagnose(settings, [])] == (
+        [("zones", shared)] if shared else []
+    )
+
+
+def test_a_node_that_has_left_does_not_count_for_its_zone():
+    settings = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
+    views = sound(settings)
+    assert codes(views, settings) == []
+    views["a2"] = NodeView(views["a2"].node, NodeState.OUTSIDE, views["a2"].status, None)
+    [finding] = findings(views, settings)
+    assert "only in zones z1, z3, so 2 of the 3 copies" in str(worded(finding))

@@ -202,7 +202,10 @@ def rm(
     ] = None,
     key: KeyOption = None,
 ) -> None:
-    """Delete documents. It is no error if one is unknown or deleted already."""
+    """Delete documents. It is no error if one is unknown or deleted already.
+
+    Deleting a key that was never used blocks that key for 30 days.
+    """
     _check_one_given(documents, key)
     with _telling("the same command may be repeated"):
         deletes = {one: about("delete", one) for one in documents or []}

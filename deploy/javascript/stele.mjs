@@ -1,113 +1,679 @@
-// Stele's documents from JavaScript: Node 20 or newer, and browsers. Copy this file into a project.
+// A Stele client for Node 20 or newer, and for browsers. Copy this file into a project.
 //
 //     import { Stele } from "./stele.mjs";
 //     const stele = new Stele("http://127.0.0.1:8080", { token: process.env.TOKEN });
 //     const { id } = await stele.create("text", { key: "order 17", ttlSeconds: 3600 });
 //     const { content } = await stele.get({ key: "order 17" }); // or { id }
-//     await stele.delete({ id });
+//     await stele.delete({ id }, { ifMatch: "*" });
+//
+// It follows the rules of the Python client. A wrong type or an unknown option is a TypeError, and
+// nothing is sent. Every other failure is a SteleError. Retries are safe, because every create has
+// an idempotency key, and they end by the deadline.
 //
 // In a secure cluster, Node needs NODE_EXTRA_CA_CERTS=ca.crt, the certificate of its authority.
-// Connections are kept open by fetch. A page of another origin needs the setting http.cors_origins.
+// A page of another origin needs the setting http.cors_origins.
 
-/** An answer of the server that is no success. `code` says which: "not-found", "deleted", ... */
+const CONTENT_BYTES_MAX = 2048;
+const KEY_BYTES_MAX = 255;
+const TTL_SECONDS_MAX = 100 * 366 * 24 * 3600;
+const CONSISTENCIES = ["one", "two", "quorum", "all", "local_quorum", "each_quorum"];
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
+const PRINTABLE_ASCII = /^[ -~]+$/;
+const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
+// A document that a call has returned may be passed to get and delete as it is.
+const DOCUMENT_FIELDS = ["content", "status", "created_at", "delete_at", "checksum", "replayed"];
+
+const BACKOFF_MS_MIN = 50;
+const BACKOFF_MS_MAX = 2000;
+// Each request earns a tenth of a retry, so a cluster in trouble gets at most a tenth more load.
+const BUDGET_SHARE = 0.1;
+const BUDGET_MAX = 20;
+// The server gets this share of a try's time, so that its own timeout response arrives in time.
+const SERVER_SHARE = 0.9;
+// A try of a bulk request gets the time of a single request for each so many operations.
+const OPERATIONS_PER_TRY = 200;
+const TOKEN_RENEWAL_MS = 1000;
+// Timers overflow beyond this, and then fire at once.
+const TIMER_MS_MAX = 2 ** 31 - 1;
+
+/**
+ * A failed request. `code` is the server's problem code ("not-found", "deleted", ...), or
+ * "no-response", "untrusted" (a bad certificate) or "not-stele" (something else responded).
+ * `outcome` says whether the request took effect: "not_applied", "unknown" or "applied".
+ */
 export class SteleError extends Error {
-  constructor(problem) {
-    super(`${problem.title}: ${problem.detail}`);
-    Object.assign(this, problem);
+  constructor(problem, options = undefined) {
+    super(`${problem.title}: ${problem.detail}`, options);
+    Object.assign(this, { retryable: false, outcome: "unknown" }, problem);
     this.name = "SteleError";
   }
 }
 
 export class Stele {
-  #url; #token; #deadlineMs;
-  // What this client has seen. No later answer is older, from whichever server it comes.
-  #session = [];
+  #servers;
+  #token;
+  #deadlineMs;
+  #tryTimeoutMs;
+  #session = new Session();
+  #budget = BUDGET_MAX;
 
-  constructor(url, { token, deadlineMs = 10_000 } = {}) {
-    this.#url = new URL(url).href.replace(/\/+$/, "");
-    this.#token = token;
-    this.#deadlineMs = deadlineMs;
+  /**
+   * @param urls A server's URL, or a list of them. The next one is used when one fails.
+   * @param options
+   *   `token`: a token, or a function that gets one and is called again when it is rejected;
+   *   `deadlineMs`: the time for a call with all its retries (10,000);
+   *   `tryTimeoutMs`: the time for one try (2,000).
+   */
+  constructor(urls, options = {}) {
+    const {
+      token,
+      deadlineMs = 10_000,
+      tryTimeoutMs = 2000,
+    } = checkFields(options, "options", ["token", "deadlineMs", "tryTimeoutMs"]);
+    this.#servers = (Array.isArray(urls) ? urls : [urls]).map(parseServer);
+    if (!this.#servers.length) throw new TypeError("urls is empty; name at least one server");
+    // An unset environment variable is often an empty string.
+    this.#token = token == null || token === "" ? undefined : new Token(token);
+    if (this.#token && this.#servers.some((server) => server.basicAuth)) {
+      throw new TypeError("leave the user name out of the URL: a token says who you are");
+    }
+    this.#deadlineMs = checkDuration(deadlineMs, "deadlineMs");
+    this.#tryTimeoutMs = checkDuration(tryTimeoutMs, "tryTimeoutMs");
   }
 
-  /** Create a document. The same key gives the same document, however often it is created. */
-  async create(content, { key = randomKey(), ttlSeconds = null } = {}) {
-    const headers = { "Idempotency-Key": `"${key.replace(/["\\]/g, "\\$&")}"` };
-    return this.#ask("POST", "/documents", headers, { content, ttl_seconds: ttlSeconds });
+  /**
+   * Create a document. The same `key` gives the same document, however often it is created.
+   * Every method also takes the options `consistency`, `sloppy` and `signal` (an AbortSignal).
+   */
+  async create(content, options = {}) {
+    const { key, ttlSeconds } = checkFields(options, "options", [
+      "key",
+      "ttlSeconds",
+      ...CALL_OPTIONS,
+    ]);
+    const call = this.#newCall(options);
+    const operation = createOperation(content, key, ttlSeconds, "invalid-header");
+    const { idempotency_key, ttl_seconds } = operation;
+    const headers = { "Idempotency-Key": `"${idempotency_key.replace(/["\\]/g, "\\$&")}"` };
+    const body = { content, ttl_seconds };
+    const request = { method: "POST", path: "", headers, body, accepts: isCreated };
+    const response = await this.#request(call, request);
+    this.#session.record([[operation, response.value.id]], response);
+    return { ...response.value, replayed: response.headers.get("Idempotency-Replayed") === "true" };
   }
 
   /** Read a document: `{ id }` or `{ key }`. */
-  async get(name) {
-    return this.#ask("GET", pathOf(name));
+  async get(name, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
+    const operation = namedOperation("get", name, "invalid-query");
+    const response = await this.#request(call, { ...requestFor(operation), accepts: isDocument });
+    this.#session.record([[operation, response.value.id]], response);
+    return response.value;
   }
 
-  /** Delete a document for good, also if there is none. */
-  async delete(name) {
-    return this.#ask("DELETE", pathOf(name));
+  /**
+   * Delete a document for good. Deleting a key that was never used succeeds too, and blocks that
+   * key for 30 days. With `ifMatch`, a checksum or "*", only an existing document is deleted.
+   */
+  async delete(name, options = {}) {
+    const { ifMatch } = checkFields(options, "options", ["ifMatch", ...CALL_OPTIONS]);
+    const call = this.#newCall(options);
+    const headers = ifMatch == null ? {} : { "If-Match": entityTag(ifMatch) };
+    const operation = namedOperation("delete", name, "invalid-query");
+    const accepts = (_, reply) => reply.status === 204 || reply.headers.has("Stele-Acks");
+    const response = await this.#request(call, { ...requestFor(operation), headers, accepts });
+    const id = response.headers.get("Content-Location")?.split("/").pop();
+    this.#session.record([[operation, id]], response);
   }
 
-  /** Up to 1,000 operations like `{ op: "get", id }`. Each result has a status of its own. */
-  async bulk(operations) {
-    const keyed = operations.map((one) =>
-      one.op === "create" ? { ...one, idempotency_key: one.idempotency_key ?? randomKey() } : one);
-    return (await this.#ask("POST", "/documents/_bulk", {}, { operations: keyed })).results;
-  }
-
-  // Every request may be repeated, because creates have a key. No try begins after the deadline.
-  async #ask(method, path, more = {}, body = undefined) {
-    const end = Date.now() + this.#deadlineMs;
-    for (let pauseMs = 50; ; pauseMs *= 2) {
-      const sent = this.#session;
-      const headers = new Headers({ Accept: "application/json", ...more });
-      if (body) headers.set("Content-Type", "application/json");
-      if (this.#token) headers.set("Authorization", `Bearer ${this.#token}`);
-      if (sent.length) headers.set("Stele-Session", sent.join());
-      const signal = AbortSignal.timeout(this.#deadlineMs / 2);
-      let answer, text, error;
+  /**
+   * Run up to 1,000 operations like `{ op: "get", id }`, with the fields of the HTTP API. Each
+   * result has its own `status`, and a `problem` if it failed. Transient failures are retried.
+   */
+  async bulk(operations, options = {}) {
+    if (!Array.isArray(operations)) throw wrongType(operations, "operations", "an array");
+    const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
+    call.tryTimeoutMs *= Math.max(1, Math.ceil(operations.length / OPERATIONS_PER_TRY));
+    const checked = Array.from(operations, bulkOperation);
+    const results = checked.map((item) => (item instanceof SteleError ? failedResult(item) : null));
+    let pending = [...results.keys()].filter((index) => !results[index]);
+    const maybeApplied = new Set();
+    for (let retry = 0; pending.length; retry++) {
+      const sent = pending.map((index) => checked[index]);
+      let response;
       try {
-        const content = JSON.stringify(body);
-        answer = await fetch(this.#url + path, { method, headers, signal, body: content });
-        text = await answer.text();
+        response = await this.#request(call, bulkRequest(sent));
+      } catch (error) {
+        // After the first round, some operations have results that the caller must get.
+        if (!retry || !(error instanceof SteleError)) throw error;
+        for (const index of pending) results[index] = failedResult(error);
+        break;
+      }
+      const received = response.value.results;
+      const known = received.flatMap((result, at) =>
+        !result.problem || result.problem.code === "deleted"
+          ? [[sent[at], (result.document ?? result).id]]
+          : [],
+      );
+      this.#session.record(known, response);
+      pending.forEach((index, at) => (results[index] = received[at]));
+      pending = pending.filter(
+        (index) => results[index].problem && isTransient(results[index].problem),
+      );
+      for (const index of pending) {
+        if (response.maybeApplied || results[index].problem.outcome === "unknown")
+          maybeApplied.add(index);
+      }
+      if (pending.length && !(await this.#pause(call, retry, 0))) break;
+    }
+    for (const index of maybeApplied) {
+      const { problem } = results[index];
+      if (problem && !isConclusive(problem)) problem.outcome = "unknown";
+    }
+    return results;
+  }
+
+  #newCall({ consistency, sloppy, signal }) {
+    const query = [];
+    if (consistency != null) {
+      if (!CONSISTENCIES.includes(consistency)) {
+        throw new TypeError(`consistency must be one of: ${CONSISTENCIES.join(", ")}`);
+      }
+      query.push(`consistency=${consistency}`);
+    }
+    if (sloppy != null) {
+      if (typeof sloppy !== "boolean") throw wrongType(sloppy, "sloppy", "a boolean");
+      query.push(`sloppy=${sloppy}`);
+    }
+    if (signal != null && typeof signal.throwIfAborted !== "function") {
+      throw wrongType(signal, "signal", "an AbortSignal");
+    }
+    // Unlike Date.now, this clock does not jump.
+    const deadline = performance.now() + this.#deadlineMs;
+    return { query, signal, deadline, tryTimeoutMs: this.#tryTimeoutMs };
+  }
+
+  /** Send a request until it succeeds, fails for good, or runs out of time or retries. */
+  async #request(call, request) {
+    this.#budget = Math.min(this.#budget + BUDGET_SHARE, BUDGET_MAX);
+    const untrusted = new Set();
+    let maybeApplied = false,
+      previous;
+    for (let retry = 0; ; retry++) {
+      const server = this.#nextServer();
+      const restMs = server.restsUntil - performance.now();
+      if (restMs > 0 && server.restsUntil < call.deadline) await sleep(restMs, call.signal);
+      try {
+        return { ...(await this.#try(server, call, request)), maybeApplied };
       } catch (failure) {
-        error = failure; // No answer, or half of one.
+        if (!(failure instanceof SteleError)) throw failure;
+        maybeApplied ||= failure.outcome === "unknown";
+        if (failure.code === "untrusted") untrusted.add(server);
+        const isFinal = !isTransient(failure) || untrusted.size === this.#servers.length;
+        // If the deadline cut this try short, the previous error is more informative.
+        const isCutShort = failure.code === "no-response" && performance.now() >= call.deadline;
+        const error = (previous = isCutShort && previous ? previous : failure);
+        if (maybeApplied && !isConclusive(error)) error.outcome = "unknown";
+        if (isFinal) throw error;
+        this.#servers = [...this.#servers.filter((other) => other !== server), server];
+        if (!(await this.#pause(call, retry, this.#nextServer().restsUntil))) throw error;
       }
-      if (!error) {
-        this.#note(answer.headers.get("Stele-Session"), sent);
-        if (answer.ok) return text ? JSON.parse(text) : undefined;
-        error = errorOf(answer, text);
-        // The cluster was made anew, and knows nothing of what was seen.
-        if (error.code === "invalid-session") this.#session = [];
-        else if (!error.retryable) throw error;
-      }
-      const waitMs = Math.random() * pauseMs + 1000 * (answer?.headers.get("Retry-After") ?? 0);
-      if (Date.now() + waitMs >= end) throw error;
-      await new Promise((resolve) => setTimeout(resolve, waitMs));
     }
   }
 
-  // Requests that run at the same time each bring a token. Together they fit into a header.
-  #note(token, sent) {
-    if (!token) return;
-    let room = 7000;
-    this.#session = [token, ...this.#session.filter((one) => one !== token && !sent.includes(one))]
-      .filter((one) => (room -= one.length + 1) >= 0);
+  /** The first server that has not asked for a pause, or else the one whose pause ends first. */
+  #nextServer() {
+    const now = performance.now();
+    const readyAt = (server) => Math.max(server.restsUntil, now);
+    return this.#servers.reduce((best, server) =>
+      readyAt(server) < readyAt(best) ? server : best,
+    );
+  }
+
+  /** Back off before a retry, with full jitter. Returns false if time or budget is used up. */
+  async #pause(call, retry, notBefore) {
+    const backoffMs = Math.random() * Math.min(BACKOFF_MS_MIN * 2 ** retry, BACKOFF_MS_MAX);
+    const until = Math.max(performance.now() + backoffMs, notBefore);
+    if (until >= call.deadline || this.#budget < 1) return false;
+    this.#budget -= 1;
+    await sleep(until - performance.now(), call.signal);
+    return true;
+  }
+
+  /** Send a request to one server, and once more if it rejects a token that can be replaced. */
+  async #try(server, call, request) {
+    const authorization = (await this.#token?.header(call)) ?? server.basicAuth;
+    const sessionTokens = this.#session.tokensFor(request.operations ?? []);
+    try {
+      return await this.#send(server, call, request, authorization, sessionTokens);
+    } catch (error) {
+      if (error?.code === "invalid-session" && sessionTokens.length) {
+        // This is another cluster than before, or it was restored with another secret.
+        this.#session.forget(sessionTokens);
+        return this.#send(server, call, request, authorization, []);
+      }
+      if (error?.code !== "unauthorized" || !this.#token) throw error;
+      const renewed = await this.#token.renew(authorization, call).catch((cause) => {
+        call.signal?.throwIfAborted();
+        error.cause = cause;
+      });
+      if (!renewed) throw error;
+      return this.#send(server, call, request, renewed, sessionTokens);
+    }
+  }
+
+  async #send(server, call, request, authorization, sessionTokens) {
+    const timeoutMs = Math.max(1, Math.min(call.tryTimeoutMs, call.deadline - performance.now()));
+    const headers = { Accept: "application/json", ...request.headers };
+    headers["Stele-Timeout-Ms"] = `${Math.max(1, Math.floor(timeoutMs * SERVER_SHARE))}`;
+    if (request.body) headers["Content-Type"] = "application/json";
+    if (authorization) headers.Authorization = authorization;
+    if (sessionTokens.length) headers["Stele-Session"] = sessionTokens.join();
+    const query = [...(request.query ?? []), ...call.query].join("&");
+    const url = `${server.url}/documents${request.path}${query && "?"}${query}`;
+    const body = JSON.stringify(request.body);
+    // A redirect would turn a POST into a GET, and a cache could return a deleted document.
+    const init = { method: request.method, headers, body, redirect: "manual", cache: "no-store" };
+    let response, text;
+    try {
+      await within(timeoutMs, call.signal, async (signal) => {
+        response = await fetch(url, { ...init, signal });
+        text = await response.text();
+      });
+    } catch (failure) {
+      call.signal?.throwIfAborted();
+      throw networkError(server, failure);
+    }
+    const result = { value: parseJson(text), headers: response.headers, sessionTokens };
+    if (response.ok && request.accepts(result.value, response)) return result;
+    const error = responseError(server, response, result.value);
+    if (error.code === "deleted") {
+      this.#session.record(
+        (request.operations ?? []).map((operation) => [operation]),
+        result,
+      );
+    }
+    // Stele never sends a date in Retry-After, so a date counts as no pause.
+    const restMs = 1000 * Number(response.headers.get("Retry-After"));
+    if (Number.isFinite(restMs))
+      server.restsUntil = Math.max(server.restsUntil, performance.now() + restMs);
+    throw error;
   }
 }
 
-function errorOf(answer, text) {
-  if (answer.headers.get("Content-Type")?.startsWith("application/problem+json")) {
-    return new SteleError(JSON.parse(text));
+/** The session tokens of the documents that were used last, so that no later response is older. */
+class Session {
+  static DOCUMENTS_MAX = 1024;
+  // A server accepts this many tokens in a request. A token covers this many documents too.
+  static TOKENS_MAX = 32;
+  static HEADER_CHARS_MAX = 6000;
+  // Tokens by id, or by "key KEY" until the id is known. Concurrent requests leave several.
+  #tokens = new Map();
+  #ids = new Map();
+
+  tokensFor(operations) {
+    const newestFirst = operations.flatMap(
+      (operation) => this.#tokens.get(this.#nameOf(operation)) ?? [],
+    );
+    let room = Session.HEADER_CHARS_MAX;
+    return [...new Set(newestFirst)]
+      .slice(0, Session.TOKENS_MAX)
+      .filter((token) => (room -= token.length + 1) >= 0);
   }
-  const { status, url } = answer;
-  const detail = `${url} is answered by something else, perhaps a proxy with limits of its own`;
-  return new SteleError({ status, title: `Status ${status}`, detail, retryable: status >= 502 });
+
+  /** Keep a response's token for `documents`, which are pairs of an operation and perhaps an id. */
+  record(documents, { headers, sessionTokens }) {
+    const token = headers.get("Stele-Session");
+    for (const [operation, id] of token ? documents.slice(-Session.TOKENS_MAX) : []) {
+      const key = operation.key ?? operation.idempotency_key;
+      const oldName = this.#nameOf(operation),
+        name = id || oldName;
+      if (key && id) Session.#put(this.#ids, key, id);
+      const known = new Set([oldName, name].flatMap((each) => this.#tokens.get(each) ?? []));
+      // The new token includes those that its request has sent.
+      const others = [...known].filter(
+        (other) => other !== token && !sessionTokens.includes(other),
+      );
+      this.#tokens.delete(oldName);
+      Session.#put(this.#tokens, name, [token, ...others].slice(0, Session.TOKENS_MAX));
+    }
+  }
+
+  forget(rejected) {
+    for (const [name, tokens] of this.#tokens) {
+      if (tokens.some((token) => rejected.includes(token))) this.#tokens.delete(name);
+    }
+  }
+
+  #nameOf({ id, key, idempotency_key }) {
+    return id ?? this.#ids.get(key ?? idempotency_key) ?? `key ${key ?? idempotency_key}`;
+  }
+
+  static #put(map, name, value) {
+    map.delete(name);
+    map.set(name, value);
+    if (map.size > Session.DOCUMENTS_MAX) map.delete(map.keys().next().value);
+  }
 }
 
-function pathOf({ id, key }) {
-  if ((id === undefined) === (key === undefined)) throw new TypeError("give { id } or { key }");
-  return "/documents" + (key === undefined ? "/" : "?key=") + encodeURIComponent(id ?? key);
+/** The Authorization header. Concurrent requests share one call of a token function. */
+class Token {
+  #source;
+  #header;
+  #pending;
+  #renewsAfter = -Infinity;
+
+  constructor(source) {
+    if (typeof source === "function") this.#source = source;
+    else this.#header = bearer(source, "token");
+  }
+
+  async header(call) {
+    return this.#header ?? this.#fetch(call);
+  }
+
+  /** Return a header other than the rejected one, or undefined if there is none. */
+  async renew(rejected, call) {
+    if (this.#source && this.#header === rejected) {
+      if (!this.#pending) {
+        // Clients that are locked out must not flood the issuer of their tokens.
+        if (performance.now() < this.#renewsAfter) return undefined;
+        this.#renewsAfter = performance.now() + TOKEN_RENEWAL_MS;
+      }
+      await this.#fetch(call);
+    }
+    return this.#header === rejected ? undefined : this.#header;
+  }
+
+  async #fetch(call) {
+    this.#pending ??= Promise.resolve()
+      .then(() => this.#source())
+      .then((token) => (this.#header = bearer(token, "the token that the function returned")))
+      .finally(() => (this.#pending = undefined));
+    const pending = this.#pending;
+    return within(call.deadline - performance.now(), call.signal, () => pending).catch((error) => {
+      if (!(error instanceof Timeout)) throw error;
+      const detail = "the token function did not return before the deadline";
+      throw new SteleError({ ...NO_RESPONSE, detail, outcome: "not_applied" });
+    });
+  }
+}
+
+// Arguments. No value is converted: JSON would turn NaN into null, and a Date into a string.
+
+function checkFields(value, name, allowed) {
+  const isPlain = Object.prototype.toString.call(value) === "[object Object]";
+  if (!isPlain) throw wrongType(value, name, `an object with any of ${allowed.join(", ")}`);
+  const unknown = Object.keys(value).find((field) => !allowed.includes(field));
+  if (unknown === undefined) return value;
+  throw new TypeError(
+    `${name} has no field ${JSON.stringify(unknown)}; it takes: ${allowed.join(", ")}`,
+  );
+}
+
+function checkText(value, name) {
+  if (typeof value !== "string") throw wrongType(value, name, "a string");
+  if (/\p{Surrogate}/u.test(value))
+    throw new TypeError(`${name} has a lone surrogate, which UTF-8 can't encode`);
+  return value;
+}
+
+function checkDuration(value, name) {
+  if (typeof value !== "number" || !(value > 0)) throw wrongType(value, name, "a number above 0");
+  return value;
+}
+
+function checkKey(key, code) {
+  // Errors never quote a key: it may be all that protects a document.
+  if (!PRINTABLE_ASCII.test(checkText(key, "key")) || key.length > KEY_BYTES_MAX) {
+    throw rejection(code, `a key has 1 to ${KEY_BYTES_MAX} printable ASCII characters`);
+  }
+  return key;
+}
+
+function wrongType(value, name, wanted) {
+  const isShown = value == null || typeof value === "number";
+  const kind = isShown ? String(value) : (value.constructor?.name ?? typeof value);
+  return new TypeError(`${name} must be ${wanted}, not ${kind}`);
+}
+
+function bearer(token, name) {
+  const trimmed = checkText(token, name).trim();
+  if (/^[\w.~+/-]+=*$/.test(trimmed)) return `Bearer ${trimmed}`;
+  throw new TypeError(`${name} is not a valid token; pass it as \`stele token new\` printed it`);
+}
+
+function entityTag(ifMatch) {
+  const checksum = checkText(ifMatch, "ifMatch").replace(/^"|"$/g, "").toLowerCase();
+  if (ifMatch === "*") return ifMatch;
+  if (/^[0-9a-f]{64}$/.test(checksum)) return `"${checksum}"`;
+  throw new TypeError('ifMatch must be "*" or a checksum, as in document.checksum');
+}
+
+function parseServer(given) {
+  const text = (given instanceof URL ? given.href : checkText(given, "a URL")).trim();
+  // The message leaves out a URL that may contain a password.
+  const invalid = new TypeError(
+    `the URL${text.includes("@") ? "" : ` "${text}"`} is not like http://127.0.0.1:8080`,
+  );
+  if (!/^https?:\/\/[^\s?#]+$/i.test(text)) throw invalid;
+  try {
+    const { origin, pathname, username, password } = new URL(text);
+    const basicAuth =
+      username || password ? `Basic ${btoa(unescape(`${username}:${password}`))}` : undefined;
+    const url = origin + pathname.replace(/\/+$/, "").replace(/\/documents$/, "");
+    return { url, basicAuth, restsUntil: -Infinity };
+  } catch {
+    throw invalid;
+  }
+}
+
+// Operations, as bulk requests have them. `keyCode` is the server's code for an invalid key.
+
+function createOperation(content, key, ttlSeconds, keyCode) {
+  const bytes = new TextEncoder().encode(checkText(content, "content")).length;
+  if (ttlSeconds != null && !Number.isInteger(ttlSeconds)) {
+    throw wrongType(ttlSeconds, "the TTL", "a whole number of seconds");
+  }
+  const idempotency_key = key == null || key === "" ? randomKey() : checkKey(key, keyCode);
+  if (bytes > CONTENT_BYTES_MAX) {
+    throw rejection(
+      "content-too-large",
+      `content is ${bytes} bytes in UTF-8; the limit is ${CONTENT_BYTES_MAX}`,
+    );
+  }
+  if (ttlSeconds != null && (ttlSeconds < 1 || ttlSeconds > TTL_SECONDS_MAX)) {
+    throw rejection(
+      "invalid-document",
+      `the TTL is ${ttlSeconds}; it must be from 1 to ${TTL_SECONDS_MAX} seconds`,
+    );
+  }
+  return { op: "create", content, idempotency_key, ttl_seconds: ttlSeconds ?? undefined };
+}
+
+function namedOperation(op, name, keyCode) {
+  const { id, key } = name ?? {};
+  if ((id == null) === (key == null)) throw new TypeError("give { id } or { key }");
+  checkFields(name, "the document's name", ["id", "key", ...DOCUMENT_FIELDS]);
+  if (key != null) return { op, key: checkKey(key, keyCode) };
+  // Anything but a UUID could lead to another path.
+  if (UUID.test(checkText(id, "id"))) return { op, id: id.toLowerCase() };
+  throw rejection("invalid-id", `${JSON.stringify(id.slice(0, 80))} is not a UUID`);
+}
+
+/** Check an operation. If a server would reject one of its values, return that SteleError. */
+function bulkOperation(given, index) {
+  try {
+    if (given?.op === "create") {
+      checkFields(given, "a create", ["op", "content", "idempotency_key", "ttl_seconds"]);
+      return createOperation(
+        given.content,
+        given.idempotency_key,
+        given.ttl_seconds,
+        "invalid-document",
+      );
+    }
+    if (given?.op !== "get" && given?.op !== "delete")
+      throw new TypeError('op must be "create", "get" or "delete"');
+    const { op, ...name } = checkFields(given, `a ${given.op}`, ["op", "id", "key"]);
+    return namedOperation(op, name, "invalid-document");
+  } catch (error) {
+    if (error instanceof SteleError) return error;
+    throw new TypeError(`operations[${index}]: ${error.message}`);
+  }
 }
 
 // crypto.randomUUID is missing on pages without HTTPS.
 function randomKey() {
   return crypto.getRandomValues(new BigUint64Array(2)).join("-");
+}
+
+// Requests and responses. `accepts` tells the API's response from that of anything else.
+
+function requestFor(operation) {
+  const { op, id, key } = operation;
+  const query = id ? [] : [`key=${encodeURIComponent(key)}`];
+  return { method: op.toUpperCase(), path: id ? `/${id}` : "", query, operations: [operation] };
+}
+
+function bulkRequest(operations) {
+  const accepts = (value) =>
+    Array.isArray(value?.results) &&
+    value.results.length === operations.length &&
+    value.results.every((result) => Number.isInteger(result?.status));
+  return { method: "POST", path: "/_bulk", body: { operations }, operations, accepts };
+}
+
+function isCreated(value) {
+  return ["id", "created_at", "checksum"].every((field) => typeof value?.[field] === "string");
+}
+
+function isDocument(value) {
+  return isCreated(value) && typeof value.content === "string";
+}
+
+function parseJson(text) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined; // The caller reports that this is not the API's response.
+  }
+}
+
+// Errors
+
+const NO_RESPONSE = { code: "no-response", title: "No response", retryable: true };
+const REJECTIONS = {
+  "invalid-id": [400, "The id is not a document id"],
+  "invalid-query": [400, "The query string is not understood"],
+  "invalid-header": [400, "A request header is not understood"],
+  unauthorized: [401, "A valid token is needed"],
+  "scope-missing": [403, "The token does not permit this"],
+  "content-too-large": [413, "The content is too long"],
+  "body-too-large": [413, "The request body is too long"],
+  "invalid-document": [422, "The body does not describe what was asked for"],
+};
+const PROXY_CODES = { 401: "unauthorized", 403: "scope-missing", 413: "body-too-large" };
+// Node's codes for failures before anything was sent. Browsers do not reveal the cause.
+const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
+const BAD_CERTIFICATE = /CERT|^UNABLE_TO_VERIFY_LEAF_SIGNATURE$/;
+
+/** The error that a server would return, for a request that it need not or did not see. */
+function rejection(code, detail) {
+  const [status, title] = REJECTIONS[code];
+  return new SteleError({ code, status, title, detail, outcome: "not_applied" });
+}
+
+function networkError(server, cause) {
+  const code = String(cause.cause?.code),
+    reason = cause.cause?.message || cause.message;
+  if (BAD_CERTIFICATE.test(code)) {
+    const detail = `${server.url}: ${reason}; set NODE_EXTRA_CA_CERTS to the cluster's ca.crt`;
+    const untrusted = { code: "untrusted", title: "The certificate is not trusted", detail };
+    return new SteleError({ ...untrusted, retryable: true, outcome: "not_applied" }, { cause });
+  }
+  const outcome = NOT_CONNECTED.test(code) ? "not_applied" : "unknown";
+  return new SteleError({ ...NO_RESPONSE, detail: `${server.url}: ${reason}`, outcome }, { cause });
+}
+
+function responseError(server, { ok, status, headers, type }, value) {
+  const isProblem = headers.get("Content-Type")?.startsWith("application/problem+json");
+  if (!ok && isProblem && typeof value?.code === "string")
+    return new SteleError({ status, ...value });
+  const byProxy = `status ${status} from a proxy in front of ${server.url}`;
+  if (status >= 500 || status === 408 || status === 429) {
+    return new SteleError({ ...NO_RESPONSE, status, detail: byProxy });
+  }
+  if (status in PROXY_CODES) return rejection(PROXY_CODES[status], byProxy);
+  // Browsers hide the status and the target of a redirect.
+  const isRedirect = type === "opaqueredirect" || (!ok && headers.has("Location"));
+  const detail = isRedirect
+    ? `${server.url} redirects to ${headers.get("Location") ?? "another URL"}; use that URL instead`
+    : `${server.url} returned status ${status}, but not as the document API does; check the URL`;
+  return new SteleError({
+    code: "not-stele",
+    status,
+    title: "Unexpected response",
+    detail,
+    outcome: "not_applied",
+  });
+}
+
+function failedResult(error) {
+  const { name, ...problem } = error;
+  return { status: error.status ?? 503, problem };
+}
+
+function isTransient(problem) {
+  return problem.retryable || problem.outcome === "unknown";
+}
+
+/** Whether an error also settles the outcome of earlier tries: a server checked the data. */
+function isConclusive(problem) {
+  return (
+    !isTransient(problem) && !["unauthorized", "scope-missing", "not-stele"].includes(problem.code)
+  );
+}
+
+// Time
+
+class Timeout extends Error {}
+
+/** Run `task(signal)`. Reject when `ms` have passed or `outer` aborts, and abort the task then. */
+async function within(ms, outer, task) {
+  outer?.throwIfAborted();
+  const controller = new AbortController();
+  let abort;
+  const aborted = new Promise((_, reject) => {
+    abort = (reason) => (reject(reason), controller.abort(reason));
+  });
+  const forward = () => abort(outer.reason);
+  const cancelTimer = startTimer(ms, () =>
+    abort(new Timeout(`timed out after ${Math.round(ms)} ms`)),
+  );
+  outer?.addEventListener("abort", forward);
+  try {
+    return await Promise.race([aborted, task(controller.signal)]);
+  } finally {
+    cancelTimer();
+    outer?.removeEventListener("abort", forward);
+  }
+}
+
+/** Like setTimeout, but never early by performance.now. Returns a function that cancels it. */
+function startTimer(ms, callback) {
+  const due = performance.now() + ms;
+  const check = () => {
+    const leftMs = due - performance.now();
+    if (leftMs > 0) timer = setTimeout(check, Math.min(Math.ceil(leftMs), TIMER_MS_MAX));
+    else callback();
+  };
+  let timer = setTimeout(check, Math.min(Math.max(ms, 0), TIMER_MS_MAX));
+  return () => clearTimeout(timer);
+}
+
+function sleep(ms, signal) {
+  return within(ms, signal, () => new Promise(() => {})).catch((error) => {
+    if (!(error instanceof Timeout)) throw error;
+  });
 }

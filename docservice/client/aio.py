@@ -247,6 +247,9 @@ class AsyncClient:
     ) -> None:
         """Delete a document. This succeeds even if it is unknown or deleted already.
 
+        Deleting a key that was never used blocks that key for 30 days, because the delete may have
+        overtaken its create. ``if_match="*"`` avoids that.
+
         Args:
             document_id: The id of the document.
             key: The key that it was created with, in the place of its id.
@@ -499,7 +502,7 @@ class AsyncClient:
         if answer.status < 300:
             return answer
         error = wire.error_in(answer)
-        if isinstance(error, NotFound):
+        if isinstance(error, NotFound) and len(request.document_ids) == 1:
             error = self._believed(error, *request.document_ids)
         if wire.shows(error):
             self._note(request.document_ids, answer)

@@ -233,7 +233,7 @@ class Untrusted(NoAnswer):
 class NotStele(SteleError):
     """The answer does not come from a document API."""
 
-    outcome = "not_applied"
+    outcome: Outcome = "not_applied"
     is_judged = False
 
 

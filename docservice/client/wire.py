@@ -293,6 +293,8 @@ def _name(operation: Operation) -> str:
 def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
     """Decode the answer to a single request, with its document."""
     if operation["op"] == "delete":
+        if answer.status != 204 and "stele-acks" not in answer.headers:
+            raise _not_stele(answer, f"a delete returned status {answer.status} and not 204")
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
         return None, located or _name(operation)
@@ -313,7 +315,7 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
     """
     results = _decoded(answer, _BulkAnswer).results
     if len(results) != len(operations):
-        raise NotStele(f"{len(results)} results came for {len(operations)} operations")
+        raise _not_stele(answer, f"{len(results)} results came for {len(operations)} operations")
     return [
         (_result(result), (result.document or result).id or _name(one))
         for result, one in zip(results, operations, strict=True)
@@ -327,8 +329,8 @@ def shows(result: Result) -> bool:
 
 def error_in(answer: Answer) -> SteleError:
     error: SteleError
-    if answer.headers.get("content-type", "").startswith(_PROBLEM):
-        error = error_of(_decoded(answer, Problem))
+    if (problem := _problem_in(answer)) is not None:
+        error = error_of(problem)
     elif answer.status >= 500 or answer.status in {408, 429}:
         # This comes from a load balancer in front of the server.
         error = NoAnswer(f"status {answer.status}, by whoever is in between", "unknown")
@@ -392,4 +394,21 @@ def _decoded(answer: Answer, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(answer.body, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise NotStele(f"what answers is not a document API: {error}") from error
+        raise _not_stele(answer, str(error)) from error
+
+
+def _problem_in(answer: Answer) -> Problem | None:
+    """Decode a problem. Without a valid one, only the status tells what happened."""
+    if not answer.headers.get("content-type", "").startswith(_PROBLEM):
+        return None
+    try:
+        return _decoded(answer, Problem)
+    except NotStele:
+        return None
+
+
+def _not_stele(answer: Answer, detail: str) -> NotStele:
+    error = NotStele(f"the response is not from a document API: {detail}")
+    if answer.maybe_applied:
+        error.outcome = "unknown"
+    return error

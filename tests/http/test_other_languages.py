@@ -1,4 +1,4 @@
-"""Clients in JavaScript, and generated ones for other languages, do what their users expect.
+"""The JavaScript client in a browser, and generated clients, do what their users expect.
 
 Each program in ``generated/`` uses one of these. Generators and compilers are taken from the path:
 
@@ -8,10 +8,9 @@ Each program in ``generated/`` uses one of these. Generators and compilers are t
 """
 
 import asyncio
-import json
 import os
 import shutil
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,10 +18,9 @@ import pytest
 from kvnode.replica.access import AccessBook
 from kvnode.topology.settings import HttpSettings
 from scripts.browser import chromium, find_chromium, open_page
-from tests.support.http import PATIENCE_S, bearer, one_loop, serving
+from tests.support.http import bearer, one_loop, serving
 
 pytestmark = one_loop
-needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="no Node on this machine")
 
 MODULE = Path(__file__).parents[2] / "deploy/javascript/stele.mjs"
 #: Uses each method, and returns what came of it.
@@ -42,72 +40,6 @@ export async function use(url, token, deadlineMs) {
 }
 """
 USED = [True, True, "é\n", 201, 200, "deleted", "give { id } or { key }"]
-
-
-async def run(directory, program):
-    shutil.copy(MODULE, directory)
-    (directory / "use.mjs").write_text(USE)
-    (directory / "main.mjs").write_text(program)
-    process = await asyncio.create_subprocess_exec(
-        "node",
-        str(directory / "main.mjs"),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
-    async with asyncio.timeout(3 * PATIENCE_S):
-        output, _ = await process.communicate()
-    assert process.returncode == 0, output.decode()
-    return output.decode()
-
-
-@needs_node
-async def test_a_program_in_node_uses_documents(served, tmp_path):
-    url = f"http://127.0.0.1:{served.port}/"
-    program = f'import {{ use }} from "./use.mjs"; console.log(JSON.stringify(await use("{url}")));'
-    assert json.loads(await run(tmp_path, program)) == USED
-
-
-@needs_node
-async def test_it_repeats_a_create_and_brings_what_it_has_seen(tmp_path):
-    """A lost answer and a refusal cost nothing. Later requests use the same connections."""
-    asked = []
-    problem = b'{"title":"Too many","detail":"","code":"overloaded","retryable":true}'
-    answers = [
-        b"",
-        b"HTTP/1.1 429 -\r\nContent-Type: application/problem+json\r\nRetry-After: 0\r\n"
-        b"Content-Length: %d\r\n\r\n%b" % (len(problem), problem),
-        b'HTTP/1.1 201 -\r\nStele-Session: seen\r\nContent-Length: 10\r\n\r\n{"id":"x"}',
-        *[b"HTTP/1.1 204 -\r\nStele-Session: seen\r\n\r\n"] * 6,
-    ]
-
-    async def answer(reader, writer):
-        peer = writer.get_extra_info("peername")[1]
-        with suppress(asyncio.IncompleteReadError), closing(writer):
-            while answers:
-                request_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().splitlines()
-                headers = dict(line.lower().split(": ", 1) for line in lines if line)
-                await reader.readexactly(int(headers.get("content-length", 0)))
-                asked.append((peer, request_line, headers))
-                writer.write(answers[0])
-                if not answers.pop(0):
-                    break
-
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
-        await run(
-            tmp_path,
-            f"""import {{ Stele }} from "./stele.mjs";
-            const stele = new Stele("http://127.0.0.1:{port}");
-            const {{ id }} = await stele.create("a");
-            for (let n = 0; n < 6; n++) await stele.delete({{ id }});""",
-        )
-
-    peers, lines, headers = zip(*asked, strict=True)
-    assert lines == (*["POST /documents HTTP/1.1"] * 3, *["DELETE /documents/x HTTP/1.1"] * 6)
-    assert len({one["idempotency-key"] for one in headers[:3]}) == 1
-    assert [one.get("stele-session") for one in headers] == [None] * 3 + ["seen"] * 6
-    # Node's fetch may begin a second connection before it has given the first one back.
-    assert len(set(peers[1:])) <= 2
 
 
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
@@ -130,7 +62,7 @@ async def test_a_page_of_another_origin_uses_documents_with_a_token():
             return page.evaluate(
                 """async ([token, allowed, refused]) => {
                   const { use } = await import("/use.mjs");
-                  const failed = await use(refused, token, 200).catch((error) => error.name);
+                  const failed = await use(refused, token, 200).catch((error) => error.code);
                   return [failed, await use(allowed, token)];
                 }""",
                 [token, *urls],
@@ -145,7 +77,7 @@ async def test_a_page_of_another_origin_uses_documents_with_a_token():
             serving(http=other, book=AccessBook()) as refused,
         ):
             urls = [f"http://127.0.0.1:{served.port}" for served in (allowed, refused)]
-            assert await asyncio.to_thread(look, origin, *urls) == ["TypeError", USED]
+            assert await asyncio.to_thread(look, origin, *urls) == ["no-response", USED]
 
 
 PROGRAMS = Path(__file__).parent / "generated"

@@ -1,0 +1,201 @@
+"""One interface to the Python client and the JavaScript client, so that a test runs with both.
+
+Arguments have their Python names. Documents come back as dictionaries, and failures as ``Failure``.
+"""
+
+import asyncio
+import json
+import math
+import select
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
+
+import msgspec
+import stele
+
+#: The longest wait for what should happen at once. Only a failing test waits this long.
+PATIENCE_S = 30.0
+
+
+@dataclass
+class Failure:
+    #: A problem code, "no-response", "untrusted", "not-stele", or "argument" for a caller's bug.
+    code: str
+    outcome: str | None
+    message: str
+
+
+@dataclass
+class TokenFunction:
+    """Stands for a function that returns these tokens in turn, and then never returns."""
+
+    tokens: list[str]
+
+
+class Driver:
+    def connect(self, urls, *, deadline_s=PATIENCE_S, try_timeout_s=PATIENCE_S, **options):
+        """Replace the client. Returns a ``Failure`` if its arguments are rejected."""
+        options |= {"deadline_s": deadline_s, "try_timeout_s": try_timeout_s}
+        return self.concurrently(("new", urls, options))[0]
+
+    def create(self, content, **options):
+        return self.concurrently(("create", content, options))[0]
+
+    def get(self, name, **options):
+        return self.concurrently(("get", name, options))[0]
+
+    def delete(self, name, **options):
+        return self.concurrently(("delete", name, options))[0]
+
+    def create_many(self, documents):
+        return self.concurrently(("create_many", documents, {}))[0]
+
+    def concurrently(self, *calls):
+        """Run calls of the form (method, argument, options), and return their results."""
+        raise NotImplementedError
+
+
+class PythonDriver(Driver):
+    def __init__(self):
+        self._client = None
+
+    def close(self):
+        if self._client is not None:
+            self._client.close()
+
+    def concurrently(self, *calls):
+        with ThreadPoolExecutor(len(calls)) as threads:
+            return list(threads.map(lambda call: self._result(*call), calls))
+
+    def _result(self, method, argument, options):
+        try:
+            return _plain(self._call(method, argument, dict(options)))
+        except (TypeError, ValueError) as error:
+            return Failure("argument", None, str(error))
+        except stele.SteleError as error:
+            return _plain(error)
+
+    def _call(self, method, argument, options):
+        if method == "new":
+            self.close()
+            if isinstance(options.get("token"), TokenFunction):
+                options["token"] = _token_function(options["token"].tokens)
+            retrying = stele.Retrying(try_timeout_s=options.pop("try_timeout_s"))
+            self._client = stele.Client(argument, retrying=retrying, **options)
+            return None
+        if options.keys() & {"consistency", "sloppy"}:
+            options["how"] = stele.How(
+                options.pop("consistency", None), options.pop("sloppy", None)
+            )
+        if method == "create":
+            return self._client.create(argument, **options)
+        if method == "create_many":
+            return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
+        name = {"document_id" if field == "id" else field: v for field, v in argument.items()}
+        return getattr(self._client, method)(**name, **options)
+
+
+def _token_function(tokens):
+    remaining = list(tokens)
+
+    async def next_token():
+        return remaining.pop(0) if remaining else await asyncio.Future()
+
+    return next_token
+
+
+def _plain(result):
+    if isinstance(result, list):
+        return [_plain(item) for item in result]
+    if not isinstance(result, stele.SteleError):
+        return msgspec.to_builtins(result)
+    codes = {
+        stele.NoAnswer: "no-response",
+        stele.Untrusted: "untrusted",
+        stele.NotStele: "not-stele",
+    }
+    return Failure(codes.get(type(result)) or result.problem.code, result.outcome, str(result))
+
+
+class JavaScriptDriver(Driver):
+    """Talks to one Node process, which serves all tests."""
+
+    def __init__(self):
+        self._process = None
+
+    def close(self):
+        if self._process is not None:
+            self._process.kill()
+            self._process.communicate()
+            self._process = None
+
+    def concurrently(self, *calls):
+        return self.run(*(_javascript_call(*call) for call in calls))
+
+    def run(self, *calls):
+        """Run calls of the form [method, *arguments], as JavaScript spells them."""
+        if self._process is None:
+            command = ["node", Path(__file__).with_name("driver.mjs")]
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        line = json.dumps(_encoded(list(calls)))
+        self._process.stdin.write(f"{line}\n".encode())
+        self._process.stdin.flush()
+        if not select.select([self._process.stdout], [], [], 2 * PATIENCE_S)[0]:
+            self.close()
+            raise TimeoutError("stele.mjs did not return")
+        return [_decoded(result) for result in json.loads(self._process.stdout.readline())]
+
+
+_JAVASCRIPT_NAMES = {
+    "ttl_seconds": "ttlSeconds",
+    "if_match": "ifMatch",
+    "deadline_s": "deadlineMs",
+    "try_timeout_s": "tryTimeoutMs",
+}
+#: Swapped, so that each client also gets the other's spelling as an unknown option.
+_JAVASCRIPT_NAMES |= {theirs: ours for ours, theirs in _JAVASCRIPT_NAMES.items()}
+
+
+def _javascript_call(method, argument, options):
+    renamed = {}
+    for name, value in options.items():
+        is_duration = name.endswith("_s") and type(value) in (int, float)
+        renamed[_JAVASCRIPT_NAMES.get(name, name)] = 1000 * value if is_duration else value
+    if method != "create_many":
+        return [method, argument, renamed]
+    operations = [
+        {"op": "create"} | {"idempotency_key" if f == "key" else f: v for f, v in fields.items()}
+        for fields in argument
+    ]
+    return ["bulk", operations]
+
+
+def _encoded(value):
+    match value:
+        case float() if not math.isfinite(value):
+            return {"$": str(value)}
+        case bytes() | date():
+            return {"$": type(value).__name__}
+        case TokenFunction():
+            return {"$": "tokens", "value": value.tokens}
+        case list():
+            return [_encoded(item) for item in value]
+        case dict():
+            return {name: _encoded(item) for name, item in value.items()}
+    return value
+
+
+def _decoded(result):
+    if "error" in result:
+        return Failure(**result["error"])
+    if not isinstance(result["value"], list):
+        return result["value"]
+    return [
+        Failure(problem["code"], problem["outcome"], problem["detail"])
+        if (problem := item.get("problem"))
+        else {"replayed": False} | item
+        for item in result["value"]
+    ]

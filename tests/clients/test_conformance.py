@@ -1,0 +1,482 @@
+"""The Python and the JavaScript client behave alike, also with misbehaving servers and proxies."""
+
+import json
+import shutil
+import socket
+import time
+from base64 import b64encode
+from contextlib import ExitStack, closing
+from datetime import date, datetime
+from math import inf, nan
+
+import pytest
+import stele.testing
+
+from docservice.client.errors import CATALOGUE
+from tests.clients import proxy as faults
+from tests.clients.drivers import (
+    PATIENCE_S,
+    Failure,
+    JavaScriptDriver,
+    PythonDriver,
+    TokenFunction,
+)
+from tests.clients.proxy import Proxy, Request, fail_operations, page, problem, response
+from tests.support.trusted import contexts
+
+#: One worker runs these tests, so that Node and the server start once.
+pytestmark = pytest.mark.xdist_group("client conformance")
+needs_node = pytest.mark.skipif(shutil.which("node") is None, reason="no Node on this machine")
+
+ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+CALLS = {
+    "create": lambda client: client.create("text"),
+    "get": lambda client: client.get({"id": ID}),
+    "delete": lambda client: client.delete({"id": ID.replace("0", "1")}),
+}
+
+
+@pytest.fixture(scope="module")
+def api():
+    with stele.testing.server() as url:
+        yield url
+
+
+@pytest.fixture(
+    scope="module",
+    params=[PythonDriver, pytest.param(JavaScriptDriver, marks=needs_node)],
+    ids=["python", "javascript"],
+)
+def driver(request):
+    with closing(request.param()) as started:
+        yield started
+
+
+@pytest.fixture
+def new_proxy(api):
+    with ExitStack() as proxies:
+        yield lambda **options: proxies.enter_context(closing(Proxy(api, **options)))
+
+
+@pytest.fixture
+def proxy(new_proxy):
+    return new_proxy()
+
+
+@pytest.fixture
+def client(driver, proxy):
+    assert driver.connect(proxy.url) is None
+    return driver
+
+
+@pytest.fixture
+def key(request):
+    """A key that no other test uses."""
+    return request.node.name
+
+
+@pytest.fixture
+def closed_port():
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
+
+
+def failure(result):
+    assert isinstance(result, Failure), result
+    return result.code, result.outcome
+
+
+# Arguments
+
+
+def test_creates_reads_and_deletes(client, key):
+    key += ' corp/ann#2 "a+b" %41\\&w=all'
+    content = "é\n\0\N{GRINNING FACE}"
+    created = client.create(content, key=key, ttl_seconds=60)
+    times = [datetime.fromisoformat(created[field]) for field in ("created_at", "delete_at")]
+    assert ((times[1] - times[0]).total_seconds(), created["replayed"]) == (60, False)
+    assert client.create(content, key=key, ttl_seconds=60.0) == created | {"replayed": True}
+    assert failure(client.create("other", key=key)) == ("key-reused", "not_applied")
+    document = client.get({"key": key})
+    assert (document["id"], document["content"]) == (created["id"], content)
+    assert client.get({"id": created["id"].upper(), "key": None}) == document
+    assert client.delete({"key": key}) is None
+    assert failure(client.get({"id": created["id"]})) == ("deleted", "not_applied")
+
+
+@pytest.mark.parametrize("missing", [None, ""])
+def test_creates_without_a_key_are_distinct_documents(client, missing):
+    first, second = (client.create("text", key=missing, ttl_seconds=None) for _ in range(2))
+    assert first["id"] != second["id"]
+    assert first["delete_at"] is None
+
+
+WRONG_DOCUMENTS = [
+    *({"content": value} for value in (None, 5, b"x", date(2026, 1, 1), {"a": 1}, "\ud800")),
+    *({"content": "a", "ttl_seconds": value} for value in (nan, inf, 1.5, "60", True)),
+    *({"content": "a", "key": value} for value in (17, b"x", "\ud800")),
+    *({"content": "a", name: 60} for name in ("ttl", "ttlSeconds", "expires")),
+]
+
+
+@pytest.mark.parametrize("fields", WRONG_DOCUMENTS, ids=ascii)
+def test_a_wrong_type_or_unknown_option_sends_no_create(client, proxy, fields):
+    """Regression: stele.mjs dropped such a TTL, and the document was kept for ever."""
+    assert client.create(**fields).code == "argument"
+    assert client.create_many([{"content": "valid"}, fields]).code == "argument"
+    assert proxy.requests == []
+
+
+@pytest.mark.parametrize("method", ["get", "delete"])
+def test_a_wrong_name_or_option_sends_nothing(client, proxy, method):
+    """Regression: stele.mjs deleted the key "null" for ``{key: null}``."""
+    call = getattr(client, method)
+    names = [{}, {"key": None}, {"id": None}, {"key": 17}, {"id": 17}, {"id": ID, "key": "k"}]
+    for name in (*names, {"key": "\ud800"}, {"id": ID, "consistancy": "all"}):
+        assert failure(call(name)) == ("argument", None), name
+    for options in ({"consistency": "most"}, {"sloppy": "no"}, {"if_match": "x"}, {"w": 3}):
+        assert failure(call({"id": ID}, **options)) == ("argument", None), options
+    for document_id in ("", "..", "_bulk", f"{ID}\n", f"{ID}?w=all"):
+        assert failure(call({"id": document_id})) == ("invalid-id", "not_applied")
+    for key in ("", "secret" * 43):
+        assert failure(call({"key": key})) == ("invalid-query", "not_applied")
+        assert "secret" not in call({"key": key}).message
+    assert proxy.requests == []
+
+
+def test_values_out_of_range_get_the_servers_error_without_a_request(client, proxy):
+    rejected = {
+        "content-too-large": {"content": "é" * 1024 + "x"},
+        "invalid-document": {"content": "a", "ttl_seconds": 0},
+        "invalid-header": {"content": "a", "key": "k" * 256},
+    }
+    for code, fields in rejected.items():
+        assert failure(client.create(**fields)) == (code, "not_applied")
+    assert client.create("a", ttl_seconds=10**12).code == "invalid-document"
+    assert proxy.requests == []
+    *failed, created = client.create_many([*rejected.values(), {"content": "é" * 1024}])
+    assert [item.code for item in failed] == ["content-too-large", *["invalid-document"] * 2]
+    assert client.get({"id": created["id"]})["content"] == "é" * 1024
+
+
+@pytest.mark.parametrize(
+    ("urls", "options"),
+    [
+        *((url, {}) for url in ("127.0.0.1:80", "localhost:80", "ftp://localhost", None, [])),
+        *((f"http://ann:secret@localhost{end}", {}) for end in (":port", "/?a=b", "/#a")),
+        ("http://ann:secret@localhost", {"token": "t"}),
+        *(("http://localhost", {"deadline_s": value}) for value in (0, -1, nan, "5", None)),
+        *(("http://localhost", {"token": value}) for value in ("secret token", "secret\nX: y", 5)),
+        ("http://localhost", {"timeout": 5}),
+    ],
+    ids=ascii,
+)
+def test_a_client_with_wrong_settings_is_not_created(driver, urls, options):
+    rejected = driver.connect(urls, **options)
+    assert failure(rejected) == ("argument", None)
+    assert "secret" not in rejected.message
+
+
+@pytest.mark.parametrize("suffix", ["/", "/documents", "/documents/", "\n"])
+def test_the_url_may_be_written_in_several_ways(driver, proxy, suffix):
+    driver.connect(proxy.url + suffix)
+    assert driver.create("text")["id"]
+    assert [request.target for request in proxy.requests] == ["/documents"]
+
+
+def test_credentials_in_the_url_are_sent_and_never_shown(driver, proxy):
+    driver.connect(proxy.url.replace("//", "//ann:se%40cret@"))
+    proxy.script += [faults.hang_up, page(404)]
+    assert "cret" not in driver.create("text").message
+    assert set(proxy.header_values("authorization")) == {
+        f"Basic {b64encode(b'ann:se@cret').decode()}"
+    }
+
+
+def test_consistency_is_passed_on(client, proxy, key):
+    client.create("text", key=key, consistency="all", sloppy=False)
+    assert client.get({"key": key}, consistency="quorum")["content"] == "text"
+    assert proxy.requests[0].target == "/documents?consistency=all&sloppy=false"
+    assert proxy.requests[1].target.endswith("&consistency=quorum")
+
+
+def test_a_conditional_delete_does_not_block_an_unused_key(client, key):
+    assert client.delete({"key": key}, if_match="*").code == "precondition-failed"
+    created = client.create("text", key=key)
+    assert client.delete({"key": key}, if_match="0" * 64).code == "precondition-failed"
+    assert client.delete({"key": key}, if_match=created["checksum"]) is None
+    assert client.get({"key": key}).code == "deleted"
+
+
+# Deadlines
+
+
+@pytest.mark.parametrize("fault", [faults.stall, faults.stall_in_body])
+def test_the_deadline_ends_a_try_and_is_sent_to_the_server(driver, proxy, fault):
+    driver.connect(proxy.url, deadline_s=0.2, try_timeout_s=10 * PATIENCE_S)
+    proxy.otherwise, began_s = fault, time.monotonic()
+    assert driver.create("text").code == "no-response"
+    assert 0.19 <= time.monotonic() - began_s < PATIENCE_S
+    assert all(1 <= int(ms) <= 180 for ms in proxy.header_values("stele-timeout-ms"))
+
+
+def test_a_stalled_try_is_retried_long_before_the_deadline(driver, proxy):
+    driver.connect(proxy.url, deadline_s=10 * PATIENCE_S, try_timeout_s=0.3)
+    proxy.script.append(faults.stall)
+    assert driver.create("text")["id"]
+    assert len(proxy.requests) >= 2
+    assert set(proxy.header_values("stele-timeout-ms")) == {"270"}
+
+
+def test_a_retry_gets_only_the_remaining_time_and_waits_for_retry_after(client, proxy):
+    proxy.script.append(problem("overloaded", {"Retry-After": "1"}))
+    assert client.create("text")["id"]
+    first, second = proxy.requests
+    assert second.received_s - first.received_s >= 0.99
+    assert int(second.headers["stele-timeout-ms"]) <= 0.9 * 1000 * (PATIENCE_S - 0.99)
+
+
+def test_a_retry_after_beyond_the_deadline_ends_the_call(client, proxy):
+    proxy.script.append(problem("quota-exceeded", {"Retry-After": "3600"}))
+    assert failure(client.create("text")) == ("quota-exceeded", "not_applied")
+    assert len(proxy.requests) == 1
+
+
+@pytest.mark.parametrize("value", ["Fri, 01 Jan 2100 00:00:00 GMT", "soon", "-5", "Infinity"])
+def test_an_unusable_retry_after_neither_blocks_nor_floods(driver, proxy, value):
+    """Regression: with a date, stele.mjs retried without a pause and without an end."""
+    driver.connect(proxy.url)
+    proxy.script.append(page(503, {"Retry-After": value}))
+    assert driver.create("text")["id"]
+    driver.connect(proxy.url, deadline_s=0.1)
+    proxy.otherwise = page(503, {"Retry-After": value})
+    assert driver.create("text").code == "no-response"
+    assert len(proxy.requests) <= 2 + 21
+
+
+def test_the_deadline_covers_the_token_function(driver, proxy):
+    driver.connect(proxy.url, token=TokenFunction([]), deadline_s=0.05)
+    assert failure(driver.create("text")) == ("no-response", "not_applied")
+    assert proxy.requests == []
+
+
+# Retries
+
+
+@pytest.mark.parametrize(
+    "fault", [faults.hang_up, faults.reset, faults.cut_headers, faults.cut_body, faults.garbage]
+)
+def test_a_lost_response_is_retried_and_creates_one_document(client, proxy, fault):
+    proxy.script += [fault, Request.forward, fault]
+    assert client.create("text")["replayed"] is True
+    assert [item["replayed"] for item in client.create_many([{"content": "a"}] * 2)] == [True] * 2
+    first, second, third, fourth = proxy.requests
+    assert first.headers["idempotency-key"] == second.headers["idempotency-key"]
+    assert (first.body, third.body) == (second.body, fourth.body)
+
+
+def test_each_problem_is_retried_if_and_only_if_that_can_help(driver, proxy):
+    for code, listed in CATALOGUE.items():
+        driver.connect(proxy.url)
+        proxy.script.append(problem(code))
+        result = driver.create("text")
+        if listed.retryable or listed.outcome == "unknown":
+            assert not isinstance(result, Failure), code
+        else:
+            assert failure(result) == (code, listed.outcome)
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        *(page(status) for status in (408, 429, 500, 502, 503, 504)),
+        response(504, b'{"cut', {"Content-Type": "application/problem+json"}),
+    ],
+    ids=lambda reply: f"{reply[9:12].decode()}-{len(reply)}",
+)
+def test_a_transient_error_of_a_proxy_is_retried(client, proxy, reply):
+    proxy.script.append(reply)
+    assert client.create("text")["id"]
+
+
+@pytest.mark.parametrize("first", [faults.hang_up, problem("write-timeout")], ids=["lost", "504"])
+@pytest.mark.parametrize(
+    ("last", "expected"),
+    [
+        (problem("overloaded", {"Retry-After": "3600"}), ("overloaded", "unknown")),
+        (problem("unauthorized"), ("unauthorized", "unknown")),
+        (page(404), ("not-stele", "unknown")),
+        (page(200), ("not-stele", "unknown")),
+        # Only a server that has looked at the document knows about earlier tries.
+        (problem("key-reused"), ("key-reused", "not_applied")),
+    ],
+    ids=["429", "401", "404 page", "200 page", "422"],
+)
+def test_an_unknown_outcome_survives_later_errors(client, proxy, first, last, expected):
+    proxy.script += [first, last]
+    assert failure(client.create("text")) == expected
+
+
+def test_a_refused_connection_is_not_applied(driver, closed_port):
+    driver.connect(closed_port)
+    # Concurrent calls use up the retry budget, so the test need not wait for the deadline.
+    results = driver.concurrently(*[("create", "text", {})] * 40)
+    assert {failure(result) for result in results} == {("no-response", "not_applied")}
+
+
+def test_retries_are_limited_by_a_budget(client, proxy):
+    proxy.otherwise = problem("unavailable")
+    results = client.concurrently(*[("create", "text", {})] * 40)
+    assert {failure(result) for result in results} == {("unavailable", "not_applied")}
+    assert 40 + 20 <= len(proxy.requests) <= 40 + 20 + 4
+
+
+def test_fails_over_to_another_server(driver, new_proxy, closed_port):
+    resting, healthy = new_proxy(), new_proxy()
+    resting.otherwise = problem("overloaded", {"Retry-After": "3600"})
+    driver.connect([closed_port, resting.url, healthy.url])
+    assert all(driver.create("text")["id"] for _ in range(5))
+    assert len(resting.requests) <= 1
+
+
+def test_only_transient_failures_of_a_bulk_request_are_retried(client, proxy):
+    proxy.script.append(fail_operations(None, "write-timeout", "key-reused", "overloaded"))
+    results = client.create_many([{"content": text} for text in "abcd"])
+    assert [isinstance(result, Failure) for result in results] == [False, False, True, False]
+    assert client.get({"id": results[3]["id"]})["content"] == "d"
+    first, second = (json.loads(request.body)["operations"] for request in proxy.requests[:2])
+    assert second == first[1::2]
+
+
+def test_a_failed_bulk_retry_keeps_earlier_results_and_unknown_outcomes(client, proxy):
+    proxy.script += [fail_operations(None, "write-timeout", "overloaded"), problem("unauthorized")]
+    created, *failed = client.create_many([{"content": text} for text in "abc"])
+    assert created["id"]
+    assert [failure(item) for item in failed] == [
+        ("unauthorized", "unknown"),
+        ("unauthorized", "not_applied"),
+    ]
+
+
+def test_a_rejected_token_is_renewed_once(driver, proxy):
+    driver.connect(proxy.url, token=TokenFunction(["old", "new\n", "new"]))
+    proxy.otherwise = lambda request: (
+        problem("unauthorized") if "old" in request.headers["authorization"] else request.forward()
+    )
+    assert all(created["id"] for created in driver.concurrently(*[("create", "text", {})] * 4))
+    assert set(proxy.header_values("authorization")) == {"Bearer old", "Bearer new"}
+    proxy.requests.clear()
+    proxy.otherwise = problem("unauthorized")
+    assert failure(driver.create("text")) == ("unauthorized", "not_applied")
+    assert len(proxy.requests) == 1
+
+
+# HTTP
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("status", [301, 302, 307])
+def test_redirects_are_not_followed(client, proxy, new_proxy, call, status):
+    elsewhere = new_proxy()
+    proxy.script.append(page(status, {"Location": f"{elsewhere.url}/login"}))
+    result = CALLS[call](client)
+    assert failure(result) == ("not-stele", "not_applied")
+    assert f"{elsewhere.url}/login" in result.message
+    assert elsewhere.requests == []
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_a_foreign_response_is_neither_a_success_nor_a_missing_document(client, proxy, call):
+    """Regression: both clients took a login page with status 200 for a successful delete."""
+    not_problem = response(404, b"[]", {"Content-Type": "application/problem+json"})
+    empty = [response(200, body) for body in (b"", b"{}", b"null", b"\xff")]
+    for reply in (page(200), page(404), page(410), not_problem, *empty):
+        proxy.script.append(reply)
+        assert failure(CALLS[call](client)) == ("not-stele", "not_applied"), reply
+
+
+@pytest.mark.parametrize("body", [b"{}", b'{"results":[]}', b'{"results":[null]}'])
+def test_a_bulk_response_needs_a_result_for_each_operation(client, proxy, body):
+    proxy.script.append(response(200, body))
+    result = client.create_many([{"content": "a"}])
+    # Python reports the error for each document, and JavaScript for the request.
+    assert failure(result[0] if isinstance(result, list) else result)[0] == "not-stele"
+
+
+@pytest.mark.parametrize(
+    ("status", "code"), [(401, "unauthorized"), (403, "scope-missing"), (413, "body-too-large")]
+)
+def test_a_rejection_by_a_proxy_gets_the_code_of_the_api(client, proxy, status, code):
+    proxy.script.append(page(status))
+    assert failure(client.create("text")) == (code, "not_applied")
+
+
+def test_a_proxy_may_reframe_the_response(client, proxy):
+    def chunked(request):
+        body = request.forward().partition(b"\r\n\r\n")[2]
+        chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body)
+        head = b"HTTP/1.1 103 -\r\n\r\nHTTP/1.1 200 -\r\ntransfer-encoding: chunked\r\n\r\n"
+        return head + chunks + b"0\r\n\r\n"
+
+    created = client.create("é\N{GRINNING FACE}")
+    proxy.script.append(chunked)
+    assert client.get({"id": created["id"]})["content"] == "é\N{GRINNING FACE}"
+
+
+def test_connections_are_reused(client, proxy):
+    assert all(client.create("text")["id"] for _ in range(8))
+    # Node may open a second connection before it has released the first.
+    assert len({request.connection for request in proxy.requests}) <= 2
+
+
+def test_an_untrusted_certificate_gets_no_request(driver, new_proxy):
+    secure = new_proxy(tls=contexts("a1").clients)
+    driver.connect(secure.url, token="token")
+    assert failure(driver.create("text")) == ("untrusted", "not_applied")
+    assert secure.requests == []
+
+
+def test_a_read_carries_the_session_token_of_its_document(client, proxy, key):
+    """Regression: stele.mjs lost its session after more than 32 concurrent requests."""
+    tokens = {}
+
+    def record_token(request):
+        reply = request.forward()
+        tokens[request.headers["idempotency-key"]] = reply.partition(b"Stele-Session: ")[2].split()[
+            0
+        ]
+        return reply
+
+    proxy.otherwise = record_token
+    created = client.concurrently(*[("create", "a", {"key": f"{key} {n}"}) for n in range(40)])
+    proxy.otherwise = Request.forward
+    proxy.requests.clear()
+    client.get({"id": created[0]["id"]})
+    client.get({"key": f"{key} 1"})
+    sent = [value.encode() for value in proxy.header_values("stele-session")]
+    assert sent == [tokens[f'"{key} {number}"'] for number in range(2)]
+
+
+def test_a_rejected_session_is_dropped_once(client, proxy):
+    created = client.create("text")
+    proxy.script.append(problem("invalid-session"))
+    assert client.get({"id": created["id"]})["content"] == "text"
+    assert [bool(value) for value in proxy.header_values("stele-session")] == [False, True, False]
+    proxy.otherwise = problem("invalid-session")
+    assert client.get({"id": created["id"]}).code == "invalid-session"
+    assert len(proxy.requests) == 5
+
+
+@needs_node
+def test_javascript_options_must_be_an_object_and_a_signal_aborts(proxy):
+    """Python has neither: ``create(text, 60)`` is its own TypeError, and tasks are cancelled."""
+    with closing(JavaScriptDriver()) as node:
+        node.connect(proxy.url)
+        created = node.create("text")
+        calls = [["create", "a secret", options] for options in (60, "key", [], None)]
+        assert [failure(result) for result in node.run(*calls)] == [("argument", None)] * 4
+        assert node.run(["get", created])[0]["content"] == "text"
+        proxy.otherwise = faults.stall
+        [aborted] = node.run(["create", "text", {"signal": {"$": "signal", "value": 20}}])
+        assert aborted.code == "TimeoutError"

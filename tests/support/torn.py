@@ -30,7 +30,7 @@ from kvnode.storage.recovery.replacement import mend_power_cut, replace_if_damag
 Files = dict[str, bytes]
 Rows = dict[bytes, bytes]
 
-PAGE_BYTES = 4096
+PAGE_BYTES, SECTOR_BYTES = 4096, 512
 #: Of a log, and of a record in it.
 _BLOCK_BYTES, _HEADER_BYTES = 32 * 1024, 7
 #: LevelDB's own log messages and its lock hold no data.

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvnode.native import leveldb
 from kvnode.storage.recovery.logcheck import find_break, read_tables
-from tests.support.torn import PAGE_BYTES, memory_directory, torn_at, write
+from tests.support.torn import PAGE_BYTES, SECTOR_BYTES, memory_directory, torn_at, write
 from tests.unit.test_parsers import log_of
 
 
@@ -174,3 +174,60 @@ def test_a_text_that_looks_like_a_log_is_no_later_batch():
 def test_a_whole_log_has_nothing_to_cut_off(log):
     """Also an empty one: a node that was stopped and wrote nothing since."""
     assert torn_at(log) is None
+
+
+PREALLOCATED = bytes(2 * PAGE_BYTES)
+
+
+def log_ending_at(offset):
+    return record(b"x" * (offset - 7))
+
+
+def without_sector(log, sector, synced_bytes):
+    """The log if the last commit's write to one sector has not replaced the zeros there."""
+    start, end = max(synced_bytes, sector * SECTOR_BYTES), (sector + 1) * SECTOR_BYTES
+    return log[:start] + bytes(end - start) + log[end:]
+
+
+@pytest.mark.parametrize("bit", range(8))
+def test_a_lost_last_sector_that_held_a_single_bit_is_a_torn_write(bit):
+    synced = log_ending_at(100)
+    log = synced + record(b"x" * (2 * SECTOR_BYTES - 107) + bytes([1 << bit])) + PREALLOCATED
+    assert torn_at(without_sector(log, 2, len(synced))) == len(synced)
+
+
+def test_a_lost_first_sector_that_held_a_single_bit_of_the_checksum_is_a_torn_write():
+    synced = log_ending_at(SECTOR_BYTES - 1)
+    records = (record(b"commit %d" % number) for number in range(10_000))
+    last = next(candidate for candidate in records if candidate[0].bit_count() == 1)
+    assert torn_at(without_sector(synced + last + PREALLOCATED, 0, len(synced))) == len(synced)
+
+
+@pytest.mark.parametrize("synced_bytes", [100, *range(SECTOR_BYTES - 8, SECTOR_BYTES + 1)])
+def test_any_lost_sector_of_the_last_commit_is_a_torn_write(synced_bytes):
+    synced = log_ending_at(synced_bytes)
+    log = synced + record(b"x" * 1500) + PREALLOCATED
+    for sector in range(synced_bytes // SECTOR_BYTES, 4):
+        torn = without_sector(log, sector, synced_bytes)
+        assert find_break(BytesIO(torn)) == (synced_bytes, False, True)
+
+
+def test_a_lost_sector_before_a_later_commit_is_corruption_unless_commits_are_not_synced():
+    synced = log_ending_at(100)
+    log = synced + record(b"x" * 1500) + record(b"later") + PREALLOCATED
+    for sector in range(3):
+        assert find_break(BytesIO(without_sector(log, sector, 100))) == (100, True, True)
+
+
+def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruption():
+    """The zeros behind the commit must not pass for a lost sector, whatever the fsync setting."""
+    synced, last = log_ending_at(SECTOR_BYTES - 20), record(b"an acknowledged commit")
+    for bit in range(8 * len(last)):
+        flipped = (int.from_bytes(last) ^ 1 << bit).to_bytes(len(last))
+        assert find_break(BytesIO(synced + flipped + PREALLOCATED)) == (len(synced), True, False)
+
+
+@pytest.mark.parametrize("zeros", range(1, 9))
+def test_a_log_whose_preallocated_space_is_nearly_used_up_is_intact(zeros):
+    """Otherwise the older of two logs would count as corrupt."""
+    assert find_break(BytesIO(record(b"one") + bytes(zeros))) is None

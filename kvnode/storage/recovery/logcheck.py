@@ -14,14 +14,15 @@ which the next ones would have been written (``kvnode/native/env.h``).
 Rules
 -----
 1. A batch is *torn* if it is not whole and nothing valid was written behind it. That is what a
-   power cut leaves of a write that was under way. The file may have grown while its pages arrived
-   in any order, or not at all. So later records of the same batch may be whole.
+   power cut leaves of a write in flight. Its 512-byte sectors may have reached the disk in any
+   order, or not at all. So later records of the same batch may be intact.
 2. Otherwise the log is *damaged* there. If a valid batch stands behind, it was written later, so
    the broken one was whole once. The same holds if a change of a single bit, or another length,
-   makes the broken batch whole.
+   makes the broken batch whole, unless that bit is in a sector that reads as never written.
 3. A last batch with more damage than that can't be told from a torn one.
 
-Source: LevelDB 1.22, doc/log_format.md, db/log_reader.cc and db/version_edit.cc.
+Source: LevelDB 1.23, doc/log_format.md, db/log_reader.cc and db/version_edit.cc. The formats are
+the same in 1.22, which plyvel bundles.
 """
 
 import io
@@ -34,6 +35,9 @@ from crc32c import crc32c
 
 _BLOCK_BYTES: Final = 32 * 1024
 _PAGE_BYTES: Final = 4096
+#: The smallest unit that a disk writes atomically. A commit that overwrites preallocated zeros can
+#: be torn at any sector, because no change of the file's size waits for all of its data.
+_SECTOR_BYTES: Final = 512
 #: So many zeros at the end of a page mean that the page is missing. Texts and records have no such
 #: run of zeros just there.
 _ZEROS: Final = bytes(64)
@@ -56,8 +60,8 @@ class Break(NamedTuple):
     at: int
     #: Whether the batch is damaged (rule 2); otherwise it is torn.
     is_damage: bool
-    #: Whether a page of the batch is missing: it has zeros up to the end of the page.
-    lacks_page: bool
+    #: Whether the batch is broken because a part of it never reached the disk, and is zeros.
+    lacks_sector: bool
 
 
 def find_break(log: BinaryIO) -> Break | None:
@@ -79,23 +83,20 @@ def find_break(log: BinaryIO) -> Break | None:
                 if begun is None and _is_room(block[place:], log):
                     return None
                 at = offset + place if begun is None else begun
-                number = _next_number(earlier, latest)
-                damaged = (
-                    _has_other_length(block, place)
-                    or _has_flipped_bit(block, place)
-                    or _goes_on(block, place, log, number, at)
-                )
-                return Break(at, damaged, _lacks_page(block, place))
+                if _has_other_length(block, place) or _has_flipped_bit(block, place):
+                    return Break(at, is_damage=True, lacks_sector=False)
+                is_followed = _goes_on(block, place, log, _next_number(earlier, latest), at)
+                return Break(at, is_followed, _lacks_sector(block, place))
             if begun is None:
                 earlier, latest = latest, block[start : start + min(length, _BATCH.size)]
                 begun = offset + place
             if kind in (_FULL, _LAST):
                 begun = None
             place = start + length
-        if begun is None and place < size_bytes < _BLOCK_BYTES:
+        if begun is None and size_bytes < _BLOCK_BYTES and any(block[place:]):
             begun = offset + place
         offset += size_bytes
-    return Break(begun, is_damage=False, lacks_page=False) if begun is not None else None
+    return Break(begun, is_damage=False, lacks_sector=False) if begun is not None else None
 
 
 def _is_room(rest: bytes, log: BinaryIO) -> bool:
@@ -158,27 +159,31 @@ def _has_flipped_bit(block: bytes, place: int) -> bool:
     Each bit of the payload changes the CRC in its own way, whatever the other bits are. So the
     difference between the two CRCs names the bit.
 
-    A missing page may have held only one bit of the record that was set. So a page of zeros does
-    not count as a flipped bit.
+    A missing sector may have held only one bit of the record that was set. So a sector of zeros
+    does not count as a flipped bit.
     """
     crc, length, _ = _HEADER.unpack_from(block, place)
     end = place + _HEADER.size + length
     if end > len(block):
         return False
     found = crc32c(memoryview(block)[place + _HEADER.size - 1 : end])
-    if (_masked(found) ^ crc).bit_count() == 1:
-        return True
+    if (difference := _masked(found) ^ crc).bit_count() == 1:
+        return _is_written(block, place, place + (difference.bit_length() - 1) // 8)
     rotated = crc - 0xA282EAD8 & 0xFFFFFFFF
     changed = found ^ (rotated >> 17 | rotated << 15) & 0xFFFFFFFF
     # The change by the last bit; the loop goes on with the bit before it, and so on.
     change = _POLYNOMIAL
     for bit in range(8 * (length + 1)):
         if change == changed:
-            flipped = end - 1 - bit // 8
-            page = flipped - flipped % _PAGE_BYTES
-            return any(block[max(page, place) : min(page + _PAGE_BYTES, end)])
+            return _is_written(block, place, end - 1 - bit // 8)
         change = change >> 1 ^ (_POLYNOMIAL if change & 1 else 0)
     return False
+
+
+def _is_written(block: bytes, place: int, offset: int) -> bool:
+    """Return whether the sector with ``offset`` has any data from the record at ``place`` on."""
+    sector = offset - offset % _SECTOR_BYTES
+    return any(block[max(sector, place) : sector + _SECTOR_BYTES])
 
 
 def _has_other_length(block: bytes, place: int) -> bool:
@@ -194,13 +199,18 @@ def _has_other_length(block: bytes, place: int) -> bool:
     return False
 
 
-def _lacks_page(block: bytes, place: int) -> bool:
-    """Return whether a broken record has zeros up to the end of a page, or of the file."""
+def _lacks_sector(block: bytes, place: int) -> bool:
+    """Return whether a broken record has a sector of zeros, or zeros up to the end of a page.
+
+    The kernel may write a page back while the record is being copied into it.
+    """
     _, length, _ = _HEADER.unpack_from(block, place)
-    last = min(place + _HEADER.size + length, len(block) - 1)
-    first_end = place - place % _PAGE_BYTES + _PAGE_BYTES
-    ends = range(first_end, last + _PAGE_BYTES + 1, _PAGE_BYTES)
-    return any(block[:end].endswith(_ZEROS) for end in ends)
+    end = min(place + _HEADER.size + length, len(block))
+    sectors = range(place - place % _SECTOR_BYTES, end, _SECTOR_BYTES)
+    pages = range(place - place % _PAGE_BYTES, end, _PAGE_BYTES)
+    return not all(_is_written(block, place, sector) for sector in sectors) or any(
+        block[: page + _PAGE_BYTES].endswith(_ZEROS) for page in pages
+    )
 
 
 class Tables(NamedTuple):

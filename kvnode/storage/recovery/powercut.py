@@ -13,14 +13,14 @@ Rules
    off, because LevelDB would otherwise call the whole database corrupt. This batch was acknowledged
    to nobody, for its sync never ended. Nor was a later one written, for that waits for the sync.
 2. If batches are not synced one by one (``storage.fsync`` is "interval" or "os"), several may have
-   been under way, in two logs. The first one that is torn or lacks a page is cut off, with all that
-   follow. So no later write stays without an earlier one. For the same reason the newer log is
+   been under way, in two logs. The first one that is torn or lacks a sector is cut off, with all
+   that follow. So no later write stays without an earlier one. For the same reason the newer log is
    emptied if the older one is whole but ends too early: LevelDB numbers all changes.
 3. The last change of the list of tables may be torn. It is cut off if all files are there that the
    list names without this change, for LevelDB removes them only after it has synced the change.
 4. Anything else that is not whole is damage. Then no file is changed.
 
-Source: LevelDB 1.22, db/db_impl.cc (Open, MakeRoomForWrite, Write), db/version_set.cc
+Source: LevelDB 1.23, db/db_impl.cc (Open, MakeRoomForWrite, Write), db/version_set.cc
 (LogAndApply), db/filename.cc (SetCurrentFile), util/env_posix.cc (Sync).
 """
 
@@ -117,7 +117,7 @@ def named_tables(directory: Path) -> Sequence[Path]:
 def _is_unfinished(broken: Break, *, is_last: bool, synced: bool) -> bool:
     if synced:
         return is_last and not broken.is_damage
-    return broken.lacks_page or not broken.is_damage
+    return broken.lacks_sector or not broken.is_damage
 
 
 def _is_followed(log: Path, later: Sequence[Path]) -> bool:

@@ -1,0 +1,61 @@
+"""Commits batches in a process into which power_cut_shim.cc is preloaded."""
+
+import asyncio
+import ctypes
+import os
+import sys
+from pathlib import Path
+from random import Random
+
+from kvnode.storage.database import create_database
+from kvnode.storage.identity import Identity
+from kvnode.storage.keys import IDENTITY_KEY
+from kvnode.storage.leveldb import LevelDBEngine
+
+IDENTITY = Identity("00" * 16, "a1", 256)
+KIB = 1024
+#: Value sizes. Small commits overwrite the log's preallocated zeros and finally use them up. Larger
+#: ones span log blocks, extend the log, and exceed each size that the engine treats differently.
+_SIZES = [0, 1, 700, *[30 * KIB] * 10, 40 * KIB, 300 * KIB, 10, 1100 * KIB, 10, 10, 5000, 10, 10]
+#: The commits after which LevelDB switches to a new log.
+_COMPACT_AFTER, _REOPEN_AFTER = 18, 20
+
+
+def batches():
+    """The first batch creates the database. Each later one adds, replaces and deletes a key."""
+    chance = Random(0)
+    return [{IDENTITY_KEY: IDENTITY.encode()}] + [
+        {
+            b"r%d" % number: chance.randbytes(size),
+            b"last": b"%d" % number,
+            b"t%d" % number: b"temporary",
+            b"t%d" % (number - 1): None,
+        }
+        for number, size in enumerate(_SIZES)
+    ]
+
+
+async def _commit_all(directory):
+    acknowledge, loop = ctypes.CDLL(None).Acknowledge, asyncio.get_running_loop()
+    first, *later = batches()
+    create_database(directory, first)
+    acknowledge(1)
+    engine = LevelDBEngine(directory, loop, fsync="always", failed=sys.exit)
+    for count, batch in enumerate(later, 2):
+        for key, value in batch.items():
+            if value is None:
+                engine.delete(key)
+            else:
+                engine.put(key, value)
+        await engine.durable()
+        acknowledge(count)
+        if count == _COMPACT_AFTER:
+            await engine.compact(b"", b"\xff")
+        elif count == _REOPEN_AFTER:
+            await engine.close()
+            engine = LevelDBEngine(directory, loop, fsync="always", failed=sys.exit)
+    await engine.close()
+
+
+def main():
+    asyncio.run(_commit_all(Path(os.environ["POWER_CUT_DATABASE"])))

@@ -1,0 +1,66 @@
+"""Acknowledged commits survive power cuts that drop all data which was not synced.
+
+Killing a process keeps the page cache, so only this test notices a missing fsync.
+"""
+
+import os
+import subprocess
+import sys
+from itertools import accumulate
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.contract.power_cut_workload import IDENTITY, batches
+from tests.native.building import needs_core
+from tests.support.torn import SECTOR_BYTES, changed, files_of, found_at_start
+
+pytestmark = [needs_core, pytest.mark.xdist_group("power cuts")]
+
+_PRELUDES = {"core": "", "plyvel": "import sys; sys.modules['kvnode.native.core'] = None"}
+
+
+@pytest.fixture(scope="module")
+def shim(tmp_path_factory):
+    library = tmp_path_factory.mktemp("shim") / "power_cut_shim.so"
+    source = Path(__file__).with_name("power_cut_shim.cc")
+    subprocess.run(["g++", "-std=c++17", "-shared", "-fPIC", source, "-o", library], check=True)
+    return library
+
+
+def with_some_sectors(synced, unsynced, chance):
+    """The file if each changed sector has reached the disk or not, at random."""
+    synced, share = synced.ljust(len(unsynced), b"\0"), chance.choice([0.5, 0.9, 1])
+    return b"".join(
+        (unsynced if chance.random() < share else synced)[start : start + SECTOR_BYTES]
+        for start in range(0, len(unsynced), SECTOR_BYTES)
+    )
+
+
+@pytest.mark.parametrize("binding", _PRELUDES)
+def test_a_power_cut_loses_no_acknowledged_commit(shim, tmp_path, binding):
+    """The commit in flight is there completely or not at all, and nothing is set aside."""
+    images = tmp_path / "images"
+    images.mkdir()
+    program = f"{_PRELUDES[binding]}\nfrom tests.contract.power_cut_workload import main; main()"
+    environment = os.environ | {
+        "LD_PRELOAD": str(shim),
+        "POWER_CUT_DATABASE": str(tmp_path / "database"),
+        "POWER_CUT_IMAGES": str(images),
+    }
+    root = Path(__file__).parents[2]
+    subprocess.run([sys.executable, "-c", program], cwd=root, env=environment, check=True)
+
+    states, checked = list(accumulate(batches(), changed, initial={})), set()
+    # Before the first acknowledgement there is no database yet.
+    for image in set(images.glob("*-*")) - set(images.glob("*-0")):
+        acknowledged, files = int(image.name.partition("-")[2]), files_of(image)
+        for name in [name for name in files if name.endswith(".unsynced")]:
+            unsynced, target = files.pop(name), name.removesuffix(".unsynced")
+            files[target] = with_some_sectors(files[target], unsynced, Random(acknowledged))
+        found = found_at_start(files, IDENTITY)
+        is_intact = found in states[acknowledged : acknowledged + 2]
+        assert is_intact, f"after {acknowledged} commits the database has {sorted(found)}"
+        checked.add(acknowledged)
+    assert checked == set(range(1, len(states)))

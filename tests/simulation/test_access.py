@@ -110,6 +110,23 @@ async def test_a_document_service_serves_nobody_before_it_knows(cluster):
 
 
 @simulated(seeds=2)
+async def test_a_document_service_stays_ready_when_one_node_stops_responding(cluster):
+    """A failed refresh of the access book does not take back what the service already knows."""
+    await known(cluster, "shop", revoke(cluster, "a1", "shop"))
+    client, refreshed = cluster.docs._client, []
+    read_book = client._read_book
+
+    async def fail_on_a3(asker, node):
+        refreshed.append(node)
+        return node != "a3" and await read_book(asker, node)
+
+    client._read_book = fail_on_a3
+    while refreshed.count("a3") < 2:
+        await asyncio.sleep(0.01)
+        assert client.access.is_heard
+
+
+@simulated(seeds=2)
 async def test_a_node_that_reaches_nobody_serves_all_the_same(cluster):
     """After a short wait. It learns the rest when it meets the others."""
     cluster.kill("a3")

@@ -52,6 +52,24 @@ async def test_a_backup_may_be_on_a_share(cluster, monkeypatch):
 
 
 @simulated()
+async def test_the_manifest_is_only_written_under_the_lock(cluster, monkeypatch):
+    """Otherwise a waiting run would delete the new layer's files as strays, or drop the layer."""
+    write_manifest, written = taking.write_manifest, []
+
+    def write_if_locked(directory, manifest):
+        with (directory / ".records.lock").open("rb") as lock, pytest.raises(BlockingIOError):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        write_manifest(directory, manifest)
+        written.append(manifest)
+
+    monkeypatch.setattr(taking, "write_manifest", write_if_locked)
+    await cluster.create("a1", "a document", write=3)
+    with TemporaryDirectory() as place:
+        taken = await backed_up(cluster, Path(place))
+    assert written[-1] == taken.manifest
+
+
+@simulated()
 async def test_a_share_without_locks_is_refused_with_what_to_do(cluster, monkeypatch):
     def flock(*_):
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))

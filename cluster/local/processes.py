@@ -280,6 +280,14 @@ def _late(processes: Iterable[Process], within_s: float) -> list[Process]:
     return late
 
 
+def why_ended(log: Path, since_bytes: int, otherwise: str) -> str:
+    """Return a process's last log message. On a full disk, the real reason may not be logged."""
+    words = last_words(log, since_bytes) or otherwise
+    if log.parent.exists() and not os.statvfs(log.parent).f_bavail:
+        return f"{words}; the disk of {log.parent} is full, so free some space there"
+    return words
+
+
 def last_words(log: Path, since_bytes: int) -> str:
     """The last line that was logged after ``since_bytes``; of a JSON event, its ``detail``."""
     try:

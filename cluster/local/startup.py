@@ -85,7 +85,7 @@ class Starting:
 
     def observe(self) -> None:
         if self.process and not self.process.is_alive():
-            words = processes.last_words(self.log, self.logged_bytes) or "it said nothing"
+            words = processes.why_ended(self.log, self.logged_bytes, "it said nothing")
             raise CommandError(f"{self.id} ended at its start: {words} (log {self.log})")
         try:
             answer = self.ask(_PROBE_TIMEOUT_S)
@@ -115,7 +115,7 @@ def initialise_nodes(
         process.kill()
         process.wait()
     if process.returncode:
-        words = processes.last_words(log, logged_bytes) or f"exit code {process.returncode}"
+        words = processes.why_ended(log, logged_bytes, f"exit code {process.returncode}")
         raise CommandError(
             f"the database of {listed(names)} could not be made ready: {words} (log {log}); "
             "nothing is lost, and the same command can be repeated."
@@ -151,7 +151,10 @@ def start(var: VarDirectory, names: Iterable[str]) -> dict[str, Process]:
         elif supervisor is None:
             supervisor = processes.spawn(command, log)
         if (supervisor and supervisor.poll() is not None) or time.monotonic() > deadline_s:
-            raise CommandError(f"nothing could be started: {processes.last_words(log, 0)} ({log})")
+            code = supervisor.returncode if supervisor else None
+            how = f"exited with code {code}" if code is not None else "did not respond in time"
+            words = processes.why_ended(log, 0, f"the supervisor {how}")
+            raise CommandError(f"nothing could be started: {words} ({log})")
         time.sleep(_POLL_S)
         for name in left:
             # On a full disk the file stays empty, and a node is found by its database.

@@ -199,6 +199,13 @@ def test_last_words_are_the_last_line_since_the_start(tmp_path_factory, before, 
     assert processes.last_words(log, log.stat().st_size) == ""
 
 
+def test_a_process_that_could_not_log_on_a_full_disk_still_has_a_reason(tmp_path, monkeypatch):
+    assert processes.why_ended(tmp_path / "log", 0, "exit code 1") == "exit code 1"
+    monkeypatch.setattr("os.statvfs", lambda _: os.statvfs_result([0] * 10))
+    reason = processes.why_ended(tmp_path / "log", 0, "exit code 1")
+    assert reason == f"exit code 1; the disk of {tmp_path} is full, so free some space there"
+
+
 def test_last_words_of_a_traceback_are_its_error(tmp_path):
     log = tmp_path / "a1.log"
     log.write_text("Traceback:\n  File\nModuleNotFoundError: No module named 'x'\n\n")

@@ -28,10 +28,10 @@ from kvnode.node import Node
 from kvnode.process import Program, run_program
 from kvnode.rpc.requests import Asker
 from kvnode.rpc.timers import COALESCING_S, Coalescing
-from kvnode.storage.database import is_damage, text_of
+from kvnode.storage.database import is_damage, is_full, text_of
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import Identity
-from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.storage.leveldb import ClosedWhileFull, LevelDBEngine
 from kvnode.storage.recovery.mapped import BUS_ERROR, last_fault, unreadable_table, watch_for_faults
 from kvnode.storage.recovery.replacement import (
     has_put_aside,
@@ -66,6 +66,10 @@ def _open_engine(
     """
 
     def failed(error: BaseException) -> None:
+        if isinstance(error, ClosedWhileFull):
+            # Services that wait for a commit would never finish.
+            log.info("node.stopped", detail="the disk is full; unacknowledged writes are dropped")
+            os._exit(0)
         # It is no longer known which writes are durable. Only a new start can find out.
         try:
             if is_damage(error):
@@ -79,9 +83,39 @@ def _open_engine(
             os._exit(1)
 
     def make_room() -> None:
-        log.warning("disk.filled", detail="the ballast is released, the database opened again")
-        disk.release()
+        log.warning("disk.filled", detail="a write found no space; any ballast is released")
+        try:
+            disk.release()
+        except OSError as error:
+            raise CannotStart(f"cannot release the ballast in {directory}: {error}") from error
 
+    def space_changed(is_out: bool) -> None:
+        disk.exhausted = is_out
+        if is_out:
+            detail = f"this node only serves reads until space is freed for {directory}"
+            log.error("disk.full_reached", detail=detail)
+        else:
+            log.warning("disk.full_cleared", detail="the database is writable again")
+
+    try:
+        _recover(directory, identity, storage, log)
+    except CannotStart as error:
+        if not is_full(error):
+            raise
+        make_room()
+        _recover(directory, identity, storage, log)
+    return LevelDBEngine(
+        directory,
+        asyncio.get_running_loop(),
+        fsync=storage.fsync,
+        failed=failed,
+        make_room=make_room,
+        space_changed=space_changed,
+    )
+
+
+def _recover(directory: Path, identity: Identity, storage: StorageSettings, log: Log) -> None:
+    """Repair what a crash left, or replace a damaged database. Raises CannotStart."""
     _heed_last_fault(directory, log)
     for cut in mend_power_cut(directory, synced=storage.fsync == "always"):
         detail = f"a write was under way when this node last ended; {cut} were cut off"
@@ -94,8 +128,6 @@ def _open_engine(
             "when all nodes are well"
         )
         log.error("database.replaced", reason=replaced.reason, detail=detail)
-    loop = asyncio.get_running_loop()
-    return LevelDBEngine(directory, loop, fsync=storage.fsync, failed=failed, make_room=make_room)
 
 
 def _heed_last_fault(directory: Path, log: Log) -> None:

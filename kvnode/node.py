@@ -210,9 +210,10 @@ class Node:
     def request_stop(self) -> None:
         """Make ``run`` return once each service has finished its unit of work."""
         self._runner.stop()
+        self._engine.prepare_to_close()
 
     async def stop(self) -> None:
-        self._runner.stop()
+        self.request_stop()
         if self._services is not None:
             await asyncio.gather(self._services, return_exceptions=True)
             await self.background.hand_on(HAND_ON_S, self.peers if self.dismissal.reason else [])

@@ -4,6 +4,7 @@
     database.cc        Python's classes for databases, as plyvel has them
     writer.cc          the thread that writes batches
     env.cc, pace.h     LevelDB's surroundings, which leave the disk and the processor to requests
+    readonly.h         opens a database without writing, for a full disk
     reads.cc           the plain read of one replica
     creates.cc         the requests of plain creates, and their answers
     documents.cc       the ids and the records of new documents
@@ -25,7 +26,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 #: An older core may be left from before the source was updated.
-_INTERFACE: Final = 8
+_INTERFACE: Final = 9
 
 
 def _load() -> tuple[Any, str]:

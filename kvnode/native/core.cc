@@ -17,7 +17,7 @@ namespace stele {
 namespace {
 
 // Raise it, here and in __init__.py, when Python has to call the core in another way.
-constexpr int kInterface = 8;
+constexpr int kInterface = 9;
 
 // strings_in(json) -> int
 PyObject* StringsIn(PyObject*, PyObject* json) {

@@ -15,6 +15,7 @@
 
 #include "env.h"
 #include "python.h"
+#include "readonly.h"
 
 namespace stele {
 
@@ -38,6 +39,7 @@ class Database : public std::enable_shared_from_this<Database> {
                         leveldb::WriteBatch* changes) noexcept;
 
   Env env{leveldb::Env::Default()};
+  ReadOnlyEnv read_only_env{leveldb::Env::Default()};
   std::unique_ptr<const leveldb::FilterPolicy> filter;
   std::unique_ptr<leveldb::Cache> cache;
   std::unique_ptr<leveldb::DB> leveldb;

@@ -26,7 +26,7 @@ Rules
    (``kvnode.services.regions.links``).
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvnode.errors import DamagedBlock
@@ -42,6 +42,7 @@ from kvnode.storage.keys import (
     own_incarnation_key,
     region_state_key,
 )
+from kvnode.storage.notes import Note
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
@@ -51,6 +52,8 @@ INCARNATION_ID_BYTES: Final = 8
 #: ``Incarnations._copied_incarnation``.
 _COPIED: Final = Row(">QQ")
 _ROW: Final = Row(f">Q{INCARNATION_ID_BYTES}s")
+#: The kind of note that holds a peer's newest incarnation on a full disk: a ``_ROW``, and its name.
+_PEER: Final = "peer"
 
 
 class Incarnation(NamedTuple):
@@ -121,6 +124,22 @@ class Incarnations:
         if not unknown and remembered != [incarnation]:
             self._remember(peer, [incarnation])
         return unknown
+
+    def when_remembered(self, peer: NodeId, done: Callable[[], None]) -> None:
+        """Call ``done`` when a peer's newest incarnation is durable, even on a full disk."""
+        key = incarnation_key(peer)
+        row, note = self._engine.latest(key), None
+        if row is not None and row != self._engine.get(key):
+            note = Note(_PEER, _ROW.pack(*decode_incarnations(row)[-1]) + peer.encode())
+        self._engine.barrier_or_note(note, done)
+
+    def restore(self) -> None:
+        """Remember the incarnations that earlier runs met while the disk was full."""
+
+        def put(noted: bytes) -> None:
+            self.hear(NodeId(noted[_ROW.size :].decode()), Incarnation(*_ROW.unpack_from(noted)))
+
+        self._engine.replay_notes(_PEER, put)
 
     def hear(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Remember an incarnation of a peer that another node has met (rule 4)."""

@@ -183,6 +183,8 @@ class Replica:
     def admit(self) -> None:
         """Raise Overloaded when too many writes wait for the disk."""
         if self._engine.full():
+            if self.out_of_space:
+                raise Overloaded("the disk of this replica is full: free space on it")
             raise Overloaded(
                 "the disk does not keep up with writes: try again in a moment, with fewer at once"
             )
@@ -461,6 +463,11 @@ class Replica:
         self._engine.barrier(partial(done, voted, stored))
 
     @property
+    def out_of_space(self) -> bool:
+        """Whether the disk is so full that nothing can be written, not even a delete."""
+        return self._engine.out_of_space
+
+    @property
     def commit_s(self) -> float:
         """How long the disk takes lately to have a write for good; 0: nothing was written."""
         return self._engine.commit_s()
@@ -477,6 +484,7 @@ class Replica:
         for key, value in all_with(self._engine, PURGE_PREFIX):
             self._keep_purge_state(number_of(key), decode_purge_state(value))
         self.hints.restore()
+        self.incarnations.restore()
         self.quarantine.restore()
         self.region_states.restore()
         self.conflicts.restore()

@@ -6,6 +6,7 @@
     database.py    creates and opens databases
     recovery/      files that are damaged, or that a power cut left unfinished
     identity.py    whose database this is, and how often it was started
+    notes.py       what must be durable even while the disk is full
     rows.py        packs rows of a fixed layout, and finds damaged ones
     disk.py        free space, the ballast for deletes on a full disk, and copies of the files
 

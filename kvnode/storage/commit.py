@@ -23,6 +23,8 @@ Rules
 6. After a failed commit ``failed`` is called, no barrier fires, and nothing more is written. For
    the kernel may drop the pages after a failed fsync, and then a second fsync "succeeds" without
    them.
+7. A full disk need not be such a failure. The engine may keep the batch in flight until there is
+   space (``out_of_space``). To its callers that is a very slow disk: reads work, and barriers wait.
 
 Source of rule 6: Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020.
 """
@@ -35,6 +37,7 @@ from typing import Final
 
 from kvnode.errors import DamagedBlock
 from kvnode.ports import Salvage
+from kvnode.storage.notes import Note
 
 #: None deletes the key.
 Changes = dict[bytes, bytes | None]
@@ -84,6 +87,8 @@ class Engine(ABC):
         self._urgent = False
         #: Whether a commit has failed, so that no barrier fires any more.
         self.broken = False
+        #: Whether commits wait for free space (rule 7).
+        self.out_of_space = False
         self._closed = False
         #: When the last commit with several callers ended.
         self._had_company_s = -inf
@@ -123,6 +128,20 @@ class Engine(ABC):
         """Return the open database of the native core, if this engine is on one."""
         return None
 
+    def prepare_to_close(self) -> None:  # noqa: B027 - most engines have nothing to do
+        """Stop waiting for anything but the disk, because a shutdown waits for the engine."""
+
+    def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
+        """Call ``done`` as ``barrier`` does or, if out of space, as soon as ``note`` is durable.
+
+        The note must hold all of the puts that ``done`` relies on; None if it relies on none.
+        """
+        del note
+        self.barrier(done)
+
+    def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - the same
+        """Have ``put`` add the content of each note from earlier runs to the gathered batch."""
+
     # Reading.
 
     def scan(self, start: bytes, stop: bytes, limit: int) -> list[tuple[bytes, bytes]]:
@@ -147,8 +166,8 @@ class Engine(ABC):
         return not (self._gathered or self.under_way)
 
     def full(self) -> bool:
-        """Return whether the disk is so slow that new writes of clients should be refused."""
-        return self._gathered_bytes > GATHERED_BYTES_MAX
+        """Return whether the disk is so slow, or so full, that new writes should be rejected."""
+        return self._gathered_bytes > GATHERED_BYTES_MAX or self.out_of_space
 
     def commit_s(self) -> float:
         """How long the disk takes lately to have a batch for good; 0 if nothing was written."""
@@ -211,6 +230,7 @@ class Engine(ABC):
         """Make everything durable that was put, then release the files."""
         if not self._closed:
             self._closed = True
+            self.prepare_to_close()
             if not self.broken:
                 await self.durable()
             self._release()

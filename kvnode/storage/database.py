@@ -20,14 +20,14 @@ import fcntl
 import os
 import re
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
 from kvnode.errors import CannotStart, DatabaseDamaged
-from kvnode.native import leveldb
+from kvnode.native import core, leveldb
 from kvnode.storage.commit import Changes
-from kvnode.storage.disk import FULL
+from kvnode.storage.disk import FULL, has_free_space
 from kvnode.storage.recovery.mapped import is_unreadable
 from kvnode.storage.recovery.powercut import look
 
@@ -50,6 +50,9 @@ _TABLE_BYTES: Final = 8 * 1024 * 1024
 #: open table takes about 1 % of its size in memory, for its index and its filter.
 _OPEN_TABLES_MAX: Final = 50_000
 
+#: Space for the indexes of new tables and for the next commits, when a database is opened.
+_SPARE_BYTES: Final = 1024 * 1024
+
 #: LevelDB's message when the disk could not read or write a file.
 _EIO: Final = re.compile(rf"IO error: (.*): {re.escape(os.strerror(errno.EIO))}", re.DOTALL)
 
@@ -57,7 +60,7 @@ _EIO: Final = re.compile(rf"IO error: (.*): {re.escape(os.strerror(errno.EIO))}"
 _DATABASE_FILES: Final = ("CURRENT", "MANIFEST-*", "*.log", "*.ldb")
 
 
-def _open(directory: Path, **creation: bool) -> leveldb.DB:
+def _open(directory: Path, **mode: bool) -> leveldb.DB:
     return leveldb.DB(
         str(directory),
         paranoid_checks=True,
@@ -67,12 +70,15 @@ def _open(directory: Path, **creation: bool) -> leveldb.DB:
         max_open_files=_OPEN_TABLES_MAX,
         max_file_size=_TABLE_BYTES,
         compression=None,
-        **creation,
+        **mode,
     )
 
 
-def open_database(directory: Path) -> leveldb.DB:
+def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
     """Open a database that was made by ``create_database``, unless it is found to be damaged.
+
+    Args:
+        read_only: Write nothing, so that it works on a full disk. Needs ``can_open_read_only``.
 
     Raises:
         DatabaseDamaged: its files are not what was written.
@@ -92,6 +98,9 @@ def open_database(directory: Path) -> leveldb.DB:
         else:
             with locked(directory):
                 damage = look(directory).damage
+        if damage is None and read_only:
+            _sync_logs(directory)
+            return _open(directory, create_if_missing=False, read_only=True)
         if damage is None:
             return _open(directory, create_if_missing=False)
     except (leveldb.Error, OSError) as error:
@@ -99,6 +108,30 @@ def open_database(directory: Path) -> leveldb.DB:
         raise (DatabaseDamaged if is_damage(error) else CannotStart)(msg) from error
     msg = f"the database in {directory} is damaged: {damage}"
     raise DatabaseDamaged(msg)
+
+
+def can_open_read_only() -> bool:
+    return leveldb is core
+
+
+def _sync_logs(directory: Path) -> None:
+    """Make durable what a killed process left in the page cache, because reads will return it."""
+    for log in directory.glob("*.log"):
+        with log.open("rb") as opened:
+            os.fsync(opened.fileno())
+
+
+def has_space_to_open(directory: Path) -> bool:
+    """Return whether there is space to open a database for writing. Raises OSError.
+
+    LevelDB then copies its logs to tables, and its MANIFEST to a new one.
+    """
+    copied_bytes = 0
+    for path in (*directory.glob("*.log"), *directory.glob("MANIFEST-*")):
+        # If the database is still open, LevelDB may be removing a log.
+        with suppress(FileNotFoundError):
+            copied_bytes += path.stat().st_size
+    return has_free_space(directory, copied_bytes + copied_bytes // 8 + _SPARE_BYTES)
 
 
 @contextmanager
@@ -150,7 +183,13 @@ def create_database(directory: Path, first: Changes) -> None:
 
 def check_key(directory: Path, key: bytes) -> None:
     """Check that a database opens and has a readable key. Raises as ``open_database`` does."""
-    with closing(open_database(directory)) as database:
+    try:
+        database = open_database(directory)
+    except CannotStart as error:
+        if not (is_full(error) and can_open_read_only()):
+            raise
+        database = open_database(directory, read_only=True)
+    with closing(database):
         try:
             database.get(key, verify_checksums=True)
         except leveldb.Error as error:
@@ -169,6 +208,11 @@ def is_damage(error: BaseException) -> bool:
 
 
 def is_full(error: BaseException) -> bool:
+    """Return whether an error, or its cause, is a write that found no space."""
+    if isinstance(error, OSError) and error.errno in FULL:
+        return True
+    if error.__cause__ is not None:
+        return is_full(error.__cause__)
     return any(_says(error, number) for number in FULL)
 
 

@@ -3,7 +3,7 @@
 After a write that found no space, LevelDB must be opened again, which takes space for the content
 of its logs (``kvnode.storage.leveldb``). So creates are refused (507) while there is still space.
 If other programs fill the disk nevertheless, the ballast is released and deletes can still be
-written.
+written. When that space is used up too, the node only serves reads until there is space again.
 
 Rules
 -----
@@ -12,12 +12,15 @@ Rules
 2. When less than half the size of the ballast is free, the ballast is released.
 3. The ballast is allocated again only if that leaves more than ``low_bytes`` free, and enough for
    rule 2 not to release it at the next check.
+4. While the database can't be written the disk counts as low, however much space the file system
+   reports (a quota may be used up), and the ballast is not allocated.
 """
 
 import ctypes
 import errno
 import os
 import struct
+import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -58,25 +61,26 @@ class DiskGuard:
         self._low_bytes = low_bytes
         self.free_bytes = 0
         self.low = False
+        #: Whether the database waits for free space (rule 4).
+        self.exhausted = False
 
     def check(self) -> None:
         """Measure free space, and apply the rules. Raises CannotStart if that can't be done."""
         try:
             self.free_bytes = self._measure()
             held = self._ballast.exists()
+            spare_bytes = 0 if self.exhausted else self.free_bytes - self._ballast_bytes
             if held and self.free_bytes < self._ballast_bytes // 2:
                 self._ballast.unlink()
                 self.free_bytes = self._measure()
-            elif not held and self.free_bytes - self._ballast_bytes > max(
-                self._low_bytes, self._ballast_bytes // 2
-            ):
+            elif not held and spare_bytes > max(self._low_bytes, self._ballast_bytes // 2):
                 self._allocate()
                 self.free_bytes = self._measure()
         except OSError as error:
             msg = f"cannot check the free space for {self._directory}: {error}"
             raise CannotStart(msg) from error
         enough_bytes = self._low_bytes + (self._low_bytes // 4 if self.low else 0)
-        self.low = self.free_bytes < enough_bytes
+        self.low = self.exhausted or self.free_bytes < enough_bytes
 
     def place(self) -> bytes:
         """Return what identifies the node's files (``kvnode.ports.Disk``). Raises CannotStart."""
@@ -112,6 +116,23 @@ class DiskGuard:
             self._ballast.unlink()
         finally:
             os.close(descriptor)
+
+
+def has_free_space(directory: Path, size_bytes: int) -> bool:
+    """Return whether this process can write a file of that size now. Raises OSError."""
+    found = os.statvfs(directory)
+    # Root may use the reserved blocks too.
+    if (found.f_bavail if os.geteuid() else found.f_bfree) * found.f_frsize < size_bytes:
+        return False
+    # Quotas and limits show only in an attempt.
+    try:
+        with tempfile.TemporaryFile(dir=directory) as probe:
+            os.posix_fallocate(probe.fileno(), 0, size_bytes)
+    except OSError as error:
+        if error.errno not in FULL:
+            raise
+        return False
+    return True
 
 
 def place_of(directory: Path) -> bytes:

@@ -15,8 +15,11 @@ import msgspec
 from kvnode.errors import CannotStart, DamagedBlock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY, own_incarnation_key
+from kvnode.storage.notes import Note
 
 FORMAT_VERSION: Final = 4
+#: The kind of note that holds a start on a full disk: number(8) id(8).
+_START: Final = "start"
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
@@ -91,9 +94,16 @@ def begin_incarnation(
     """
     stored = decode_identity(engine.get(IDENTITY_KEY))
     stored.check(expected)
-    begun = msgspec.structs.replace(stored, incarnation=stored.incarnation + 1)
+    numbers = [stored.incarnation]
+
+    def put_noted(start: bytes) -> None:
+        numbers.append(int.from_bytes(start[:8]))
+        engine.put(own_incarnation_key(numbers[-1], start[8:]), b"")
+
+    engine.replay_notes(_START, put_noted)
+    begun = msgspec.structs.replace(stored, incarnation=max(numbers) + 1)
     _put(engine, begun, incarnation_id)
-    engine.barrier(done)
+    engine.barrier_or_note(Note(_START, begun.incarnation.to_bytes(8) + incarnation_id), done)
     return begun
 
 

@@ -3,10 +3,12 @@
 Reads run in the event loop, for they take microseconds from LevelDB's cache or the page cache.
 A ``Writer`` writes the batches of ``kvnode.storage.commit``, with one fsync for each.
 
-A batch is written again only after one error: a full disk. LevelDB's handle can't be used any more
-then, not even when space is freed. So the database is closed, space is made, and the database is
-opened again. All acknowledged writes are in its log, and nothing of the failed batch had been
-acknowledged. Any other error ends the node.
+A batch is written again only after one error: a full disk. Any other error ends the node. LevelDB's
+handle can't write any more then, not even when space is freed, so the database must be opened
+again. All acknowledged writes are in its log, and nothing of the failed batch was acknowledged.
+
+Opening takes space too. Until there is enough, the engine serves reads from the old handle, and
+checks the disk every second. If opening finds no space, the database is opened read-only.
 """
 
 import asyncio
@@ -16,7 +18,7 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -27,12 +29,20 @@ from kvnode.native import core, leveldb
 from kvnode.ports import Salvage
 from kvnode.storage import writer
 from kvnode.storage.commit import Changes, Engine
-from kvnode.storage.database import is_full, open_database
+from kvnode.storage.database import can_open_read_only, has_space_to_open, is_full, open_database
+from kvnode.storage.notes import Note, read_notes, write_note
+from kvnode.storage.recovery.replacement import mend_power_cut
 
 FSYNC_INTERVAL_S: Final = 1.0
+#: How often an engine that is out of space checks the disk.
+SPACE_CHECK_S: Final = 1.0
 #: Parameters of mallopt(3).
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
+
+
+class ClosedWhileFull(Exception):
+    """The engine had to close while it was out of space, and dropped unacknowledged writes."""
 
 
 class LevelDBEngine(Engine):
@@ -42,6 +52,8 @@ class LevelDBEngine(Engine):
         fsync: "always" for an fsync with each batch; "interval" for one each FSYNC_INTERVAL_S; "os"
             for none.
         make_room: Called when the disk is full, before the database is opened again.
+        space_changed: Called with each new value of ``out_of_space``. Without it the engine does
+            not wait for space, but fails.
 
     Raises:
         DatabaseDamaged, CannotStart: as ``kvnode.storage.database.open_database``.
@@ -55,13 +67,27 @@ class LevelDBEngine(Engine):
         fsync: str,
         failed: Callable[[BaseException], None],
         make_room: Callable[[], None] = lambda: None,
+        space_changed: Callable[[bool], None] | None = None,
     ) -> None:
         super().__init__(loop, failed)
         self._directory = directory
         self._make_room = make_room
         #: Whether the batch in flight has already met a full disk once.
         self._had_no_room = False
-        self._database = open_database(self._directory)
+        self._space_changed = space_changed
+        self._space_check: asyncio.TimerHandle | None = None
+        #: The calls of ``barrier_or_note`` that still wait, each under a key of its own.
+        self._notable: dict[object, tuple[Note | None, Callable[[], None]]] = {}
+        self._is_closing = False
+        try:
+            self._database, self._is_writable = open_database(directory), True
+        except CannotStart as error:
+            if not is_full(error):
+                raise
+            make_room()
+            self._open()
+            if not self._is_writable:
+                self._wait_for_space(error)
         self._fsync = fsync
         self._synced_s = time.monotonic()
         #: With fsync "interval", when the last batches are synced at the latest.
@@ -140,6 +166,8 @@ class LevelDBEngine(Engine):
 
     async def compact(self, start: bytes, stop: bytes) -> int:
         """Have LevelDB rewrite all tables that overlap with the range."""
+        if self.out_of_space:
+            await self.durable()
         before_bytes = self._written_bytes()
         compact = partial(self._database.compact_range, start=start, stop=stop)
         self._compaction = self._compactor.submit(compact)
@@ -154,9 +182,20 @@ class LevelDBEngine(Engine):
         assert "Write(MB)" in head
         return sum(int(level.split()[-1]) for level in levels.splitlines()) << 20
 
+    def prepare_to_close(self) -> None:
+        self._is_closing = True
+        self._unthrottle()
+        if self.out_of_space:
+            super().finished(ClosedWhileFull())
+
+    def _unthrottle(self) -> None:
+        if leveldb is core and not self._database.closed:
+            self._database.unthrottle()
+
     def _release(self) -> None:
-        if self._sync_due is not None:
-            self._sync_due.cancel()
+        for timer in (self._sync_due, self._space_check):
+            if timer is not None:
+                timer.cancel()
         self._writer.close()
         self._loop.remove_reader(self._written)
         os.close(self._written)
@@ -165,10 +204,14 @@ class LevelDBEngine(Engine):
 
     def _close_database(self) -> None:
         """Close the database once no compaction uses it any more."""
+        self._unthrottle()
         concurrent.futures.wait([self._compaction] if self._compaction else [])
         self._database.close()
 
     def _begin(self, changes: Changes) -> None:
+        if not self._is_writable:
+            # ``_reopen`` begins this batch.
+            return
         now_s = time.monotonic()
         sync = self._fsync == "always" or (
             self._fsync == "interval" and now_s - self._synced_s >= FSYNC_INTERVAL_S
@@ -191,20 +234,101 @@ class LevelDBEngine(Engine):
 
     def finished(self, error: BaseException | None) -> None:
         """Handle the end of a write, in the event loop."""
-        if error is None or not is_full(error) or self._had_no_room:
+        if error is None or not is_full(error):
             self._had_no_room = False
+            if self.out_of_space and error is None:
+                self._set_out_of_space(False)
             super().finished(error)
             return
-        self._had_no_room = True
-        self._close_database()
+        self._is_writable = False
+        if self._had_no_room:
+            self._wait_for_space(error)
+        else:
+            self._had_no_room = True
+            self._reopen(error)
+
+    # A full disk.
+
+    def _open(self) -> None:
+        """Open the database, read-only if that is all there is space for. Raises CannotStart."""
         try:
-            self._make_room()
-            self._database = open_database(self._directory)
+            self._database, self._is_writable = open_database(self._directory), True
+        except CannotStart as error:
+            if not (is_full(error) and self._space_changed and can_open_read_only()):
+                raise
+            self._is_writable = False
+            self._database = open_database(self._directory, read_only=True)
+
+    def _reopen(self, error: BaseException) -> None:
+        """Open the database again and repeat the batch in flight, or go on waiting for space."""
+        if self.broken:
+            return
+        try:
+            if not self.out_of_space:
+                self._make_room()
+            if has_space_to_open(self._directory):
+                self._close_database()
+                # The page cache is intact, so only the last batch can be torn.
+                mend_power_cut(self._directory, synced=True)
+                self._open()
         except (CannotStart, OSError) as reason:
             super().finished(reason)
             return
-        if self.under_way:
+        if not self._is_writable:
+            self._wait_for_space(error)
+        elif self.under_way:
+            # The wait says nothing about the disk's speed.
+            self._began_s = self._loop.time()
             self._begin(self.under_way)
+        else:
+            self._set_out_of_space(False)
+
+    def _wait_for_space(self, error: BaseException) -> None:
+        if self._space_changed is None:
+            super().finished(error)
+        elif self._is_closing:
+            super().finished(ClosedWhileFull())
+        else:
+            self._set_out_of_space(True)
+            self._space_check = self._loop.call_later(SPACE_CHECK_S, self._reopen, error)
+            while self._notable:
+                self._note(*self._notable.pop(next(iter(self._notable))))
+
+    def _set_out_of_space(self, is_out: bool) -> None:
+        if self._space_changed is not None and is_out != self.out_of_space:
+            self.out_of_space = is_out
+            self._space_changed(is_out)
+
+    def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
+        if self.out_of_space:
+            self._note(note, done)
+            return
+        key = object()
+        self._notable[key] = note, done
+        self.barrier(lambda: done() if self._notable.pop(key, None) else None)
+
+    def _note(self, note: Note | None, done: Callable[[], None]) -> None:
+        try:
+            if note is not None and write_note(self._directory, note):
+                self._remove_when_durable(note)
+        except OSError as error:
+            # Peers can't start while they wait for this node, but can without it.
+            super().finished(error)
+        else:
+            self._loop.call_soon(done)
+
+    def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:
+        for note in read_notes(self._directory, kind):
+            put(note.content)
+            self._remove_when_durable(note)
+
+    def _remove_when_durable(self, note: Note) -> None:
+        def remove() -> None:
+            # A note that stays is replayed by the next start, which is harmless.
+            with suppress(OSError):
+                note.path(self._directory).unlink()
+
+        self.barrier(remove)
 
 
 def _grow_heaps_at_once() -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from scripts.stage.cluster import Answer, call, wait_until
 from tests.cluster.conftest import QUICK
+from tests.native.building import needs_core
 from tests.support.mounts import fill, small_disk
 
 pytestmark = pytest.mark.cluster
@@ -176,6 +177,31 @@ def test_a_full_disk_refuses_creates_takes_deletes_and_recovers_without_a_restar
     documents |= create(small, "a3", 10, "?w=all")
     check_readable(small, documents)
     assert small.running()["a3"] == pid
+
+
+@needs_core
+def test_without_a_ballast_a_full_node_serves_reads_restarts_and_lets_its_peers_restart(small):
+    documents = create(small, "a1", 30, "?w=all")
+    directory, url = small.var.node_directory("a3"), f"{small.http_url('a3')}/documents"
+    small.stele("stop", "a3")
+    (directory / "ballast").unlink()
+    fill(directory / "others")
+    start(small, "a3")
+    assert small.events("a3", "disk.full_reached")
+    check_readable(small, documents)
+    assert call("POST", url, {"content": "no room"}).status == 507
+    deleted, _ = documents.popitem()
+    assert call("DELETE", f"{small.http_url('a1')}/documents/{deleted}?w=quorum").status == 204
+    for node in ("a2", "a3"):
+        small.stele("stop", node)
+        start(small, node)
+    check_readable(small, documents)
+    (directory / "others").unlink()
+    wait_until(lambda: not _is_low(small, "a3"))
+    documents |= create(small, "a3", 10, "?w=all")
+    wait_until(lambda: call("GET", f"{url}/{deleted}").status == 410)
+    check_readable(small, documents)
+    assert not [event for node in small.nodes for event in small.events(node, "node.fenced")]
 
 
 def test_idle_clients_leave_the_node_some_files(make_cluster):

@@ -1,16 +1,29 @@
-"""The engine on a file system that is full: it goes on when there is a ballast, and lies never."""
+"""The engine on a file system that is full: it uses the ballast, then only serves reads."""
 
 import asyncio
+import resource
+from contextlib import closing, contextmanager
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
+from kvnode.__main__ import _open_engine
 from kvnode.errors import CannotStart
-from kvnode.storage.database import create_database
-from kvnode.storage.leveldb import LevelDBEngine
+from kvnode.native import leveldb
+from kvnode.replica.cluster_state import Incarnation, Incarnations
+from kvnode.storage.database import create_database, open_database
+from kvnode.storage.disk import DiskGuard
+from kvnode.storage.identity import begin_incarnation
+from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
+from kvnode.storage.leveldb import ClosedWhileFull, LevelDBEngine
 from kvnode.storage.recovery.replacement import replace_if_damaged
+from kvnode.topology.ids import NodeId
+from kvnode.topology.settings import StorageSettings
 from tests.contract.test_recovery import NOW_MS, OWN
+from tests.native.building import needs_core
 from tests.support.mounts import fill, small_disk
+from tests.support.torn import files_of, rows_in, write
 
 MIB = 1024 * 1024
 PATIENCE_S = 20.0
@@ -19,34 +32,42 @@ PATIENCE_S = 20.0
 class Writer:
     """Writes until told to stop, and remembers what was confirmed."""
 
-    def __init__(self, directory, ballast):
+    def __init__(self, directory, ballast, *, waits=False):
         loop = asyncio.get_running_loop()
         self.failed: asyncio.Future[BaseException] = loop.create_future()
         self.rooms_made = 0
         self.confirmed: dict[bytes, bytes] = {}
         self._ballast = ballast
+        self._ran_out: asyncio.Future[None] = loop.create_future()
         self.engine = LevelDBEngine(
             directory,
             loop,
             fsync="always",
             failed=self.failed.set_result,
             make_room=self._make_room,
+            space_changed=self._space_changed if waits else None,
         )
+
+    def _space_changed(self, is_out):
+        if is_out:
+            self._ran_out.set_result(None)
 
     def _make_room(self):
         self.rooms_made += 1
         self._ballast.unlink(missing_ok=True)
 
     async def write(self, count):
-        """Put values of 10 KiB one after the other; until the engine fails, if it does."""
+        """Put values of 10 KiB one after the other; until the engine fails or runs out."""
+        self._ran_out = asyncio.get_running_loop().create_future()
         for number in range(len(self.confirmed), len(self.confirmed) + count):
             key, value = b"k%05d" % number, Random(number).randbytes(10_240)
             durable = asyncio.get_running_loop().create_future()
             self.engine.put(key, value)
             self.engine.barrier(lambda durable=durable: durable.set_result(None))
             async with asyncio.timeout(PATIENCE_S):
-                await asyncio.wait([durable, self.failed], return_when=asyncio.FIRST_COMPLETED)
-            if self.failed.done():
+                ends = [durable, self.failed, self._ran_out]
+                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if not durable.done():
                 return
             self.confirmed[key] = value
 
@@ -82,22 +103,184 @@ async def test_a_full_disk_with_a_ballast_costs_nothing_but_a_moment(disk):
 
 
 @pytest.mark.usefixtures("library")
-async def test_a_full_disk_without_a_ballast_ends_the_node_and_loses_nothing(disk):
-    """The next starts are refused, not taken for damage, until somebody makes room."""
+async def test_an_engine_that_may_not_wait_for_space_fails_and_loses_nothing(disk):
     directory = disk / "a1"
     create_database(directory, {})
     writer = Writer(directory, disk / "ballast")
     await writer.write(200)
     fill(disk / "others")
     await writer.write(1000)
-    assert isinstance(writer.failed.result(), CannotStart)
     assert "No space left on device" in str(writer.failed.result())
     await writer.engine.close()
     with pytest.raises(CannotStart, match="No space left on device"):
-        replace_if_damaged(directory, OWN, NOW_MS)
+        Writer(directory, disk / "ballast")
     (disk / "others").unlink()
+    await check_after_restart(directory, writer.confirmed)
+
+
+async def check_after_restart(directory, confirmed):
     assert replace_if_damaged(directory, OWN, NOW_MS) is None
-    again = Writer(directory, disk / "ballast")
-    again.confirmed = writer.confirmed
+    again = Writer(directory, directory / "ballast")
+    again.confirmed = confirmed
     again.check()
     await again.engine.close()
+
+
+@contextmanager
+def file_size_limit(size_bytes):
+    """Fails even writes over existing data, as a full copy-on-write file system does."""
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+@pytest.fixture(autouse=True)
+def _frequent_space_checks(monkeypatch):
+    monkeypatch.setattr("kvnode.storage.leveldb.SPACE_CHECK_S", 0.01)
+
+
+@pytest.mark.usefixtures("library")
+@pytest.mark.parametrize("limit_bytes", [32 * 1024, 32 * 1024 + 3, 45_000])
+async def test_a_write_that_fails_over_preallocated_zeros_is_repeated(tmp_path, limit_bytes):
+    """The write ends between two records of a batch, in a header, or in a payload."""
+    create_database(tmp_path, {})
+    writer = Writer(tmp_path, tmp_path / "ballast", waits=True)
+    await writer.write(1)
+    with file_size_limit(limit_bytes):
+        await writer.write(10)
+        assert writer.engine.out_of_space
+    await writer.write(10)
+    assert not writer.failed.done()
+    await writer.engine.close()
+    await check_after_restart(tmp_path, writer.confirmed)
+
+
+@pytest.mark.usefixtures("library")
+async def test_without_a_ballast_reads_go_on_and_writes_resume_when_space_is_freed(disk):
+    directory = disk / "a1"
+    create_database(directory, {})
+    writer = Writer(directory, disk / "ballast", waits=True)
+    await writer.write(200)
+    fill(disk / "others")
+    await writer.write(1000)
+    assert writer.engine.out_of_space
+    assert writer.engine.full(), "so new writes are rejected"
+    writer.check()
+    (waiting,) = writer.engine.under_way
+    assert writer.engine.get(waiting) is None
+    (disk / "others").unlink()
+    await writer.write(10)
+    assert waiting in writer.confirmed
+    assert not writer.engine.full()
+    assert not writer.failed.done()
+    await writer.engine.close()
+    await check_after_restart(directory, writer.confirmed)
+
+
+@pytest.fixture
+async def crashed(tmp_path):
+    """The acknowledged rows of a database in ``tmp_path``, all of which are still in its log."""
+    create_database(tmp_path, {IDENTITY_KEY: OWN.encode()})
+    writer = Writer(tmp_path, tmp_path / "ballast")
+    await writer.write(20)
+    await writer.engine.close()
+    return writer.confirmed
+
+
+@pytest.mark.usefixtures("library")
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_startup_releases_the_ballast(disk, monkeypatch, is_damaged):
+    """For turning the log into a table, and for replacing a damaged database."""
+    monkeypatch.setattr("kvnode.__main__.watch_for_faults", lambda _: None)
+    directory = disk / "a1"
+    create_database(directory, {IDENTITY_KEY: OWN.encode()})
+    writer = Writer(directory, disk / "none")
+    await writer.write(20)
+    await writer.engine.close()
+    if is_damaged:
+        (directory / "CURRENT").unlink()
+    guard = DiskGuard(directory, ballast_bytes=4 * MIB, low_bytes=0)
+    guard.check()
+    fill(disk / "others")
+    writer.engine = _open_engine(directory, OWN, StorageSettings(), guard, Mock())
+    assert not writer.engine.out_of_space
+    if is_damaged:
+        assert writer.engine.get(REPLACED_KEY)
+    else:
+        writer.check()
+    await writer.engine.close()
+
+
+@needs_core
+async def test_a_read_only_database_has_all_rows_and_changes_no_file(tmp_path, crashed):
+    before = files_of(tmp_path)
+    with closing(open_database(tmp_path, read_only=True)) as database:
+        assert rows_in(database, b"k") == crashed
+        with pytest.raises(leveldb.Error, match="read-only"):
+            write(database, {b"k": b"would be lost"}, sync=True)
+        database.compact_range(start=b"", stop=b"\xff")
+        assert rows_in(database, b"k") == crashed
+    assert files_of(tmp_path) == before
+
+
+async def started(directory, incarnation_id):
+    """Start as a node does. Returns the writer, and the number of its incarnation."""
+    assert replace_if_damaged(directory, OWN, NOW_MS) is None
+    writer, durable = Writer(directory, directory / "ballast", waits=True), asyncio.Event()
+    identity = begin_incarnation(writer.engine, OWN, incarnation_id, durable.set)
+    await asyncio.wait_for(durable.wait(), PATIENCE_S)
+    return writer, identity.incarnation
+
+
+@needs_core
+async def test_starts_on_a_full_disk_serve_reads_and_are_remembered(tmp_path, crashed):
+    """Peers that know a start which the disk has forgotten would have the node rebuilt."""
+    peer, met = NodeId("a2"), Incarnation(7, b"the peer")
+    with file_size_limit(0):
+        for expected, incarnation_id in enumerate([b"first id", b"secondid"], OWN.incarnation + 1):
+            writer, number = await started(tmp_path, incarnation_id)
+            assert (number, writer.engine.out_of_space) == (expected, True)
+            writer.confirmed = crashed
+            writer.check()
+            incarnations, remembered = Incarnations(writer.engine), asyncio.Event()
+            incarnations.meet(peer, met, [])
+            incarnations.when_remembered(peer, remembered.set)
+            await asyncio.wait_for(remembered.wait(), PATIENCE_S)
+            await writer.engine.close()
+            assert isinstance(writer.failed.result(), ClosedWhileFull)
+    writer, number = await started(tmp_path, b"third id")
+    incarnations = Incarnations(writer.engine)
+    incarnations.restore()
+    await writer.engine.durable()
+    assert incarnations.knows(Incarnation(number - 2, b"first id"))
+    assert incarnations.knows(Incarnation(number - 1, b"secondid"))
+    assert incarnations.told() == [(peer, met)]
+    assert list(tmp_path.glob("note-*")) == []
+    await writer.engine.close()
+
+
+@needs_core
+async def test_a_read_only_engine_writes_once_there_is_space(tmp_path, crashed):
+    with file_size_limit(0):
+        writer, _ = await started(tmp_path, b"first id")
+    writer.confirmed = crashed
+    await writer.write(5)
+    assert (len(writer.confirmed), writer.engine.out_of_space) == (25, False)
+    assert list(tmp_path.glob("note-*")) == []
+    await writer.engine.close()
+    await check_after_restart(tmp_path, writer.confirmed)
+
+
+@pytest.mark.usefixtures("library", "crashed")
+async def test_a_start_is_noted_if_the_disk_fills_just_after_opening(tmp_path):
+    writer, durable = Writer(tmp_path, tmp_path / "ballast", waits=True), asyncio.Event()
+    with file_size_limit(0):
+        begin_incarnation(writer.engine, OWN, b"first id", durable.set)
+        await asyncio.wait_for(durable.wait(), PATIENCE_S)
+        await writer.engine.close()
+    writer, number = await started(tmp_path, b"secondid")
+    assert number == OWN.incarnation + 2
+    await writer.engine.close()

@@ -6,6 +6,7 @@
 import asyncio
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -164,3 +165,12 @@ def test_every_table_stays_open_however_many_there_are():
                 assert opened.get(b"%06d" % number)
             maps = Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()
             assert len({line.split()[-1] for line in maps if name in line}) == tables
+
+
+async def test_a_shutdown_ends_the_throttling_of_compactions(database):
+    """A node waits for its services before it closes the engine, and one of them may compact."""
+    engine = open_engine(database)
+    engine._database = spy = Mock(wraps=engine._database, closed=False)
+    engine.prepare_to_close()
+    assert spy.method_calls == ([call.unthrottle()] if engine.native() else [])
+    await engine.close()

@@ -3,11 +3,15 @@
 #include "../../kvnode/native/env.h"
 
 #include <leveldb/write_batch.h>
+#include <sys/resource.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include <algorithm>
+#include <csignal>
 #include <cstdio>
 #include <cstdlib>
+#include <future>
 #include <memory>
 #include <string>
 #include <vector>
@@ -148,22 +152,92 @@ void TestTablesAreWrittenInPieces(const std::string& directory) {
   Check(machine.now_micros - began == took, "nothing rests when LevelDB is behind, or closed");
 }
 
+void TestThrottleYieldsToWaiters(const std::string& directory) {
+  Machine machine;
+  stele::Env env(&machine);
+  Level0 database("0");
+  env.Opened(&database);
+  const std::string name = directory + "/8.ldb";
+  const auto is_throttled = [&] {
+    machine.sleeps.clear();
+    machine.syncs = 0;
+    WriteFile(&env, name, 5);
+    Check(env.RemoveFile(name).ok(), "a table can be removed");
+    return !machine.sleeps.empty() || machine.syncs > 0;
+  };
+  env.SetCommitWaiting(true);
+  Check(!is_throttled(), "nothing is throttled while a commit waits");
+  WriteFile(&env, directory + "/9.log", 1);
+  Check(is_throttled(), "a commit that has reached the log waits no longer");
+  env.Closing();
+  Check(!is_throttled(), "nothing is throttled during a shutdown");
+}
+
+void TestPriorityReturnsForWaiters(const std::string& directory) {
+  struct Job {
+    stele::Env env{leveldb::Env::Default()};
+    std::string table;
+    int nice_before = 0, nice_after = 0;
+    std::promise<void> done;
+  };
+  // LevelDB's thread cannot be joined, so it may still be inside set_value when this returns.
+  static Job* const job = new Job;
+  job->table = directory + "/10.ldb";
+  job->env.Schedule(
+      [](void*) {
+        job->nice_before = getpriority(PRIO_PROCESS, 0);
+        job->env.SetCommitWaiting(true);
+        WriteFile(&job->env, job->table, 1);
+        job->nice_after = getpriority(PRIO_PROCESS, 0);
+        job->done.set_value();
+      },
+      nullptr);
+  job->done.get_future().wait();
+  const int normal = getpriority(PRIO_PROCESS, 0);
+  Check(job->nice_after == normal, "LevelDB's thread has the normal priority while a commit waits");
+  if (setpriority(PRIO_PROCESS, 0, normal - 1) == 0) {
+    Check(job->nice_before == std::min(normal + 10, 19), "otherwise its priority is low");
+  }
+}
+
 void TestLogsHaveRoom(const std::string& directory) {
   stele::Env env(leveldb::Env::Default());
   const std::string name = directory + "/7.log";
   leveldb::WritableFile* file;
   Check(env.NewWritableFile(name, &file).ok(), "a log can be written");
   uint64_t bytes = 0, later_bytes = 0;
-  Check(file->Append("one").ok() && file->Sync().ok() && env.GetFileSize(name, &bytes).ok() &&
-            bytes > kMegabyte / 8,
+  Check(file->Append("one").ok() && file->Flush().ok() && file->Sync().ok() &&
+            env.GetFileSize(name, &bytes).ok() && bytes > kMegabyte / 8,
         "a log that was synced has room");
-  Check(file->Append("two").ok() && file->Sync().ok() && env.GetFileSize(name, &later_bytes).ok() &&
-            later_bytes == bytes,
+  Check(file->Append("two").ok() && file->Flush().ok() && file->Sync().ok() &&
+            env.GetFileSize(name, &later_bytes).ok() && later_bytes == bytes,
         "a log does not grow while it has room");
   delete file;
   std::string content;
   Check(leveldb::ReadFileToString(&env, name, &content).ok() && content == "onetwo",
         "a log that is closed has what was written and nothing else");
+}
+
+// A limit on file sizes makes overwriting fail, as a full copy-on-write file system does.
+void TestFailedRecordIsTruncated(const std::string& directory) {
+  stele::Env env(leveldb::Env::Default());
+  const std::string name = directory + "/11.log";
+  leveldb::WritableFile* file;
+  Check(env.NewWritableFile(name, &file).ok() && file->Append("one").ok() && file->Flush().ok() &&
+            file->Sync().ok(),
+        "a log can be written");
+  rlimit limit;
+  getrlimit(RLIMIT_FSIZE, &limit);
+  const rlimit small{5, limit.rlim_max};
+  std::signal(SIGXFSZ, SIG_IGN);
+  setrlimit(RLIMIT_FSIZE, &small);
+  const bool is_written = file->Append("second").ok() && file->Flush().ok();
+  setrlimit(RLIMIT_FSIZE, &limit);
+  Check(!is_written, "a write that fails halfway is reported");
+  delete file;
+  std::string content;
+  Check(leveldb::ReadFileToString(&env, name, &content).ok() && content == "one",
+        "a closed log ends with its last complete record");
 }
 
 void TestRemovedFilesAreFreedInSteps(const std::string& directory) {
@@ -193,6 +267,11 @@ int main(int, char** arguments) {
   const std::string directory = arguments[1];
   TestPace();
   TestTablesAreWrittenInPieces(directory);
+  TestThrottleYieldsToWaiters(directory);
   TestLogsHaveRoom(directory);
+  TestFailedRecordIsTruncated(directory);
   TestRemovedFilesAreFreedInSteps(directory);
+  TestPriorityReturnsForWaiters(directory);
+  // LevelDB's default Env must not be destroyed while its thread runs.
+  std::_Exit(0);
 }

@@ -123,6 +123,14 @@ def test_a_ballast_that_does_not_fit_is_done_without(tmp_path, monkeypatch, numb
     assert (tmp_path / BALLAST_NAME).exists(), "it is taken when there is room again"
 
 
+def test_a_disk_on_which_the_database_cannot_write_is_low_and_gets_no_ballast(tmp_path):
+    """A quota may be used up while the file system reports free space."""
+    disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=0)
+    disk.exhausted = True
+    disk.check()
+    assert (disk.ballast_held_bytes, disk.low) == (0, True)
+
+
 def test_no_ballast_is_made_when_none_is_wanted(tmp_path):
     """An empty file would look like one."""
     DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).check()
@@ -196,8 +204,11 @@ class NotYetDurable:
     def put(self, key, value):
         self.gathered[key] = value
 
-    def barrier(self, done):
+    def barrier_or_note(self, _, done):
         self.barriers.append(done)
+
+    def replay_notes(self, *_):
+        pass
 
 
 def test_a_database_without_an_identity_is_refused():

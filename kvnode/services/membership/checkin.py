@@ -134,7 +134,7 @@ class CheckIn(NodePart):
         purges, told = self._replica.purges(), self._told(NodeId(peer))
         size_bytes = 32 * (len(purges) + len(told))
         met = partial(connection.reply, request_id, [remembered, purges, told], size_bytes)
-        self._replica.when_durable(met, patient=False)
+        self._replica.incarnations.when_remembered(NodeId(peer), met)
 
     def _told(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
         """The incarnations that a peer hears of; see rule 6."""

@@ -4,8 +4,8 @@ Rules
 -----
 1. Only a damaged database is replaced: a checksum fails, or a file is missing or cut off. In other
    cases the node refuses to start and changes nothing. These are a database that another process
-   has open or that belongs to another node, a disk that is full or can't be read, and a directory
-   that never held a database.
+   has open or that belongs to another node, a disk that can't be read, and a directory that never
+   held a database. A full disk is no damage either.
 2. Nothing is deleted. The files move to ``damaged-<UTC time>`` within the same directory, because
    the directory may be the root of a file system.
 3. The new database has a row that says that it is a replacement (``Replaced``). Without it the node

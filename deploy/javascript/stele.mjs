@@ -134,7 +134,10 @@ export class Stele {
     if (!Array.isArray(operations)) throw wrongType(operations, "operations", "an array");
     const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
     call.tryTimeoutMs *= Math.max(1, Math.ceil(operations.length / OPERATIONS_PER_TRY));
-    const checked = Array.from(operations, bulkOperation);
+    return this.#runBulk(call, Array.from(operations, bulkOperation));
+  }
+
+  async #runBulk(call, checked, isWhole = true) {
     const results = checked.map((item) => (item instanceof SteleError ? failedResult(item) : null));
     let pending = [...results.keys()].filter((index) => !results[index]);
     const maybeApplied = new Set();
@@ -144,8 +147,15 @@ export class Stele {
       try {
         response = await this.#request(call, bulkRequest(sent));
       } catch (error) {
-        // After the first round, some operations have results that the caller must get.
-        if (!retry || !(error instanceof SteleError)) throw error;
+        if (!(error instanceof SteleError)) throw error;
+        if (error.code === "body-too-large" && !retry && sent.length > 1) {
+          // A proxy has a lower limit than the server.
+          const half = checked.length >> 1;
+          const first = await this.#runBulk(call, checked.slice(0, half), false);
+          return [...first, ...(await this.#runBulk(call, checked.slice(half), false))];
+        }
+        // Once some operations have results, the caller must get them.
+        if (!retry && isWhole) throw error;
         for (const index of pending) results[index] = failedResult(error);
         break;
       }

@@ -19,6 +19,7 @@ from contextvars import ContextVar
 from copy import copy
 from functools import partial
 from itertools import chain, count
+from math import inf
 from pathlib import Path
 from random import Random
 from ssl import SSLContext
@@ -29,6 +30,7 @@ import msgspec
 
 from docservice.client import arguments, wire
 from docservice.client.errors import (
+    BodyTooLarge,
     InvalidHeader,
     InvalidSession,
     NoAnswer,
@@ -112,6 +114,8 @@ class AsyncClient:
             options.get("retrying", Retrying()), "retrying", Retrying
         )
         self._budget = Budget(self._retrying)
+        #: The size of the smallest bulk request that was rejected as too large.
+        self._rejected_bytes = inf
         connections_max = arguments.whole(
             options.get("connections_max", 32), "connections_max", low=0
         )
@@ -339,7 +343,8 @@ class AsyncClient:
 
         async def take_turns() -> None:
             for number, batch in batches:
-                results[number] = await self._bulk(batch, how)
+                deadline_s = asyncio.get_running_loop().time() + self._deadline_s
+                results[number] = await self._bulk_in_parts(batch, how, deadline_s)
                 if progress is not None:
                     progress(len(batch))
 
@@ -351,13 +356,26 @@ class AsyncClient:
             raise errors.exceptions[0] from None
         return [result for number in range(len(results)) for result in results[number]]
 
-    async def _bulk(self, batch: list[Operation | SteleError], how: How) -> list[Result]:
+    async def _bulk_in_parts(
+        self, batch: list[Operation | SteleError], how: How, deadline_s: float
+    ) -> list[Result]:
+        """Carry out a batch, in halves if a proxy rejects a body of its size."""
+        if len(batch) == 1 or self._rejected_bytes == inf or _size(batch) < self._rejected_bytes:
+            results = await self._bulk(batch, how, deadline_s)
+            if len(batch) == 1 or not any(isinstance(result, BodyTooLarge) for result in results):
+                return results
+            self._rejected_bytes = min(self._rejected_bytes, _size(batch))
+        half = len(batch) // 2
+        first = await self._bulk_in_parts(batch[:half], how, deadline_s)
+        return first + await self._bulk_in_parts(batch[half:], how, deadline_s)
+
+    async def _bulk(
+        self, batch: list[Operation | SteleError], how: How, deadline_s: float
+    ) -> list[Result]:
         """Carry out a batch, and repeat the operations that may yet succeed until the deadline.
 
         An operation that the client itself has refused is given as the error, which is its result.
         """
-        loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + self._deadline_s
         results: list[Result] = [one if isinstance(one, SteleError) else None for one in batch]
         left = {i: one for i, one in enumerate(batch) if not isinstance(one, SteleError)}
         # Operations that an earlier try may have carried out, although it failed.
@@ -556,6 +574,10 @@ class AsyncClient:
         if session is None or not session.is_older(document_id, now_s, exists=exists):
             return result
         return wire.newer_than(result)
+
+
+def _size(batch: Iterable[Operation | SteleError]) -> int:
+    return len(msgspec.json.encode([item for item in batch if not isinstance(item, SteleError)]))
 
 
 def _how(given: How | None, default: How) -> How:

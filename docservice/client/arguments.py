@@ -6,7 +6,7 @@ Rules
    string. A caller who meant to pass a text does not want that stored, and documents can't be
    corrected.
 2. A value of the wrong type raises TypeError, and a setting out of range ValueError. The message
-   names the argument, what was passed, and what it has to be.
+   names the argument, what was passed, what it has to be, and if possible how to convert it.
 3. The lifetime and the key of a document are often data that a program got from elsewhere. If one
    is out of range, the client raises the error that the server would answer with
    (``docservice.client.wire``). So programs handle it like every other refusal.
@@ -15,6 +15,8 @@ Rules
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
+from datetime import date, time, timedelta
+from enum import Enum
 from math import isnan
 from numbers import Real
 from typing import Final, TypeVar, cast
@@ -31,13 +33,21 @@ _EXAMPLE: Final = "http://127.0.0.1:8101"
 _TOKEN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 #: The region of all servers if the caller names none.
 _SOMEWHERE: Final = "default"
+_CONVERSIONS: Final = (
+    ((bytes, bytearray), "{}.decode()"),
+    ((memoryview,), "bytes({}).decode()"),
+    ((date, time), "{}.isoformat()"),
+    ((Mapping, list, tuple), "json.dumps({})"),
+)
+#: For each argument that takes many values, the field that a single document has in their place.
+_FIELD_OF: Final = {"documents": "content", "document_ids": "id", "keys": "key"}
 
 
 def text(value: object, name: str) -> str:
     """Check that a value is a str which UTF-8 can encode."""
     if type(value) is not str:
         if not isinstance(value, str):
-            raise wrong(value, name, "str")
+            raise wrong(value, name, "str", _text_conversion(value, name))
         # A subclass, such as an escaped string, may convert itself to other characters.
         value = str.__str__(value)
     if not value.isascii():
@@ -74,7 +84,8 @@ def is_header(text: str) -> bool:
 def whole(value: object, name: str, low: int | None = None) -> int:
     """Check that a value is a whole number, and not below ``low``. Return it as an int."""
     if isinstance(value, bool) or not isinstance(value, Real) or value % 1 != 0:
-        raise wrong(value, name, "int")
+        is_duration = isinstance(value, timedelta)
+        raise wrong(value, name, "int", f"int({name}.total_seconds())" if is_duration else "")
     found = int(cast("int", value))
     if low is not None and found < low:
         raise ValueError(f"{name} is {found}, and has to be at least {low}")
@@ -110,8 +121,14 @@ def options(given: Iterable[str], allowed: Collection[str]) -> None:
 
 
 def many(values: object, name: str, single: str) -> None:
-    """Refuse what is no iterable, and a single text, for which there is the method ``single``."""
-    is_one = isinstance(values, str | bytes | bytearray | memoryview)
+    """Refuse what is no iterable, and a single text, for which there is the method ``single``.
+
+    A mapping with the fields of a document is a single value too: its field names would be stored
+    or deleted. The keys of any other mapping are used, as those of ``dict.fromkeys(texts)``.
+    """
+    is_one = isinstance(values, str | bytes | bytearray | memoryview) or (
+        isinstance(values, Mapping) and _FIELD_OF[name] in values
+    )
     if is_one or not isinstance(values, Iterable):
         raise wrong(values, name, f"a list or any other iterable (for one there is {single})")
 
@@ -153,6 +170,21 @@ def without_password(url: str) -> str:
     return f"{scheme}{found}{host.rpartition('@')[2]}{slash}{path}"
 
 
-def wrong(value: object, name: str, wanted: str) -> TypeError:
+def wrong(value: object, name: str, wanted: str, conversion: str = "") -> TypeError:
     found = "None" if value is None else type(value).__name__
-    return TypeError(f"{name} must be {wanted}, not {found}")
+    advice = f"; write {conversion}" if conversion else ""
+    return TypeError(f"{name} must be {wanted}, not {found}{advice}")
+
+
+def _text_conversion(value: object, name: str) -> str:
+    """Suggest an expression that converts an argument to text. Only the caller knows if it fits."""
+    if value is None or not name.isidentifier():
+        return ""
+    for field in ("id", "content"):
+        # The caller has passed a whole document.
+        if name.endswith(field) and isinstance(getattr(value, field, None), str):
+            return f"{name}.{field}"
+    if isinstance(value, Enum):
+        return f"{name}.value" if isinstance(value.value, str) else f"{name}.name"
+    form = next((form for kinds, form in _CONVERSIONS if isinstance(value, kinds)), "str({})")
+    return form.format(name)

@@ -7,6 +7,7 @@ import time
 from base64 import b64encode
 from contextlib import ExitStack, closing
 from datetime import date, datetime
+from hashlib import sha256
 from math import inf, nan
 
 import pytest
@@ -410,6 +411,16 @@ def test_a_bulk_response_needs_a_result_for_each_operation(client, proxy, body):
 def test_a_rejection_by_a_proxy_gets_the_code_of_the_api(client, proxy, status, code):
     proxy.script.append(page(status))
     assert failure(client.create("text")) == (code, "not_applied")
+
+
+def test_a_bulk_request_is_split_for_a_proxy_with_a_lower_body_limit(client, proxy):
+    proxy.otherwise = lambda request: page(413) if len(request.body) > 1000 else request.forward()
+    texts = [f"{number:200}" for number in range(12)]
+    *results, too_large = client.create_many([{"content": text} for text in [*texts, "x" * 2000]])
+    assert [result["checksum"] for result in results] == [
+        sha256(text.encode()).hexdigest() for text in texts
+    ]
+    assert failure(too_large) == ("body-too-large", "not_applied")
 
 
 def test_a_proxy_may_reframe_the_response(client, proxy):

@@ -10,6 +10,7 @@ import uuid
 from contextlib import asynccontextmanager, closing
 from enum import Enum, IntEnum, StrEnum
 from fractions import Fraction
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -172,6 +173,18 @@ def test_what_strangers_have_sent_may_be_passed_on(transport):
     [
         (lambda c: c.create("a\ud800"), UnicodeEncodeError, "position 1: surrogates not allowed"),
         (lambda c: c.create_many("text"), TypeError, "for one there is create"),
+        (lambda c: c.create_many({"content": "a"}), TypeError, "for one there is create"),
+        (lambda c: c.delete_many(keys={"key": "a"}), TypeError, "for one there is delete"),
+        (lambda c: c.create(b"a"), TypeError, "not bytes; write content.decode()"),
+        (lambda c: c.create({"a": 1}), TypeError, "not dict; write json.dumps(content)"),
+        (lambda c: c.create(Colour.RED), TypeError, "write content.value"),
+        (lambda c: c.create("a", key=17), TypeError, "not int; write str(key)"),
+        (lambda c: c.get(SimpleNamespace(id=ID)), TypeError, "write document_id.id"),
+        (
+            lambda c: c.create("a", ttl_seconds=dt.timedelta(1)),
+            TypeError,
+            "write int(ttl_seconds.total_seconds())",
+        ),
         (lambda c: c.create_many(5), TypeError, "documents must be a list or any"),
         (lambda c: c.get_many(ID), TypeError, "for one there is get"),
         (lambda c: c.get_many(keys="k"), TypeError, "for one there is get"),

@@ -6,11 +6,11 @@ tell Envoy. Envoy can send a request to a second node while it still waits for t
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 from cluster.edge import policy
+from cluster.edge.envoy_replies import Value, header_matcher, reply_mappers
 from cluster.edge.policy import Listener, SecureEdge, is_name
-from docservice.http.problems import MEDIA_TYPE
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.trust.identity import ANY_NODE
@@ -26,8 +26,6 @@ _STREAM_BYTES: Final = 64 * 1024
 _CONNECTION_BYTES: Final = 1024 * 1024
 #: An address that is reserved for documentation (RFC 5737), so no client has it.
 _NOBODY: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
-
-Value = dict[str, Any]
 
 
 def _seconds(seconds: float) -> str:
@@ -142,7 +140,7 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
         "request_timeout": _seconds(http.header_timeout_s + http.body_timeout_s),
         "stream_idle_timeout": _seconds(policy.patience_s(settings) + http.body_timeout_s),
         "common_http_protocol_options": {"idle_timeout": _seconds(http.idle_timeout_s)},
-        "local_reply_config": {"mappers": list(_replies())},
+        "local_reply_config": {"mappers": reply_mappers(settings.http.cors_origins)},
         "route_config": {
             "virtual_hosts": [
                 {
@@ -158,7 +156,7 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
                 "filters.http.health_check.v3.HealthCheck",
                 pass_through_mode=False,
                 cluster_min_healthy_percentages={policy.cluster_of(listener.region): {"value": 1}},
-                headers=[_header(":path", policy.READY_PATH)],
+                headers=[header_matcher(":path", policy.READY_PATH)],
             ),
             _extension("router", "filters.http.router.v3.Router", suppress_envoy_headers=True),
         ],
@@ -174,8 +172,8 @@ def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[Value]:
     requests that may be repeated.
     """
     keyless = [
-        _header(":method", "POST"),
-        _header(policy.KEY_HEADER, None) | {"invert_match": True},
+        header_matcher(":method", "POST"),
+        header_matcher(policy.KEY_HEADER, None) | {"invert_match": True},
     ]
     once = {"retry_policy": _retries("connect-failure,reset-before-request")}
     repeatable = {
@@ -188,7 +186,7 @@ def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[Value]:
     }
     regions = settings.region_names
     for region, named in [*((one, True) for one in regions), (listener.region, False)]:
-        hint = [_header(policy.REGION_HEADER, region)] if named else []
+        hint = [header_matcher(policy.REGION_HEADER, region)] if named else []
         for headers, how in (([*hint, *keyless], once), (hint, repeatable)):
             route = {
                 "cluster": policy.cluster_of(region),
@@ -264,7 +262,7 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
                 "outlier_detection": {
                     "error_matcher": {
                         "http_response_headers_match": {
-                            "headers": [_header(":status", str(policy.NODE_LOST["status"]))]
+                            "headers": [header_matcher(":status", str(policy.NODE_LOST["status"]))]
                         }
                     }
                 },
@@ -333,55 +331,10 @@ def _endpoint(node: NodeSettings) -> Value:
     }
 
 
-def _replies() -> Iterator[Value]:
-    """The answers that Envoy gives when no node does: problems with their outcome."""
-    unreachable = _flags("UH", "UF", "URX")
-    repeated = {
-        "or_filter": {
-            "filters": [
-                {"header_filter": {"header": header}}
-                for header in (_header(":method", "DELETE"), _header(policy.KEY_HEADER, None))
-            ]
-        }
-    }
-    refused = (policy.MALFORMED, policy.TOO_SLOW, policy.HEADERS_TOO_LARGE)
-    for when, problem in (
-        (_flags("UO"), policy.OVERLOADED),
-        (_flags("UT"), policy.NO_ANSWER),
-        (_flags("UC", "UR", "UPE"), policy.NODE_LOST),
-        ({"and_filter": {"filters": [unreachable, repeated]}}, policy.UNAVAILABLE_AT_LAST),
-        (unreachable, policy.UNAVAILABLE),
-        *((_status(one["status"]), one) for one in refused),
-    ):
-        header = {"key": "cache-control", "value": "no-store"}
-        yield {
-            "filter": when,
-            "status_code": problem["status"],
-            "headers_to_add": [{"header": header, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}],
-            "body_format_override": {"json_format": problem, "content_type": MEDIA_TYPE},
-        }
-
-
-def _status(status: int) -> Value:
-    value = {"default_value": status, "runtime_key": "_"}
-    return {"status_code_filter": {"comparison": {"op": "EQ", "value": value}}}
-
-
-def _flags(*flags: str) -> Value:
-    """A filter for what went wrong, by the flags that Envoy shows as ``%RESPONSE_FLAGS%``."""
-    return {"response_flag_filter": {"flags": list(flags)}}
-
-
 def _address(host: str, port: int) -> Value:
     # Where Envoy listens, and in clusters without other names, it looks none up.
     number = "127.0.0.1" if host == "localhost" else host
     return {"socket_address": {"address": number, "port_value": port}}
-
-
-def _header(name: str, value: str | None) -> Value:
-    return {"name": name} | (
-        {"present_match": True} if value is None else {"string_match": {"exact": value}}
-    )
 
 
 def _extension(name: str, kind: str, **config: object) -> Value:

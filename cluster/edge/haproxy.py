@@ -6,6 +6,7 @@ again. A node that accepts no connection is left out at once, until its next che
 """
 
 import json
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cluster.edge import policy
@@ -137,6 +138,7 @@ def _frontend(settings: ClusterSettings, listener: Listener, secure: SecureEdge 
     here = policy.cluster_of(listener.region)
     return f"frontend {listener.name}", [
         f"bind {host_and_port(settings.edge.host, listener.port)}{tls}",
+        *_cors(settings.http.cors_origins),
         f"monitor-uri {policy.READY_PATH}",
         f"monitor fail if {_none_in(here)} {_none_in(_serving(listener.region))}",
         # The outcome in the answer 503, which `http-error status 503` below reads.
@@ -152,6 +154,32 @@ def _frontend(settings: ClusterSettings, listener: Listener, secure: SecureEdge 
         f"use_backend {_serving(listener.region)} if {_none_in(here)}",
         f"default_backend {here}",
     ]
+
+
+def _cors(origins: Sequence[str]) -> Iterator[str]:
+    """Rules that let pages of these origins read the responses that HAProxy sends itself."""
+    if not origins:
+        return
+    yield "# CORS headers for HAProxy's own responses. Rules of http-request would run too late"
+    yield "# for a 408, and those of http-response run only for the responses of nodes."
+    yield (
+        "tcp-request content set-var(txn.preflight) bool(true)"
+        f" if {{ method OPTIONS }} {{ req.hdr({policy.PREFLIGHT_HEADER}) -m found }}"
+    )
+    if policy.ANY_ORIGIN in origins:
+        yield f"tcp-request content set-var(txn.origin) str({policy.ANY_ORIGIN})"
+    else:
+        # One line each, because HAProxy limits the number of words in a line.
+        yield from (f"acl allowed_origin req.fhdr(origin,-1) -m str {origin}" for origin in origins)
+        yield "tcp-request content set-var(txn.origin) req.fhdr(origin,-1) if allowed_origin"
+    yield "http-response unset-var(txn.origin)"
+    own = "if { var(txn.origin) -m found }"
+    yield f"http-after-response set-header {policy.ALLOW_ORIGIN_HEADER} %[var(txn.origin)] {own}"
+    yield f"http-after-response set-header vary Origin {own}"
+    preflight = f"{own} {{ var(txn.preflight) -m found }}"
+    yield f"http-after-response set-status {policy.PREFLIGHT_STATUS} {preflight}"
+    for name, value in policy.PREFLIGHT_GRANTED.items():
+        yield f"http-after-response set-header {name} {_quoted(value)} {preflight}"
 
 
 def _serving(region: str) -> str:

@@ -22,6 +22,9 @@ Rules
 7. In front of a secure cluster the edge takes HTTPS from clients and passes their tokens on. It
    sends nothing to a node that the cluster's authority has not certified. Only its own machine can
    reach its statistics, which ask for no token.
+8. Pages of the origins in ``http.cors_origins`` can read the edge's own error responses. If no node
+   responds to a preflight of such a page, the edge grants it, or the browser would hide the error.
+   Responses of nodes pass unchanged.
 """
 
 from collections.abc import Iterator
@@ -70,6 +73,20 @@ READY_PATH: Final = "/readyz"
 #: A node answers this with 200 as long as it serves, and with ``DEGRADED_HEADER`` unless it is
 #: ready. Nodes of earlier releases take it for ``READY_PATH``.
 SERVING_PATH: Final = f"{READY_PATH}?serving"
+
+#: The value in ``http.cors_origins`` that allows every origin.
+ANY_ORIGIN: Final = "*"
+ALLOW_ORIGIN_HEADER: Final = "access-control-allow-origin"
+#: An OPTIONS request with this header is a CORS preflight.
+PREFLIGHT_HEADER: Final = "access-control-request-method"
+PREFLIGHT_STATUS: Final = 204
+#: The headers with which the edge grants a preflight. The wildcard never covers Authorization.
+#: Browsers must not cache the permission, so that nodes decide again as soon as they are back.
+PREFLIGHT_GRANTED: Final = {
+    "access-control-allow-methods": "GET, HEAD, POST, DELETE",
+    "access-control-allow-headers": "Authorization, *",
+    "access-control-max-age": "0",
+}
 
 #: The body of a problem, as JSON has it.
 Problem = dict[str, Any]

@@ -123,7 +123,7 @@ def _handler(node):
                 self.end_headers()
                 self.wfile.write(body)
 
-        do_GET = do_POST = do_DELETE = answer  # noqa: N815 (names of the standard library)
+        do_GET = do_POST = do_DELETE = do_OPTIONS = answer  # noqa: N815 (names of the standard library)
 
         def log_message(self, *args):
             """Nobody reads it."""
@@ -132,11 +132,12 @@ def _handler(node):
 
 
 @contextmanager
-def fake_cluster(*names, tls=lambda _: None):
+def fake_cluster(*names, tls=lambda _: None, **http):
     """Nodes by name, whose first letter is their region, and the settings of an edge for them.
 
     Args:
         tls: What a node shows to whoever calls it.
+        http: Keys of ``[http]`` in the cluster file.
     """
     nodes = {name: FakeNode(name, tls(name)) for name in names}
     port, claim = claim_edge_ports()
@@ -147,7 +148,7 @@ def fake_cluster(*names, tls=lambda _: None):
         settings = ClusterSettings(
             cluster_id="0" * 32,
             edge=msgspec.convert(edge_ports(port), EdgeSettings),
-            http=HttpSettings(request_timeout_ms=500),
+            http=HttpSettings(request_timeout_ms=500, **http),
             node=tuple(node.settings for node in nodes.values()),
         )
         yield settings, nodes

@@ -158,7 +158,14 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
                 cluster_min_healthy_percentages={policy.cluster_of(listener.region): {"value": 1}},
                 headers=[header_matcher(":path", policy.READY_PATH)],
             ),
-            _extension("router", "filters.http.router.v3.Router", suppress_envoy_headers=True),
+            _extension(
+                "router",
+                "filters.http.router.v3.Router",
+                suppress_envoy_headers=True,
+                # Per-cluster statistics by status code take 4 % of a request's instructions. The
+                # listener still counts responses by class, and their durations.
+                dynamic_stats=False,
+            ),
         ],
     }
     kind = "filters.network.http_connection_manager.v3.HttpConnectionManager"
@@ -184,8 +191,9 @@ def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[Value]:
         ),
         "hedge_policy": {"hedge_on_per_try_timeout": True},
     }
-    regions = settings.region_names
-    for region, named in [*((one, True) for one in regions), (listener.region, False)]:
+    # Envoy tries each route in turn, so the listener's own region gets no named routes.
+    others = [region for region in settings.region_names if region != listener.region]
+    for region, named in [*((other, True) for other in others), (listener.region, False)]:
         hint = [header_matcher(policy.REGION_HEADER, region)] if named else []
         for headers, how in (([*hint, *keyless], once), (hint, repeatable)):
             route = {

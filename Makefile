@@ -156,8 +156,10 @@ kubernetes: $(INSTALLED_DEV) ## Try the Helm chart on the cluster of KUBECONFIG:
 ##@ Measurements and pictures
 
 .PHONY: bench
-bench: $(INSTALLED_DEV) ## Measure what operations cost, also beside others: make bench AGAINST=main SECURE=1 PEERS=1 LATENCY=10 PAGE=1
+bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make bench ONLY=requests AGAINST=main DOCUMENTS=5000 ROUNDS=8 SECURE=1 PEERS=1 LATENCY=10 PAGE=1
 	@$(BIN)/python -m scripts.bench $(foreach one,$(AGAINST),--against "$(one)") \
+	  $(foreach name,$(ONLY),--only "$(name)") $(if $(DOCUMENTS),--documents $(DOCUMENTS)) \
+	  $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECURE),--secure) $(if $(PEERS)$(PAGE),--peers) $(if $(LATENCY),--latency "$(LATENCY)") \
 	  $(if $(PAGE),--page)
 

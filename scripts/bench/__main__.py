@@ -34,7 +34,7 @@ from scripts.stage.cluster import ClusterError
 
 #: Rounds, and requests per burst. Small differences take many rounds to see. Throughput and the
 #: full cost of an operation include compactions and replication, which take long bursts.
-_REQUESTS: Final = (20, 1_000)
+_REQUESTS: Final = (15, 1_000)
 _DEFAULT: Final = (5, 6_000)
 _OPERATIONS: Final = (20, 2_000)
 _OPERATIONS_COMPARED: Final = (60, 600)

@@ -136,7 +136,7 @@ async def measure_regions(directory: Path, documents: int | None, *, behind: boo
                 _lags(cluster, seconds),
             )
             answers.all_good()
-        found = [*lines(probes), _line("what is known of the region there is old by", lags)]
+        found = [*lines(probes), _line("replication lag that the nodes report", lags)]
         notes.insert(
             0,
             f"3 nodes in each region, default settings. {per_s:,.0f} creates per second in one "

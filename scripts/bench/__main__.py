@@ -184,11 +184,18 @@ async def _measure_traffic(
 def _run_all(
     work: Sequence[_Measure], directory: Path, documents: int | None, *, on_page: bool
 ) -> None:
+    """Measure and show each table. A page that has no place for one does not stop the others."""
+    page_errors = []
     for measure in work:
         with TemporaryDirectory(prefix="clusters-", dir=directory) as scratch:
             measured = uvloop.run(measure(Path(scratch).resolve(), documents))
         for table in measured if isinstance(measured, list) else [measured]:
-            _show(table, directory, on_page=on_page)
+            try:
+                _show(table, directory, on_page=on_page)
+            except PageError as error:
+                page_errors.append(str(error))
+    if page_errors:
+        raise PageError("\n".join(page_errors))
 
 
 def _show(table: Table, directory: Path, *, on_page: bool) -> None:
@@ -196,6 +203,8 @@ def _show(table: Table, directory: Path, *, on_page: bool) -> None:
     file = directory / f"{table.name}.json"
     file.write_bytes(msgspec.json.format(msgspec.json.encode(table), indent=2) + b"\n")
     typer.echo(f"{table}\n")
+    if table.headline:
+        typer.echo(f"{table.headline}\n")
     if on_page:
         renew(table)
 

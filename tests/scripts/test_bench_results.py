@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from scripts.bench.__main__ import _run_all
 from scripts.bench.results import (
     PAGES,
     README,
@@ -47,6 +48,15 @@ def test_a_page_without_a_place_for_the_table_is_refused(page):
     """Appending would leave an old table standing above the new one."""
     with pytest.raises(PageError, match="<!-- rows -->"):
         with_table(page, TABLE)
+
+
+def test_a_table_without_a_place_does_not_stop_later_measurements(tmp_path):
+    async def measure(*_):
+        return [Table(name, TABLE.rows) for name in ("unknown-1", "unknown-2")]
+
+    with pytest.raises(PageError, match=r"(?s)unknown-1.*unknown-2"):
+        _run_all([measure], tmp_path, None, on_page=True)
+    assert (tmp_path / "unknown-2.json").exists()
 
 
 def test_all_results_have_a_place_in_the_manual():

@@ -52,6 +52,7 @@ class ReplicaHandlers:
         target: NodeId,
         pairs: list[tuple[bytes, bytes]],
     ) -> None:
+        self._replica.require_space()
         exceptions: list[Fields] = []
 
         def held(index: int, kept: bool) -> None:

@@ -183,8 +183,7 @@ class Replica:
     def admit(self) -> None:
         """Raise Overloaded when too many writes wait for the disk."""
         if self._engine.full():
-            if self.out_of_space:
-                raise Overloaded("the disk of this replica is full: free space on it")
+            self.require_space()
             raise Overloaded(
                 "the disk does not keep up with writes: try again in a moment, with fewer at once"
             )
@@ -466,6 +465,11 @@ class Replica:
     def out_of_space(self) -> bool:
         """Whether the disk is so full that nothing can be written, not even a delete."""
         return self._engine.out_of_space
+
+    def require_space(self) -> None:
+        """Raise Overloaded on a full disk, where responses that wait for a commit would pile up."""
+        if self.out_of_space:
+            raise Overloaded("the disk of this replica is full: free space on it")
 
     @property
     def commit_s(self) -> float:

@@ -262,6 +262,7 @@ class Layouts(NodePart):
         now, _later = _split(self._lacking({region: epoch for region, epoch, _ in versions}))
         # The answer says what this node knows, so that must be on its disk first.
         heard = partial(connection.reply, request_id, *self._fields(now))
+        self._replica.require_space()
         self._replica.when_durable(heard, patient=False)
 
     def _send(self, peer: NodeId, layouts: Sequence[Layout]) -> None:

@@ -287,6 +287,7 @@ class Purge(NodePart):
         else:
             veto = self._agreement.holder_veto(proposal)
         promised = partial(connection.reply, request_id, [veto, self.absent()], 0)
+        self._replica.require_space()
         self._replica.when_durable(promised, patient=False)
 
     def _purged(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:

@@ -102,6 +102,7 @@ class TreeReader:
                 )
         # The answer waits until everything that it calls equal is on this disk.
         compared = partial(connection.reply, request_id, [answer], 32 * len(answer))
+        self._replica.require_space()
         self._replica.when_durable(compared, patient=True)
 
     def _tree(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:

@@ -1,0 +1,30 @@
+"""A node whose disk is full, with its ballast used up, among peers that have space."""
+
+import asyncio
+
+from tests.simulation.run import simulated
+from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
+
+
+def fill_disk(cluster, name):
+    """Hold the node's next commit back for good, as the engine does until there is space."""
+    engine = cluster.nodes[name].engine
+    engine.out_of_space, engine._begin = True, lambda _: None
+    # The real engine writes the note to a file.
+    engine.barrier_or_note = lambda _, done: cluster.loop.call_soon(done)
+    engine.put(b"\xff held back", b"")
+    return engine
+
+
+@simulated(ending(), seeds=2)
+async def test_requests_of_peers_do_not_pile_up_on_a_full_node(cluster):
+    """Peers and document services go on comparing, proposing purges and asking for layouts."""
+    created = await cluster.create("a1", "a document", write=3)
+    await cluster.delete("a1", created.document_id, write=3)
+    engine = fill_disk(cluster, "a3")
+    await asyncio.sleep(PURGED_WITHIN_S)
+    waiting = len(engine._gathered_barriers)
+    await asyncio.sleep(PURGED_WITHIN_S)
+    assert len(engine._gathered_barriers) == waiting
+    cluster.kill("a3")
+    await cluster.restart("a3")

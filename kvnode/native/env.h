@@ -44,9 +44,15 @@ class Env final : public leveldb::EnvWrapper {
     database_ = nullptr;
   }
 
-  // Notes whether a commit waits to be written to the log. That takes microseconds, unless LevelDB
-  // holds the commit back until its thread has flushed the previous write buffer.
-  void SetCommitWaiting(bool waits) { commit_waits_.store(waits, std::memory_order_relaxed); }
+  // Writes a batch. The throttle yields until the batch reaches the log. That takes microseconds,
+  // unless LevelDB holds the batch back until its thread has flushed the previous write buffer.
+  leveldb::Status Commit(leveldb::DB* database, const leveldb::WriteOptions& options,
+                         leveldb::WriteBatch* changes) {
+    SetCommitWaiting(true);
+    const leveldb::Status status = database->Write(options, changes);
+    SetCommitWaiting(false);
+    return status;
+  }
 
   leveldb::Status NewWritableFile(const std::string& name, leveldb::WritableFile** file) override;
   leveldb::Status RemoveFile(const std::string& name) override;
@@ -62,6 +68,8 @@ class Env final : public leveldb::EnvWrapper {
   leveldb::Status EndPiece(leveldb::WritableFile* table, size_t bytes);
 
  private:
+  void SetCommitWaiting(bool waits) { commit_waits_.store(waits, std::memory_order_relaxed); }
+
   // Returns whether the throttle must yield (rule 3), and sets the thread's priority accordingly.
   bool Yields();
 

@@ -11,6 +11,7 @@
 #include <csignal>
 #include <cstdio>
 #include <cstdlib>
+#include <functional>
 #include <future>
 #include <memory>
 #include <string>
@@ -91,7 +92,10 @@ class Level0 final : public leveldb::DB {
   Status Delete(const leveldb::WriteOptions&, const leveldb::Slice&) override {
     return Status::OK();
   }
-  Status Write(const leveldb::WriteOptions&, leveldb::WriteBatch*) override { return Status::OK(); }
+  Status Write(const leveldb::WriteOptions&, leveldb::WriteBatch*) override {
+    during_write();
+    return Status::OK();
+  }
   Status Get(const leveldb::ReadOptions&, const leveldb::Slice&, std::string*) override {
     return Status::OK();
   }
@@ -100,6 +104,8 @@ class Level0 final : public leveldb::DB {
   void ReleaseSnapshot(const leveldb::Snapshot*) override {}
   void GetApproximateSizes(const leveldb::Range*, int, uint64_t*) override {}
   void CompactRange(const leveldb::Slice*, const leveldb::Slice*) override {}
+
+  std::function<void()> during_write = [] {};
 
  private:
   const std::string tables_;
@@ -165,10 +171,14 @@ void TestThrottleYieldsToWaiters(const std::string& directory) {
     Check(env.RemoveFile(name).ok(), "a table can be removed");
     return !machine.sleeps.empty() || machine.syncs > 0;
   };
-  env.SetCommitWaiting(true);
-  Check(!is_throttled(), "nothing is throttled while a commit waits");
-  WriteFile(&env, directory + "/9.log", 1);
-  Check(is_throttled(), "a commit that has reached the log waits no longer");
+  env.Commit(&database, {}, nullptr);
+  Check(is_throttled(), "a commit that has returned waits no longer");
+  database.during_write = [&] {
+    Check(!is_throttled(), "nothing is throttled while a commit waits");
+    WriteFile(&env, directory + "/9.log", 1);
+    Check(is_throttled(), "a commit that has reached the log waits no longer");
+  };
+  env.Commit(&database, {}, nullptr);
   env.Closing();
   Check(!is_throttled(), "nothing is throttled during a shutdown");
 }
@@ -186,7 +196,7 @@ void TestPriorityReturnsForWaiters(const std::string& directory) {
   job->env.Schedule(
       [](void*) {
         job->nice_before = getpriority(PRIO_PROCESS, 0);
-        job->env.SetCommitWaiting(true);
+        job->env.Closing();
         WriteFile(&job->env, job->table, 1);
         job->nice_after = getpriority(PRIO_PROCESS, 0);
         job->done.set_value();
@@ -194,7 +204,7 @@ void TestPriorityReturnsForWaiters(const std::string& directory) {
       nullptr);
   job->done.get_future().wait();
   const int normal = getpriority(PRIO_PROCESS, 0);
-  Check(job->nice_after == normal, "LevelDB's thread has the normal priority while a commit waits");
+  Check(job->nice_after == normal, "LevelDB's thread has the normal priority during a shutdown");
   if (setpriority(PRIO_PROCESS, 0, normal - 1) == 0) {
     Check(job->nice_before == std::min(normal + 10, 19), "otherwise its priority is low");
   }
@@ -216,6 +226,54 @@ void TestLogsHaveRoom(const std::string& directory) {
   std::string content;
   Check(leveldb::ReadFileToString(&env, name, &content).ok() && content == "onetwo",
         "a log that is closed has what was written and nothing else");
+}
+
+void TestOnlySmallCommitsPreallocate(const std::string& directory) {
+  Machine machine;
+  stele::Env env(&machine);
+  const std::string name = directory + "/12.log";
+  leveldb::WritableFile* file;
+  Check(env.NewWritableFile(name, &file).ok(), "a log can be written");
+  const auto size_after = [&](size_t commit_bytes) {
+    const int syncs = machine.syncs;
+    uint64_t bytes = 0;
+    Check(file->Append(std::string(commit_bytes, 'x')).ok() && file->Flush().ok() &&
+              file->Sync().ok() && env.GetFileSize(name, &bytes).ok() && machine.syncs == syncs + 1,
+          "each commit is synced once");
+    return bytes;
+  };
+  constexpr size_t kSmall = 32 * 1024, kZeros = 256 * 1024;
+  Check(size_after(kSmall + 1) == kSmall + 1, "a large commit preallocates nothing");
+  const uint64_t preallocated = 2 * kSmall + 1 + kZeros;
+  Check(size_after(kSmall) == preallocated, "a small commit after it does");
+  Check(size_after(kZeros - 1) == preallocated && size_after(1) == preallocated,
+        "the zeros are used to the last byte");
+  Check(size_after(1) == preallocated + 1 + kZeros, "then there are new ones");
+  delete file;
+}
+
+void TestTablesAreSyncedAndFilesClosed(const std::string& directory) {
+  Machine machine;
+  stele::Env env(&machine);
+  const auto open_files = [&env] {
+    std::vector<std::string> names;
+    env.GetChildren("/proc/self/fd", &names);
+    return names.size();
+  };
+  const size_t before = open_files();
+  for (const std::string& name : {directory + "/13.ldb", directory + "/14.log"}) {
+    leveldb::WritableFile* file;
+    machine.syncs = 0;
+    Check(env.NewWritableFile(name, &file).ok() && file->Append("x").ok() && file->Sync().ok() &&
+              machine.syncs == 1 && file->Close().ok(),
+          "a sync reaches the file");
+    delete file;
+    Check(env.RemoveFile(name).ok(), "a file can be removed");
+  }
+  Check(open_files() == before, "no file stays open");
+  leveldb::WritableFile* file;
+  Check(!env.NewWritableFile(directory + "/none/15.log", &file).ok() && file == nullptr,
+        "a file that cannot be created is an error");
 }
 
 // A limit on file sizes makes overwriting fail, as a full copy-on-write file system does.
@@ -265,12 +323,16 @@ void TestRemovedFilesAreFreedInSteps(const std::string& directory) {
 
 int main(int, char** arguments) {
   const std::string directory = arguments[1];
+  const int nice = getpriority(PRIO_PROCESS, 0);
   TestPace();
   TestTablesAreWrittenInPieces(directory);
   TestThrottleYieldsToWaiters(directory);
   TestLogsHaveRoom(directory);
+  TestOnlySmallCommitsPreallocate(directory);
+  TestTablesAreSyncedAndFilesClosed(directory);
   TestFailedRecordIsTruncated(directory);
   TestRemovedFilesAreFreedInSteps(directory);
+  Check(getpriority(PRIO_PROCESS, 0) == nice, "other threads keep their priority");
   TestPriorityReturnsForWaiters(directory);
   // LevelDB's default Env must not be destroyed while its thread runs.
   std::_Exit(0);

@@ -1,0 +1,89 @@
+"""The boundaries at which ``core.merge_plain`` leaves a record to Python."""
+
+from hashlib import sha256
+
+import pytest
+
+from kvnode.codec import HEADER_BYTES, encode
+from kvnode.native import core
+from kvnode.record import NEVER_MS, Create, Record, Tombstone
+from kvnode.rpc.batches import BUCKETS
+from kvnode.topology.ids import uuid7
+from tests.native.building import needs_core
+
+pytestmark = needs_core
+
+CREATED_MS = 1000
+ID = uuid7(CREATED_MS, bytes(range(10)))
+
+
+def created(content=b"text", expires_at_ms=NEVER_MS):
+    return encode(ID, Record(Create(content, CREATED_MS, expires_at_ms, sha256(content).digest())))
+
+
+def deleted(delete_at_ms=5000):
+    return encode(ID, Record(tombstone=Tombstone(2000, delete_at_ms)))
+
+
+def flipped(record):
+    return record[:-1] + bytes([record[-1] ^ 1])
+
+
+def is_merged(record, stored=None, *, created_after_ms=-1, is_sound=False, first_bucket=0):
+    """Whether the core merges one record. If it does not, it must change nothing."""
+    admission = 8, lambda _: True, created_after_ms, core.Presence(0), is_sound
+    left, changes, *_ = core.merge_plain(
+        [(ID, record)], *admission, lambda _: stored, 1, first_bucket
+    )
+    assert bool(left) != bool(changes)
+    return not left
+
+
+def test_a_delete_never_gives_a_corrupt_record_a_valid_checksum():
+    assert is_merged(deleted(), created())
+    assert not is_merged(deleted(), flipped(created()))
+
+
+def test_only_the_delete_of_a_stored_live_document_without_a_ttl_is_merged():
+    for stored in (None, deleted(), created(expires_at_ms=9000)):
+        assert not is_merged(deleted(), stored)
+
+
+def test_a_corrupt_record_is_not_merged():
+    assert not is_merged(flipped(created()))
+    assert not is_merged(flipped(deleted()), created())
+
+
+@pytest.mark.parametrize(("record", "stored"), [(created(b""), None), (deleted(), created())])
+def test_a_record_of_another_form_is_not_merged_even_if_its_checksum_is_not_checked(record, stored):
+    assert is_merged(record, stored, is_sound=True)
+    assert is_merged(record + bytes(2048), stored, is_sound=True)
+    truncated = [record[:size] for size in range(HEADER_BYTES)]
+    other_version, other_flags = (record[:at] + b"\3" + record[at + 1 :] for at in (4, 5))
+    for wrong in (*truncated, record + bytes(2049), other_version, other_flags):
+        assert not is_merged(wrong, stored, is_sound=True)
+
+
+def test_a_create_that_may_have_been_purged_or_has_a_ttl_is_not_merged():
+    assert is_merged(created(), created_after_ms=CREATED_MS - 1)
+    assert not is_merged(created(), created_after_ms=CREATED_MS)
+    assert not is_merged(created(expires_at_ms=9000))
+
+
+def test_a_delete_is_merged_only_into_a_bucket_that_is_open():
+    assert is_merged(deleted(5000), created(), first_bucket=5000)
+    assert not is_merged(deleted(4999), created(), first_bucket=5000)
+    assert is_merged(deleted(BUCKETS - 1), created())
+    assert not is_merged(deleted(BUCKETS), created())
+
+
+@pytest.mark.parametrize(
+    "sizes",
+    [
+        *({"generation_ids": ids} for ids in (0, (1 << 24) + 1)),
+        *({"filter_ids": ids} for ids in (0, 3, 1 << 25)),
+    ],
+)
+def test_presence_rejects_sizes_that_it_cannot_index(sizes):
+    with pytest.raises(ValueError, match="power of two"):
+        core.Presence(0, **sizes)

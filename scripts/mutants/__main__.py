@@ -16,6 +16,7 @@ import msgspec
 import pytest
 import typer
 
+from scripts.mutants import native
 from scripts.mutants.forks import in_forks
 from scripts.mutants.mistakes import Functions, Mistake, mistakes_in
 from scripts.mutants.reach import Reach, Suite
@@ -123,11 +124,19 @@ def command(
     count: Annotated[int, typer.Option(min=1, help="How many mistakes.")] = 100,
     minutes: Annotated[float, typer.Option(min=0.01, help="Stop after so many.")] = 30.0,
     at: Annotated[
-        str, typer.Option(metavar="PATH[:LINE]", help="Only in this folder, file or line.")
+        str,
+        typer.Option(
+            metavar="PATH[:LINE]",
+            help=f"Only in this folder, file or line. The C++ core is mutated only if this is in "
+            f"{native.NATIVE}; separate several places there with commas.",
+        ),
     ] = "",
 ) -> None:
     """Make small mistakes in the code, one at a time, and list those that no test notices."""
     os.chdir(Path(__file__).parents[2])
+    if at.startswith(native.NATIVE):
+        native.play(seed, count, at.split(","), minutes)
+        return
     # One seed of each scenario: many scenarios notice more than many seeds of one.
     os.environ.setdefault("STELE_SEEDS", "1")
     raise typer.Exit(Run(seed, count, at, minutes).play())

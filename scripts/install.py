@@ -4,6 +4,7 @@ This is the ``__main__`` of stele.pyz, which has wheels beside it. It needs noth
 library, not even pip.
 """
 
+import os
 import platform
 import subprocess
 import sys
@@ -11,6 +12,14 @@ import venv
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from zipfile import ZipFile
+
+#: The core may need a newer glibc than this host has. Stele then works without it.
+_WARN = """
+import sys
+from kvnode.native import WITHOUT_CORE
+if WITHOUT_CORE:
+    print("stele.pyz: warning:", WITHOUT_CORE, file=sys.stderr)
+"""
 
 
 def _refusal(wheels: list[str]) -> str:
@@ -34,6 +43,8 @@ def main() -> int:
         print("usage: python3 stele.pyz DIRECTORY, as in /opt/stele", file=sys.stderr)
         return 2
     directory = Path(sys.argv[1]).absolute()
+    # The service runs as another user, who must be able to read all of this. None of it is secret.
+    os.umask(0o022)
     with TemporaryDirectory(prefix="stele-") as scratch, ZipFile(sys.argv[0]) as package:
         wheels = [name for name in package.namelist() if name.endswith(".whl")]
         if refusal := _refusal(wheels):
@@ -50,7 +61,8 @@ def main() -> int:
             [*command, *offline, *newest, str(stele)], check=False
         ).returncode:
             return code
-        print(f"{directory}/bin/stele is {stele.name.split('-')[1]}")
+        print(f"{directory}/bin/stele is {stele.name.split('-')[1]}", flush=True)
+    subprocess.run([directory / "bin" / "python", "-I", "-c", _WARN], check=False)
     return 0
 
 

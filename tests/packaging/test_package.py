@@ -1,7 +1,11 @@
 """The one file that installs Stele on hosts without a network."""
 
+import ensurepip
+import platform
 import subprocess
 import sys
+import sysconfig
+from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
@@ -28,6 +32,29 @@ def test_a_host_gets_what_its_own_python_needs(tmp_path, python, needed):
     with ZipFile(wheel, "w") as made:
         made.writestr("some_thing-1.dist-info/METADATA", METADATA)
     assert needs(wheel, python) == ["always>=2", needed]
+
+
+def test_an_installation_is_readable_by_the_service_user_under_any_umask(tmp_path):
+    """Regression: under umask 027 the service could not start. Also reports a missing core."""
+    python = f"cp3{sys.version_info[1]}"
+    tag = f"{python}-{python}-linux_{platform.machine()}"
+    with ZipFile(tmp_path / f"stele-0-{tag}.whl", "w") as wheel:
+        wheel.writestr("kvnode/native/__init__.py", "WITHOUT_CORE = 'GLIBC_2.36 not found'")
+        wheel.writestr(
+            "stele-0.dist-info/METADATA", "Metadata-Version: 2.1\nName: stele\nVersion: 0"
+        )
+        wheel.writestr("stele-0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true")
+        wheel.writestr("stele-0.dist-info/RECORD", "")
+    bundled = Path(ensurepip.__file__).with_name("_bundled")
+    pip = next(Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or bundled).glob("pip-*.whl"))
+    (tmp_path / pip.name).symlink_to(pip)
+    pack(tmp_path, tmp_path / "stele.pyz")
+    top = tmp_path / "opt"
+    command = [sys.executable, tmp_path / "stele.pyz", top / "stele"]
+    result = subprocess.run(command, umask=0o077, capture_output=True, text=True, check=True)
+    assert "warning: GLIBC_2.36 not found" in result.stderr
+    assert any(top.rglob("native/__init__.py"))
+    assert [path for path in (top, *top.rglob("*")) if not path.lstat().st_mode & 0o004] == []
 
 
 @pytest.mark.cluster

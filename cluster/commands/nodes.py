@@ -23,15 +23,13 @@ from cluster.commands.status import print_state
 from cluster.commands.tables import FittingTable, Shown, data_url
 from cluster.errors import CommandError, interruptible
 from cluster.hosts.files import identity_of
-from cluster.local import admin, balancer, launch, processes
+from cluster.local import admin, balancer, launch, processes, survey
 from cluster.local.admin import Answers, first_answer, order, unreachable
 from cluster.local.jobs import follow_jobs
 from cluster.local.startup import Starting, initialise_nodes, wait_until_ready
-from cluster.local.survey import standstill
 from cluster.local.vardir import VarDirectory
-from kvnode.native import WITHOUT_CORE
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.cluster import EdgeView, NodeState
+from kvnode.views.cluster import EdgeView, NodeState, NodeView
 from kvnode.views.nodes import JobView, Readiness
 from kvnode.views.words import Finding, found, grouped, listed, worded
 
@@ -53,8 +51,16 @@ def up(
     typed = {"nodes": nodes, "regions": regions, "port_base": port_base}
     identity = identity_of(VarDirectory(like)) if like is not None else None
     settings = launch.up(call.var, typed, config, identity, call.screen)
-    core = [f"\n{WITHOUT_CORE}"] if WITHOUT_CORE else []
+    core = core_report(survey.look(call.var, settings.node))
     print_state(call, *welcome(settings, balancer.look(call.var, settings)), *core)
+
+
+def core_report(views: Sequence[NodeView]) -> list[str]:
+    """Report whether the nodes run the native core. They may predate this installation."""
+    statuses = [view.status for view in views if view.status]
+    running = sum(status.compiled for status in statuses)
+    count = f"\n{running} of {len(statuses)} nodes run the native core"
+    return [count, *sorted({status.without_core for status in statuses} - {""})] if statuses else []
 
 
 def welcome(settings: ClusterSettings, edge: EdgeView | None) -> list[Shown]:
@@ -331,6 +337,6 @@ def _stop_first(call: Invocation, nodes: Sequence[str]) -> None:
 def _start(call: Invocation, nodes: Sequence[str]) -> None:
     late = launch.start(call.var, nodes, call.screen)
     _tell(call, late, f"{', '.join(nodes)} ready")
-    if late and (reason := standstill(call.var, call.settings)):
+    if late and (reason := survey.standstill(call.var, call.settings)):
         call.say(reason)
     print_state(call, is_late=bool(late))

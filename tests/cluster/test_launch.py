@@ -13,6 +13,7 @@ import sys
 import pytest
 
 from cluster.local import processes
+from kvnode.native import WITHOUT_CORE
 from scripts.stage.cluster import call, wait_until
 from tests.cluster.conftest import QUICK, typed
 
@@ -40,6 +41,7 @@ def test_up_returns_when_every_node_serves_and_prints_commands_that_work(new):
     """The first minute of everyone who tries this; and `clean` is the last."""
     printed = new.up().stdout
     assert new.http_url("a1") in printed
+    assert f"{0 if WITHOUT_CORE else 1} of 1 nodes run the native core" in printed
     assert call("GET", f"{new.ops_url('a1')}/readyz").status == 200
     create, read = (line for line in printed.splitlines() if line.strip().startswith("curl"))
     created = _curl(create)

@@ -20,12 +20,14 @@ SUBDIRS: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 RATTLER: Final = "py-rattler==0.28.0"
 #: conda-forge has no static LevelDB, so it is shipped beside the core with its dependencies.
 _BUNDLED: Final = ("libleveldb.so.1", "libsnappy.so.1", "libstdc++.so.6", "libgcc_s.so.1")
-_LICENSED: Final = {
-    "LevelDB": "leveldb",
-    "Snappy": "snappy",
-    "OpenSSL": "openssl",
-    "libstdc++": "libstdcxx",
-    "libgcc": "libgcc",
+#: GCC's libraries carry only their exception to the GPL. Its text comes from the linker's package.
+_GPL: Final = "licences/ld_impl_*/COPYING3"
+_LICENCES: Final = {
+    "LevelDB": ("licences/leveldb/*",),
+    "Snappy": ("licences/snappy/*",),
+    "OpenSSL": ("licences/libopenssl-static/*",),
+    "libstdc++": ("prefix/share/licenses/libstdc++/*", _GPL),
+    "libgcc": ("prefix/share/licenses/gcc-libs/*", _GPL),
 }
 
 
@@ -48,20 +50,21 @@ def toolchain(options: Options, cache: Cache, *, with_compiler: bool) -> Toolcha
         f"conda-{digest(*(pin['sha256'] for pin in pins))}", partial(_download, pins, cache)
     )
     prefix = root / "prefix"
-    includes = (prefix / "include", headers or next(prefix.glob("include/python3.*")))
+    headers = headers or next(prefix.glob("include/python3.*"))
+    includes: tuple[str, ...] = ("-isystem", str(prefix / "include"), "-isystem", str(headers))
+    # Debian's pyconfig.h includes a file below /usr/include, which this compiler does not search.
+    includes += ("-idirafter", str(headers.parent)) * with_compiler
     return Toolchain(
         description=f"{'a compiler and ' * with_compiler}libraries from conda-forge",
         compiler=installed or (str(prefix / "bin" / f"{platform.machine()}-conda-linux-gnu-g++"),),
         # This LevelDB has no type information for subclasses to refer to.
-        compile_flags=("-fno-rtti", *(f for path in includes for f in ("-isystem", str(path)))),
+        compile_flags=("-fno-rtti", *includes),
         # A second shared libcrypto would replace the one that Python's ssl module expects.
         link_flags=(f"-L{prefix / 'lib'}", "-lleveldb", "-l:libcrypto.a", "-pthread"),
         bundled=tuple(prefix / "lib" / name for name in _BUNDLED),
         licences={
-            name: sorted(
-                path for path in (root / "licences" / package).rglob("*") if path.is_file()
-            )
-            for name, package in _LICENSED.items()
+            name: [file for pattern in patterns for file in sorted(root.glob(pattern))]
+            for name, patterns in _LICENCES.items()
         },
     )
 
@@ -84,6 +87,9 @@ def _download(pins: list[Pin], cache: Cache, root: Path) -> None:
     # -P keeps the modules of this directory from shadowing others.
     command = (sys.executable, "-P", program, root, json.dumps(pins))
     run(*command, environment={"PYTHONPATH": str(rattler)})
+    # With this file the compiler would make the core search the cache for libraries at run time.
+    for specs in root.glob("prefix/lib/gcc/*/*/specs"):
+        specs.unlink()
 
 
 def _install_rattler(report: Report, target: Path) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 async def install(root: Path, pins: list[dict[str, Any]]) -> None:
     import rattler  # noqa: PLC0415 - only this process has it
+    from rattler.networking import RetryMiddleware  # noqa: PLC0415
 
     alias = os.environ.get("CONDA_CHANNEL_ALIAS")
     config = rattler.ChannelConfig(alias) if alias else rattler.ChannelConfig()
@@ -24,7 +25,9 @@ async def install(root: Path, pins: list[dict[str, Any]]) -> None:
         subdir, file = pin["path"].split("/")
         name, version, build = file.removesuffix(".conda").rsplit("-", 2)
         sha256 = bytes.fromhex(pin["sha256"])
-        package = rattler.PackageRecord(name, version, build, 0, subdir, sha256=sha256)
+        package = rattler.PackageRecord(
+            name, version, rattler.BuildString(build), 0, subdir, sha256=sha256
+        )
         records.append(rattler.RepoDataRecord(package, file, channel + pin["path"], channel))
     await rattler.install(
         records,
@@ -32,6 +35,7 @@ async def install(root: Path, pins: list[dict[str, Any]]) -> None:
         cache_dir=root / "packages",
         execute_link_scripts=False,
         show_progress=False,
+        client=rattler.Client([RetryMiddleware(3)]),
     )
 
 

@@ -8,9 +8,9 @@ from typing import Any, Final
 from scripts.corebuild.conda import PINS, SUBDIRS, Pin
 
 #: A package belongs to the first group that needs it. The old sysroot makes the core run on old
-#: systems.
+#: systems. The libraries need the linker's package only for the text of the GPL.
 _GROUPS: Final = {
-    "libraries": ("leveldb 1.23.*", "libopenssl-static 3.*", "openssl 3.*"),
+    "libraries": ("leveldb 1.23.*", "libopenssl-static 3.*", "openssl 3.*", "ld_impl_{subdir}"),
     "compiler": ("gxx_impl_{subdir} 13.*", "sysroot_{subdir} 2.17.*"),
     "python": ("python 3.11.*",),
 }

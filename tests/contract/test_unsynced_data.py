@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from tests.contract.power_cut_workload import IDENTITY, batches
-from tests.native.building import needs_core
+from tests.native.building import needs_core, toolchain
 from tests.support.torn import SECTOR_BYTES, changed, files_of, found_at_start
 
 pytestmark = [needs_core, pytest.mark.xdist_group("power cuts")]
@@ -25,7 +25,8 @@ _PRELUDES = {"core": "", "plyvel": "import sys; sys.modules['kvnode.native.core'
 def shim(tmp_path_factory):
     library = tmp_path_factory.mktemp("shim") / "power_cut_shim.so"
     source = Path(__file__).with_name("power_cut_shim.cc")
-    subprocess.run(["g++", "-std=c++17", "-shared", "-fPIC", source, "-o", library], check=True)
+    flags = ["-std=c++17", "-shared", "-fPIC"]
+    subprocess.run([*toolchain().compiler, *flags, source, "-o", library], check=True)
     return library
 
 

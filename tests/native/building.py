@@ -1,37 +1,68 @@
-"""Builds what is in C++ with sanitizers, and takes each warning for an error."""
+"""Builds C++ with sanitizers and with warnings as errors, using the toolchain of the core."""
 
+import os
 import subprocess
-import sysconfig
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from pathlib import Path
 
 import pytest
 
-from kvnode.native import core
+from kvnode.native import WITHOUT_CORE, core
+from scripts.corebuild.options import Options
+from scripts.corebuild.sources import find_compiler
+from scripts.corebuild.toolchain import LANGUAGE_FLAGS
 
 CORE = Path(__file__).parents[2] / "kvnode" / "native"
-_COMPILE = [
-    *("g++", "-std=c++17", "-O0", "-g1", "-Wall", "-Wextra", "-Wconversion", "-Werror"),
+_CHECKS = [
+    *("-O0", "-g1", "-Wall", "-Wextra", "-Wconversion", "-Werror"),
     *("-fsanitize=address,undefined", "-fno-sanitize-recover=all"),
 ]
 #: Where the core could not be built, neither can its tests.
-needs_core = pytest.mark.skipif(core is None, reason="the native core was not built here")
+needs_core = pytest.mark.skipif(core is None, reason=WITHOUT_CORE)
 
 
-def built(to, *sources):
-    subprocess.run([*_COMPILE, *sources, "-o", to, "-lleveldb"], check=True)
+@cache
+def toolchain():
+    """The compiler and the libraries, which the core's build has found or left in the cache."""
+    return find_compiler(Options.read(), print).toolchain
+
+
+def compile_command(*flags):
+    """The start of a command that compiles against the core's libraries; ``flags`` come first."""
+    chosen = toolchain()
+    own = Options.read().compile_flags
+    return [*chosen.compiler, *flags, *LANGUAGE_FLAGS, *chosen.compile_flags, *own]
+
+
+def built(to, *sources, link_flags=()):
+    """A program at ``to``."""
+    objects = [to.with_name(f"{to.name}-{Path(source).stem}.o") for source in sources]
+    command = compile_command(*_CHECKS)
+
+    def compile_source(source, output):
+        subprocess.run([*command, "-c", source, "-o", output], check=True)
+
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        list(pool.map(compile_source, sources, objects))
+    search = [f"-Wl,-rpath,{library.parent}" for library in toolchain().bundled[:1]]
+    libraries = [*Options.read().link_flags, *toolchain().link_flags, *search, "-pthread"]
+    subprocess.run([*command, *link_flags, *objects, *libraries, "-o", to], check=True)
     return to
 
 
 def built_core(directory):
     """The module ``core`` in a directory that is to stand in PYTHONPATH."""
-    for_python = ["-shared", "-fPIC", "-DPy_LIMITED_API=0x030B0000"]
-    include = f"-I{sysconfig.get_path('include')}"
-    module = directory / "core.abi3.so"
-    # As in pyproject.toml. Some of what the core needs is in LevelDB's static library alone.
-    static = ["-Wl,-Bstatic", "-lleveldb", "-lsnappy", "-Wl,-Bdynamic", "-Wl,--exclude-libs,ALL"]
-    libraries = [*static, "-lcrypto"]
-    sources = CORE.glob("*.cc")
-    subprocess.run(
-        [*_COMPILE, *for_python, include, *sources, "-o", module, *libraries], check=True
-    )
-    return module
+    shared = ("-shared", "-Wl,--exclude-libs,ALL")
+    return built(directory / "core.abi3.so", *CORE.glob("*.cc"), link_flags=shared)
+
+
+def sanitized_environment(module):
+    """The environment in which Python, which is built without sanitizers, imports ``module``."""
+    query = [*toolchain().compiler, "-print-file-name=libasan.so"]
+    return os.environ | {
+        "PYTHONPATH": str(module.parent),
+        "LD_PRELOAD": subprocess.check_output(query, text=True).strip(),
+        "PYTHONMALLOC": "malloc",
+        "ASAN_OPTIONS": "detect_leaks=0",
+    }

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from scripts.package import pythons
-from tests.native.building import needs_core
+from tests.native.building import compile_command, needs_core
 
 CHECK = """
 import os, sys, probe
@@ -48,7 +48,7 @@ def test_a_module_built_with_newer_headers_runs_on_the_oldest_python(version, tm
         pytest.skip(f"Python {version} is not installed with its headers")
     _, include = installed(version)
     source = Path(__file__).with_name("headers_probe.cc")
-    flags = ["-std=c++17", "-shared", "-fPIC", "-DPy_LIMITED_API=0x030B0000", f"-I{include}"]
-    subprocess.run(["g++", *flags, source, "-o", tmp_path / "probe.abi3.so"], check=True)
+    command = compile_command("-shared", "-isystem", include)
+    subprocess.run([*command, source, "-o", tmp_path / "probe.abi3.so"], check=True)
     oldest, _ = next(filter(None, map(installed, pythons())))
     subprocess.run([oldest, "-c", CHECK], cwd=tmp_path, check=True)

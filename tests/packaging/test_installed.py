@@ -3,12 +3,15 @@
 import json
 import sys
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
+from scripts.corebuild.build import NOTICES
 from scripts.package import PIP, build_wheels, copy_tree, run
 from scripts.stage.cluster import LocalCluster
 from tests.cluster.conftest import routing
+from tests.native.building import needs_core
 
 #: Fresh environments take most of a minute.
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -125,6 +128,14 @@ def test_what_is_installed_serves_documents(server, client, cluster):
         for environment in (server, client):
             for url in (cluster.http_url("a1"), router):
                 assert environment.python("-c", PROGRAM, url).endswith(" not-found")
+
+
+@needs_core
+def test_a_source_distribution_installs_the_core_with_its_notices(server):
+    program = "from kvnode.native import core; print(core.__file__)"
+    notices = Path(server.python("-c", program)).with_name(NOTICES)
+    assert notices.is_relative_to(server.bin.parent)
+    assert "The LevelDB Authors" in notices.read_text()
 
 
 def test_every_installed_module_can_be_imported(server):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from kvnode.native import WITHOUT_CORE
 from scripts.package import copy_tree, pythons, run
 from tests.packaging.test_installed import QUICK, InstalledCluster
 from tests.support.pages import example_of_readme
@@ -48,7 +49,7 @@ def test_a_fresh_clone_serves_on_each_python(version, tmp_path):
     cluster = InstalledCluster(tmp_path, config=QUICK)
     names = ("NODES", "REGIONS", "PORT_BASE", "CONFIG")
     typed = [f"{name}={value}" for name, value in zip(names, cluster.up_options[1::2], strict=True)]
-    # Nobody needs a compiler.
+    # No dependency needs a compiler.
     make = ["env", "PIP_ONLY_BINARY=:all:", "make", "up", f"PYTHON={python}", *typed]
     text = tmp_path / "text"
     created = {}
@@ -56,7 +57,11 @@ def test_a_fresh_clone_serves_on_each_python(version, tmp_path):
     try:
         for cluster.bin in (other, own, other):
             if cluster.bin == other:
-                run([*make, f"VAR={tmp_path / 'var'}"], clone)
+                printed = run([*make, f"VAR={tmp_path / 'var'}"], clone)
+                if not WITHOUT_CORE:
+                    assert "3 of 3 nodes run the native core" in printed
+                    # The core of that Python also loads in this one.
+                    run([sys.executable, "-c", "import kvnode.native.core"], clone)
                 program, prints = example_of_readme(lambda port: cluster.http_url(f"a{port % 100}"))
                 assert run([other / "python", "-c", program], clone) == prints
             else:

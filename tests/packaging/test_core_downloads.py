@@ -1,0 +1,62 @@
+"""The core builds from each real source, starting with an empty cache."""
+
+import json
+import platform
+import shutil
+import sys
+
+import pytest
+
+from scripts.corebuild import apt, conda
+from scripts.corebuild.build import MODULE, NATIVE
+from scripts.corebuild.cache import Cache
+from scripts.corebuild.commands import BuildError, run
+from scripts.corebuild.compiler import Compiler
+from scripts.corebuild.options import Options
+
+pytestmark = pytest.mark.long  # They download.
+
+needs_apt = pytest.mark.skipif(shutil.which("apt-get") is None, reason="apt-get is not installed")
+needs_gxx = pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is not installed")
+needs_pins = pytest.mark.skipif(
+    conda.SUBDIRS.get(platform.machine()) not in json.loads(conda.PINS.read_text()),
+    reason="no conda packages are pinned for this machine",
+)
+
+
+@pytest.fixture(autouse=True)
+def system_certificates(monkeypatch):
+    """The other tests trust no public authority."""
+    monkeypatch.delenv("SSL_CERT_FILE")
+    monkeypatch.delenv("SSL_CERT_DIR")
+
+
+@pytest.mark.parametrize(
+    ("source", "choice"),
+    [
+        pytest.param(apt, {}, id="apt", marks=[needs_apt, needs_gxx]),
+        pytest.param(conda, {"with_compiler": False}, id="conda", marks=[needs_pins, needs_gxx]),
+        pytest.param(conda, {"with_compiler": True}, id="conda-compiler", marks=needs_pins),
+    ],
+)
+def test_a_downloaded_toolchain_builds_a_core_that_outlives_the_cache(source, choice, tmp_path):
+    options = Options(tmp_path / "cache")
+    toolchain = source.toolchain(options, Cache(options.cache, True, print), **choice)
+    assert [name for name, files in toolchain.licences.items() if not files] == []
+    compiler = Compiler(toolchain, options)
+    compiler.link(compiler.compile(list(NATIVE.glob("*.cc"))), tmp_path / MODULE)
+    shutil.rmtree(options.cache)
+    assert bytes(options.cache) + b"/conda" not in (tmp_path / MODULE).read_bytes()
+    program = (
+        "import core; d = core.DB('db', create_if_missing=True); print(d.get(b'k')); d.close()"
+    )
+    assert run(sys.executable, "-c", program, cwd=tmp_path) == "None\n"
+
+
+@needs_pins
+def test_a_conda_package_with_another_hash_is_rejected(tmp_path, monkeypatch):
+    (snappy,) = (pin for pin in conda._pins() if "/snappy-" in pin["path"])
+    monkeypatch.setattr(conda, "_pins", lambda: [snappy | {"sha256": "0" * 64}])
+    with pytest.raises(BuildError) as failure:
+        conda.toolchain(Options(tmp_path), Cache(tmp_path, True, print), with_compiler=True)
+    assert "mismatch" in str(failure.value)

@@ -19,6 +19,7 @@ from typer.core import TyperGroup
 
 from cluster.commands import (
     backup,
+    clocks,
     documents,
     hosts,
     layout,
@@ -75,6 +76,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, _Command | _Group]]] = {
         "repair": nodes.repair,
         "replace": nodes.replace,
         "trust": nodes.trust,
+        "clocks": clocks.clocks,
         "drain": nodes.drain,
         "layout": (
             layout.show_layout,

@@ -64,6 +64,7 @@ def _client(process: Process, region: str, file: Path) -> ClusterClient:
         rings=rings_of(settings),
         region=region,
         addresses={node.node_id: (node.host, node.rpc_port) for node in nodes},
+        lifecycle=settings.lifecycle,
         clock=process.clock,
         entropy=process.entropy,
         log=process.log,
@@ -72,12 +73,13 @@ def _client(process: Process, region: str, file: Path) -> ClusterClient:
     )
 
 
-def _checks(process: Process, is_draining: bool, is_ready: bool) -> list[Check]:
-    shown, settings = process.certificates, process.settings
+def _checks(process: Process, is_draining: bool, client: ClusterClient) -> list[Check]:
+    shown, settings, is_ready = process.certificates, process.settings, client.ready
     ends = shown.trouble(process.clock.wall_ms() / 1000) if shown else ""
     return [
         Check("draining", Weight.UNREADY, "draining" * is_draining),
         Check("quorum", Weight.UNREADY, "" if is_ready else "most of the ring can't be reached"),
+        Check("time", Weight.UNREADY, client.clock_guard.trouble),
         Check("capacity", Weight.WARNING, process.capacity.trouble),
         Check("certificate", Weight.WARNING, ends),
         Check("provider", Weight.WARNING, shown.provider_trouble() if shown else ""),
@@ -96,7 +98,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
     draining, stop = asyncio.Event(), asyncio.Event()
 
     def checks() -> list[Check]:
-        return _checks(process, draining.is_set(), client.ready)
+        return _checks(process, draining.is_set(), client)
 
     def status() -> dict[str, Any]:
         reasons = troubles(checks(), Weight.UNREADY)

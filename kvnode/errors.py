@@ -51,6 +51,13 @@ class NotMember(Unavailable):
     passed_on_as: ClassVar[str] = "not-member"
 
 
+class ClockWrong(NotMember):
+    """This node's clock can't be trusted for the request (``kvnode.clocks.guard``).
+
+    As after ``NotMember``, a document service tries another node.
+    """
+
+
 class WriteTimeout(Unavailable):
     """Fewer replicas than required acknowledged a write in time. Some may hold it nevertheless."""
 

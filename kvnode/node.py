@@ -50,6 +50,7 @@ from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChanges
 from kvnode.services.layout.phases import Layouts
 from kvnode.services.membership.checkin import LEASE_SHARE, CheckIn
+from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.dismissal import Dismissal
 from kvnode.services.membership.gossip import Gossip, MayRest
 from kvnode.services.regions.links import Reachability, RegionLinks
@@ -166,7 +167,8 @@ class Node:
         identity = await self._begin_incarnation(incarnation_id)
         self.disk.check()
         restore_layouts(self._engine, self.rings)
-        self.access.restore(self.clock.wall_ms() // 1000)
+        # Entries expire later, once the clock has been checked.
+        self.access.restore(0)
         self._compose(identity, incarnation_id)
         if not self.replica.restore():
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
@@ -184,6 +186,7 @@ class Node:
         self.transport.dial_all()
         services: list[Service] = [
             self.gossip,
+            self.clocks,
             self.checkin,
             self.layouts,
             self.layout_changes,
@@ -284,9 +287,11 @@ class Node:
     def _compose_services(
         self, context: ServiceContext, raise_incarnation: Callable[[int], None]
     ) -> None:
+        self.clocks = ClockWatch(context, self.watermarks)
+        self.access.confirmed_s = lambda: self.replica.clock_guard.confirmed_ms() / 1000
         self.gossip = Gossip(context, self.placement.refresh)
         context.neighbours = lambda: self.gossip.neighbours.all
-        context.hear_clock = self.gossip.hear_clock
+        context.hear_clock = self.clocks.observe
         self.access_news = AccessNews(context, self.access)
         self.access.changed.append(self._meet_moved)
         self.region_links = RegionLinks(context)
@@ -405,6 +410,7 @@ class Node:
                 self.log.info("peer.connected", peer=peer)
             if self.transport.linked(peer):
                 self.met_peers = self.met_peers or all(map(self.transport.connected, self.peers))
+                self.clocks.peer_connected(peer)
                 self.gossip.peer_connected(peer)
                 self.checkin.peer_connected(peer)
                 self.layouts.peer_connected(peer)

@@ -78,7 +78,10 @@ WHY: Final = {
         "cluster."
     ),
     "lifecycle.sweep_interval_s": "How often what has ended is looked for and removed.",
-    "lifecycle.clock_skew_max_s": "How far the clocks of two nodes may differ.",
+    "lifecycle.clock_skew_max_s": (
+        "How far the clocks of two nodes may differ. A node whose clock is further from most "
+        "others' takes itself out of service."
+    ),
     "regions.outbox_bytes_max": (
         "Writes that one node keeps for regions that have yet to get them. Beyond it the oldest "
         "are dropped, and their partitions compared instead."

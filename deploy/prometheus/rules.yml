@@ -106,6 +106,13 @@ groups:
         annotations:
           summary: "the clock of {{ $labels.node }} is far from those of most of its peers"
           do: "Set it, and see that a time service runs: expiry and purge rely on it. `stele doctor` says how far it is."
+      - alert: SteleClocksJumped
+        expr: stele_trouble{check="jump"} == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "the clock of {{ $labels.node }} has jumped together with those of its peers"
+          do: "If the new time is wrong, correct it within a day; if it is right, run `stele clocks --confirm`. `stele doctor` shows the size of the jump."
       - alert: SteleProviderAway
         expr: stele_trouble{check="provider"} == 1
         for: 2m

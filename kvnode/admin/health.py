@@ -33,12 +33,14 @@ _ROUNDS_LATE: Final = 3
 _LATE_S: Final = 60.0
 #: If a node's silence is shorter than it has been out of reach, by this much, others have heard it.
 _HEARD_S: Final = 1.0
+#: After a shorter downtime of the whole cluster, removals are not delayed enough to mention it.
+_DOWNTIME_TOLD_S: Final = 3_600.0
 INSECURE: Final = WORDS["openness"].what
 #: With these checks failing, a node still does all that the nodes that are up can do together, and
 #: answers 503 to the rest. So it is better than none.
-_SERVES_WITH: Final = frozenset({"quorum", "peers", "joining", "fences"})
+_SERVES_WITH: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
 #: What these checks find takes nothing from the node's reserve.
-_NOTES: Final = frozenset({"commits", "conflicts", "damage", "orphans", "comparisons"})
+_NOTES: Final = frozenset({"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"})
 _DRAINING: Final = {
     DrainState.SERVING: "",
     DrainState.DRAINING: "draining, as an operator asked",
@@ -72,6 +74,7 @@ def check(node: Node) -> list[Check]:
         "draining": _DRAINING[node.background.draining.stage],
         "region": f"an operator has said that region {node.region} is gone" if is_gone else "",
         MEMBERSHIP: membership(node),
+        "time": node.replica.clock_guard.trouble,
         "quorum": _quorum(node),
         "peers": _peers(node),
         "joining": f"{joining} partitions wait for a peer to confirm" if joining else "",
@@ -103,6 +106,10 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     damaged, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage = "damage" if healed >= damaged else "damage-left"
     why = certificates.provider_trouble() if certificates else ""
+    guard = replica.clock_guard
+    # A clock that is wrong has a finding of its own.
+    jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
+    pending = {"jump_s": abs(jump_s), "left_s": guard.confirmed_in_s}
 
     def one(code: str, is_so: object, **values: object) -> list[Finding]:
         return [Finding(code, WORDS[code].severity, [own], values)] if is_so else []
@@ -117,6 +124,11 @@ def findings(node: Node) -> dict[str, list[Finding]]:
         "commits": one("commits", replica.commit_s >= _COMMIT_SLOW_S, commit_s=replica.commit_s),
         "conflicts": one("conflicts", met, count=met),
         "clock": list(_clock(node)),
+        "jump": [
+            *one("clock-ahead", jump_s > 0 and guard.has_stepped, **pending),
+            *one("clock-back", jump_s < 0, **pending),
+        ],
+        "downtime": one("downtime", jump_s > _DOWNTIME_TOLD_S and not guard.has_stepped, **pending),
         "capacity": [found(of.value, own, why=text) for of, text in node.capacity.troubles.items()],
         "certificate": (
             list(certificate_findings(own, certificates.ending(now_s))) if certificates else []
@@ -237,8 +249,9 @@ def _clock(node: Node) -> Iterator[Finding]:
 
     Then this clock is the wrong one, or, of two nodes, either may be.
     """
-    far, most_s = node.gossip.far, node.settings.lifecycle.clock_skew_max_s
-    if 2 * len(far) > len(node.gossip.skews):
+    guard, most_s = node.replica.clock_guard, node.settings.lifecycle.clock_skew_max_s
+    far = guard.far
+    if 2 * len(far) > len(guard.skews):
         apart_s = max(skew.least_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
         said = {"apart_s": apart_s, "others": sorted(far), "most_s": most_s}

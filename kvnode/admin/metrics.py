@@ -330,7 +330,7 @@ def _members(node: "Node") -> Mapping[str, Value]:
     known = ("alive", "suspect", "dead")
     ring = node.placement.ring
     share = node.placement.quorum_share(ring.copies // 2 + 1)
-    ahead_s = {peer: skew.ahead_s for peer, skew in node.gossip.skews.items()}
+    ahead_s = {peer: skew.ahead_s for peer, skew in node.replica.clock_guard.skews.items()}
     return {
         "stele_members": {(state, node.region): states.count(state) for state in known},
         "stele_under_replicated_partitions": node.placement.under_replicated(),

@@ -253,7 +253,8 @@ def members(node: "Node", *, brief: bool = False) -> dict[str, Any]:
 
 def _member(node: "Node", one: NodeSettings, known: Member | None) -> nodes.MemberView:
     """A node as this one sees it; of one in another region, only link and watermark are known."""
-    name, skew, one = one.node_id, node.gossip.skews.get(one.node_id), node.access.placed(one)
+    name, one = one.node_id, node.access.placed(one)
+    skew = node.replica.clock_guard.skews.get(name)
     view = nodes.MemberView(
         id=one.id,
         region=one.region,

@@ -53,6 +53,7 @@ class RequestContext:
         self.replica = replica
         self.latencies = latencies
         self.clock = clock
+        self.clock_guard = replica.clock_guard
         self.copies = copies
         #: Ends writes and elections at their deadlines.
         self.sweep = DeadlineSweep(self.loop, clock, _DEADLINE_TICK_S)

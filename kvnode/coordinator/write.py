@@ -24,6 +24,9 @@ Rules
 7. A client's delete that has reached W still waits for all other nodes that are well
    (``RequestContext.patience_until_s``), so that no later read finds the document on one of them. A
    create need not wait, because a read asks all owners before it answers "absent".
+8. A client's write is not acknowledged if this node's clock may have dated it wrongly
+   (``kvnode.coordinator.timestamps``). Nor does an owner count that has quarantined the document or
+   ignored the tombstone. A hint for that owner would meet the same fate, so none is kept.
 """
 
 import asyncio
@@ -34,6 +37,7 @@ from kvnode.codec import decode, has_tombstone
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import Verdict, WriteTally
+from kvnode.coordinator.timestamps import vetted
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, WriteTimeout
 from kvnode.record import merge
 from kvnode.rpc.connection import Lost
@@ -69,7 +73,10 @@ class Write:
         self.plan = plan
         self.options = options
         self.until_s = until_s
+        self.shipped = shipped
         self.late_counts = late_counts
+        #: Whether the timestamps hold even though the clock is suspect; see rule 8.
+        self._is_vetted = shipped
         self.span = CURRENT.get()
         #: Whether the answer waits for more than W; see rule 7.
         self.awaits_all = not shipped and any(map(has_tombstone, records.flat[1::2]))
@@ -92,6 +99,8 @@ class Write:
     def start(self) -> None:
         """Store the documents here, and send them to the other owners."""
         context, plan, quorum = self.context, self.plan, self.options.quorum
+        if context.clock_guard.is_suspect and not self._vet():
+            return
         if plan.others is not None and quorum <= len(plan.targets):
             flat, span = self.records.flat, self.span
             told = context.merge_here(flat, plan.targets[0], self, span)
@@ -99,11 +108,27 @@ class Write:
             awaited = len(plan.others) if self.awaits_all else quorum - 1
             context.merges.send(plan.others, flat, self.until_s, self, awaited=awaited, span=span)
         else:
+            # Without a copy here, this node's replica has no chance to notice a jump.
+            context.clock_guard.wall_ms()
             for position in range(len(self.records)):
                 self._take_over(position).start()
             absent = {position for position, one in self._careful.items() if not one.is_here}
         if not self.is_logged:
             self._log(absent)
+
+    def _vet(self) -> bool:
+        """Return whether the write may start. If not, the caller has its answer."""
+        if self._is_vetted:
+            return True
+        context, self._is_vetted = self.context, True
+        late_before_ms = context.replica.lifecycle.late_before_ms
+        try:
+            self.records = vetted(self.records, context.clock_guard, late_before_ms)
+        except Unavailable as error:
+            context.sweep.pop(self._sweep_number)
+            self._answer([error] * len(self.records))
+            return False
+        return True
 
     def _log(self, absent: set[int]) -> None:
         """Append the documents to the outbox, in the same batch as this node's copies.
@@ -192,6 +217,9 @@ class Write:
             self._answer([results[position] for position in range(len(results))])
 
     def _answer(self, results: Sequence[Result]) -> None:
+        if self.context.clock_guard.is_suspect and not self._is_vetted:
+            detail = "this node's clock became unreliable during the write: repeat the request"
+            results = [WriteTimeout(detail, required=self.options.quorum)] * len(results)
         # The client may have left.
         if not self.answer.done():
             self.answer.set_result(results)
@@ -272,11 +300,19 @@ class CarefulWrite:
                 self._held = held
             except CorruptRecord as error:
                 held = Lost(error.code, str(error), sent=True)
-        if isinstance(held, Lost):
+        if not self._write.shipped and self._is_disregarded(held):
+            self.tally.fail(maybe_stored=True)
+        elif isinstance(held, Lost):
             self._replace(target, held)
         else:
             self._acknowledge(target)
         self.progress()
+
+    def _is_disregarded(self, held: bytes | Lost | None) -> bool:
+        """Return whether an owner's response shows that the write had no effect; see rule 8."""
+        if isinstance(held, Lost):
+            return held.code == StaleCopy.code
+        return held is not None and has_tombstone(self._encoded) and not has_tombstone(held)
 
     def _acknowledge(self, target: Target) -> None:
         """Count a node that has the document on disk, as its own copy or as a hint; see rule 5."""

@@ -30,6 +30,14 @@ DocumentId LastOfItsTime(DocumentId id) {
   return id;
 }
 
+DocumentId LastOfMillisecond(uint64_t minted_ms) {
+  std::string minted;
+  AppendNumber(&minted, minted_ms << 16);
+  DocumentId id{};
+  std::copy_n(minted.begin(), kMintedBytes, id.begin());
+  return LastOfItsTime(id);
+}
+
 // Ids are in the order of their minting, as Python compares bytes.
 bool IsLater(const DocumentId& id, const DocumentId& than) {
   return Slice(id.data(), id.size()).compare(Slice(than.data(), than.size())) > 0;
@@ -70,11 +78,6 @@ bool IdSet::Add(const DocumentId& id) {
   return true;
 }
 
-DocumentId IdSet::Newest() const {
-  return *std::max_element(places_.begin(), places_.end(),
-                           [](const auto& one, const auto& other) { return IsLater(other, one); });
-}
-
 void IdSet::Clear() {
   std::fill(places_.begin(), places_.end(), DocumentId{});
   size_ = 0;
@@ -97,19 +100,30 @@ bool IdFilter::MayHave(const DocumentId& id) const {
 
 Presence::Presence(uint64_t newest_ms, size_t generation_ids, size_t filter_ids)
     : generation_ids_(generation_ids) {
-  std::string minted;
-  AppendNumber(&minted, newest_ms << 16);
-  std::copy_n(minted.begin(), kMintedBytes, newest_.begin());
-  newest_ = floor_ = LastOfItsTime(newest_);
+  newest_ = floor_ = LastOfMillisecond(newest_ms);
+  horizon_.fill('\xff');
   filters_.emplace_back(filter_ids);
 }
 
 uint64_t Presence::newest_ms() const { return NumberIn(newest_, 0) >> 16; }
 
+uint64_t Presence::floor_ms() const { return NumberIn(floor_, 0) >> 16; }
+
+void Presence::SetHorizon(uint64_t horizon_ms) { horizon_ = LastOfMillisecond(horizon_ms); }
+
+void Presence::LowerFloor() {
+  if (IsLater(floor_, horizon_)) floor_ = horizon_;
+}
+
 bool Presence::IsSurelyAbsent(const DocumentId& id) const {
-  if (IsMinted(id)) return IsLater(id, floor_) && !young_.Has(id) && !old_.Has(id);
-  return is_complete && std::none_of(filters_.begin(), filters_.end(),
-                                     [&id](const auto& one) { return one.MayHave(id); });
+  if (IsMinted(id)) {
+    if (!IsLater(id, floor_) || young_.Has(id) || old_.Has(id)) return false;
+    if (!has_future_) return true;
+  } else if (!is_complete) {
+    return false;
+  }
+  return std::none_of(filters_.begin(), filters_.end(),
+                      [&id](const auto& one) { return one.MayHave(id); });
 }
 
 bool Presence::Claim(const DocumentId& id) {
@@ -119,24 +133,28 @@ bool Presence::Claim(const DocumentId& id) {
 }
 
 void Presence::Add(const DocumentId& id) {
-  if (!IsMinted(id)) {
+  if (!IsMinted(id) || !IsLater(id, floor_)) {
     AddStored(id);
     return;
   }
-  if (!IsLater(id, floor_)) return;
   if (IsLater(id, newest_)) newest_ = id;
   if (!young_.Add(id) || young_.size() < generation_ids_) return;
-  if (old_.size() > 0) {
-    // Ids arrive in any order, so the floor may already be beyond all of these.
-    const DocumentId last = LastOfItsTime(old_.Newest());
-    if (IsLater(last, floor_)) floor_ = last;
+  for (const DocumentId& one : old_.places()) {
+    if (IsLater(one, horizon_)) {
+      AddStored(one);
+    } else if (IsLater(one, floor_)) {
+      floor_ = LastOfItsTime(one);
+    }
   }
   old_.Clear();
   std::swap(young_, old_);
 }
 
 void Presence::AddStored(const DocumentId& id) {
-  if (IsMinted(id)) return;
+  if (IsMinted(id)) {
+    if (!IsLater(id, horizon_)) return;
+    has_future_ = true;
+  }
   if (filters_.back().room() == 0) filters_.emplace_back(2 * filters_.back().capacity());
   filters_.back().Add(id);
 }
@@ -187,6 +205,22 @@ PyObject* NewestMs(PyObject* self, void*) {
   return PyLong_FromUnsignedLongLong(Object<Presence>::Of(self).newest_ms());
 }
 
+PyObject* FloorMs(PyObject* self, void*) {
+  return PyLong_FromUnsignedLongLong(Object<Presence>::Of(self).floor_ms());
+}
+
+PyObject* SetHorizon(PyObject* self, PyObject* number) {
+  const uint64_t horizon_ms = PyLong_AsUnsignedLongLong(number);
+  if (PyErr_Occurred() != nullptr) return nullptr;
+  Object<Presence>::Of(self).SetHorizon(horizon_ms);
+  Py_RETURN_NONE;
+}
+
+PyObject* LowerFloor(PyObject* self, PyObject*) {
+  Object<Presence>::Of(self).LowerFloor();
+  Py_RETURN_NONE;
+}
+
 PyObject* IsComplete(PyObject* self, void*) {
   return PyBool_FromLong(Object<Presence>::Of(self).is_complete);
 }
@@ -197,11 +231,12 @@ int SetComplete(PyObject* self, PyObject* is_complete, void*) {
   return is_true < 0 ? -1 : 0;
 }
 
-PyMethodDef kMethods[] = {Method<SurelyAbsent>("surely_absent", METH_O),
-                          Method<Add>("add", METH_O),
-                          Method<AddStored>("add_stored", METH_O),
-                          {}};
+PyMethodDef kMethods[] = {
+    Method<SurelyAbsent>("surely_absent", METH_O),  Method<Add>("add", METH_O),
+    Method<AddStored>("add_stored", METH_O),        Method<SetHorizon>("set_horizon", METH_O),
+    Method<LowerFloor>("lower_floor", METH_NOARGS), {}};
 PyGetSetDef kAttributes[] = {{"newest_ms", NewestMs, nullptr, nullptr, nullptr},
+                             {"floor_ms", FloorMs, nullptr, nullptr, nullptr},
                              {"complete", IsComplete, SetComplete, nullptr, nullptr},
                              {}};
 

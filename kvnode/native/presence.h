@@ -19,8 +19,8 @@ class IdSet {
   bool Has(const DocumentId& id) const { return places_[Find(id)] == id; }
 
   size_t size() const { return size_; }
-  // The last one in the order of bytes.
-  DocumentId Newest() const;
+  // All ids, and zeros where there is none.
+  const std::vector<DocumentId>& places() const { return places_; }
   void Clear();
 
  private:
@@ -57,14 +57,20 @@ class Presence {
   void AddStored(const DocumentId& id);
   bool Claim(const DocumentId& id);
 
+  void SetHorizon(uint64_t horizon_ms);
+  void LowerFloor();
+
   uint64_t newest_ms() const;
+  uint64_t floor_ms() const;
 
   // Whether all that was stored at the start has been shown to `AddStored`.
   bool is_complete = false;
 
  private:
   size_t generation_ids_;
-  DocumentId newest_, floor_;
+  DocumentId newest_, floor_, horizon_;
+  // Whether the filters have any id of version 7.
+  bool has_future_ = false;
   IdSet young_, old_;
   std::vector<IdFilter> filters_;
 };

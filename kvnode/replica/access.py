@@ -88,6 +88,8 @@ Entry = tuple[bytes, bytes]
 class AccessBook:
     def __init__(self, engine: Engine | None = None) -> None:
         self._engine = engine
+        #: Returns a time that has certainly passed (``kvnode.clocks.guard``).
+        self.confirmed_s: Callable[[], float] = lambda: inf
         #: Whether it is known which tokens were revoked. A document service has to hear that first.
         self.is_heard = True
         self._entries: dict[bytes, bytes] = {}
@@ -208,7 +210,7 @@ class AccessBook:
         for key, value in checked:
             if key[:1] not in _ROWS or value <= self._entries.get(key, b""):
                 continue
-            if _outlived_s(key, value) <= now_s:
+            if _outlived_s(key, value) <= min(now_s, self.confirmed_s()):
                 continue
             news.append((key, value))
             self._keep(key, value)
@@ -250,6 +252,8 @@ class AccessBook:
         self.forget(now_s)
 
     def forget(self, now_s: int) -> None:
+        # A revocation that is dropped while the clock is ahead would let its tokens work again.
+        now_s = int(min(now_s, self.confirmed_s()))
         if now_s < self._outlived_s:
             return
         known = self._entries.items()

@@ -28,6 +28,11 @@ Rules
    Once all have promised, the buckets are purged, and owners may learn that from each other.
 7. An owner that learns of a purge which it never promised was not asked. Its disk is an old copy,
    or it was away for too long. Its documents may be deleted, so it is untrusted.
+8. Whether a record has ended is decided by confirmed time (``kvnode.clocks.guard``). A tombstone
+   whose own deadline has not passed has not ended, whatever the partition is purged up to.
+9. The exception to rule 5 is a purge mark in the future, left by clocks that were ahead. It is
+   moved back to just after the newest purged deletion. All owners know that time, so they arrive at
+   the same mark, and an owner that missed the deletion is still caught by rule 7.
 """
 
 from enum import Enum, auto
@@ -35,9 +40,9 @@ from typing import Final
 
 import msgspec
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import DELETED, EXPIRING, Lifetime, first_open
-from kvnode.ports import Clock
-from kvnode.record import Record, Tombstone
+from kvnode.record import NEVER_MS, Record, Tombstone
 from kvnode.storage.rows import Row
 from kvnode.topology.settings import LifecycleSettings
 
@@ -92,8 +97,8 @@ class Admission(Enum):
 
 
 class Lifecycle:
-    def __init__(self, clock: Clock, settings: LifecycleSettings, partitions: int) -> None:
-        self._clock = clock
+    def __init__(self, guard: ClockGuard, settings: LifecycleSettings, partitions: int) -> None:
+        self._guard = guard
         self.bucket_ms = max(1, round(settings.purge_bucket_s * 1000))
         self.skew_ms = round(settings.clock_skew_max_s * 1000)
         self.retention_ms = round(settings.tombstone_retention_s * 1000)
@@ -110,7 +115,8 @@ class Lifecycle:
             below = (
                 lifetime.ends_at_ms // self.bucket_ms < self._purge_states[partition].purged_up_to
             )
-            return Admission.OVER if below else Admission.STORE
+            is_over = below and lifetime.ends_at_ms <= self._guard.latest_ms() + self.skew_ms
+            return Admission.OVER if is_over else Admission.STORE
         if lifetime.family is EXPIRING and (
             lifetime.ends_at_ms // self.bucket_ms < self.first_kept()
         ):
@@ -121,8 +127,31 @@ class Lifecycle:
             and lifetime.created_at_ms
             <= self._purge_states[partition].newest_deleted_ms + self.skew_ms
         ):
+            # If this node has just dated the document, this is the first sign of a jump back.
+            self._guard.wall_ms()
             return Admission.LATE
         return Admission.STORE
+
+    def may_be_purged(self, partition: int, lifetime: Lifetime) -> bool:
+        """Return whether a document that the other owners lack may have been deleted and purged."""
+        if self.admit(partition, lifetime, vouched=False) is Admission.LATE:
+            return True
+        # A document that a clock dated ahead can be deleted before the time of its creation.
+        has_purged = bool(self._purge_states[partition].purged_up_to)
+        is_live = lifetime.family is not DELETED
+        return has_purged and is_live and self._guard.is_future(lifetime.created_at_ms)
+
+    def succeeds(self, later: Record, earlier: Record) -> bool:
+        """Return whether a key was reused for ``later``, and ``earlier`` is due for removal.
+
+        Replicas remove an expired record at different times. Until then ``merge`` would prefer it.
+        """
+        if earlier.create is None or earlier.tombstone is not None or later.create is None:
+            return False
+        expires_at_ms = earlier.create.expires_at_ms
+        if expires_at_ms == NEVER_MS or later.create.created_at_ms < expires_at_ms:
+            return False
+        return expires_at_ms // self.bucket_ms < self.first_kept()
 
     def outlives_purges(self, partition: int, alive_ms: int) -> bool:
         """Return whether a document that was not deleted at a time can't have been purged."""
@@ -139,16 +168,20 @@ class Lifecycle:
         assert alive.create is not None
         assert merged.tombstone is not None
         tombstone = merged.tombstone
-        if tombstone.delete_at_ms // self.bucket_ms >= self._purge_states[partition].promised:
+        promised = self._purge_states[partition].promised
+        if tombstone.delete_at_ms // self.bucket_ms >= promised:
             return merged
+        now_ms = self._guard.latest_ms()
         if tombstone.deleted_at_ms + self.skew_ms < alive.create.created_at_ms:
             return alive
-        delete_at_ms = self._clock.wall_ms() + self.retention_ms
+        if self._guard.is_wrong:
+            now_ms = max(now_ms, promised * self.bucket_ms)
+        delete_at_ms = now_ms + self.retention_ms
         return Record(merged.create, Tombstone(tombstone.deleted_at_ms, delete_at_ms))
 
     def first_compared_expiring(self) -> int:
         """Return the first bucket of EXPIRING records that counts in a comparison that starts."""
-        return first_open(self._clock.wall_ms(), self.bucket_ms)
+        return first_open(self._guard.confirmed_ms(), self.bucket_ms)
 
     def first_kept(self) -> int:
         """Return the first bucket of EXPIRING records that must not be removed yet (rule 4)."""
@@ -156,7 +189,26 @@ class Lifecycle:
 
     def surely_past_ms(self) -> int:
         """Return a time that every node's clock has passed."""
-        return self._clock.wall_ms() - self.skew_ms
+        return self._guard.confirmed_ms() - self.skew_ms
+
+    def is_future(self, bucket: int) -> bool:
+        """Return whether no correct clock can have purged up to a bucket yet."""
+        return self._guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
+
+    def rewound(self, state: PurgeState) -> PurgeState:
+        """Return a purge state without marks in the future (rule 9)."""
+        if not self.is_future(max(state.purged_up_to, state.promised)):
+            return state
+        now_ms = self._guard.wall_ms()
+        bucket, newest_deleted_ms = state.purged_up_to, state.newest_deleted_ms
+        if newest_deleted_ms > now_ms and self.is_future(bucket):
+            # The deletion itself was dated ahead, so the owners have no past time in common. New
+            # documents must not count as late.
+            bucket, newest_deleted_ms = 1, now_ms - 2 * self.skew_ms - 1
+        elif self.is_future(bucket):
+            bucket = newest_deleted_ms // self.bucket_ms + 1
+        promised = max(bucket, first_open(now_ms, self.bucket_ms))
+        return PurgeState(bucket, promised, newest_deleted_ms, state.untrusted)
 
     def purge_state(self, partition: int) -> PurgeState:
         return self._purge_states[partition]
@@ -165,8 +217,13 @@ class Lifecycle:
         return [one for one in enumerate(self._purge_states) if one[1].purged_up_to]
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
-        self._purge_states[partition] = state
-        self.promised_up_to = max(self.promised_up_to, state.promised)
-        if state.purged_up_to:
-            late_before_ms = state.newest_deleted_ms + self.skew_ms
-            self.late_before_ms = max(self.late_before_ms, late_before_ms)
+        before, self._purge_states[partition] = self._purge_states[partition], state
+        changed = [state]
+        if state.promised < before.promised:
+            # It was rewound, so the maxima may fall.
+            changed, self.promised_up_to, self.late_before_ms = self._purge_states, 0, -1
+        for one in changed:
+            self.promised_up_to = max(self.promised_up_to, one.promised)
+            if one.purged_up_to:
+                late_before_ms = one.newest_deleted_ms + self.skew_ms
+                self.late_before_ms = max(self.late_before_ms, late_before_ms)

@@ -15,6 +15,7 @@ Rules
    all regions have acknowledged are deleted.
 4. The time of an entry is the wall clock, but never earlier than the entry before, and never
    earlier than a watermark that a region was told. So a watermark is on disk before it is told.
+   Only ``rewind`` moves these times back, after a clock was ahead.
 5. The log is bounded. Beyond the bound the oldest entries are dropped. In the same batch, their
    partitions are *owed* a comparison with each region that lacks them. A node that has lost its log
    with its disk owes each region a comparison of all partitions.
@@ -120,6 +121,8 @@ class Outbox:
         self._deleted = self.last = 0
         self._written_bytes = 0
         self._last_ms = 0
+        #: The number of the last entry before ``rewind``. The times up to there are unreliable.
+        self._rewound = 0
         #: Those who wait for the next entry.
         self._awaiting: list[Callable[[], None]] = []
         #: How many entries were dropped beyond the bound, and how many debts were repaid.
@@ -270,9 +273,21 @@ class Outbox:
             except CorruptRecord:
                 value = None
             if value is not None:
-                return int(ENTRY.unpack_from(value)[1])
+                oldest_ms = int(ENTRY.unpack_from(value)[1])
+                is_reliable = sequence > self._rewound and oldest_ms <= self._last_ms
+                return oldest_ms if is_reliable else 0
             self.lose_all()
         return self._now_ms()
+
+    def rewind(self, limit_ms: int) -> None:
+        """Return to the wall clock if the log is beyond a time that no clock has reached."""
+        if self._last_ms <= limit_ms:
+            return
+        self._last_ms, self._rewound = self._clock.wall_ms(), self.last
+        for region, cursor in self.cursors.items():
+            if cursor.told_ms > self._last_ms:
+                cursor.told_ms = 0
+                self._put_cursor(region)
 
     def _now_ms(self) -> int:
         """Return the wall clock, but never an earlier time than before (rule 4)."""

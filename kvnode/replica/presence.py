@@ -16,6 +16,10 @@ Rules
 4. An id of another version comes from an idempotency key, and contains no time. Such ids are put in
    a Bloom filter when they are stored. The filter counts only once it has all ids that were stored
    when the process started.
+5. An id from beyond the *horizon*, minted by a wrong clock or made up by a client, goes into the
+   Bloom filter too. If it raised the time of rule 2, every create would be looked up until then.
+6. The time of rule 2 may be beyond the horizon all the same, as after a restart. It is lowered to
+   the horizon once all stored ids have been shown to ``add_stored`` again.
 
 Source: Bloom, "Space/time trade-offs in hash coding with allowable errors", CACM 13(7), 1970;
 Almeida et al., "Scalable Bloom Filters", 2007 (a row of filters, each larger than the one before);
@@ -67,6 +71,9 @@ class _Presence:
         self._generation_ids = generation_ids
         # Whole ids are compared, for they are in the order of their minting.
         self._newest = self._floor = newest_ms.to_bytes(_MINTED_BYTES, "big") + _LAST
+        self._horizon = b"\xff" * _MINTED_BYTES + _LAST
+        #: Whether the filters have any id of version 7.
+        self._has_future = False
         self._young: set[bytes] = set()
         self._old: set[bytes] = set()
         self._filters = [_Filter(filter_ids)]
@@ -77,15 +84,26 @@ class _Presence:
     def newest_ms(self) -> int:
         return int.from_bytes(self._newest[:_MINTED_BYTES], "big")
 
+    @property
+    def floor_ms(self) -> int:
+        """Ids of version 7 that were minted up to this time must be looked up."""
+        return int.from_bytes(self._floor[:_MINTED_BYTES], "big")
+
+    def set_horizon(self, horizon_ms: int) -> None:
+        self._horizon = horizon_ms.to_bytes(_MINTED_BYTES, "big") + _LAST
+
+    def lower_floor(self) -> None:
+        """Apply rule 6. The horizon must not have moved since the first of the ids was shown."""
+        self._floor = min(self._floor, self._horizon)
+
     def surely_absent(self, document_id: bytes) -> bool:
         """Return True only if no record is stored under an id."""
         if document_id[6] >> 4 == _VERSION:
-            return (
-                document_id > self._floor
-                and document_id not in self._young
-                and document_id not in self._old
-            )
-        if not self.complete:
+            if document_id <= self._floor or document_id in self._young or document_id in self._old:
+                return False
+            if not self._has_future:
+                return True
+        elif not self.complete:
             return False
         for known in self._filters:  # noqa: SIM110 (half the time of ``any``)
             if known.may_hold(document_id):
@@ -94,10 +112,8 @@ class _Presence:
 
     def add(self, document_id: bytes) -> None:
         """Note an id under which a record is stored for the first time."""
-        if document_id[6] >> 4 != _VERSION:
+        if document_id[6] >> 4 != _VERSION or document_id <= self._floor:
             self.add_stored(document_id)
-            return
-        if document_id <= self._floor:
             return
         self._newest = max(self._newest, document_id)
         self._young.add(document_id)
@@ -105,15 +121,21 @@ class _Presence:
             self._begin_generation()
 
     def _begin_generation(self) -> None:
-        if self._old:
-            # Ids arrive in any order, so the floor may already be beyond all of these.
-            self._floor = max(self._floor, max(self._old)[:_MINTED_BYTES] + _LAST)
+        newest = max(self._old, default=self._floor)
+        if newest > self._horizon:
+            for document_id in sorted(self._old):
+                self.add_stored(document_id)
+            newest = max((one for one in self._old if one <= self._horizon), default=self._floor)
+        # Ids arrive in any order, so the floor may already be beyond all of these.
+        self._floor = max(self._floor, newest[:_MINTED_BYTES] + _LAST)
         self._young, self._old = set(), self._young
 
     def add_stored(self, document_id: bytes) -> None:
-        """Note an id that was found in the database. Ids of version 7 are ignored (rule 2)."""
+        """Note an id that was found in the database. Rule 2 covers most ids of version 7."""
         if document_id[6] >> 4 == _VERSION:
-            return
+            if document_id <= self._horizon:
+                return
+            self._has_future = True
         newest = self._filters[-1]
         if newest.room == 0:
             newest = _Filter(2 * newest.capacity)

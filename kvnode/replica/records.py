@@ -70,6 +70,8 @@ class RecordStore:
         self._indexed_to: bytes | None = RECORD_PREFIX
         #: Whether ``_presence`` may lack ids because a part of the disk can't be read.
         self._unreadable = False
+        #: Whether the scan in progress is to lower the floor of ``_presence``.
+        self._lowers_floor = False
         self._leaf_log = LeafLog(engine)
         #: How many records the batch changes that is being gathered.
         self._changed = 0
@@ -369,6 +371,20 @@ class RecordStore:
         # A batch is closed only if something was put.
         self._engine.put(RECORDS_KEY, self._sums())
 
+    def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
+        """Tell ``kvnode.replica.presence`` from which time on ids count as from the future.
+
+        Returns whether such an id slows down creates already, so that a new scan was started. The
+        caller must then wait until all is durable before it calls ``index_some``.
+        """
+        if self._lowers_floor:
+            return False
+        self._lowers_floor = self._presence.floor_ms > horizon_ms and not self._unreadable
+        self._presence.set_horizon(now_ms if self._lowers_floor else horizon_ms)
+        if self._lowers_floor:
+            self._indexed_to = RECORD_PREFIX
+        return self._lowers_floor
+
     def index_some(self, limit: int) -> bool:
         """Tell ``kvnode.replica.presence`` some more of the stored ids.
 
@@ -383,6 +399,9 @@ class RecordStore:
             self._presence.add_stored(document_id_of(key))
         if len(found) < limit:
             self._presence.complete = not self._unreadable
+            if self._lowers_floor and not self._unreadable:
+                self._presence.lower_floor()
+            self._lowers_floor = False
             self._indexed_to = None
             return False
         self._indexed_to = found[-1][0] + b"\x00"

@@ -19,9 +19,11 @@ Rules
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
+from typing import Final
 
 import msgspec
 
+from kvnode.clocks.guard import Checkpoint, ClockGuard
 from kvnode.codec import (
     DELETED,
     EXPIRING,
@@ -54,6 +56,7 @@ from kvnode.rpc.batches import BUCKETS, check_bucket, check_time
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
+    CLOCK_KEY,
     PURGE_PREFIX,
     Bucket,
     all_with,
@@ -62,9 +65,12 @@ from kvnode.storage.keys import (
     purge_key,
     vote_key,
 )
+from kvnode.storage.rows import Row
 from kvnode.topology.ids import partition_of
 from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
+
+_CHECKPOINT: Final = Row(">qqQ")
 
 #: What became of the records of a batch that were not simply stored, by their places in it: the
 #: record that is held now, or why it was refused.
@@ -101,7 +107,8 @@ class Replica:
         self._owned = owned
         self._partitions = partitions = settings.replication.partitions
         self.hints = Hints(engine, clock, settings.hints, partitions, owned)
-        self.lifecycle = Lifecycle(clock, settings.lifecycle, partitions)
+        self.clock_guard = ClockGuard(clock, settings.lifecycle)
+        self.lifecycle = Lifecycle(self.clock_guard, settings.lifecycle, partitions)
         self.records = RecordStore(engine, partitions, self.lifecycle.bucket_ms)
         self.quarantine = Quarantine(engine, clock)
         self.conflicts = Conflicts(engine, clock)
@@ -172,7 +179,7 @@ class Replica:
         not once its holder was silent for longer than tombstones are kept. The holder may not know
         that yet, so it serves no hint that is older than that. Raises CorruptRecord.
         """
-        held_after_ms = self._clock.wall_ms() - self.lifecycle.retention_ms
+        held_after_ms = self.clock_guard.latest_ms() - self.lifecycle.retention_ms
         hint = self.hints.merged(document_id, held_after_ms)
         if hint is None:
             return None
@@ -289,14 +296,14 @@ class Replica:
             self.records.replace_damaged(document_id, encoded)
             return None
         theirs = decode_verified(encoded)
-        merged = merge(ours, theirs)
         if ours.create is not None and theirs.create is not None:
-            self._note_conflict(document_id, merged, ours.create, theirs.create)
-        if merged.tombstone is not None:
-            if ours.tombstone is None:
-                merged = self.lifecycle.met_alive(partition, ours, merged)
-            elif vouched and theirs.tombstone is None and self.lifecycle.purged(partition, ours):
-                merged = self.lifecycle.met_alive(partition, theirs, merged)
+            if self.lifecycle.succeeds(theirs, ours):
+                self.records.remove(document_id, stored)
+                self._admit_new(partition, document_id, encoded, vouched=vouched)
+                return None
+            if self.lifecycle.succeeds(ours, theirs):
+                return stored
+        merged = self._merged(partition, document_id, ours, theirs, vouched=vouched)
         held = stored
         if merged is not ours:
             held = encode(document_id, merged)
@@ -304,6 +311,20 @@ class Replica:
         # Whoever deletes a document need not know what it was.
         is_deletion = theirs.create is None and theirs.tombstone == merged.tombstone
         return None if held == encoded or (is_deletion and not vouched) else held
+
+    def _merged(
+        self, partition: int, document_id: bytes, ours: Record, theirs: Record, *, vouched: bool
+    ) -> Record:
+        """Return the record to store: the merged one, unless its tombstone was already purged."""
+        merged = merge(ours, theirs)
+        if ours.create is not None and theirs.create is not None:
+            self._note_conflict(document_id, merged, ours.create, theirs.create)
+        if merged.tombstone is not None:
+            if ours.tombstone is None:
+                return self.lifecycle.met_alive(partition, ours, merged)
+            if vouched and theirs.tombstone is None and self.lifecycle.purged(partition, ours):
+                return self.lifecycle.met_alive(partition, theirs, merged)
+        return merged
 
     def _note_conflict(
         self, document_id: bytes, merged: Record, ours: Create, theirs: Create
@@ -400,9 +421,30 @@ class Replica:
         """Take over how far a co-owner is purged. Raises ValueError for what none can have."""
         check_bucket(bucket)
         check_time(newest_deleted_ms)
-        self.set_purge_state(
-            partition, self.lifecycle.purge_state(partition).meet(bucket, newest_deleted_ms)
-        )
+        lifecycle = self.lifecycle
+        theirs = lifecycle.rewound(PurgeState(bucket, bucket, newest_deleted_ms))
+        ours = lifecycle.purge_state(partition)
+        self.set_purge_state(partition, ours.meet(theirs.purged_up_to, theirs.newest_deleted_ms))
+
+    def repair_purge_marks(self) -> int:
+        """Move back purge marks that lie in the future. Returns in how many partitions."""
+        lifecycle, repaired = self.lifecycle, 0
+        if lifecycle.is_future(lifecycle.promised_up_to):
+            for partition in range(self._partitions):
+                state = lifecycle.purge_state(partition)
+                rewound = lifecycle.rewound(state)
+                repaired += rewound != state
+                self.set_purge_state(partition, rewound)
+        return repaired
+
+    def store_clock_checkpoint(self) -> bool:
+        """Put the clock guard's checkpoint in the current batch. Returns whether it did."""
+        checkpoint = self.clock_guard.checkpoint()
+        # The space that is left is for deletes. An older checkpoint only delays removals.
+        if checkpoint is None or self.disk_low:
+            return False
+        self._engine.put(CLOCK_KEY, _CHECKPOINT.pack(*msgspec.structs.astuple(checkpoint)))
+        return True
 
     def set_aside_late(self, document_id: bytes) -> bool:
         """Move a record into quarantine if its document may have been purged.
@@ -418,8 +460,7 @@ class Replica:
         if stored is None:
             return False
         verify(document_id, stored)
-        admission = self.lifecycle.admit(partition, lifetime_of(stored), vouched=False)
-        if admission is not Admission.LATE:
+        if not self.lifecycle.may_be_purged(partition, lifetime_of(stored)):
             return False
         self.records.remove(document_id, stored)
         self.quarantine.hold(document_id, stored)
@@ -485,6 +526,9 @@ class Replica:
 
         Returns False if the hash trees don't match the records. Then call ``rebuild_trees``.
         """
+        checkpoint = self._engine.get(CLOCK_KEY)
+        if checkpoint is not None:
+            self.clock_guard.restore(Checkpoint(*_CHECKPOINT.unpack(checkpoint)))
         for key, value in all_with(self._engine, PURGE_PREFIX):
             self._keep_purge_state(number_of(key), decode_purge_state(value))
         self.hints.restore()

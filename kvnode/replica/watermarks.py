@@ -58,6 +58,12 @@ class Watermarks:
             until_ms = max(told.until_ms, known.until_ms if known is not None else 0)
             self._of_all[told.region] = msgspec.structs.replace(told, until_ms=until_ms)
 
+    def rewind(self, limit_ms: int) -> None:
+        """Drop watermarks beyond a time that no clock has reached. Their senders were ahead."""
+        for told_ms in self._told_ms.values():
+            told_ms.update({node: 0 for node, ms in told_ms.items() if ms > limit_ms})
+        self._of_all = {name: one for name, one in self._of_all.items() if one.until_ms <= limit_ms}
+
     def told_regions(self) -> Sequence[RegionWatermark]:
         return tuple(self._of_all.values())
 

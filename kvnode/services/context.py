@@ -110,7 +110,7 @@ class ServiceContext(msgspec.Struct, kw_only=True):
     #: The neighbours of this node in all regions (``kvnode.services.membership.gossip``).
     neighbours: Callable[[], Sequence[NodeId]] = _not_built
     #: Takes in what a peer's clock showed and when it was asked
-    #: (``kvnode.services.membership.gossip``).
+    #: (``kvnode.services.membership.clocks``).
     hear_clock: Callable[[NodeId, int, int], None] = _not_built
     #: Whether a node knows the same state of every region, and whether this node answers a sender
     #: (``kvnode.services.regions.links``).

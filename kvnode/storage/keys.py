@@ -50,6 +50,7 @@ REGION_STATE_PREFIX: Final = b"g"
 CONFLICT_PREFIX: Final = b"c"
 LAYOUT_PREFIX: Final = b"k"
 ACCESS_PREFIX: Final = b"u"
+CLOCK_KEY: Final = b"z"
 
 
 def record_key(document_id: bytes) -> bytes:

@@ -233,6 +233,18 @@ class Comparison(msgspec.Struct):
     partitions: int
 
 
+class ClockView(msgspec.Struct):
+    """Response to ``GET /admin/clock``, and with the earlier state to ``POST .../confirm``."""
+
+    now_ms: int
+    #: The unconfirmed jump of the node's clock: negative if back, 0 if there is none.
+    jump_s: float
+    #: How long it takes until monotonic time has confirmed the jump.
+    confirmed_in_s: float
+    #: Why the node distrusts its clock; empty if it does not.
+    trouble: str
+
+
 class LifecycleView(msgspec.Struct):
     """Answer of ``GET /admin/lifecycle``."""
 

@@ -257,6 +257,16 @@ warning openness: is open to everybody who can reach it: the cluster file says i
 warning clock: has a clock that is {apart_s:.1f} s from those of {others}
   > set it right, and see that a time service runs; expiry and purge rely on clocks that are within
     {most_s:g} s
+warning clock-ahead: has a clock that jumped ahead by {jump_s:duration}: documents expire by the new
+    time, but none is removed early for another {left_s:duration}
+  > if the new time is wrong, correct the clocks before then; if it is right, wait, or run `stele
+    clocks --confirm`
+critical clock-back: has a clock that jumped back by {jump_s:duration}: it rejects documents with a
+    TTL for another {left_s:duration}
+  > if the new time is wrong, correct the clocks; if it is right, run `stele clocks --confirm`
+note downtime: was down for {jump_s:duration} by its clock: what expired meanwhile stays on disk for
+    another {left_s:duration}
+  > check the date; if it is right, wait, or run `stele clocks --confirm`
 warning copy: runs on files that were copied there, as was found at {at_ms:moment} UTC, and no node
     that ran meanwhile can say that they are the latest: old ones lack what was created since, and
     serve what was deleted since
@@ -287,7 +297,7 @@ warning purge: has held up the purge of deleted documents for {for_s:duration} (
   differs> run `stele repair {nodes}`: deletions there and elsewhere are not the same yet
   hints> bring up those that it keeps writes for: `stele hints` names them
   outbox> bring the region back that has yet to get its writes: `stele status` names it
-  clock> set its clock right
+  clock> set its clock right, or run `stele clocks --confirm` if it has jumped to the right time
   layout> wait until the change of owners has ended: `stele layout` shows how far it is
   minority> bring a majority of the owners of its partitions up
 warning warning: {why}

@@ -47,6 +47,8 @@ SteleDiskSlow 10s 50s 90s warning
     stele_trouble{check="commits",weight="note"} 0 1x20
 SteleClockSkewed 1s 9s 13s critical
     stele_trouble{check="clock",weight="warning"} 0x9 1x99
+SteleClocksJumped 1s 38s 41s critical
+    stele_trouble{check="jump",weight="warning"} 0x9 1x99
 SteleProviderAway 1s 120s 131s warning
     stele_trouble{check="provider",weight="warning"} 0x9 1x199
 SteleCertificateEnds 1s 9s 13s warning

@@ -134,7 +134,17 @@ class DiskWatch:
         self._bucket_ms = int(settings.lifecycle.purge_bucket_s * 1000)
         self._disks = disks
         self._wall_ms = wall_ms
+        #: Returns the latest time that a right clock shows; None: all clocks are right.
+        self._latest_ms = None
         self._true_s = true_s
+
+    def judge_by_true_time(self):
+        """Stop believing the clocks of machines, because they will be wrong (``clocks``)."""
+
+        def latest_ms():
+            return START_MS + 1000 * (self._true_s() + BOUNDS.clock_error_s)
+
+        self._latest_ms = latest_ms
 
     def committed(self, disk, changes):
         for key, value in changes.items():
@@ -184,6 +194,9 @@ class DiskWatch:
                 self._handed_over(disk, document_id, old)
                 return
             if old is None or old.tombstone is not None:
+                if old and self._latest_ms and old.tombstone.delete_at_ms > self._latest_ms():
+                    what = f"{disk.name} removed {describe(old)} before its deadline"
+                    self._violated("I30", what, document_id)
                 self._purged(disk, document_id)
             elif not self._expired(disk, old):
                 self._violated("I5", f"{disk.name} lost its record {describe(old)}", document_id)
@@ -200,8 +213,8 @@ class DiskWatch:
         if old.tombstone is not None and (new.create is None or another_life):
             # It was deleted once more, or created anew, in the same batch.
             self._purged(disk, document_id)
-        # Otherwise it had expired, and was then deleted.
-        elif new.create is not None or not self._expired(disk, old):
+        # Otherwise it had expired, and was then deleted or created anew.
+        elif not self._expired(disk, old):
             self._violated("I5", f"{disk.name} forgot {describe(old)}", document_id)
 
     def _owners(self, document_id):
@@ -282,7 +295,7 @@ class DiskWatch:
 
     def _expired(self, disk, record):
         expires_at_ms = record.create.expires_at_ms if record.create is not None else 0
-        return 0 < expires_at_ms <= self._wall_ms[disk.name]()
+        return 0 < expires_at_ms <= (self._latest_ms or self._wall_ms[disk.name])()
 
     def _purged(self, disk, document_id):
         """Check that a deleted record may leave a disk."""

@@ -74,6 +74,8 @@ class Machine:
             monotonic_start_s=chance.uniform(0, 1e6),
         )
         self.log = []
+        #: The true times at which its processes were started.
+        self.starts_s = []
         #: The document service of the running process; None before it has started.
         self.documents = None
         #: Set when clients can notice that the process has ended.
@@ -85,6 +87,7 @@ class Machine:
     def start(self):
         """Start the machine's process, which takes some time. No other process of it may run."""
         process = self.loop.start_process(self.name)
+        self.starts_s.append(self.loop.time())
         self.documents = None
         self.gone = asyncio.Future(loop=self.loop)
         self.loop.spawn(process, self.main(SimEntropy(self.loop.seed, process)))
@@ -328,6 +331,7 @@ class ServiceMachine(Machine):
             rings=self.rings,
             region=self.region,
             addresses={NodeId(node.id): (node.host, node.rpc_port) for node in nodes},
+            lifecycle=self.settings.lifecycle,
             clock=self.clock,
             entropy=entropy,
             log=self._new_log(),

@@ -14,7 +14,7 @@ Rules
 import msgspec
 
 #: Every sequence but the conditions.
-FAULTS = ("b", "n0", "n1", "n2", "p", "r", "s")
+FAULTS = ("b", "n0", "n1", "n2", "p", "r", "s", "t")
 
 
 class Trouble:

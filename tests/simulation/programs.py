@@ -25,14 +25,17 @@ from docservice.documents import Created, DocumentDeleted, DocumentNotFound, Fou
 from kvnode.errors import KeyDeleted, KeyReused, Unavailable, WriteTimeout
 from kvnode.record import NEVER_MS, Create, Record
 from kvnode.store import Fetched, ReadOptions, Stored, WriteOptions
-from kvnode.topology.ids import DocumentId, format_document_id
+from kvnode.topology.ids import DocumentId, format_document_id, minted_ms
 from tests.simulation.checker.checks import Violation
 from tests.simulation.checker.history import Kind, Operation
 from tests.simulation.clients import id_of_key
 from tests.simulation.loop import TEST
 from tests.simulation.plan import Trouble
+from tests.simulation.ports import START_MS
 
 _PROGRAMS = 2
+#: No simulation lasts this long.
+_FAR_FUTURE_MS = 10**8
 _THINK_S = (0.0, 0.3)
 _DEADLINES_S = (0.5, 3.0)
 _BULK_MAX = 7
@@ -232,7 +235,9 @@ def _answer(operation, result):
         create = _create_of(result, operation.content or "")
         stored = Stored(Record(create), required, required, 3, hints)
         return Created(DocumentId(UUID(result.id).bytes), create, stored, result.replayed)
-    return Stored(Record(), required, required, 3, hints)
+    # The client does not show that no tombstone is stored for an id from the far future.
+    is_made_up = minted_ms(operation.document_id) > START_MS + _FAR_FUTURE_MS
+    return Stored(Record(), 0 if is_made_up else required, required, 3, 0 if is_made_up else hints)
 
 
 def _create_of(document, content):

@@ -267,7 +267,7 @@ async def test_the_metrics_of_a_node_among_a_thousand_are_few(cluster):
     node.rings.adopt(replace(own, epoch=2, members=tuple(others)))
     node.gossip.membership.review(node.rings.nodes_of("a"), node.clock.monotonic_s())
     for number, peer in enumerate(node.peers):
-        node.gossip.skews.observe(peer, 0, 1, number)
+        node.replica.clock_guard.skews.observe(peer, 0, 1, number)
         node.transport.answered[peer] = {op: Answered() for op in Op if op > Op.REFUSED}
     registry = CollectorRegistry()
     registry.register(Figures(partial(node_figures, node)))

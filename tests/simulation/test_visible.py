@@ -222,7 +222,11 @@ def tell(name):
             machine.clock.jump(-machine.clock.ahead_s)
         # Nodes learn of each other's clocks when they happen to gossip.
         await cluster.until(
-            lambda: not any(machine.serving.gossip.far for machine in cluster.nodes.values()),
+            lambda: (
+                not any(
+                    machine.serving.replica.clock_guard.far for machine in cluster.nodes.values()
+                )
+            ),
             60.0,
             "clocks are taken for wrong",
         )

@@ -64,6 +64,7 @@ PURE = """
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
     kvnode.replica.access kvnode.coordinator.quorum kvnode.coordinator.placement
+    kvnode.clocks kvnode.coordinator.timestamps
     kvnode.services.budget docservice.session docservice.documents cluster.sizing cluster.edge
 """
 #: Whoever runs one of these tests has parsed the whole source.

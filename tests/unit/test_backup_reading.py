@@ -214,7 +214,8 @@ async def test_what_a_node_has_counts_for_as_much_as_it_can_vouch_for(believes, 
 async def test_an_owner_tells_digests_and_where_those_of_its_buckets_begin(leaves):
     cluster = Cluster()
     replica = cluster.asked.replica
-    replica.lifecycle._clock.began_ms = 9 * replica.lifecycle.bucket_ms
+    replica._clock.began_ms = 9 * replica.lifecycle.bucket_ms
+    replica.clock_guard.confirm()
     cluster.asked.join(DOCUMENTS[0], GONE)
     replica.set_purge_state(0, PurgeState(3, 3, 1))
     digest = digest_of(DOCUMENTS[0], encode(DOCUMENTS[0], GONE))

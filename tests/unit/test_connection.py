@@ -29,6 +29,7 @@ from kvnode.store import ReadOptions
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import changed
+from kvnode.topology.settings import LifecycleSettings
 from kvnode.views.nodes import Address
 from tests.support.peers import (
     CLUSTER,
@@ -306,7 +307,7 @@ async def test_whatever_happens_each_request_gets_one_outcome(connected, seed):
 def document_service(rings, address, **options):
     clock, entropy, log = SystemClock(), SystemEntropy(), process_log(node="test")
     known = {"addresses": {A1: address}, "secret": SECRET, "region": "a"}
-    ports = {"clock": clock, "entropy": entropy, "log": log}
+    ports = {"clock": clock, "entropy": entropy, "log": log, "lifecycle": LifecycleSettings()}
     return ClusterClient(cluster_id=CLUSTER, rings=rings, **known, **ports, **options)
 
 
@@ -326,10 +327,14 @@ async def test_a_call_that_was_given_up_leaves_the_connection_to_the_others():
 
     await eventually(lambda: client.ready)
     given_up, waiting = read(bytes(16)), read(bytes(15) + b"\x01")
-    await acceptor.until(lambda: len(acceptor.requests) == 2)
+
+    def reads():
+        return [one for one in acceptor.requests if one[2][0] == Op.READ]
+
+    await acceptor.until(lambda: len(reads()) == 2)
     given_up.cancel()
     await asyncio.sleep(0)
-    for connection, _, message in acceptor.requests:
+    for connection, _, message in reads():
         connection.reply(message[1], [encode(message[3], record), 1, 1, 1], 100)
     async with asyncio.timeout(PATIENCE_S):
         assert (await waiting).record == record
@@ -353,6 +358,7 @@ async def test_a_faulty_answer_does_not_end_what_a_document_service_follows(monk
     revoked = [b"tann", (1 << 40).to_bytes(8, "big")]
     answers = {
         Op.LAYOUT: [[], [None], [0, 0, 0, 0, 0], [[], [foreign], "a", 9, []], good],
+        Op.SUMMARY: [[], [b"", None], [b"", 1, "x"], [b"", SystemClock().wall_ms()]],
         Op.ACCESS_PAGE: [[], [None], [[[b"tann"]]], [[revoked]], [[]]],
     }
 

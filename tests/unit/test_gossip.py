@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import msgpack
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.rpc.silence import ANSWER_S, HEARTBEAT_S, PROBE_S
-from kvnode.services.membership.gossip import ClockSkews, Gossip
+from kvnode.services.membership.clocks import ClockWatch
+from kvnode.services.membership.gossip import Gossip
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import DEAD_INTERVALS, MemberChanged, Status, to_wire
 from kvnode.topology.settings import GossipSettings, LifecycleSettings
@@ -103,20 +103,25 @@ class Node:
         self.events = []
         self.changes = 0
         log = SimpleNamespace(info=self._note, warning=self._note)
-        self.gossip = Gossip(
-            context_of(
-                name,
-                rings=world.rings,
-                incarnation=Incarnation(incarnation, bytes(8)),
-                gossip=GossipSettings(interval_s=1.0),
-                lifecycle=LifecycleSettings(clock_skew_max_s=1.0),
-                transport=self,
-                clock=self,
-                entropy=SimpleNamespace(uniform=world.random.uniform),
-                log=log,
-            ),
-            self._on_change,
+        lifecycle = LifecycleSettings(clock_skew_max_s=1.0)
+        self.guard = ClockGuard(self, lifecycle)
+        context = context_of(
+            name,
+            rings=world.rings,
+            incarnation=Incarnation(incarnation, bytes(8)),
+            gossip=GossipSettings(interval_s=1.0),
+            lifecycle=lifecycle,
+            replica=SimpleNamespace(clock_guard=self.guard),
+            transport=self,
+            clock=self,
+            entropy=SimpleNamespace(uniform=world.random.uniform),
+            log=log,
         )
+        self.clocks = ClockWatch(context, watermarks=None)
+        # The simulation tests probes.
+        self.clocks._linked = lambda _: ()
+        context.hear_clock = self.clocks.observe
+        self.gossip = Gossip(context, self._on_change)
 
     def _note(self, event, **fields):
         self.events.append((event, fields.get("member") or fields.get("peer")))
@@ -127,6 +132,8 @@ class Node:
 
     def monotonic_s(self):
         return self.world.clock.now_s
+
+    elapsed_s = monotonic_s
 
     def wall_ms(self):
         return self.world.clock.wall_ms() + self.ahead_ms
@@ -304,7 +311,7 @@ async def test_a_clock_that_is_far_away_is_told_once_and_again_when_it_is_near()
     await world.run(2 * ROUNDS_S)
     assert world.nodes[A1].events == [("clock.diverged", A3)]
     assert sorted(world.nodes[A3].events) == [("clock.diverged", A1), ("clock.diverged", A2)]
-    skew = world.nodes[A1].gossip.skews.get(A3)
+    skew = world.nodes[A1].guard.skews.get(A3)
     assert skew.ahead_s == pytest.approx(0.6, abs=0.01)
     world.nodes[A3].ahead_ms = 0
     await world.run(2 * ROUNDS_S)
@@ -322,9 +329,9 @@ async def test_times_are_told_to_the_millisecond():
     assert node.gossip.neighbours.changed
     assert len(node.gossip.membership.up) == 4
     assert [(peer, op) for peer, op, _ in node.sent] == [(A2, Op.NEWS), (A3, Op.NEWS)]
-    node.gossip.hear_clock(A3, node.wall_ms() + 1, 0)  # Its own clock was set back meanwhile.
-    node.gossip._exchanged(A2, node.wall_ms() - 1, [], [], node.wall_ms() + 1234)
-    assert (node.fields["ahead_s"], node.fields["error_s"]) == (1.234, 0.002)
+    node.clocks.observe(A3, node.wall_ms() + 1, 0)  # Its own clock was set back meanwhile.
+    node.gossip._exchanged(A2, node.wall_ms() - 1, [], [], node.wall_ms() + 934)
+    assert (node.fields["ahead_s"], node.fields["error_s"]) == (0.934, 0.002)
 
 
 @pytest.mark.parametrize("answer", [[], [[], []], [[], [], None], [[["a3", 1]], [], 5], [[], 7, 5]])
@@ -340,65 +347,3 @@ async def test_an_answer_that_makes_no_sense_changes_nothing(answer):
         gossip.handlers()[Op.SUMMARY](None, 1, 1.0, [answer])
     assert node.events == [("gossip.refused", A2)] * 3
     assert (node.gossip.membership.members(), node.sent) == (before, [])
-
-
-PEER = NodeId("a2")
-_delays_ms = st.floats(0, 5000)
-
-
-def exchange(skews, at_ms, ahead_ms, there_ms, back_ms):
-    sent, read, received = at_ms, at_ms + there_ms + ahead_ms, at_ms + there_ms + back_ms
-    skews.observe(PEER, int(sent // 1), int(received // 1), int(read // 1))
-
-
-@given(
-    st.floats(-100_000, 100_000),
-    st.lists(st.tuples(st.floats(0, 10_000), _delays_ms, _delays_ms), min_size=1),
-)
-def test_the_truth_is_within_the_bounds_whatever_the_delays(ahead_ms, exchanges):
-    skews = ClockSkews()
-    for at_ms, there_ms, back_ms in exchanges:
-        exchange(skews, at_ms, ahead_ms, there_ms, back_ms)
-        skew = skews.get(PEER)
-        assert abs(ahead_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
-        assert skew.least_s <= abs(ahead_ms) / 1000 + 1e-6
-
-
-@given(_delays_ms, _delays_ms, st.floats(10_100, 1e6))
-def test_a_clock_that_was_set_is_noticed_with_the_next_exchange(there_ms, back_ms, set_by_ms):
-    """However quick, and so narrow, the exchanges before were."""
-    skews = ClockSkews()
-    exchange(skews, 0.0, 0.0, 0.1, 0.1)
-    before = skews.get(PEER)
-    assert before.least_s <= 0.01
-    exchange(skews, 1000.0, set_by_ms, there_ms, back_ms)
-    skew = skews.get(PEER)
-    assert skew.least_s > 0.05
-    assert abs(set_by_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
-
-
-def test_quick_exchanges_count_and_a_slow_one_takes_nothing_away():
-    """A node that was paused for a minute between question and answer accuses nobody."""
-    skews = ClockSkews()
-    exchange(skews, 0.0, 40.0, 0.4, 0.4)
-    quick = skews.get(PEER)
-    assert quick.error_s <= 0.002
-    exchange(skews, 1000.0, 40.0, 60_000.0, 0.4)
-    assert skews.get(PEER) == quick
-
-
-def test_an_exchange_over_a_jump_of_the_own_clock_says_nothing():
-    """Received before it was sent: the clock was set back meanwhile."""
-    skews = ClockSkews()
-    skews.observe(PEER, 5000, 4000, 4500)
-    assert skews.get(PEER) is None
-
-
-def test_two_exchanges_that_leave_one_value_tell_it_exactly():
-    skews = ClockSkews()
-    skews.observe(PEER, 100, 100, 150)
-    skews.observe(PEER, 200, 200, 252)
-    assert (found := skews.get(PEER)) == (51, 51)
-    assert found.least_s == 0.051
-    skews.observe(PEER, 300, 300, 353)
-    assert skews.get(PEER) == (52, 54)

@@ -4,6 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import Family, Lifetime, encode, lifetime_of
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState, decode_purge_state
@@ -23,7 +24,7 @@ CLOCK.now_s = NOW_S
 
 
 def _lifecycle():
-    lifecycle = Lifecycle(CLOCK, SETTINGS, partitions=1)
+    lifecycle = Lifecycle(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=1)
     lifecycle.set_purge_state(0, PurgeState(promised=PROMISED))
     return lifecycle
 
@@ -97,7 +98,7 @@ def test_what_is_new_is_stored_unless_it_is_over_or_late(
     purges, family, ends_at_ms, after_ms, vouched
 ):
     """Rules 1 and 2. A document is late up to the newest purged deletion, as clocks may differ."""
-    lifecycle = Lifecycle(CLOCK, SETTINGS, partitions=3)
+    lifecycle = Lifecycle(ClockGuard(CLOCK, SETTINGS), SETTINGS, partitions=3)
     for partition, state in enumerate(purges):
         lifecycle.set_purge_state(partition, state)
     state = purges[0]
@@ -123,4 +124,4 @@ def test_before_the_first_purge_no_record_is_late():
 
 def test_a_bucket_is_never_shorter_than_a_millisecond():
     settings = LifecycleSettings(purge_bucket_s=1e-6)
-    assert Lifecycle(CLOCK, settings, partitions=1).bucket_ms == 1
+    assert Lifecycle(ClockGuard(CLOCK, settings), settings, partitions=1).bucket_ms == 1

@@ -30,6 +30,7 @@ class Remembering(RuleBasedStateMachine):
         super().__init__()
         self.stored = set()
         self.unindexed = []
+        self.lowers_floor = False
         self.presence = self.small(0)
 
     def small(self, newest_ms):
@@ -53,6 +54,7 @@ class Remembering(RuleBasedStateMachine):
     def restart(self):
         """Only ``newest_ms`` is kept."""
         self.presence = self.small(self.presence.newest_ms)
+        self.lowers_floor = False
         self.unindexed = sorted(self.stored)
 
     @rule(count=st.integers(1, 5))
@@ -62,6 +64,17 @@ class Remembering(RuleBasedStateMachine):
             self.presence.add_stored(one)
         self.unindexed = self.unindexed[count:]
         self.presence.complete = not self.unindexed
+        if self.lowers_floor and not self.unindexed:
+            self.presence.lower_floor()
+            self.lowers_floor = False
+
+    @rule(horizon_ms=_times_ms)
+    def move_horizon(self, horizon_ms):
+        """As ``RecordStore.set_horizon`` does, by a clock that jumps in both directions."""
+        if not self.lowers_floor:
+            self.presence.set_horizon(horizon_ms)
+            if self.presence.floor_ms > horizon_ms:
+                self.lowers_floor, self.unindexed = True, sorted(self.stored)
 
     @invariant()
     def nothing_stored_is_called_absent(self):
@@ -128,3 +141,21 @@ def test_a_key_is_looked_up_until_all_stored_ones_are_known(make):
     assert not presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))
     presence.complete = True
     assert presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))
+
+
+@both
+def test_an_id_from_the_future_does_not_make_new_ids_need_a_lookup(make):
+    presence, future = make(0, generation_ids=4, filter_ids=64), uuid7(10**6, bytes(range(10)))
+    presence.set_horizon(100)
+    for one in (future, *(uuid7(at_ms, bytes(10)) for at_ms in range(1, 20))):
+        presence.add(one)
+    assert presence.surely_absent(uuid7(50, b"\x55" * 10))
+    assert not presence.surely_absent(future)
+
+    restarted = make(presence.newest_ms)
+    assert not restarted.surely_absent(uuid7(50, b"\x55" * 10))
+    restarted.set_horizon(30)
+    restarted.add_stored(future)
+    restarted.lower_floor()
+    assert restarted.surely_absent(uuid7(50, b"\x55" * 10))
+    assert not restarted.surely_absent(future)

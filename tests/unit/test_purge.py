@@ -354,6 +354,7 @@ async def test_a_purge_is_due_when_its_last_deletion_is_over_on_every_clock():
     agreement = Agreement(node.replica, node.rings)
     for now_ms, bucket in ((1_006_099, None), (1_007_099, 1006), (1_006_100, 1006)):
         node.clock.wall_ms = lambda now_ms=now_ms: now_ms
+        node.replica.clock_guard.confirm()
         proposal = agreement.propose(0)
         assert (proposal and proposal.bucket) == bucket
     assert (proposal.after, proposal.newest_deleted_ms) == (0, DELETED_MS + 1)

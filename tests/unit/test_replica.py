@@ -587,6 +587,7 @@ async def test_a_write_goes_on_when_the_hint_that_is_held_can_not_be_read():
         copies=2,
         merges=SimpleNamespace(flush=lambda: None),
         replica=replica,
+        clock_guard=replica.clock_guard,
     )
     context.merge_here = partial(RequestContext.merge_here, context)
     write = Write(

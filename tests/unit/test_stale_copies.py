@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import Family, Lifetime, decode, encode
 from kvnode.errors import CorruptRecord, StaleCopy, Untrusted
 from kvnode.record import Create, Record, Tombstone
@@ -198,7 +199,7 @@ def test_what_is_created_after_a_purge_is_no_stale_copy_however_wrong_a_clock_is
         purge_bucket_s=_BUCKET_MS / 1000,
         clock_skew_max_s=skew_ms / 1000,
     )
-    lifecycle = Lifecycle(HandCrankedLoop(), settings, 1)
+    lifecycle = Lifecycle(ClockGuard(HandCrankedLoop(), settings), settings, 1)
     delete_at_ms = _DELETED_MS + max(retention_ms, 1)
     bucket = delete_at_ms // _BUCKET_MS + 1
     lifecycle.set_purge_state(0, PurgeState(purged_up_to=bucket, newest_deleted_ms=_DELETED_MS))

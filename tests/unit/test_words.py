@@ -48,8 +48,8 @@ def node():
         certificates=None,
         transport=Fake(connected=lambda peer: peer != "a3"),
         rings=Fake(region_of={"a2": "a", "a3": "a", "b1": "b"}),
-        gossip=Fake(far={}, skews=[1, 2]),
         replica=Fake(
+            clock_guard=Fake(far={}, skews=[1, 2], is_wrong=False, jump_ms=0, confirmed_in_s=0),
             disk_low=False,
             commit_s=0.1,
             conflicts=[],
@@ -101,14 +101,17 @@ def test_nothing_is_found_of_a_node_that_is_well():
             *("orphans", "warning", {"count": 3}),
         ),
         (
-            {"gossip.far": {"a2": Fake(least_s=3.0), "a3": Fake(least_s=3.1)}},
+            {"replica.clock_guard.far": {"a2": Fake(least_s=3.0), "a3": Fake(least_s=3.1)}},
             *("clock", "warning", {"apart_s": 3.1, "others": ["a2", "a3"], "most_s": 5.0}),
         ),
         (
-            {"gossip.far": {"a2": Fake(least_s=60.0)}, "gossip.skews": [1]},
+            {
+                "replica.clock_guard.far": {"a2": Fake(least_s=60.0)},
+                "replica.clock_guard.skews": [1],
+            },
             *("clock", "critical", {"apart_s": 60.0, "others": ["a2"], "most_s": 5.0}),
         ),
-        ({"gossip.far": {"a2": Fake(least_s=60.0)}}, None, None, None),
+        ({"replica.clock_guard.far": {"a2": Fake(least_s=60.0)}}, None, None, None),
     ],
 )
 def test_each_fault_has_its_code(changes, code, severity, values):

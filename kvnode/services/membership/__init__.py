@@ -1,7 +1,8 @@
 """Finds out who is up, and whose disk can be trusted.
 
-    gossip.py       compares with peers who is up and what time it is, and asks about silent ones;
-                    the few peers that a node watches
+    gossip.py       compares with peers who is up, and asks about silent ones; the few peers that a
+                    node watches
+    clocks.py       compares this node's clock with its peers' and with monotonic time
     checkin.py      after a start: asks other owners whether this disk is the right one, and for how
                     long that holds
     dismissal.py    ends a node whose name belongs to another host by now

@@ -28,10 +28,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
+from kvnode.clocks.skew import PROBE
 from kvnode.rpc.connection import Answers, Handler, Lost, OnOutcome, Outcome
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext, Work
@@ -51,8 +52,6 @@ from kvnode.topology.membership import (
 from kvnode.topology.rings import Rings, Version
 from kvnode.topology.watching import counterparts, lookouts, may_rest, neighbours
 
-#: The error of a reading, because clocks are read in whole milliseconds, rounded down.
-_READING_MS: Final = 1
 #: Changes within this time are told together.
 _TELL_AFTER_S: Final = 0.05
 #: How many nodes of each other region stay linked.
@@ -64,51 +63,6 @@ _EVENTS = {
     Status.SUSPECT: "member.suspected",
     Status.DEAD: "member.declared_dead",
 }
-
-
-class Skew(NamedTuple):
-    """By how much a peer's clock is ahead of this node's, as bounds; negative if it is behind."""
-
-    low_ms: int
-    high_ms: int
-
-    @property
-    def ahead_s(self) -> float:
-        return (self.low_ms + self.high_ms) / 2000
-
-    @property
-    def error_s(self) -> float:
-        """How far the true difference may be from ``ahead_s``."""
-        return (self.high_ms - self.low_ms) / 2000
-
-    @property
-    def least_s(self) -> float:
-        return max(self.low_ms, -self.high_ms, 0) / 1000
-
-
-class ClockSkews(dict[NodeId, Skew]):
-    """Bounds on how far peers' clocks are from this node's, in the order in which they were heard.
-
-    1. Each bound comes from an exchange that happens anyway. The peer's clock was read after the
-       request left and before its answer arrived. So it is ahead of this node's clock by something
-       between (theirs - received) and (theirs - sent). A slow exchange gives wide bounds, but never
-       a false alarm.
-    2. The bounds of several exchanges are intersected, so the quickest exchanges matter most. When
-       new bounds contradict the earlier ones, a clock was set or has drifted, and the earlier ones
-       are forgotten.
-
-    Source: Marzullo and Owicki, "Maintaining the Time in a Distributed System", PODC 1983.
-    """
-
-    def observe(self, peer: NodeId, sent_ms: int, received_ms: int, theirs_ms: int) -> None:
-        """Take in one exchange: this node's clock before and after, and the peer's in between."""
-        if received_ms < sent_ms:
-            # This node's own clock was set meanwhile.
-            return
-        seen = Skew(theirs_ms - received_ms - _READING_MS, theirs_ms - sent_ms + _READING_MS)
-        held = self.get(peer, seen)
-        low_ms, high_ms = max(seen.low_ms, held.low_ms), min(seen.high_ms, held.high_ms)
-        self[peer] = Skew(low_ms, high_ms) if low_ms <= high_ms else seen
 
 
 class MayRest:
@@ -313,9 +267,6 @@ class Gossip(NodePart):
         )
         self.neighbours = Neighbours(context)
         self._on_change = on_change
-        self.skews = ClockSkews()
-        #: Peers whose clocks are too far from this node's, with bounds for how far.
-        self.far: dict[NodeId, Skew] = {}
 
     async def run_once(self) -> Work:
         membership, now_s = self.membership, self._clock.monotonic_s()
@@ -417,7 +368,10 @@ class Gossip(NodePart):
         (summary,) = fields
         if not isinstance(summary, bytes):
             raise TypeError("a summary is bytes")
-        connection.reply(request_id, [self.membership.summary(), self._clock.wall_ms()], 16)
+        answer: Fields = [self.membership.summary(), self._clock.wall_ms()]
+        if summary == PROBE:
+            answer.append(self._replica.clock_guard.vouched_jump_ms())
+        connection.reply(request_id, answer, 16)
 
     def _ask(
         self, node: NodeId, op: Op, fields: Fields, size_bytes: int, take: Callable[..., None]
@@ -437,7 +391,7 @@ class Gossip(NodePart):
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
 
     def _compared(self, node: NodeId, sent_ms: int, summary: bytes, wall_ms: int) -> None:
-        self.hear_clock(node, sent_ms, wall_ms)
+        self._context.hear_clock(node, sent_ms, wall_ms)
         if summary != self.membership.summary():
             digest = to_wire(self.membership.digest())
             self._ask(node, Op.GOSSIP, [digest], 64 * len(digest), self._exchanged)
@@ -447,24 +401,9 @@ class Gossip(NodePart):
     ) -> None:
         self.receive(news)
         theirs = msgspec.convert(digest, Digest)
-        self.hear_clock(node, sent_ms, wall_ms)
+        self._context.hear_clock(node, sent_ms, wall_ms)
         if missing := self.membership.news_for(theirs):
             self._tell(node, missing)
-
-    def hear_clock(self, node: NodeId, sent_ms: int, theirs_ms: int) -> None:
-        """Take in the time on a peer's clock, which was asked for at ``sent_ms`` on this node's.
-
-        It is logged when the peer's clock gets far from this node's, and when it is near again.
-        """
-        self.skews.observe(node, sent_ms, self._clock.wall_ms(), theirs_ms)
-        skew = self.skews.get(node)
-        if skew is not None and skew.least_s > self._settings.lifecycle.clock_skew_told_s:
-            if node not in self.far:
-                ahead_s, error_s = round(skew.ahead_s, 3), round(skew.error_s, 3)
-                self._log.warning("clock.diverged", peer=node, ahead_s=ahead_s, error_s=error_s)
-            self.far[node] = skew
-        elif self.far.pop(node, None) is not None:
-            self._log.info("clock.converged", peer=node)
 
     def _report(self, changes: Sequence[MemberChanged]) -> None:
         for change in changes:

@@ -7,7 +7,8 @@ them equal. The first owner that is believed up, in the first region that has on
 
 Rules
 -----
-1. A purge is due when the end of a bucket of deletions has passed on every clock.
+1. A purge is due when the end of a bucket of deletions has passed on every clock, in confirmed time
+   (``kvnode.clocks.guard``).
 2. An owner promises a purge only if it durably holds exactly what the proposer holds in its
    buckets, and if it is trusted. Any node, owner or not, refuses while it holds a hint for
    the partition, or writes for other regions that are not newer than the deletions in question. A
@@ -121,7 +122,7 @@ class Agreement:
     def promise(self, proposal: Proposal) -> str | None:
         """Promise the purge, or return the veto. The answer must wait until that is durable."""
         if proposal.bucket > self._lifecycle.first_compared_expiring():
-            # The clocks differ by more than is allowed for: here the bucket's end has not passed.
+            # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
         veto = self.own_veto(proposal)
         if veto is None:

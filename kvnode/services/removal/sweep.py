@@ -8,9 +8,10 @@ Rules
 -----
 1. EXPIRING records go when their bucket is over, with allowance for a clock's error. By then no
    replica serves them, and a stale copy of one expires by itself.
-2. DELETED records go when their bucket is purged, because all owners have agreed to that. An
-   untrusted owner was not asked, and may be the only one to know of a deletion. So it keeps its
-   tombstones until it was compared with the others (``kvnode.replica.lifecycle``).
+2. DELETED records go when their bucket is purged, because all owners have agreed to that, but never
+   before their own deadline. An untrusted owner was not asked, and may be the only one to know of a
+   deletion. So it keeps its tombstones until it was compared with the others
+   (``kvnode.replica.lifecycle``).
 3. Partitions are compacted once the records removed from them are at least a third of those that
    are left. LevelDB gives back much of the space by itself, and to hurry it costs more than that:
    it first writes out what is in memory, and then all tables that this touches.
@@ -98,8 +99,10 @@ class Sweep(NodePart):
 
     def _firsts(self, partition: int, first_kept: int) -> dict[Family, int]:
         """For each family, the first bucket whose records are kept."""
-        state = self._replica.lifecycle.purge_state(partition)
-        return {EXPIRING: first_kept, DELETED: 0 if state.untrusted else state.purged_up_to}
+        lifecycle = self._replica.lifecycle
+        state = lifecycle.purge_state(partition)
+        first_deleted = min(state.purged_up_to, lifecycle.first_compared_expiring())
+        return {EXPIRING: first_kept, DELETED: 0 if state.untrusted else first_deleted}
 
     def _due(self, partition: int, firsts: dict[Family, int]) -> list[Bucket]:
         forest = self._replica.records.forest
@@ -242,7 +245,7 @@ class Verify(NodePart):
         lifetime = lifetime_of(encoded)
         if lifetime.family is DELETED or lifetime.created_at_ms > before_ms:
             return False
-        past_ms = self._replica.lifecycle.surely_past_ms()
+        past_ms = max(before_ms, self._replica.lifecycle.surely_past_ms())
         return lifetime.family is LASTING or lifetime.ends_at_ms > past_ms
 
 

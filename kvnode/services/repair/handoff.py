@@ -146,13 +146,15 @@ class Handoff(NodePart):
             return False
         # A round that has begun is finished although its target went down, so that the age of the
         # oldest hint is known.
-        is_due = lane.review or lane.after or self._hints.round_due(target, self._clock.wall_ms())
+        confirmed_ms = self._replica.clock_guard.confirmed_ms()
+        is_due = lane.review or lane.after or self._hints.round_due(target, confirmed_ms)
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
 
     def _next_batch(self, target: NodeId, size_bytes: int) -> list[_Sent]:
         """Take the next hints of a round, at least one, and drop those that nobody needs."""
         lane, hints, now_ms = self._lanes[target], self._hints, self._clock.wall_ms()
+        confirmed_ms = self._replica.clock_guard.confirmed_ms()
         if not lane.after:
             lane.review = False
             hints.round_begins(target, now_ms)
@@ -166,7 +168,7 @@ class Handoff(NodePart):
             lane.after = document_id
             held_at_ms, record = decode_hint(value)
             partition = partition_of(document_id, self._rings.partitions)
-            is_old = hints.expired(held_at_ms, now_ms)
+            is_old = hints.expired(held_at_ms, confirmed_ms)
             is_moved = target not in self._rings.owners_in(self._region, partition)
             fate: Fate = "expired" if is_old and not is_moved else "delivered"
             if not is_sound(document_id, record):
@@ -176,7 +178,7 @@ class Handoff(NodePart):
                 dropped[fate] += hints.release(target, document_id, value, fate)
                 continue
             if is_old:
-                hints.put_off(target, now_ms)
+                hints.put_off(target, confirmed_ms)
             else:
                 hints.seen(target, held_at_ms)
             receiver = self._receiver(None if is_old or is_moved else target, partition)

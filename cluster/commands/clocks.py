@@ -1,0 +1,50 @@
+"""``stele clocks``: shows the nodes' clocks, and confirms a jump (``kvnode.clocks``)."""
+
+from typing import Annotated
+
+import typer
+
+from cluster.commands.options import Invocation
+from cluster.local import admin
+from cluster.local.admin import Answers
+from kvnode.views.nodes import ClockView
+from kvnode.views.words import duration, moment
+
+
+def clocks(
+    call: Invocation,
+    confirm: Annotated[
+        bool, typer.Option("--confirm", help="Confirm that the time shown is right.")
+    ] = False,
+) -> None:
+    """Show each node's clock, or confirm that a jump of all clocks is right.
+
+    Nothing is removed early because of a jump until it has lasted for up to a day, or is confirmed
+    here. Check the date first: documents whose TTL has passed by the new time are removed for good.
+    """
+    nodes = call.chosen(names=None)
+    answers = Answers(nodes, admin.get("/admin/clock", ClockView))
+    views = answers.given
+    # A node whose clock is wrong would reject it.
+    able = [node for node in nodes if node.id in views and not views[node.id].trouble]
+    confirmed: dict[str, ClockView] = {}
+    if confirm and able:
+        confirmed = Answers(able, admin.post("/admin/clock/confirm", ClockView)).given
+    for name, view in views.items():
+        call.say(f"{name}  {moment(view.now_ms)} UTC  {_state(view, name in confirmed)}")
+    for name, why in answers.missing.items():
+        call.say(f"{name}  does not respond ({why})")
+    is_pending = any(one.jump_s and name not in confirmed for name, one in views.items())
+    is_wrong = len(able) < len(views)
+    result = {"nodes": views, "confirmed": list(confirmed), "silent": list(answers.missing)}
+    call.finish(result, exit_code=is_pending or is_wrong or bool(answers.missing))
+
+
+def _state(view: ClockView, is_confirmed: bool) -> str:
+    if view.trouble:
+        return view.trouble
+    if not view.jump_s:
+        return "ok"
+    jump = f"jumped {'ahead' if view.jump_s > 0 else 'back'} by {duration(abs(view.jump_s))}"
+    when = "now" if is_confirmed else f"in {duration(view.confirmed_in_s)}"
+    return f"{jump}; confirmed {when}"

@@ -1,0 +1,247 @@
+"""``ClockGuard`` decides whether the wall clock is wrong, and which time has certainly passed.
+
+Rules
+-----
+1. The clock is *wrong* while it differs from most peers' by more than the tolerance. Readings are
+   kept across a jump of this clock, so a node that jumps alone knows at once. If all jumped, the
+   next probes clear it.
+2. When the cluster splits evenly, the side whose clocks stayed put carries on. Otherwise one bad
+   time server in one of two regions would stop both.
+3. *Confirmed time* is the wall clock without an unconfirmed forward jump (``kvnode.clocks.jumps``).
+   A wrong clock confirms no time at all.
+4. A peer with the same wall time and a smaller jump vouches for the difference. So a node that
+   restarts among running peers does not wait, and an operator's confirmation spreads.
+5. A node without a stored checkpoint can't know whether it started during a jump. It adopts the
+   jump of the first peer that knows, and vouches for nothing until then, or until ``SETTLE_MS``
+   have shown that no peer knows.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from kvnode.clocks.jumps import Jump
+from kvnode.clocks.skew import ClockSkews, ProbeReply, Skew
+from kvnode.ports import Clock
+from kvnode.topology.ids import NodeId
+from kvnode.topology.settings import LifecycleSettings
+
+#: The longest wait for the confirmation of a jump: time enough for an operator to notice it.
+CONFIRMATION_S: Final = 86_400.0
+#: However small ``clock_skew_max_s`` is, a smaller difference takes no node out of service.
+TOLERANCE_MIN_S: Final = 1.0
+#: A peer that has not been heard for this long no longer counts in rule 1.
+READING_LIFE_MS: Final = 300_000
+SETTLE_MS: Final = 5_000
+#: A longer pause between two checks confirms no more than this: the clock may have been anywhere.
+_UNWATCHED_MS: Final = 3_000
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """The state of a guard that must survive a restart."""
+
+    #: The wall clock without its unconfirmed jump.
+    steady_ms: int
+    #: See ``Jump``.
+    waiting_ms: int
+    waited_ms: int
+
+
+class ClockGuard:
+    def __init__(self, clock: Clock, settings: LifecycleSettings) -> None:
+        self._clock = clock
+        self._tolerance_s = max(settings.clock_skew_max_s, TOLERANCE_MIN_S)
+        self.tolerance_ms = round(self._tolerance_s * 1000)
+        self._warn_s = settings.clock_skew_told_s
+        self._period_ms = round(min(CONFIRMATION_S, settings.tombstone_retention_s) * 1000)
+        #: Both clocks at the last ``check``.
+        self._wall_ms, self._elapsed_ms = clock.wall_ms(), round(clock.elapsed_s() * 1000)
+        self._jump = Jump()
+        self.skews = ClockSkews()
+        #: By peer, the elapsed time of its latest reading; oldest first.
+        self._read_at_ms: dict[NodeId, int] = {}
+        #: The peers whose skew deserves a warning.
+        self.far: dict[NodeId, Skew] = {}
+        #: The elapsed time at which this clock first agreed with its peers'.
+        self._agreed_at_ms: int | None = None
+        #: Whether the size of the jump is known; see rule 5.
+        self._is_anchored = False
+        #: Whether the unconfirmed jump was seen while running, so that it is not just downtime.
+        self.has_stepped = False
+        #: The unconfirmed jump; 0 if it is within the tolerance.
+        self.jump_ms = 0
+        self.is_wrong = False
+        #: Whether timestamps from this clock need a closer look: it is wrong, or has jumped back.
+        self.is_suspect = False
+        #: Called when ``is_wrong`` has changed.
+        self.on_change: Callable[[], None] = lambda: None
+
+    # Reading the time ---------------------------------------------------------------------------
+
+    def wall_ms(self) -> int:
+        """Return the wall clock, after a ``check`` if it may have jumped since the last one."""
+        wall_ms = self._clock.wall_ms()
+        if 0 <= wall_ms - self._wall_ms <= self.tolerance_ms:
+            return wall_ms
+        self.check()
+        return self._wall_ms
+
+    def confirmed_ms(self) -> int:
+        """Return a time that has certainly passed; see rule 3."""
+        wall_ms = self.wall_ms()
+        if self.is_wrong:
+            return 0
+        return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
+
+    def latest_ms(self) -> int:
+        """Return the wall clock without an unconfirmed jump back. Deadlines count from this."""
+        return self.wall_ms() - min(self.jump_ms, 0)
+
+    def is_future(self, time_ms: int) -> bool:
+        """Return whether a time has certainly not come. False unless peers back this clock."""
+        is_later = time_ms > self.wall_ms() + self.tolerance_ms
+        return is_later and self.is_reliable
+
+    @property
+    def is_reliable(self) -> bool:
+        """Whether peers agree with this clock, and it has not jumped back."""
+        return self._agreed_at_ms is not None and not self.is_suspect
+
+    @property
+    def confirmed_in_s(self) -> float:
+        return self._jump.left_ms(self._period_ms) / 1000
+
+    @property
+    def opponents(self) -> dict[NodeId, Skew]:
+        """The peers whose clocks differ from this one by more than the tolerance."""
+        return {peer: skew for peer, skew in self.far.items() if skew.least_s > self._tolerance_s}
+
+    @property
+    def trouble(self) -> str:
+        """Why the clock is wrong, to follow the name of the process; empty if it is not."""
+        if not self.is_wrong:
+            return ""
+        skews = sorted(self.opponents.values())
+        ahead_s = skews[len(skews) // 2].ahead_s
+        direction = "behind" if ahead_s > 0 else "ahead of"
+        return f"its clock is {abs(ahead_s):,.0f} s {direction} those of most peers"
+
+    # Inputs -------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Compare the wall clock with monotonic time. To be called every few seconds."""
+        wall_ms, elapsed_ms = self._clock.wall_ms(), round(self._clock.elapsed_s() * 1000)
+        passed_ms = elapsed_ms - self._elapsed_ms
+        step_ms = wall_ms - self._wall_ms - passed_ms
+        self._wall_ms, self._elapsed_ms = wall_ms, elapsed_ms
+        watched_ms = 0 if self.is_wrong else min(passed_ms, _UNWATCHED_MS)
+        self._jump.advance(watched_ms, step_ms, self._period_ms)
+        if abs(step_ms) > self.tolerance_ms:
+            self.has_stepped = True
+            self.skews.shift(step_ms)
+            for peer in self.skews:
+                self._classify(peer)
+        self._expire_readings()
+        if self._agreed_at_ms is not None and elapsed_ms - self._agreed_at_ms >= SETTLE_MS:
+            self._is_anchored = True
+        self._judge()
+
+    def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
+        """Record a peer's wall clock, from a request that left at ``sent_ms`` on this one."""
+        self.check()
+        self.skews.observe(peer, sent_ms, self._wall_ms, theirs_ms)
+        if peer in self.skews:
+            self._read_at_ms.pop(peer, None)
+            self._read_at_ms[peer] = self._elapsed_ms
+            self._classify(peer)
+            self._judge()
+
+    def observe_probe(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
+        """Record the reply to a probe, and let the peer vouch for the time; see rules 4 and 5."""
+        self.observe(peer, sent_ms, reply.wall_ms)
+        # The stored bounds may be from before a jump, so only this exchange counts.
+        apart_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._wall_ms))
+        theirs_ms = reply.jump_ms
+        if self.is_wrong or apart_ms > self.tolerance_ms or theirs_ms is None:
+            return
+        if theirs_ms is msgspec.UNSET:
+            # An older release would vouch for any jump that it has made too.
+            if self.has_stepped and self.jump_ms > 0:
+                return
+            theirs_ms = 0
+        if not self._is_anchored or abs(theirs_ms) + self.tolerance_ms < abs(self.jump_ms):
+            self._anchor(theirs_ms)
+
+    def confirm(self) -> None:
+        """Accept the present wall time, because an operator says that it is right."""
+        self.check()
+        self._anchor(0)
+
+    def stand_alone(self) -> None:
+        """Record that there are no peers that could agree or disagree."""
+        if self._agreed_at_ms is None:
+            self._agreed_at_ms = self._elapsed_ms
+
+    # Probes and restarts ------------------------------------------------------------------------
+
+    @property
+    def wants_voucher(self) -> bool:
+        return bool(self.jump_ms) or not self._is_anchored
+
+    def vouched_jump_ms(self) -> int | None:
+        """Return ``ProbeReply.jump_ms`` for a peer."""
+        self.check()
+        return self.jump_ms if self._is_anchored and not self.is_wrong else None
+
+    def by_age(self) -> list[NodeId]:
+        """Return the peers with a reading, starting with the oldest reading."""
+        return list(self._read_at_ms)
+
+    def checkpoint(self) -> Checkpoint | None:
+        """Return the state to store; None if this clock has never been known to be right."""
+        if not self._is_anchored and (self._agreed_at_ms is None or self.is_wrong):
+            return None
+        jump = self._jump
+        return Checkpoint(self._wall_ms - jump.size_ms, jump.waiting_ms, jump.waited_ms)
+
+    def restore(self, stored: Checkpoint) -> None:
+        self._jump = Jump(self._wall_ms - stored.steady_ms, stored.waiting_ms, stored.waited_ms)
+        self._jump.advance(0, 0, self._period_ms)
+        self._is_anchored = True
+        self._judge()
+
+    def _anchor(self, jump_ms: int) -> None:
+        self._jump.reset(jump_ms)
+        self._is_anchored = True
+        self._judge()
+
+    def _classify(self, peer: NodeId) -> None:
+        skew = self.skews[peer]
+        if skew.least_s > self._warn_s:
+            self.far[peer] = skew
+        else:
+            self.far.pop(peer, None)
+
+    def _expire_readings(self) -> None:
+        while self._read_at_ms:
+            peer, read_at_ms = next(iter(self._read_at_ms.items()))
+            if self._elapsed_ms - read_at_ms < READING_LIFE_MS:
+                return
+            del self._read_at_ms[peer], self.skews[peer]
+            self.far.pop(peer, None)
+
+    def _judge(self) -> None:
+        """Derive the public flags; see rules 1 and 2."""
+        size_ms = self._jump.size_ms
+        self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
+        self.has_stepped = self.has_stepped and bool(self.jump_ms)
+        against = len(self.opponents) if self.far else 0
+        backing = len(self.skews) - against
+        if backing and against <= backing and self._agreed_at_ms is None:
+            self._agreed_at_ms = self._elapsed_ms
+        stayed_put = self._agreed_at_ms is not None and not self.jump_ms
+        was_wrong, self.is_wrong = self.is_wrong, against > backing + stayed_put
+        self.is_suspect = self.is_wrong or self.jump_ms < 0
+        if self.is_wrong != was_wrong:
+            self.on_change()

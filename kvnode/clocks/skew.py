@@ -1,0 +1,74 @@
+"""Estimates the clock skew between this process and its peers, and defines the clock probe.
+
+A probe is a SUMMARY request whose summary is ``PROBE``. Every release responds to SUMMARY with its
+wall clock. A release that knows the probe appends its unconfirmed jump (``kvnode.clocks.jumps``).
+A new operation would not do, because older nodes close the connection when they receive one.
+
+Source: Marzullo and Owicki, "Maintaining the Time in a Distributed System", PODC 1983.
+"""
+
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvnode.topology.ids import NodeId
+
+#: Real summaries have 8 bytes.
+PROBE: Final = b"clock"
+#: The error of a reading, because clocks are read in whole milliseconds, rounded down.
+_READING_MS: Final = 1
+
+
+class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
+    summary: bytes
+    wall_ms: int
+    #: The peer's unconfirmed jump. None: the peer can't vouch for its clock. UNSET: the peer runs a
+    #: release that does not track jumps.
+    jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class Skew(NamedTuple):
+    """By how much a peer's clock is ahead of this node's, as bounds; negative if it is behind."""
+
+    low_ms: int
+    high_ms: int
+
+    @property
+    def ahead_s(self) -> float:
+        return (self.low_ms + self.high_ms) / 2000
+
+    @property
+    def error_s(self) -> float:
+        """How far the true difference may be from ``ahead_s``."""
+        return (self.high_ms - self.low_ms) / 2000
+
+    @property
+    def least_s(self) -> float:
+        return max(self.low_ms, -self.high_ms, 0) / 1000
+
+
+class ClockSkews(dict[NodeId, Skew]):
+    """Bounds on how far peers' clocks are from this node's.
+
+    1. The peer's clock was read after the request left and before the response arrived. So it is
+       ahead of this node's clock by something between (theirs - received) and (theirs - sent). A
+       slow exchange gives wide bounds, but never a false alarm.
+    2. The bounds of several exchanges are intersected, so the quickest exchanges matter most. When
+       new bounds contradict the earlier ones, a clock was set or has drifted, and the earlier ones
+       are dropped.
+    """
+
+    def observe(self, peer: NodeId, sent_ms: int, received_ms: int, theirs_ms: int) -> None:
+        """Record one exchange: this node's clock before and after, and the peer's in between."""
+        if received_ms < sent_ms:
+            # This node's own clock was set meanwhile.
+            return
+        seen = Skew(theirs_ms - received_ms - _READING_MS, theirs_ms - sent_ms + _READING_MS)
+        held = self.get(peer, seen)
+        low_ms, high_ms = max(seen.low_ms, held.low_ms), min(seen.high_ms, held.high_ms)
+        self[peer] = Skew(low_ms, high_ms) if low_ms <= high_ms else seen
+
+    def shift(self, step_ms: int) -> None:
+        """Adjust all bounds after this node's own clock has stepped forward by ``step_ms``."""
+        for peer, skew in self.items():
+            self[peer] = Skew(skew.low_ms - step_ms, skew.high_ms - step_ms)

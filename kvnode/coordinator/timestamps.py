@@ -1,0 +1,54 @@
+"""Vets a client's request while this node's clock is suspect (``kvnode.clocks.guard``).
+
+Rules
+-----
+1. A node whose clock is wrong coordinates no writes, and serves only reads that need no clock.
+2. After all clocks have jumped back, nobody knows which time is right, and a write must survive
+   both outcomes. A tombstone is dated by the later time. A document with a TTL is rejected, because
+   it would expire early if the clocks return. So is a document that seems older than a purge,
+   because its replicas would quarantine it.
+"""
+
+from kvnode.clocks.guard import ClockGuard
+from kvnode.codec import DELETED, EXPIRING, encode, lifetime_of
+from kvnode.errors import ClockWrong, Unavailable
+from kvnode.record import NEVER_MS, Record, Tombstone
+from kvnode.store import EncodedRecords, Fetched, ReadOptions
+
+
+def wrong_clock(guard: ClockGuard) -> ClockWrong:
+    why = guard.trouble or "its clock was wrong a moment ago"
+    return ClockWrong(f"this server is out of service because {why}: use another one")
+
+
+def timeless(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetched:
+    """Return the result of a read in one region if it holds at any time. Raises ClockWrong."""
+    record, seen = fetched.record, options.seen
+    if record is None or options.each_region or not (seen is None or seen.is_in(record)):
+        raise wrong_clock(guard)
+    if record.tombstone is None and record.create and record.create.expires_at_ms != NEVER_MS:
+        raise wrong_clock(guard)
+    return fetched
+
+
+def vetted(records: EncodedRecords, guard: ClockGuard, late_before_ms: int) -> EncodedRecords:
+    """Return the records to write in place of a client's. Raises Unavailable.
+
+    Args:
+        late_before_ms: Replicas may quarantine a new document that is not newer than this.
+    """
+    if guard.is_wrong:
+        raise wrong_clock(guard)
+    now_ms, flat = guard.latest_ms(), list(records.flat)
+    for at, document_id in enumerate(records.ids):
+        lifetime = lifetime_of(flat[2 * at + 1])
+        if lifetime.family is DELETED:
+            retention_ms = lifetime.ends_at_ms - lifetime.deleted_at_ms
+            tombstone = Tombstone(now_ms, now_ms + retention_ms)
+            flat[2 * at + 1] = encode(document_id, Record(tombstone=tombstone))
+        elif lifetime.family is EXPIRING or lifetime.created_at_ms <= late_before_ms:
+            raise Unavailable(
+                f"the clocks have jumped back by {-guard.jump_ms // 1000:,} s, so this document "
+                "could be lost: correct them, or run `stele clocks --confirm` if they are right"
+            )
+    return EncodedRecords(flat)

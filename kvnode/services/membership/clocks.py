@@ -1,0 +1,154 @@
+"""``ClockWatch`` keeps this node's ``ClockGuard`` informed, and repairs what a wrong clock left.
+
+Rules
+-----
+1. Gossip and watermarks supply readings all the time. Probes are sent only when a decision is
+   near: to a peer that connects, while clocks disagree, and while a jump awaits confirmation.
+2. A peer is probed before the check-in on the same connection. So a node that starts with a wrong
+   clock knows it before it has a lease.
+3. The guard's checkpoint is stored regularly, so that a restart does not confirm a jump.
+4. Purge marks and watermarks only grow, so a clock that was ahead leaves them in the future. They
+   are moved back as soon as peers agree that their time has not come.
+"""
+
+from collections.abc import Iterable
+from functools import partial
+from itertools import islice
+from math import inf
+from typing import Final
+
+import msgspec
+
+from kvnode.clocks.skew import PROBE, ProbeReply
+from kvnode.errors import Refused
+from kvnode.replica.watermarks import Watermarks
+from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.operations import Op
+from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.topology.ids import NodeId
+from kvnode.views.nodes import ClockView
+
+#: The most peers that are probed in one interval, except when the clock has just become wrong.
+_PROBES_MAX: Final = 16
+_CHECKPOINT_MIN_S: Final = 5.0
+_CHECKPOINT_MAX_S: Final = 60.0
+
+
+class ClockWatch(NodePart):
+    name = "clocks"
+    interval_s = 0.5
+
+    def __init__(self, context: ServiceContext, watermarks: Watermarks) -> None:
+        super().__init__(context)
+        self._guard = context.replica.clock_guard
+        self._guard.on_change = self._on_change
+        self._watermarks = watermarks
+        sweep_s = self._settings.lifecycle.sweep_interval_s
+        self._checkpoint_s = min(max(sweep_s, _CHECKPOINT_MIN_S), _CHECKPOINT_MAX_S)
+        self._stored_s = -inf
+        #: The peers and the jump that the log last reported.
+        self._diverged: dict[NodeId, None] = {}
+        self._logged_jump = False
+
+    async def run_once(self) -> Work:
+        guard = self._guard
+        if len(self._rings.region_of) == 1:
+            guard.stand_alone()
+        guard.check()
+        if guard.is_wrong:
+            self._probe(islice(self._linked(guard.opponents), _PROBES_MAX))
+        elif guard.wants_voucher:
+            self._probe(islice(self._linked(guard.by_age()), 1))
+        self._log_jump()
+        if self._clock.monotonic_s() >= self._stored_s + self._checkpoint_s:
+            self._store_checkpoint()
+        if guard.is_reliable:
+            self._repair()
+        return Work.IDLE
+
+    def peer_connected(self, peer: NodeId) -> None:
+        self._probe([peer])
+
+    def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
+        """Record a peer's wall clock, from a request that left at ``sent_ms`` on this node's."""
+        self._guard.observe(peer, sent_ms, theirs_ms)
+        self._log_skew(peer)
+
+    def view(self) -> ClockView:
+        guard = self._guard
+        guard.check()
+        wait_s = guard.confirmed_in_s if guard.jump_ms else 0.0
+        return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.trouble)
+
+    async def confirm(self) -> ClockView:
+        """Confirm the wall time for an operator, and return the earlier state. Raises Refused."""
+        before = self.view()
+        if before.trouble:
+            raise Refused(f"{self._node}: {before.trouble}; correct it first")
+        self._guard.confirm()
+        self._store_checkpoint()
+        await self._replica.durable()
+        if before.jump_s:
+            self._log.warning("clock.confirmed", jump_s=before.jump_s)
+        return before
+
+    def _linked(self, peers: Iterable[NodeId]) -> Iterable[NodeId]:
+        return filter(self._transport.linked, peers)
+
+    def _probe(self, peers: Iterable[NodeId]) -> None:
+        for peer in list(peers):
+            replied = partial(self._on_reply, peer, self._clock.wall_ms())
+            self._transport.request(peer, Op.SUMMARY, self._deadline_s(), [PROBE], 16, replied)
+
+    def _on_reply(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
+        if isinstance(outcome, Lost):
+            return
+        try:
+            reply = msgspec.convert(outcome, ProbeReply)
+        except msgspec.ValidationError as error:
+            self._log.warning("gossip.refused", peer=peer, reason=str(error))
+            return
+        self._guard.observe_probe(peer, sent_ms, reply)
+        self._log_skew(peer)
+
+    def _on_change(self) -> None:
+        if self._guard.is_wrong:
+            self._log.error("clock.distrusted", reason=self._guard.trouble)
+            # The peers may have jumped as well, and then this node need not stop serving.
+            self._probe(self._linked(self._guard.opponents))
+        else:
+            self._log.info("clock.trusted")
+
+    def _log_skew(self, peer: NodeId) -> None:
+        skew = self._guard.far.get(peer)
+        if skew is None and peer in self._diverged:
+            del self._diverged[peer]
+            self._log.info("clock.converged", peer=peer)
+        elif skew is not None and peer not in self._diverged:
+            ahead_s, error_s = round(skew.ahead_s, 3), round(skew.error_s, 3)
+            self._log.warning("clock.diverged", peer=peer, ahead_s=ahead_s, error_s=error_s)
+            if not self._diverged:
+                # Gossip would take many rounds to show on which side the majority is.
+                self._probe(islice(self._linked(self._guard.by_age()), _PROBES_MAX))
+            self._diverged[peer] = None
+
+    def _log_jump(self) -> None:
+        guard = self._guard
+        if guard.has_stepped and not self._logged_jump:
+            self._log.warning("clock.jumped", jump_s=guard.jump_ms / 1000)
+        elif self._logged_jump and not guard.has_stepped:
+            self._log.info("clock.settled")
+        self._logged_jump = guard.has_stepped
+
+    def _store_checkpoint(self) -> None:
+        if self._replica.store_clock_checkpoint():
+            self._stored_s = self._clock.monotonic_s()
+
+    def _repair(self) -> None:
+        """Move back what a clock that was ahead has left in the future; see rule 4."""
+        if partitions := self._replica.repair_purge_marks():
+            self._log.warning("purge.rewound", partitions=partitions)
+        # Two clocks that are both accepted may be twice the tolerance apart.
+        limit_ms = self._guard.wall_ms() + 2 * self._guard.tolerance_ms
+        self._replica.outbox.rewind(limit_ms)
+        self._watermarks.rewind(limit_ms)

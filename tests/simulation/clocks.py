@@ -1,0 +1,114 @@
+"""Wall clocks that are wrong by seconds to years, and the promises that must hold all the same.
+
+Rules
+-----
+1. A fault moves the clocks of one machine, of most, or of all, and then moves them back. It ends
+   before monotonic time would confirm it.
+2. Disks are judged by true time: a record must not be removed before it has really expired (I5),
+   and a tombstone not before its own deadline (I30).
+3. A machine whose clock is wrong may misjudge expiry only until it knows that (I31).
+4. A document that was acknowledged must live for its whole TTL (I32).
+"""
+
+import asyncio
+from math import inf
+
+from docservice.documents import Created, DocumentDeleted, Found
+from kvnode.record import NEVER_MS
+from tests.simulation.checker.checks import Violation
+from tests.simulation.checker.history import Kind, NoAnswer
+from tests.simulation.invariants import BOUNDS
+from tests.simulation.plan import Trouble
+from tests.simulation.ports import START_MS
+
+HOUR_S = 3_600.0
+YEAR_S = 365 * 24 * HOUR_S
+#: The retention, and so the confirmation period, of clusters with these faults.
+RETENTION_S = 20.0
+#: Every clock is checked, and its peers are probed, within this time.
+NOTICED_S = 2.5
+_SIZES_S = (40.0, 5 * HOUR_S, YEAR_S)
+_QUIET_S = (2.0, 5.0)
+_LASTS_S = (1.0, 6.0)
+#: The clocks of one fault move within this time of each other.
+_STAGGER_S = (0.0, 0.0, 0.4)
+
+
+class ClockFaults(Trouble):
+    stream, line = "clocks", "t"
+
+    def __init__(self, cluster, plan):
+        super().__init__(cluster, plan)
+        #: (machine, from, until) for each time that a clock was wrong.
+        self._spans = []
+        cluster.watch.judge_by_true_time()
+
+    async def run(self):
+        chance, machines = self._chance, list(self._cluster.machines)
+        while not self._stopped:
+            await asyncio.sleep(chance.uniform(*_QUIET_S))
+            count = chance.choice([1, len(machines) // 2 + 1, len(machines)])
+            names = chance.sample(machines, count)
+            seconds = chance.choice(_SIZES_S) * chance.choice([1, -1])
+            lasts_s, stagger_s = chance.uniform(*_LASTS_S), chance.choice(_STAGGER_S)
+            starts_s = [chance.uniform(0, stagger_s) for _ in names]
+            what = f"{count} clocks jump {seconds:+.0f} s"
+            if self._line.admits(what, self._cluster.now_s()):
+                each = zip(names, starts_s, strict=True)
+                await asyncio.gather(*(self._move(*one, seconds, lasts_s) for one in each))
+            else:
+                await asyncio.sleep(max(starts_s) + lasts_s)
+
+    async def _move(self, name, after_s, seconds, lasts_s):
+        cluster = self._cluster
+        await asyncio.sleep(after_s)
+        from_s = cluster.now_s()
+        jump(cluster, seconds, name)
+        await asyncio.sleep(lasts_s)
+        jump(cluster, -seconds, name)
+        self._spans.append((name, from_s, cluster.now_s()))
+
+    def judge(self):
+        """Apply rules 3 and 4. To be called when clients have stopped, before any other check."""
+        deletes = [op for op in self._cluster.history if op.kind is Kind.DELETE]
+        deleted_s = {op.document_id: op.invoked_s for op in reversed(deletes)}
+        for op in self._cluster.history:
+            if isinstance(op.answer, Created) and op.ttl_s is not None:
+                due_ms = START_MS + 1000 * (op.invoked_s + op.ttl_s - BOUNDS.clock_error_s)
+                if op.answer.create.expires_at_ms < due_ms:
+                    self._violated("I32", "expires early", op)
+            if op.kind is Kind.READ and self._is_misjudged(op):
+                if self._knew(op) and op.answered_s < deleted_s.get(op.document_id, inf):
+                    self._violated("I31", "decided by a clock that is known to be wrong", op)
+                # The other checks would hold the response against true time.
+                op.answer, op.disturbed = NoAnswer("its clock was wrong"), True
+
+    def _is_misjudged(self, op):
+        """Whether a wrong clock may have decided on the expiry of the document of a read."""
+        if not isinstance(op.answer, Found | DocumentDeleted):
+            return False
+        create = op.answer.create
+        is_wrong = any(
+            name == op.via and from_s <= op.answered_s and op.invoked_s <= until_s
+            for name, from_s, until_s in self._spans
+        )
+        return is_wrong and create is not None and create.expires_at_ms != NEVER_MS
+
+    def _knew(self, op):
+        """Whether the machine distrusted its clock for the whole time of a request."""
+        machine = self._cluster.machines[op.via]
+        log = [one for one in machine.log if one.event in ("clock.distrusted", "clock.trusted")]
+        last = next((one for one in reversed(log) if one.at_s <= op.answered_s), None)
+        started_s = max(at_s for at_s in machine.starts_s if at_s <= op.answered_s)
+        return last and last.event == "clock.distrusted" and started_s <= last.at_s < op.invoked_s
+
+    def _violated(self, invariant, what, op):
+        violation = Violation(invariant, f"{what}: {op}", op.document_id)
+        self._cluster.watch.violations.append(violation)
+
+
+def jump(cluster, seconds, *names):
+    """Move the wall clocks of some machines, or of all."""
+    for name in names or cluster.machines:
+        cluster.note(f"the wall clock of {name} jumps {seconds:+.0f} s")
+        cluster.machines[name].clock.jump(seconds)

@@ -1,0 +1,386 @@
+"""Wrong clocks lose no write, undo no delete, and remove nothing early."""
+
+import asyncio
+from functools import partial
+
+import msgspec
+import pytest
+
+from docservice.documents import DocumentDeleted
+from kvnode.admin.health import findings
+from kvnode.clocks.guard import SETTLE_MS
+from kvnode.clocks.skew import PROBE
+from kvnode.errors import ClockWrong, StoreError, Unavailable, WriteTimeout
+from kvnode.record import Record, Tombstone
+from kvnode.replica.lifecycle import PurgeState
+from kvnode.services.membership.gossip import Gossip
+from kvnode.store import WriteOptions, stored_in
+from kvnode.topology.ids import uuid7
+from kvnode.topology.settings import HintSettings, RegionSettings
+from tests.simulation.clocks import HOUR_S, NOTICED_S, YEAR_S, jump
+from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.convergence import level, unready_reasons
+from tests.simulation.run import simulated
+from tests.simulation.test_lifecycle import RETENTION_S, ending, holders, purged
+
+BOTH_WAYS = pytest.mark.parametrize(
+    "seconds", [5 * HOUR_S, pytest.param(-5 * HOUR_S, marks=pytest.mark.long)]
+)
+
+
+def brief(nodes=3, **changes):
+    """A cluster of one partition, in which months last seconds."""
+    settings = ending(nodes, partitions=1, hints=HintSettings(window_s=2.0))
+    return msgspec.structs.replace(settings, **changes)
+
+
+def two_regions():
+    apart = settings_of(3, regions="ab", between=RegionSettings(ship_interval_s=0.2))
+    return brief(node=apart.node, regions=apart.regions)
+
+
+def guard_of(cluster, name):
+    return cluster.nodes[name].serving.replica.clock_guard
+
+
+def unready(cluster):
+    return [one.name for one in cluster.alive() if unready_reasons(one.serving)]
+
+
+def codes(cluster, name):
+    return [one.code for found in findings(cluster.nodes[name].serving).values() for one in found]
+
+
+async def settled(cluster):
+    """Wait until every node has stored its first checkpoint, and judge disks by true time."""
+    cluster.watch.judge_by_true_time()
+    await asyncio.sleep(SETTLE_MS / 1000 + 1.0)
+
+
+async def purge_once(cluster):
+    created = await cluster.create("a1", "purged before", write=3)
+    await cluster.delete("a1", created.document_id, write=3)
+    await purged(cluster, created.document_id)
+
+
+async def attempt(request):
+    """The result of a request; None if it failed."""
+    try:
+        return await request
+    except StoreError:
+        return None
+
+
+async def is_deleted(cluster, document_id):
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a1", document_id, read=3)
+
+
+# One clock is wrong -----------------------------------------------------------------------------
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("name", ["a2", DOCS])
+@simulated(brief())
+async def test_a_server_with_a_wrong_clock_steps_aside_until_it_is_corrected(
+    cluster, name, seconds
+):
+    await settled(cluster)
+    expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
+    jump(cluster, seconds, name)
+    await asyncio.sleep(NOTICED_S)
+    assert unready(cluster) == [name] * (name != DOCS)
+    for request in (
+        partial(cluster.create, name, "rejected", ttl_s=60),
+        partial(cluster.create, name, "rejected too", key="key"),
+        partial(cluster.delete, name, expiring.document_id),
+    ):
+        with pytest.raises(ClockWrong, match=r"its clock is 1[78],\d\d\d s (ahead of|behind)"):
+            await request()
+    # It is still a replica, and however long this lasts, it removes nothing.
+    await cluster.create("a1", "on all three", ttl_s=3600, write=3, sloppy=False)
+    await asyncio.sleep(RETENTION_S + 3.0)
+    assert holders(cluster, expiring.document_id) == ["a1", "a2", "a3"]
+    jump(cluster, -seconds, name)
+    await asyncio.sleep(NOTICED_S)
+    assert unready(cluster) == []
+    await cluster.create(name, "accepted", ttl_s=60, write=3)
+    await cluster.read(name, expiring.document_id)
+
+
+@pytest.mark.parametrize("kind", ["delete", "create", "expiring create"])
+@simulated(brief(4))
+async def test_a_write_in_the_instant_of_a_jump_back_is_not_lost(cluster, kind):
+    """The node's next regular look at its clock comes too late for this write."""
+    await purge_once(cluster)
+    for name in cluster.nodes:
+        target = await cluster.create("a1", f"to be deleted via {name}", write=3)
+        jump(cluster, -YEAR_S, name)
+        if kind == "delete":
+            done = await attempt(cluster.delete(name, target.document_id, write=3))
+        else:
+            ttl_s = 3600 if kind == "expiring create" else None
+            done = await attempt(cluster.create(name, f"via {name}", ttl_s=ttl_s))
+        jump(cluster, YEAR_S, name)
+        await asyncio.sleep(NOTICED_S)
+        if done and kind == "delete":
+            await is_deleted(cluster, target.document_id)
+        elif done:
+            await cluster.read("a1", done.document_id, read=3)
+
+
+@simulated(brief(4))
+async def test_a_write_that_its_owners_disregard_is_not_acknowledged(cluster):
+    """Such records come from a document service of an older release whose clock is behind."""
+    await purge_once(cluster)
+    target = await cluster.create("a1", "not deleted", write=3)
+    machine, old_ms = cluster.nodes["a1"], target.create.created_at_ms - 10**10
+    old = Record(msgspec.structs.replace(target.create, created_at_ms=old_ms))
+    tombstone = Record(tombstone=Tombstone(old_ms, old_ms + 1000))
+
+    async def write(document_id, record):
+        deadline_s, options = machine.clock.monotonic_s() + 2.0, WriteOptions(1, sloppy=True)
+        coordinator = machine.serving.coordinator
+        stored_in(await coordinator.write([(document_id, record)], options, deadline_s))
+
+    for pair in ((uuid7(old_ms, bytes(10)), old), (target.document_id, tombstone)):
+        with pytest.raises(WriteTimeout):
+            await cluster.loop.spawn(machine.process, write(*pair))
+
+
+@BOTH_WAYS
+@pytest.mark.parametrize("wiped", [False, True])
+@simulated(brief())
+async def test_a_node_that_starts_with_a_wrong_clock_is_never_ready(cluster, seconds, wiped):
+    await settled(cluster)
+    expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
+    await cluster.lose("a2")
+    if wiped:
+        cluster.wipe("a2")
+    jump(cluster, seconds, "a2")
+    cluster.nodes["a2"].start()
+    for _ in range(150):
+        await asyncio.sleep(0.02)
+        assert cluster.nodes["a2"].node is None or "a2" in unready(cluster)
+    await level(cluster)
+    assert holders(cluster, expiring.document_id) == ["a1", "a2", "a3"]
+    jump(cluster, -seconds, "a2")
+    await asyncio.sleep(NOTICED_S)
+    assert (unready(cluster), codes(cluster, "a2")) == ([], [])
+
+
+@BOTH_WAYS
+@simulated(two_regions())
+async def test_when_the_clocks_of_one_of_two_regions_jump_the_other_carries_on(cluster, seconds):
+    await settled(cluster)
+    jump(cluster, seconds, *cluster.region("b"))
+    await asyncio.sleep(NOTICED_S)
+    assert unready(cluster) == cluster.region("b")
+
+
+# All clocks jump --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@simulated(brief())
+async def test_a_leap_of_all_clocks_removes_nothing(cluster, restarts):
+    await settled(cluster)
+    expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
+    deleted = await cluster.create("a1", "deleted", write=3)
+    await cluster.delete("a1", deleted.document_id, write=3)
+    jump(cluster, YEAR_S)
+    if restarts:
+        cluster.kill(*cluster.nodes)
+        await cluster.restart(*cluster.nodes)
+    await asyncio.sleep(6.0)
+    assert unready(cluster) == []
+    assert codes(cluster, "a1") == ["downtime" if restarts else "clock-ahead"]
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    assert (unready(cluster), codes(cluster, "a1")) == ([], [])
+    await cluster.read("a2", expiring.document_id, read=3)
+    await is_deleted(cluster, deleted.document_id)
+    assert cluster.nodes["a1"].serving.replica.purges() == []
+
+
+@simulated(brief())
+async def test_a_new_disk_learns_from_its_peers_that_the_time_is_unconfirmed(cluster):
+    await settled(cluster)
+    expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
+    jump(cluster, YEAR_S)
+    cluster.wipe("a3")
+    await cluster.restart("a3")
+    await asyncio.sleep(8.0)
+    assert holders(cluster, expiring.document_id) == ["a1", "a2", "a3"]
+
+
+@pytest.mark.parametrize("operator", [False, True])
+@simulated(brief())
+async def test_a_cluster_that_was_off_for_a_month_catches_up(cluster, operator):
+    """It serves at once. Removal waits for monotonic time, or for a confirmation on any node."""
+    await asyncio.sleep(SETTLE_MS / 1000)
+    expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
+    cluster.kill(*cluster.nodes)
+    jump(cluster, 30 * 24 * HOUR_S)
+    await cluster.restart(*cluster.nodes)
+    await asyncio.sleep(NOTICED_S)
+    assert unready(cluster) == []
+    await cluster.create("a1", "new", ttl_s=3600, write=3)
+    assert holders(cluster, expiring.document_id)
+    if operator:
+        node = cluster.nodes["a2"]
+        assert (await cluster.loop.spawn(node.process, node.serving.clocks.confirm())).jump_s > 1e6
+    within_s = 4.0 if operator else RETENTION_S + 2.0
+    await cluster.until_none(lambda: holders(cluster, expiring.document_id), within_s)
+
+
+@simulated(brief())
+async def test_a_node_that_restarts_among_running_peers_does_not_wait(cluster):
+    await settled(cluster)
+    await cluster.lose("a2")
+    await asyncio.sleep(15.0)
+    await cluster.restart("a2")
+    assert guard_of(cluster, "a2").jump_ms == 0
+
+
+@simulated(brief())
+async def test_after_all_clocks_jump_back_only_writes_that_will_last_are_accepted(cluster):
+    await purge_once(cluster)
+    target = await cluster.create("a1", "to be deleted", write=3)
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    assert (unready(cluster), codes(cluster, "a1")) == ([], ["clock-back"])
+    for via in ("a1", DOCS):
+        for ttl_s in (None, 3600):
+            with pytest.raises(Unavailable, match="jumped back"):
+                await cluster.create(via, f"via {via} for {ttl_s}", ttl_s=ttl_s)
+    await cluster.delete("a2", target.document_id, write=3)
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(RETENTION_S / 2)
+    await is_deleted(cluster, target.document_id)
+    assert cluster.nodes["a1"].stored(target.document_id).tombstone.deleted_at_ms > (
+        target.create.created_at_ms - 5000
+    )
+
+
+@simulated(brief())
+async def test_a_leap_does_not_expire_revocations(cluster):
+    await settled(cluster)
+    node = cluster.nodes["a1"].serving
+    node.access.revoke("stolen", node.access_news.now_s, 0)
+    jump(cluster, 100 * YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    node.access.forget(node.access_news.now_s)
+    assert "stolen" in node.access.revoked
+
+
+# What a wrong clock leaves behind ---------------------------------------------------------------
+
+
+def mark_ahead(cluster, newest_deleted_ms):
+    """Leave the purge marks that a leap of a year left in releases without a clock guard."""
+    for machine in cluster.alive():
+        replica = machine.serving.replica
+        bucket = int(machine.clock.wall_ms() + 1000 * YEAR_S) // replica.lifecycle.bucket_ms
+        replica.set_purge_state(0, PurgeState(bucket, bucket, newest_deleted_ms))
+
+
+@pytest.mark.parametrize("deleted_ago_s", [60.0, -YEAR_S / 2])
+@simulated(brief())
+async def test_purge_marks_in_the_future_are_repaired(cluster, deleted_ago_s):
+    await settled(cluster)
+    created = await cluster.create("a1", "deleted while a3 is down", write=3)
+    mark_ahead(cluster, int(created.create.created_at_ms - 1000 * deleted_ago_s))
+    await asyncio.sleep(0.02)
+    await cluster.lose("a3")
+    await cluster.delete("a1", created.document_id, write=2, sloppy=False)
+    await asyncio.sleep(8.0)
+    await cluster.restart("a3")
+    await level(cluster)
+    await is_deleted(cluster, created.document_id)
+    assert not any(one.events("node.fenced") for one in cluster.alive())
+    new = await cluster.create("a3", "not taken for a stale copy", write=3, sloppy=False)
+    await purged(cluster, created.document_id)
+    await cluster.read("a2", new.document_id, read=3)
+
+
+@simulated(brief())
+async def test_a_tombstone_outlasts_a_purge_mark_beyond_its_deadline(cluster):
+    """As before the mark is repaired, or while older nodes keep it in the future."""
+    await settled(cluster)
+    created = await cluster.create("a1", "deleted", write=3)
+    for machine in cluster.alive():
+        machine.serving.replica.repair_purge_marks = lambda: 0
+    mark_ahead(cluster, 0)
+    unknown = uuid7(created.create.created_at_ms, bytes(10))
+    for document_id in (created.document_id, unknown):
+        await cluster.delete("a1", document_id, write=3)
+    await asyncio.sleep(5.0)
+    assert holders(cluster, created.document_id) == holders(cluster, unknown) == ["a1", "a2", "a3"]
+
+
+@simulated(brief(hints=HintSettings(total_bytes_max=0)))
+async def test_a_document_that_was_dated_ahead_stays_deleted(cluster):
+    """It is newer than every purged deletion, and yet it may be one of them."""
+    await settled(cluster)
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    created = await cluster.create("a1", "from the future", write=3)
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    await cluster.lose("a3")
+    await cluster.delete("a1", created.document_id, write=2)
+    await cluster.until(lambda: holders(cluster, created.document_id) == ["a3"], 60.0, "no purge")
+    await cluster.restart("a3")
+    await cluster.until_none(lambda: unready(cluster), 20.0)
+    await asyncio.sleep(5.0)
+    assert holders(cluster, created.document_id) == []
+
+
+@simulated(two_regions())
+async def test_watermarks_return_from_the_future(cluster):
+    await settled(cluster)
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    cluster.cut_off("b")
+    await asyncio.sleep(5.0)
+    created = await cluster.create("a1", "not in region b yet")
+    with pytest.raises(Unavailable):
+        await cluster.read("b1", created.document_id)
+    assert cluster.nodes["a1"].serving.replica.outbox.watermark_ms("b") <= (
+        created.create.created_at_ms + 1000
+    )
+
+
+@simulated(brief())
+async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
+    future = uuid7((1 << 48) - 1, bytes(10))
+    await cluster.lose("a3")
+    await cluster.delete("a1", future, write=2)
+    cluster.kill("a1")
+    await cluster.restart("a1", "a3")
+    await asyncio.sleep(NOTICED_S)
+    presence = cluster.nodes["a1"].serving.replica.records._presence
+    assert presence.surely_absent(uuid7(cluster.nodes["a1"].clock.wall_ms(), b"\x55" * 10))
+    await is_deleted(cluster, future)
+
+
+@simulated(brief())
+async def test_peers_of_an_older_release_are_compared_but_vouch_for_no_leap(cluster, monkeypatch):
+    await settled(cluster)
+
+    def as_before(self, connection, request_id, timeout_s, fields):
+        compare(self, connection, request_id, timeout_s, [fields[0].replace(PROBE, b"")])
+
+    compare = Gossip._compare
+    monkeypatch.setattr(Gossip, "_compare", as_before)
+    cluster.kill("a2", "a3")
+    await cluster.restart("a2", "a3")
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    assert (unready(cluster), codes(cluster, "a1")) == ([], ["clock-ahead"])
+    jump(cluster, -YEAR_S, "a2", "a3")
+    await asyncio.sleep(NOTICED_S)
+    assert unready(cluster) == ["a1"]

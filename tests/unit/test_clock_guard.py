@@ -1,0 +1,171 @@
+"""Confirmed time never runs ahead of true time, and a clock is wrong when its peers outvote it."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvnode.clocks.guard import CONFIRMATION_S, READING_LIFE_MS, SETTLE_MS, ClockGuard
+from kvnode.clocks.skew import ProbeReply
+from kvnode.topology.settings import LifecycleSettings
+
+HOUR_MS = 3_600_000
+TOLERANCE_MS = 5_000
+START_MS = 10**12
+
+
+class Machine:
+    """A clock that the test moves, and its guard."""
+
+    def __init__(self, **settings):
+        self.true_ms, self.ahead_ms = START_MS, 0
+        self._settings = LifecycleSettings(**settings)
+        self.guard = ClockGuard(self, self._settings)
+        self.guard.confirm()
+
+    def wall_ms(self):
+        return self.true_ms + self.ahead_ms
+
+    def elapsed_s(self):
+        return (self.true_ms - START_MS) / 1000
+
+    def run(self, for_ms, tick_ms=1000):
+        for _ in range(for_ms // tick_ms):
+            self.true_ms += tick_ms
+            self.guard.check()
+
+    def restart(self, down_ms=0, *, wiped=False):
+        checkpoint = self.guard.checkpoint()
+        self.true_ms += down_ms
+        self.guard = ClockGuard(self, self._settings)
+        if not wiped:
+            self.guard.restore(checkpoint)
+
+    def hear(self, *peers_ahead_ms):
+        for number, ahead_ms in enumerate(peers_ahead_ms):
+            self.guard.observe(f"a{number}", self.wall_ms(), self.true_ms + ahead_ms)
+
+    def probe(self, *jump_ms, ahead_ms=0):
+        reply = ProbeReply(b"", self.wall_ms() + ahead_ms, *jump_ms)
+        self.guard.observe_probe("a0", self.wall_ms(), reply)
+
+
+_wrong_ms = st.integers(60_000, 10**11) | st.integers(-(10**11), -60_000)
+
+
+@given(st.lists(st.tuples(_wrong_ms, st.integers(0, 59), st.booleans()), max_size=5))
+def test_no_passing_jump_is_confirmed_even_across_restarts(faults):
+    machine = Machine()
+    for ahead_ms, lasts_s, restarts in faults:
+        machine.ahead_ms = ahead_ms
+        if restarts:
+            machine.restart()
+        machine.run(1000 * lasts_s)
+        assert machine.guard.confirmed_ms() <= machine.true_ms <= machine.guard.latest_ms()
+        machine.ahead_ms = 0
+        machine.run(1000)
+        assert machine.guard.confirmed_ms() == machine.true_ms
+        assert not machine.guard.is_suspect
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, CONFIRMATION_S)])
+def test_a_jump_is_confirmed_after_its_size_or_a_day(sign, size_ms, wait_s):
+    machine = Machine()
+    machine.ahead_ms = sign * size_ms
+    machine.guard.check()
+    assert machine.guard.confirmed_in_s == wait_s
+    machine.run(int(1000 * wait_s) - 2000, 2000)
+    assert machine.guard.jump_ms == sign * size_ms
+    machine.restart()
+    machine.run(2000)
+    assert machine.guard.jump_ms == 0
+
+
+def test_a_second_jump_does_not_profit_from_the_wait_of_the_first():
+    machine = Machine()
+    machine.ahead_ms = 20_000
+    machine.run(19_000)
+    machine.ahead_ms += HOUR_MS
+    machine.run(10_000)
+    assert machine.guard.jump_ms == HOUR_MS
+
+
+def test_a_pause_confirms_no_jump():
+    machine = Machine()
+    machine.ahead_ms = HOUR_MS
+    machine.run(1000)
+    machine.run(2 * HOUR_MS, 2 * HOUR_MS)
+    assert machine.guard.jump_ms == HOUR_MS
+
+
+def test_drift_is_absorbed():
+    machine = Machine()
+    for _ in range(2000):
+        machine.ahead_ms += 10
+        machine.run(1000)
+        assert machine.guard.jump_ms == 0
+
+
+@pytest.mark.parametrize(
+    ("peers_ahead_ms", "is_wrong"),
+    [
+        ([], False),
+        ([TOLERANCE_MS, TOLERANCE_MS], False),
+        ([TOLERANCE_MS + 5, -TOLERANCE_MS - 5], True),
+        ([0, HOUR_MS], False),
+        # An even split, in which this clock stayed put; and one in which it never had support.
+        ([0, HOUR_MS, HOUR_MS], False),
+        ([HOUR_MS], True),
+        ([0, HOUR_MS, HOUR_MS, HOUR_MS], True),
+    ],
+)
+def test_a_clock_is_wrong_when_most_peers_disagree(peers_ahead_ms, is_wrong):
+    machine = Machine()
+    machine.hear(*peers_ahead_ms)
+    assert (machine.guard.is_wrong, bool(machine.guard.trouble)) == (is_wrong, is_wrong)
+    assert machine.guard.confirmed_ms() == (0 if is_wrong else machine.true_ms)
+
+
+def test_a_node_that_jumps_alone_knows_without_a_message_and_never_confirms_it():
+    machine = Machine()
+    machine.hear(0, 0)
+    machine.ahead_ms = 20_000
+    assert machine.guard.confirmed_ms() == 0
+    assert machine.guard.trouble == "its clock is 20 s ahead of those of most peers"
+    machine.run(READING_LIFE_MS - 1000)
+    assert (machine.guard.is_wrong, machine.guard.jump_ms) == (True, 20_000)
+    machine.run(1000)
+    assert not machine.guard.is_wrong, "peers that are gone have no vote"
+
+
+def test_a_tiny_skew_setting_takes_no_node_out_of_service():
+    machine = Machine(clock_skew_max_s=0)
+    machine.hear(500, 500)
+    assert (len(machine.guard.far), machine.guard.is_wrong) == (2, False)
+
+
+def test_only_a_peer_with_the_same_time_and_a_smaller_jump_vouches():
+    machine = Machine()
+    machine.restart(HOUR_MS)
+    machine.hear(0, 0, 0)
+    machine.probe(None)
+    machine.probe(2 * HOUR_MS)
+    machine.probe(0, ahead_ms=-HOUR_MS)
+    assert machine.guard.jump_ms == HOUR_MS
+    machine.probe(60_000)
+    assert machine.guard.jump_ms == 60_000
+    machine.probe()
+    assert machine.guard.jump_ms == 0, "an older release vouches for downtime"
+
+
+def test_a_new_disk_vouches_and_stores_nothing_before_peers_agree():
+    machine = Machine()
+    machine.restart(wiped=True)
+    machine.run(2 * SETTLE_MS)
+    assert (machine.guard.checkpoint(), machine.guard.vouched_jump_ms()) == (None, None)
+    assert not machine.guard.is_future(machine.true_ms + HOUR_MS)
+    machine.probe(None)
+    assert machine.guard.is_future(machine.true_ms + HOUR_MS)
+    assert machine.guard.vouched_jump_ms() is None
+    machine.run(SETTLE_MS)
+    assert machine.guard.vouched_jump_ms() == 0

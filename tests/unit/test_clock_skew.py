@@ -1,0 +1,68 @@
+"""The bounds on a peer's clock skew always contain the truth."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvnode.clocks.skew import ClockSkews
+from kvnode.topology.ids import NodeId
+
+PEER = NodeId("a2")
+_delays_ms = st.floats(0, 5000)
+
+
+def exchange(skews, at_ms, ahead_ms, there_ms, back_ms):
+    sent, read, received = at_ms, at_ms + there_ms + ahead_ms, at_ms + there_ms + back_ms
+    skews.observe(PEER, int(sent // 1), int(received // 1), int(read // 1))
+
+
+@given(
+    st.floats(-100_000, 100_000),
+    st.lists(st.tuples(st.floats(0, 10_000), _delays_ms, _delays_ms), min_size=1),
+)
+def test_the_truth_is_within_the_bounds_whatever_the_delays(ahead_ms, exchanges):
+    skews = ClockSkews()
+    for at_ms, there_ms, back_ms in exchanges:
+        exchange(skews, at_ms, ahead_ms, there_ms, back_ms)
+        skew = skews.get(PEER)
+        assert abs(ahead_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
+        assert skew.least_s <= abs(ahead_ms) / 1000 + 1e-6
+
+
+@given(_delays_ms, _delays_ms, st.floats(10_100, 1e6))
+def test_a_clock_that_was_set_is_noticed_with_the_next_exchange(there_ms, back_ms, set_by_ms):
+    """However quick, and so narrow, the exchanges before were."""
+    skews = ClockSkews()
+    exchange(skews, 0.0, 0.0, 0.1, 0.1)
+    before = skews.get(PEER)
+    assert before.least_s <= 0.01
+    exchange(skews, 1000.0, set_by_ms, there_ms, back_ms)
+    skew = skews.get(PEER)
+    assert skew.least_s > 0.05
+    assert abs(set_by_ms / 1000 - skew.ahead_s) <= skew.error_s + 1e-6
+
+
+def test_quick_exchanges_count_and_a_slow_one_takes_nothing_away():
+    """A node that was paused for a minute between question and answer accuses nobody."""
+    skews = ClockSkews()
+    exchange(skews, 0.0, 40.0, 0.4, 0.4)
+    quick = skews.get(PEER)
+    assert quick.error_s <= 0.002
+    exchange(skews, 1000.0, 40.0, 60_000.0, 0.4)
+    assert skews.get(PEER) == quick
+
+
+def test_an_exchange_over_a_jump_of_the_own_clock_says_nothing():
+    """Received before it was sent: the clock was set back meanwhile."""
+    skews = ClockSkews()
+    skews.observe(PEER, 5000, 4000, 4500)
+    assert skews.get(PEER) is None
+
+
+def test_two_exchanges_that_leave_one_value_tell_it_exactly():
+    skews = ClockSkews()
+    skews.observe(PEER, 100, 100, 150)
+    skews.observe(PEER, 200, 200, 252)
+    assert (found := skews.get(PEER)) == (51, 51)
+    assert found.least_s == 0.051
+    skews.observe(PEER, 300, 300, 353)
+    assert skews.get(PEER) == (52, 54)

@@ -10,8 +10,8 @@ because ``merge`` chooses the earlier of two creates.
 
 Rules
 -----
-1. A replica votes for the first body that it is asked about. It stores its vote durably and never
-   changes it.
+1. A replica votes for the first body that it is asked about. It stores its vote durably, and keeps
+   it until the key's document has ended (``kvnode.replica.votes``).
 2. Only primaries vote, and a majority of the N primaries elects a body.
 3. When all N have voted and no body has a majority, a fixed rule decides: the most votes win, and
    among equals the smaller fingerprint. The votes can't change any more, so every coordinator that
@@ -20,7 +20,7 @@ Rules
 4. Otherwise the election is open. The answer is "unavailable", nothing is stored, and the client
    may repeat the request.
 
-So at most one body is ever elected for a key, and at most one is stored.
+So at most one body is elected and stored for a key until its document has ended.
 
 Source: the acceptor's promise in Lamport, "Paxos Made Simple" (2001), with a single ballot: the
 body of a key, unlike a register, is chosen once.

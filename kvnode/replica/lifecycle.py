@@ -153,6 +153,15 @@ class Lifecycle:
             return False
         return expires_at_ms // self.bucket_ms < self.first_kept()
 
+    def last_vote_ms(self, lifetime: Lifetime) -> int:
+        """Return the time up to which a vote belongs to a document, not to the next of its key.
+
+        No replica removes the document before its bucket has ended. A voter's clock may be ahead of
+        the creator's by more than a short TTL.
+        """
+        bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
+        return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
+
     def outlives_purges(self, partition: int, alive_ms: int) -> bool:
         """Return whether a document that was not deleted at a time can't have been purged."""
         state = self._purge_states[partition]

@@ -52,6 +52,7 @@ from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState, decode_pu
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
+from kvnode.replica.votes import Votes
 from kvnode.rpc.batches import BUCKETS, check_bucket, check_time
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
@@ -63,7 +64,6 @@ from kvnode.storage.keys import (
     layout_key,
     number_of,
     purge_key,
-    vote_key,
 )
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import partition_of
@@ -110,6 +110,7 @@ class Replica:
         self.clock_guard = ClockGuard(clock, settings.lifecycle)
         self.lifecycle = Lifecycle(self.clock_guard, settings.lifecycle, partitions)
         self.records = RecordStore(engine, partitions, self.lifecycle.bucket_ms)
+        self._votes = Votes(engine, self.clock_guard)
         self.quarantine = Quarantine(engine, clock)
         self.conflicts = Conflicts(engine, clock)
         self._on_conflict = on_conflict
@@ -299,6 +300,7 @@ class Replica:
         if ours.create is not None and theirs.create is not None:
             if self.lifecycle.succeeds(theirs, ours):
                 self.records.remove(document_id, stored)
+                self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(stored)))
                 self._admit_new(partition, document_id, encoded, vouched=vouched)
                 return None
             if self.lifecycle.succeeds(ours, theirs):
@@ -352,6 +354,9 @@ class Replica:
         elif admission is Admission.LATE:
             self.quarantine.hold(document_id, encoded)
             raise StaleCopy("its document may have been purged: its owners are asked")
+        else:
+            # This replica may have voted on the document and then missed the write.
+            self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
 
     def remove_ended(
         self, document_id: bytes, bucket: Bucket, *, expiring: int, deleted: int
@@ -375,6 +380,7 @@ class Replica:
                 verify(document_id, stored)
         except CorruptRecord:
             self.records.remove_damaged(document_id, bucket)
+            self._votes.end(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
             return True
         self.records.drop_entry(document_id, bucket)
         if stored is None:
@@ -386,6 +392,7 @@ class Replica:
         )
         if over:
             self.records.remove(document_id, stored)
+            self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
         return over
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
@@ -477,7 +484,7 @@ class Replica:
     def vote(
         self, document_id: bytes, fingerprint: bytes, done: Callable[[bytes, bytes | None], None]
     ) -> None:
-        """Vote on which body the document of an idempotency key has. Each replica votes only once.
+        """Vote on the body of an idempotency key's document (``kvnode.replica.votes``).
 
         Args:
             done: Called when the vote is durable. It gets the fingerprint for which this replica
@@ -495,11 +502,7 @@ class Replica:
         stored = self.records.latest(document_id)
         if stored is not None:
             self._decode_stored(document_id, stored)
-        key = vote_key(document_id)
-        voted = self._engine.latest(key)
-        if voted is None:
-            voted = fingerprint
-            self._engine.put(key, voted)
+        voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
         self._engine.barrier(partial(done, voted, stored))
 
     @property

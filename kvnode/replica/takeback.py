@@ -64,8 +64,8 @@ from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 
-#: Which of two rows stays, the new one or the old one. A vote is for ever, and what operators say
-#: begins with a number that grows.
+#: Which of two rows stays, the new one or the old one. An earlier vote holds, and what operators
+#: say begins with a number that grows.
 _CHOICES: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
     VOTE_PREFIX: lambda _, old: old,
     ACCESS_PREFIX: max,

@@ -62,6 +62,11 @@ def vote_key(document_id: bytes) -> bytes:
     return VOTE_PREFIX + document_id[14:] + document_id[:14]
 
 
+def vote_time_key(document_id: bytes) -> bytes:
+    """Return the key of the time at which that vote last counted in an election."""
+    return vote_key(document_id) + b"t"
+
+
 def document_id_of(record_key: bytes) -> DocumentId:
     """Return the document's id from a key that ends with it."""
     return DocumentId(record_key[-14:] + record_key[-16:-14])

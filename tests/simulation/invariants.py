@@ -11,7 +11,7 @@ Rules
    owner. A holder that has not heard that the target was replaced may give it to the former host.
    Then it remembers an incarnation that the target does not know, and so the target rebuilds its
    copy when they meet (``kvnode.services.membership.checkin``).
-3. A vote never changes, or two bodies could both be elected (I9).
+3. A vote does not change before its document has ended, or two bodies could both be elected (I9).
 4. A record is stored only by owners of its partition (I19).
 5. A disk that was wiped or put back to an old copy is untrusted once its node has found its peers
    (I22).
@@ -50,6 +50,7 @@ from kvnode.storage.keys import (
     purge_key,
     quarantine_key,
     record_key,
+    vote_key,
 )
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.layout import decode_layout
@@ -182,8 +183,13 @@ class DiskWatch:
                     if layout.order() > self._rings.layouts[layout.region].order():
                         self._rings.adopt(layout)
                         self.layouts.append((self._true_s(), layout))
-                case b"v" if before is not None and before != value:
-                    self._violated("I9", f"a vote changed on {disk.name}", document_id_of(key))
+                case b"v" if before not in (None, value) and key == vote_key(document_id_of(key)):
+                    self._vote_changed(disk, document_id_of(key))
+
+    def _vote_changed(self, disk, document_id):
+        expires_ms = self.expires_ms.get(document_id, inf)
+        if document_id not in self.deleted and expires_ms > self._wall_ms[disk.name]():
+            self._violated("I9", f"a vote changed on {disk.name}", document_id)
 
     def _record_changed(self, disk, document_id, before, after):
         new = readable(document_id, after)

@@ -89,24 +89,6 @@ async def test_a_key_whose_voters_are_down_waits_for_them(cluster):
     await cluster.create("a3", BODIES[0], key=key, write=2)
 
 
-@pytest.mark.parametrize("write", [1, 2])
-@simulated(ending(), seeds=2)
-async def test_after_a_purge_a_key_makes_only_what_was_voted_for(cluster, write):
-    """Votes are kept. If the document was created in the weak mode there are none."""
-    created = await cluster.create("a1", BODIES[0], key=KEY, write=write)
-    await cluster.delete("a1", created.document_id, write=3)
-    await purged(cluster, created.document_id)
-    # The checker takes what follows for the same life of the key.
-    cluster.history.clear()
-    if write == 1:
-        assert await attempt(cluster, "a2", BODIES[1]) == "created"
-        return
-    assert await attempt(cluster, "a2", BODIES[1]) == "refused"
-    with pytest.raises(KeyReused):
-        await cluster.create("a3", BODIES[0], key=KEY, ttl_s=60, write=2)
-    assert not (await cluster.create("a3", BODIES[0], key=KEY, write=2)).replayed
-
-
 @simulated(seeds=2)
 async def test_a_create_that_a_silent_node_may_have_stored_is_not_called_refused(cluster):
     """The first owner stores it and its answer is lost. The second, cut off, stores nothing.
@@ -124,3 +106,18 @@ async def test_a_create_that_a_silent_node_may_have_stored_is_not_called_refused
     await cluster.calm()
     again = await cluster.create(DOCS, BODIES[0], key=KEY, write=2)
     assert again.replayed
+
+
+@pytest.mark.parametrize("end", ["expires", "is deleted"])
+@simulated(ending())
+async def test_a_key_takes_another_body_once_its_document_is_removed(cluster, end):
+    ttl_s = 2 if end == "expires" else None
+    first = await cluster.create("a1", BODIES[0], key=KEY, ttl_s=ttl_s, write=3)
+    if ttl_s is None:
+        await cluster.delete("a1", first.document_id, write=3)
+    await purged(cluster, first.document_id)
+    # The checker knows one life of each key.
+    cluster.history.clear()
+    cluster.watch.expires_ms.clear()
+    heard = await asyncio.gather(attempt(cluster, "a1", "second"), attempt(cluster, "a2", "third"))
+    assert sorted(heard) == ["created", "refused"]

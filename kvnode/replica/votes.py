@@ -1,0 +1,57 @@
+"""This replica's votes on the bodies of idempotency keys (``kvnode.coordinator.idempotency``).
+
+Rules
+-----
+1. A replica votes for the first body that it is asked about, and does not change its vote while the
+   key's document may exist. Otherwise two bodies could both be elected.
+2. A vote ends with its document, so that the key can be reused.
+3. The record of an ended document may arrive or be removed after the next election for its key has
+   started. So a vote stays if it may have counted after the document's end. A vote counts only if
+   the replica has no record to report with it, and the last such time is stored in a second row.
+   A vote without that row, as from an older release, belongs to the document that ends.
+"""
+
+from typing import Final
+
+from kvnode.clocks.guard import ClockGuard
+from kvnode.errors import CorruptRecord
+from kvnode.storage.commit import Engine
+from kvnode.storage.keys import vote_key, vote_time_key
+from kvnode.storage.rows import Row
+from kvnode.topology.ids import minted_ms
+
+_TIME: Final = Row(">Q")
+
+
+class Votes:
+    def __init__(self, engine: Engine, guard: ClockGuard) -> None:
+        self._engine = engine
+        self._guard = guard
+
+    def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
+        """Vote for a body, unless there is an earlier vote. Returns the vote that holds."""
+        key = vote_key(document_id)
+        voted = self._engine.latest(key)
+        if voted is None:
+            voted = fingerprint
+            self._engine.put(key, voted)
+        if counts:
+            self._engine.put(vote_time_key(document_id), _TIME.pack(self._guard.latest_ms()))
+        return voted
+
+    def end(self, document_id: bytes, until_ms: int) -> None:
+        """Drop the vote on a document that has ended, unless it counted after ``until_ms``."""
+        if minted_ms(document_id):
+            # The id does not come from a key.
+            return
+        try:
+            if self._engine.latest(vote_key(document_id)) is None:
+                return
+            row = self._engine.latest(vote_time_key(document_id))
+            (counted_ms,) = _TIME.unpack(row) if row is not None else (0,)
+        except CorruptRecord:
+            # Keeping a vote is always safe, and the document must be removed all the same.
+            return
+        if counted_ms <= until_ms or self._guard.is_future(counted_ms):
+            self._engine.delete(vote_key(document_id))
+            self._engine.delete(vote_time_key(document_id))

@@ -1,0 +1,84 @@
+"""A key is free again when its document has ended, and never has two winners at a time."""
+
+import asyncio
+
+import pytest
+
+from kvnode.codec import encode
+from kvnode.record import Create, Record
+from kvnode.storage.keys import VOTE_PREFIX, vote_key, vote_time_key
+from kvnode.topology.ids import uuid8_of_key
+from tests.support.handcranked import HandCrankedLoop
+from tests.support.memory import MemoryDisk, MemoryEngine
+from tests.support.replicas import disk_failed, new_replica
+
+ID = uuid8_of_key(bytes(16), "", "key")
+FIRST, SECOND, THIRD = (bytes([number]) * 16 for number in (1, 2, 3))
+HOUR_S = 3600
+EXPIRED = Record(Create(b"first", 1000, 2000, bytes(32), FIRST))
+REUSED = Record(Create(b"second", 2000 * HOUR_S, 0, bytes(32), SECOND))
+
+
+class Voter:
+    def __init__(self):
+        self.clock, self.disk = HandCrankedLoop(), MemoryDisk()
+        self.clock.now_s = 1.0
+        self.engine = MemoryEngine(self.disk, asyncio.get_running_loop(), failed=disk_failed)
+        self.replica = new_replica(self.engine, self.clock, partitions=1)
+
+    async def vote(self, fingerprint):
+        voted = asyncio.get_running_loop().create_future()
+        self.replica.vote(ID, fingerprint, lambda vote, _: voted.set_result(vote))
+        return await voted
+
+    def receive(self, record):
+        return self.replica.merge_verified(ID, encode(ID, record))
+
+    async def sweep(self):
+        self.replica.remove_ended(ID, self.replica.records.indexed(ID), expiring=1, deleted=0)
+        await self.replica.durable()
+
+
+@pytest.mark.parametrize("older_release", [False, True])
+async def test_a_vote_is_removed_with_its_document(older_release):
+    voter = Voter()
+    await voter.vote(FIRST)
+    if older_release:
+        voter.engine.delete(vote_time_key(ID))
+    voter.receive(EXPIRED)
+    voter.clock.now_s = 2.0 * HOUR_S
+    assert await voter.vote(SECOND) == FIRST
+    await voter.sweep()
+    assert not [key for key in voter.disk.values if key.startswith(VOTE_PREFIX)]
+    assert await voter.vote(SECOND) == SECOND
+
+
+async def test_a_voter_that_missed_the_write_drops_its_vote_when_the_hint_arrives():
+    voter = Voter()
+    await voter.vote(FIRST)
+    voter.clock.now_s = 2.0 * HOUR_S
+    voter.receive(EXPIRED)
+    assert await voter.vote(SECOND) == SECOND
+
+
+@pytest.mark.parametrize("voted_before_the_end", [False, True])
+async def test_a_late_copy_of_the_old_document_frees_no_vote_on_the_next(voted_before_the_end):
+    """The replica could then help to elect a second body."""
+    voter = Voter()
+    if voted_before_the_end:
+        await voter.vote(SECOND)
+    voter.clock.now_s = 2.0 * HOUR_S
+    assert await voter.vote(SECOND) == SECOND
+    voter.receive(EXPIRED)
+    assert await voter.vote(THIRD) == SECOND
+    assert voter.disk.values[vote_key(ID)] == SECOND
+
+
+@pytest.mark.parametrize("order", [(EXPIRED, REUSED), (REUSED, EXPIRED)])
+async def test_an_expired_copy_does_not_displace_the_next_document_of_its_key(order):
+    voter = Voter()
+    voter.receive(order[0])
+    voter.clock.now_s = 2.0 * HOUR_S
+    voter.receive(order[1])
+    await voter.replica.durable()
+    assert voter.replica.get(ID)[0] == REUSED

@@ -208,7 +208,9 @@ def is_absent(answer: Outcome) -> bool:
 
 def record_in(answer: Outcome) -> bytes | None:
     """The record that an owner has; None if it has none, is not sure, or did not answer."""
-    encoded: bytes | None = None if isinstance(answer, Lost) else answer[1]
+    if isinstance(answer, Lost) or answer[0] != FetchResult.FOUND:
+        return None
+    encoded: bytes | None = answer[1]
     return encoded
 
 

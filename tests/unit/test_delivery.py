@@ -11,8 +11,9 @@ from kvnode.codec import encode
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.quarantine import State
+from kvnode.rpc.operations import FetchResult
 from kvnode.services.budget import Budget
-from kvnode.services.context import Work
+from kvnode.services.context import Work, record_in
 from kvnode.services.repair import handoff
 from kvnode.services.repair.handoff import Handoff
 from kvnode.storage.keys import hint_key, record_key
@@ -466,3 +467,8 @@ async def test_a_hint_that_has_moved_does_not_wait_with_those_that_have_expired(
     region.wire.fates = {A2: Fate.DOWN, A3: Fate.DOWN}
     await region.run(10.0)
     assert (region.having(A4, moved), region.book.held) == (1, 1)
+
+
+def test_a_record_counts_only_if_its_owner_vouches_for_it():
+    assert record_in([FetchResult.FOUND, b"record"]) == b"record"
+    assert record_in([FetchResult.UNKNOWN, b"record"]) is None

@@ -219,6 +219,11 @@ REFUSALS = {
     "a node elsewhere is silent": (lambda net: net.silent.add(B3), (B3, "timeout")),
     "one is absent": (lambda net: net.away.add(A3), None),
     "two are absent": (lambda net: net.away.update({A2, A3}), (A1, "minority")),
+    "two are absent, and this one is untrusted": (
+        lambda net: (net.away.update({A2, A3}), net.first.replica.set_untrusted(0, True)),
+        (A1, "fenced"),
+    ),
+    "it has not heard from itself": (lambda net: net.away.update({A1, A3}), None),
     "an absent one returns": (
         lambda net: (net.away.add(A3), setattr(net, "meanwhile", net.away.clear)),
         (A3, "returned"),

@@ -190,6 +190,18 @@ async def test_in_a_small_cluster_each_node_tells_every_other_one_itself():
     assert [peer for peer, _, _ in cluster.clocks] == named(3, "b")[1:]
 
 
+async def test_a_report_from_another_region_does_not_stand_in_for_a_member():
+    """Its bits number the members of another layout."""
+    cluster = Cluster(a=SMALL_NODES, b=3)
+    cluster.until_ms = dict.fromkeys(cluster.nodes, 500)
+    cluster.down = {cluster.nodes[5]}
+    await cluster.run(4)
+    report = [cluster.watermark_tree["a000"]._rings.layouts["a"].epoch, b"\xff\xff\0"]
+    cluster._serve("a000", Op.REPORT, ["b000", [*report, [["b", 500, "b000"]]], []], list)
+    await cluster.run(2)
+    assert cluster.seen("a", "b") == {0}
+
+
 async def test_without_other_regions_nobody_reports():
     """However large the only one is: nobody would use what is said."""
     cluster = Cluster(a=2 * SMALL_NODES)

@@ -195,7 +195,8 @@ class WatermarkTree(NodePart):
         report, regions = msgspec.convert(rest, _Told)
         self._take(regions)
         is_near = self._rings.region_of.get(NodeId(peer)) == self._region
-        if report is not None:
+        # A report from another region numbers other members, and would cover for missing ones here.
+        if is_near and report is not None:
             self._below[NodeId(peer)] = (self._clock.monotonic_s(), report)
         known = self._watermarks.told_regions() if is_near else ()
         answer = msgspec.to_builtins([self._clock.wall_ms(), known])

@@ -196,7 +196,7 @@ class Purge(NodePart):
         layouts = self._agreement.layouts()
         veto = "layout" if layouts is None else self._agreement.own_veto(proposal)
         absent = self.absent()
-        if not self._has_majority(self._region, proposal.partition, absent):
+        if veto is None and not self._has_majority(self._region, proposal.partition, absent):
             veto = "minority"
         if veto is not None:
             self._veto(proposal, self._node, veto)
@@ -258,7 +258,7 @@ class Purge(NodePart):
     def absent(self) -> list[NodeId]:
         """The nodes of this region that are absent; see rule 4."""
         region = self._rings.nodes_of(self._region)
-        return [node for node in region if self._is_absent(node)]
+        return [node for node in region if node != self._node and self._is_absent(node)]
 
     def _has_majority(self, region: str, partition: int, missing: Container[NodeId]) -> bool:
         owners = self._rings.owners_in(region, partition)

@@ -1,9 +1,12 @@
 """The document API. It is stateless, and works over any ``kvnode.store.DocumentStore``.
 
-    documents.py    creates, reads and deletes documents, without HTTP
+    service.py      the entry point of every protocol: admits a client to its tenant's documents
+    authentication.py  checks tokens                    quotas.py      what a tenant may use
+    documents.py    creates, reads and deletes documents
     creation.py     the ids and the records of new ones
     consistency.py  how many replicas a request needs
-    session.py      tokens that tell what a client has seen
+    session.py      tokens that record what a client has seen
+    events.py       creates and deletes in the log
     tenants.py      a tenant's way to the store, on which calls are counted and traced
     http/           serves the API                      client/        the Python client
     __main__.py     runs the API in a process without a database

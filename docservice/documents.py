@@ -19,19 +19,22 @@ Rules
    whatever consistency was requested: a single replica may lack the document, or hold a body that
    is about to lose to another one under the same key. A document that met the condition and is
    deleted already is deleted again, so that a client may repeat a request whose answer it lost.
+8. Every acknowledged create and delete is an event (``docservice.events``), except a replay.
 """
 
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from docservice.consistency import Quorums, quorums_of
-from docservice.creation import new_documents
+from docservice.creation import Built, NewDocument, builder
+from docservice.events import DocumentEvents, Origin
 from docservice.session import ENTRIES_MAX, Session, SessionEntry, gone, shown
 from docservice.tenants import TenantStore
+from kvnode import native
 from kvnode.admin.metrics import Calls
 from kvnode.errors import KeyDeleted, ReadTimeout, StoreError, Unavailable
 from kvnode.ports import Clock, Entropy
@@ -40,6 +43,7 @@ from kvnode.store import (
     DocumentStore,
     EncodedRecords,
     Fetched,
+    OwnDisk,
     ReadOptions,
     Result,
     Stored,
@@ -52,14 +56,16 @@ from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
     mask_of_tenant,
-    masked,
     minted_ms,
     partition_of_tail,
     uuid8_of_key,
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
+from kvnode.tracing import CURRENT
 
-T = TypeVar("T")
+#: Reads a live document (``kvnode/native/reads.h``), given the database, the tenant's mask, the
+#: time and further arguments. The result starts with the document's partition.
+NativeRead = Callable[[object, bytes, int, tuple[object, ...]], tuple[Any, ...] | None]
 
 #: The tenant of all clients without a token, and of all documents from before there were others.
 DEFAULT_TENANT: Final = ""
@@ -130,21 +136,14 @@ class Found(msgspec.Struct, frozen=True, gc=False):
     fetched: Fetched
 
 
-class NewDocument(msgspec.Struct, frozen=True, gc=False):
-    #: Any text of at most CONTENT_BYTES_MAX bytes in UTF-8.
-    content: str
-    #: The time to live, at least 1. With None the document lives until it is deleted.
-    ttl_s: int | None = None
-    #: 1..255 printable ASCII characters. A repeated key gives the first answer again.
-    key: str | None = None
-
-
 class DocumentService:
     """Creates, reads and deletes the documents of one tenant.
 
     Args:
         secret: The cluster's secret. Only tenants besides the default one need it.
         counts: Gets each call to the store.
+        own: This process's database, which ``use_local_replica`` reads.
+        events: Logs creates and deletes.
     """
 
     def __init__(
@@ -157,6 +156,8 @@ class DocumentService:
         region: str,
         secret: bytes = b"",
         counts: Calls | None = None,
+        own: OwnDisk | None = None,
+        events: DocumentEvents | None = None,
     ) -> None:
         self._store = TenantStore(store, clock, counts)
         #: The name of the tenant, and what its ids are XORed with in the store.
@@ -179,6 +180,18 @@ class DocumentService:
         #: Converts the consistency that a request asks for to numbers of replicas.
         self.quorums = partial(quorums_of, replication)
         self.default_quorums = self.quorums()
+        self._events = events
+        self._wall_ms = clock.wall_ms
+        self._id_of_key = uuid8_of_key if native.core is None else native.core.id_of_key
+        self._build = builder()
+        self._own = own if native.core is not None else None
+        self._local_reads = counts.own_region["read"][1] if counts is not None else None
+        self._read_live: Any = None
+        self._note_natively: Any = None
+        if native.core is not None:
+            terms = self.region, self.kept_ms
+            self._read_live = partial(native.core.read_live, Create, *terms, self.partitions)
+            self._note_natively = partial(native.core.note_shown, *terms)
 
     def of(self, tenant: str) -> "DocumentService":
         """Return the service for another tenant's documents. Only the default tenant's has it."""
@@ -199,17 +212,17 @@ class DocumentService:
         return service
 
     def id_of_key(self, idempotency_key: str) -> DocumentId:
-        return uuid8_of_key(self._cluster_id, self.tenant, idempotency_key)
+        return self._id_of_key(self._cluster_id, self.tenant, idempotency_key)
 
     async def create(
         self,
-        wanted: Sequence[NewDocument],
+        wanted: list[NewDocument],
         options: WriteOptions,
         deadline_s: float,
         session: Session,
-        write_usual: Callable[[EncodedRecords, Session], Sequence[T] | None] | None = None,
-    ) -> Sequence[Created | StoreError | T]:
-        """Create documents, and return what became of each, in the same order.
+        origin: Origin = dict,
+    ) -> list[Created | StoreError]:
+        """Create documents, and return the result of each, in the same order.
 
         ContentTooLarge, KeyReused and KeyDeleted mean that nothing was written, and WriteTimeout
         that the outcome is unknown. The store's other errors are among the results too.
@@ -217,30 +230,28 @@ class DocumentService:
         Args:
             wanted: At most TOGETHER_MAX, each with a key of its own, or all without.
             session: What the client has seen. The results are added to it.
-            write_usual: Makes the results, and adds them to the session, if all documents were
-                stored as usual. It may return None to leave that to this method.
         """
-        refused = {at: self._refusal(new, session) for at, new in enumerate(wanted)}
-        refusals = {at: refusal for at, refusal in refused.items() if refusal is not None}
-        if refusals:
-            wanted = [new for at, new in enumerate(wanted) if at not in refusals]
-        results: list[Created | StoreError | T] = []
-        if wanted:
-            records, stored = await self.store(wanted, options, deadline_s)
-            usual = None
-            if write_usual is not None and isinstance(stored, StoredAlike):
-                usual = write_usual(records, session)
-            # A session keeps no more than the last documents.
-            unseen = len(wanted) - ENTRIES_MAX
-            results = (
-                [*usual]
-                if usual is not None
-                else [
-                    self.finish(records, stored, at, session if at >= unseen else None)
-                    for at in range(len(wanted))
-                ]
-            )
-        for at, refusal in refusals.items():
+        refusals, accepted = [], []
+        for at, new in enumerate(wanted):
+            refusal = self._refusal(new, session)
+            if refusal is None:
+                accepted.append(new)
+            else:
+                refusals.append((at, refusal))
+        results: list[Created | StoreError] = []
+        if accepted:
+            if accepted[0].key is not None:
+                options = WriteOptions(options.quorum, options.sloppy, options.each_region, True)
+            flat, made = self._new_documents(accepted)
+            stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
+            alike = stored if isinstance(stored, StoredAlike) else None
+            # A session keeps only the last documents.
+            unseen = len(made) - ENTRIES_MAX
+            for at, (document_id, create) in enumerate(made):
+                result = stored[at] if alike is None else alike.of(create)
+                seen_by = session if at >= unseen else None
+                results.append(self._created(document_id, create, result, seen_by, origin))
+        for at, refusal in refusals:
             results.insert(at, refusal)
         return results
 
@@ -257,52 +268,77 @@ class DocumentService:
                 return KeyDeleted(reason_gone(known.until_ms, self._clock.wall_ms()))
         return None
 
-    async def store(
-        self, wanted: Sequence[NewDocument], options: WriteOptions, deadline_s: float
-    ) -> tuple[EncodedRecords, Sequence[Result]]:
-        """Make the records of documents that may be created, and store them. ``finish`` goes on."""
-        keys, partition, random = None, 0, b""
+    def _new_documents(self, wanted: list[NewDocument]) -> Built:
+        partition, random = 0, b""
         if wanted[0].key is None:
             random = self._entropy.random_bytes(UUID7_RANDOM_BYTES * len(wanted))
             owned = self._store.mint_partition()
-            drawn = partition_of_tail(int.from_bytes(random[-2:], "big"), self.partitions)
-            partition = drawn if owned is None else owned
-        else:
-            keys = [new.key or "" for new in wanted]
-            options = msgspec.structs.replace(options, keyed=True)
-        flat = new_documents(
-            [new.content for new in wanted],
-            [new.ttl_s or 0 for new in wanted],
-            keys,
-            self._clock.wall_ms(),
-            random,
-            partition,
-            self.partitions,
-            self._cluster_id,
-            self.tenant.encode(),
-            self.mask,
-        )
-        records = EncodedRecords(flat)
-        return records, await self._store.create(records, options, deadline_s)
+            if owned is None:
+                owned = partition_of_tail(int.from_bytes(random[-2:], "big"), self.partitions)
+            partition = owned
+        now_ms, place = self._clock.wall_ms(), (partition, self.partitions)
+        return self._build(wanted, now_ms, random, *place, self._cluster_id, self.tenant, self.mask)
 
-    def finish(
-        self, records: EncodedRecords, results: Sequence[Result], at: int, session: Session | None
+    def _created(
+        self,
+        document_id: DocumentId,
+        wanted: Create,
+        result: Result,
+        session: Session | None,
+        origin: Origin,
     ) -> Created | StoreError:
-        """Work out the result of one create from the store's, and add it to the session."""
-        result = results[at]
-        document_id = masked(records.flat[2 * at], int.from_bytes(self.mask, "big"))
-        if isinstance(result, StoreError):
+        """Turn the store's result of one create into the client's, and record it."""
+        if not isinstance(result, Stored):
             if session is not None and isinstance(result, KeyDeleted):
                 session.note(document_id, self._gone(None))
             return result
-        # If the key came before, this is the first create.
+        # If the key was used before, this is the first create.
         create = result.record.create
         assert create is not None
         if session is not None:
-            session.note(document_id, self._shown(create))
-        wanted = create if isinstance(results, StoredAlike) else records[at][1].create
-        assert wanted is not None
-        return Created(document_id, create, result, create.created_at_ms != wanted.created_at_ms)
+            self._note_shown(session, document_id, create)
+        replayed = create.created_at_ms != wanted.created_at_ms
+        if self._events is not None and not replayed:
+            self._events.created(self.tenant, document_id, result, origin)
+        return Created(document_id, create, result, replayed)
+
+    def read_local(
+        self, document_id: DocumentId, options: ReadOptions, session: Session
+    ) -> Found | None:
+        """Return what ``read`` would, if the native core finds it in this node's database.
+
+        That is the case for a live document, if one replica is enough and this node is one. With
+        None nothing has changed, and the caller goes on with ``read``. A traced request always
+        does, to get its spans.
+        """
+        if self._own is None or CURRENT.get() is not None:
+            return None
+        started_s, wanted = self._clock.monotonic_s(), (document_id, session.noted, session.brought)
+        live = self.use_local_replica(options, self._read_live, wanted)
+        if live is None:
+            return None
+        _, create, session.noted = live
+        if self._local_reads is not None:
+            self._local_reads.add(self._clock.monotonic_s() - started_s)
+        return Found(create, Fetched(Record(create), 1, 1, self.copies))
+
+    def use_local_replica(
+        self, options: ReadOptions, read: NativeRead, wanted: tuple[object, ...]
+    ) -> tuple[Any, ...] | None:
+        """Return the result of a native read, if this node's replica alone may answer it."""
+        own = self._own
+        if own is None or options.quorum != 1 or options.each_region:
+            return None
+        database = own.database()
+        if database is None:
+            return None
+        result = read(database, self.mask, self._wall_ms(), wanted)
+        return result if result is not None and own.may_answer(result[0]) else None
+
+    def count_local_reads(self, durations_s: Sequence[float]) -> None:
+        """Count reads for which an adapter has called ``use_local_replica`` itself."""
+        if self._local_reads is not None:
+            self._local_reads.add_all(durations_s)
 
     async def read(
         self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session
@@ -337,7 +373,7 @@ class DocumentService:
             session.note(document_id, seen)
             reason = self._reason(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, create=create)
-        session.note(document_id, self._shown(create))
+        self._note_shown(session, document_id, create)
         return Found(create, fetched)
 
     async def delete(
@@ -347,6 +383,7 @@ class DocumentService:
         deadline_s: float,
         session: Session,
         condition: Callable[[Create | None], bool] | None = None,
+        origin: Origin = dict,
     ) -> Stored:
         """Delete a document, whether or not it is known, if ``condition`` holds for it.
 
@@ -358,9 +395,12 @@ class DocumentService:
         now_ms = self._clock.wall_ms()
         record = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms))
         if await self._is_made_up(document_id, now_ms, deadline_s):
-            return Stored(record, 0, quorums.write.quorum, self.copies, 0)
-        stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
-        session.note(document_id, self._gone(stored.record))
+            stored = Stored(record, 0, quorums.write.quorum, self.copies, 0)
+        else:
+            stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
+            session.note(document_id, self._gone(stored.record))
+        if self._events is not None:
+            self._events.deleted(self.tenant, document_id, stored, origin)
         return stored
 
     async def _is_made_up(self, document_id: DocumentId, now_ms: int, deadline_s: float) -> bool:
@@ -405,9 +445,15 @@ class DocumentService:
             if not condition(found.create):
                 raise ConditionFailed("the document is there, and not as the condition says")
 
-    def _shown(self, create: Create) -> SessionEntry:
-        bounds = {"retention_ms": self._retention_ms, "clock_skew_ms": self._clock_skew_ms}
-        return shown(create, region=self.region, now_ms=self._clock.wall_ms(), **bounds)
+    def _note_shown(self, session: Session, document_id: DocumentId, create: Create) -> None:
+        now_ms = self._clock.wall_ms()
+        if self._note_natively is not None:
+            noted = self._note_natively(document_id, create, session.noted, session.brought, now_ms)
+            if noted is not None:
+                session.noted = noted
+                return
+        limits = {"retention_ms": self._retention_ms, "clock_skew_ms": self._clock_skew_ms}
+        session.note(document_id, shown(create, region=self.region, now_ms=now_ms, **limits))
 
     def _gone(self, record: Record | None) -> SessionEntry:
         now_ms, skew_ms = self._clock.wall_ms(), self._clock_skew_ms

@@ -9,10 +9,11 @@ from pathlib import Path
 from aiohttp import web
 from prometheus_client import CollectorRegistry
 
-from docservice.http.authentication import Authenticator
-from docservice.http.listener import DataListener
+from docservice.authentication import Authenticator
 from docservice.http.providerkeys import identity_provider
-from docservice.http.server import serve_documents
+from docservice.http.server.listener import Listener
+from docservice.http.serving import serve_documents
+from docservice.service import Service
 from kvnode.admin.health import Check
 from kvnode.admin.listener import AdminListener, Operations, Route
 from kvnode.admin.metrics import Calls, Figures, HttpMetrics, Value, process_figures
@@ -86,7 +87,7 @@ class Process:
         directory: Path | None = None,
         counts: Calls | None = None,
         own: OwnDisk | None = None,
-    ) -> AsyncIterator[DataListener]:
+    ) -> AsyncIterator[Listener]:
         """Serve documents and operators until the block is left, and then finish open requests.
 
         Args:
@@ -95,7 +96,7 @@ class Process:
             drain, stop: See ``Signals.begin_serving``.
             pages: Makes what adds the console, if the process has one.
             directory: Where the process keeps files, if it does.
-            counts, own: See ``serve_documents``.
+            counts, own: See ``DocumentService``.
         """
         settings, tracer, certificates = self.settings, traces.tracer, self.certificates
         async with (
@@ -109,27 +110,31 @@ class Process:
                 if provider is not None:
                     certificates.provider_trouble = lambda: provider.warning
                 verifier = Verifier(self.secret, settings.cluster_id, provider)
-                proxies = settings.http.trusted_proxies
-                authenticator = Authenticator(
-                    verifier, access, clock=self.clock, log=self.log, proxies=proxies
-                )
-                self.registry.register(Figures(partial(access_figures, authenticator)))
+                authenticator = Authenticator(verifier, access, clock=self.clock, log=self.log)
                 operators = Operators(settings, self.secret, verifier, access, self.clock)
-            data = await serve_documents(
+            service = Service(
                 store,
                 settings,
-                host=host,
-                port=ports[0],
                 region=region,
                 secret=self.secret,
+                clock=self.clock,
+                entropy=self.entropy,
+                log=self.log,
+                authenticator=authenticator,
+                counts=counts,
+                own=own,
+            )
+            self.registry.register(Figures(partial(access_figures, service)))
+            data = await serve_documents(
+                service,
+                settings.http,
+                host=host,
+                port=ports[0],
                 tracer=tracer,
                 metrics=self.metrics,
                 log=self.log,
                 capacity=self.capacity,
                 tls=certificates.contexts.clients if certificates else None,
-                authenticator=authenticator,
-                own=own,
-                counts=counts,
             )
             names = frozenset((host, *(one.host for one in settings.node)))
             operations = Operations(
@@ -158,11 +163,13 @@ class Process:
             await admin.cleanup()
 
 
-def access_figures(authenticator: Authenticator) -> Mapping[str, Value]:
+def access_figures(service: Service) -> Mapping[str, Value]:
     """Who was refused documents in a secure cluster, and what each tenant uses."""
-    usage = authenticator.usage.items()
+    if service.authenticator is None or service.quotas is None:
+        return {}
+    usage = service.quotas.usage.items()
     return {
-        "stele_unauthorized_requests": authenticator.refused,
+        "stele_unauthorized_requests": service.authenticator.refused,
         "stele_tenant_requests": {tenant: one.request_count for tenant, one in usage},
         "stele_tenant_bytes": {tenant: one.byte_count for tenant, one in usage},
         "stele_tenant_throttled": {tenant: one.refused_count for tenant, one in usage},

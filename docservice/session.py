@@ -26,12 +26,12 @@ is HMAC-SHA256 (RFC 2104), truncated.
 import hashlib
 import hmac
 from binascii import a2b_base64, b2a_base64
-from collections.abc import Sequence
 from struct import Struct
 from typing import Final, Self
 
 import msgspec
 
+from kvnode import native
 from kvnode.record import NEVER_MS, Create, Record, SeenCreate
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
@@ -130,15 +130,16 @@ class Session:
     The content of the token stays known until the end of the request, however much is added.
     """
 
-    __slots__ = ("_brought", "_noted")
+    __slots__ = ("brought", "noted")
 
     def __init__(self, rows: bytes = b"") -> None:
-        self._brought = rows
-        self._noted = b""
+        #: The rows of the client's token, and those that this request has added, newest first.
+        self.brought = rows
+        self.noted = b""
 
     def known(self, document_id: bytes) -> SessionEntry | None:
         """What the client has seen of a document, or None."""
-        for rows in (self._noted, self._brought):
+        for rows in (self.noted, self.brought):
             if rows and (at := _find(rows, document_id)) >= 0:
                 return _unpack(rows, at)
         return None
@@ -148,34 +149,24 @@ class Session:
         before = self.known(document_id)
         if before is not None:
             known = join(before, known)
-        row, rest = _pack(document_id, known), self._noted
-        self._noted = row + _without(rest, document_id)[:_REST_BYTES_MAX] if rest else row
-
-    def note_rows(self, rows: Sequence[bytes]) -> None:
-        """Add rows that the native core has made, the newest last."""
-        rows = rows[-ENTRIES_MAX:]
-        ids = {row[:DOCUMENT_ID_BYTES] for row in rows}
-        if not self._noted and len(ids) == len(rows) and not any(map(self.known, ids)):
-            self._noted = b"".join(reversed(rows))
-            return
-        for row in rows:
-            self.note(row[:DOCUMENT_ID_BYTES], _unpack(row, 0))
+        row, rest = _pack(document_id, known), self.noted
+        self.noted = row + _without(rest, document_id)[:_REST_BYTES_MAX] if rest else row
 
     def add(self, other: Self) -> None:
         """Add the content of another token from the same request."""
         known_by_id: dict[bytes, SessionEntry] = {}
-        for rows in (self._brought, other._brought):
+        for rows in (self.brought, other.brought):
             for at in range(0, len(rows), _ROW.size):
                 document_id, known = rows[at : at + DOCUMENT_ID_BYTES], _unpack(rows, at)
                 before = known_by_id.get(document_id)
                 known_by_id[document_id] = known if before is None else join(before, known)
         newest = sorted(known_by_id.items(), key=lambda item: (-item[1].seen_s, item[0]))
-        self._brought = b"".join(_pack(*item) for item in newest)
+        self.brought = b"".join(_pack(*item) for item in newest)
 
     @property
     def rows(self) -> bytes:
         """The rows for the next token: those that were added, then the newest of the old ones."""
-        rows, noted = self._brought, self._noted
+        rows, noted = self.brought, self.noted
         for at in range(0, len(noted), _ROW.size):
             rows = _without(rows, noted[at : at + DOCUMENT_ID_BYTES])
         return (noted + rows)[:_ROWS_BYTES_MAX]
@@ -190,8 +181,12 @@ class Tokens:
         block = key.ljust(_SHA256_BLOCK_BYTES, b"\0")
         self._inner = hashlib.sha256(bytes(byte ^ 0x36 for byte in block))
         self._outer = hashlib.sha256(bytes(byte ^ 0x5C for byte in block))
+        self._native = native.core.Tokens(key) if native.core is not None else None
 
     def write(self, session: Session) -> str:
+        if self._native is not None:
+            token: str = self._native.write(session.noted, session.brought)
+            return token
         body = MAGIC + session.rows
         return b2a_base64(body + self._tag(body), newline=False).decode()
 
@@ -208,6 +203,8 @@ class Tokens:
         return session
 
     def _read(self, token: str) -> Session:
+        if self._native and token.isascii() and (rows := self._native.read(token)) is not None:
+            return Session(rows)
         try:
             raw = a2b_base64(token, strict_mode=True)
         except ValueError as error:

@@ -12,9 +12,10 @@ from typing import Final
 import structlog
 from prometheus_client import CollectorRegistry
 
+from docservice.authentication import Authenticator
 from docservice.client.sync import Worker
-from docservice.http.authentication import Authenticator
-from docservice.http.server import serve_documents
+from docservice.http.serving import serve_documents
+from docservice.service import Service
 from kvnode.admin.metrics import HttpMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.errors import StoreError
@@ -125,21 +126,26 @@ async def _serving(secure: bool) -> AsyncIterator[Url]:
     clock, entropy, log = SystemClock(), SystemEntropy(), _log()
     secret, cluster_id = entropy.random_bytes(32), entropy.random_bytes(16).hex()
     settings = ClusterSettings(cluster_id=cluster_id, node=())
-    verifier = Verifier(secret, cluster_id)
-    listener = await serve_documents(
+    authenticator = Authenticator(Verifier(secret, cluster_id), AccessBook(), clock=clock, log=log)
+    service = Service(
         MemoryStore(copies=settings.replication.copies),
         settings,
-        host="127.0.0.1",
-        port=0,
         region=_REGION,
         secret=secret,
+        clock=clock,
+        entropy=entropy,
+        log=log,
+        authenticator=authenticator if secure else None,
+    )
+    listener = await serve_documents(
+        service,
+        settings.http,
+        host="127.0.0.1",
+        port=0,
         tracer=Tracer(_REGION, settings.trace, clock, entropy),
         metrics=HttpMetrics(CollectorRegistry(), clock),
         log=log,
         capacity=Capacity(settings.http, clock.monotonic_s),
-        authenticator=Authenticator(verifier, AccessBook(), clock=clock, log=log)
-        if secure
-        else None,
     )
     url, now_s = Url(f"http://127.0.0.1:{listener.port}"), clock.wall_ms() // 1000
     grant = Grant("test", "", frozenset(Scope), now_s, now_s + TOKEN_LIFE_S)

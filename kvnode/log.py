@@ -7,7 +7,7 @@ changed.
 Rules
 -----
 1. The log never holds a document's content or an idempotency key. Requests that succeed have no
-   line, except for a few documents a second (``docservice.http.events``).
+   line, except for a few documents a second (``docservice.events``).
 2. If standard error is a file, each line is appended with one write, whatever program opened the
    file. So a log may be copied and truncated at any time (logrotate's ``copytruncate``) and has no
    hole afterwards.
@@ -154,10 +154,3 @@ class Sampler:
         self._let_through += 1
         left_out, self._left_out = self._left_out, 0
         return left_out
-
-    def leave_out(self, now_s: float, count: int) -> bool:
-        """Leave out several events, if not even the first would be admitted. Returns whether."""
-        is_full = now_s - self._second_from_s < 1.0 and self._let_through >= self._per_s
-        if is_full:
-            self._left_out += count
-        return is_full

@@ -119,6 +119,10 @@ class StoredAlike(Sequence[Stored]):
     def __getitem__(self, at: int) -> Stored:  # type: ignore[override]
         return Stored(self._records[at][1], self.acked, self.required, self.copies, self.hints)
 
+    def of(self, create: Create) -> Stored:
+        """Return the result for one of the given documents, without decoding its record."""
+        return Stored(Record(create), self.acked, self.required, self.copies, self.hints)
+
 
 #: What became of a write. An error is what the write alone would have raised.
 Result = Stored | StoreError

@@ -1,33 +1,31 @@
-"""Routes a request: parses it, makes one call to the document service, and formats the answer.
+"""Serves an admitted request: reads its fields, calls the service, and formats the response.
 
 Rules
 -----
 1. A path is compared exactly as it was sent. It is never percent-decoded or normalised, so a path
-   with dots or encoded slashes does not match an id. Ids alone may be in upper or lower case (RFC
-   9562, section 4), and are answered in lower case.
-2. Every exception is caught here and answered as its entry in the catalogue of problems says. An
-   unexpected one is logged and answered with status 500.
+   with dots or encoded slashes does not match an id. Only ids may be in upper or lower case (RFC
+   9562, section 4); responses have them in lower case.
+2. Every exception is caught here and becomes the response that the catalogue of problems defines.
+   An unexpected one is logged and gets status 500.
 3. The deadline of a request counts from the moment when its body is complete. The store gets it
    unchanged.
 4. In a secure cluster the token is checked first, and the body is read only if it is valid. From
-   then on, the request sees nothing but the documents of the token's tenant.
+   then on, the request sees only the documents of the token's tenant.
 """
 
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
-import msgspec
-
 from docservice.consistency import Quorums
-from docservice.documents import Created, DocumentService, NewDocument
-from docservice.http.authentication import Authenticator, Caller
+from docservice.creation import NewDocument
+from docservice.documents import DocumentService
 from docservice.http.bodies import BULK_BYTES_MAX, CREATE_BYTES_MAX, BodyReader
-from docservice.http.bulk import BulkRequest, BulkRunner, require_document_id
-from docservice.http.conditions import condition_of_delete, etag_of, has_already, require_for_read
-from docservice.http.events import DocumentEvents
+from docservice.http.bulk import BulkRequest, BulkRunner, cost_of_bulk, require_document_id
+from docservice.http.conditions import CONDITIONS, condition_of_delete, is_not_modified
 from docservice.http.headers import (
     IDEMPOTENCY_KEY,
-    Headers,
+    SESSION,
+    TIMEOUT_MS,
     consistency_in,
     idempotency_key,
     require_json_accepted,
@@ -35,228 +33,184 @@ from docservice.http.headers import (
     session_of,
     take_key,
     timeout_ms,
+    trace_id,
     wants_representation,
 )
 from docservice.http.pages import Pages
-from docservice.http.parser import ClientGone, HttpExchange, Request
-from docservice.http.problems import RequestRefused, method_not_allowed
-from docservice.http.replies import BULK, DOCUMENT, DOCUMENTS, Reply, ReplyWriter, route_of
-from docservice.session import Session, Tokens
+from docservice.http.problems import method_not_allowed
+from docservice.http.replies import BULK, DOCUMENTS, Reply, ReplyWriter
+from docservice.http.server.messages import ClientGone, Exchange, Headers, Request, RequestRefused
+from docservice.service import Caller, Service
+from docservice.session import Session
+from kvnode.errors import StoreError
 from kvnode.ports import Clock
-from kvnode.store import WriteOptions
-from kvnode.topology.ids import format_document_id
+from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
 
-_DOCUMENT_PREFIX: Final = "/documents/"
+_ID_AT: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
-#: Most query strings whose parsed form is cached. Clients use only a few different ones.
+#: How many parsed query strings are cached. Clients use only a few different ones.
 _QUERIES_MAX: Final = 256
-#: All other paths are pages.
-_OF_DOCUMENTS: Final = (DOCUMENT, DOCUMENTS, BULK)
 
-
-class CreateTerms(msgspec.Struct, frozen=True, gc=False):
-    """What the query string and the headers of a create ask for, besides its key."""
-
-    options: WriteOptions
-    timeout_s: float
-    #: Whether the answer is to have the content as well.
-    representation: bool
+#: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
+#: need no token.
+Admission = Caller | Exception | None
 
 
 class DocumentApi:
+    """The HTTP adapter of a ``Service``."""
+
     def __init__(
-        self,
-        service: DocumentService,
-        replies: ReplyWriter,
-        tokens: Tokens,
-        events: DocumentEvents,
-        http: HttpSettings,
-        clock: Clock,
-        authenticator: Authenticator | None,
+        self, service: Service, replies: ReplyWriter, http: HttpSettings, clock: Clock
     ) -> None:
-        self.service = service
-        self.authenticator = authenticator
         self.replies = replies
-        self.tokens = tokens
-        self.events = events
+        self._service = service
         self._now_s = clock.monotonic_s
         self._timeout_ms_max = http.request_timeout_ms
         self._bodies = BodyReader()
-        self.bulks = BulkRunner(replies, events)
-        self._pages = Pages(replies, secure=authenticator is not None)
-        self._quorums_by_query: dict[str, Quorums] = {"": service.default_quorums}
+        self._bulks = BulkRunner(service, replies)
+        self._pages = Pages(replies, secure=service.anonymous is None)
+        #: Parses a query string.
+        self.quorums = lru_cache(_QUERIES_MAX)(self._parse_query)
 
-    async def answer(self, exchange: HttpExchange) -> Reply | None:
-        """Answer a request, whatever it is. Returns None if the client has left."""
-        message = exchange.message
-        method, headers = message.method, message.headers
-        target, _, query = message.path.partition("?")
-        if not target.startswith("/"):
-            target = _path_of_absolute_form(target)
-        service, caller, session, route = self.service, None, None, route_of(target)
-        cors = self.replies.cors
-        if cors is not None and (lines := cors.preflight(method, headers)):
-            return self.replies.no_content(lines + cors.lines(headers))
+    async def respond(
+        self, exchange: Exchange, route: str, path: str, query: str, caller: Admission
+    ) -> Reply | None:
+        """Serve any request. Returns None if the client has disconnected."""
+        request, replies = exchange.request, self.replies
+        method, headers, session, cors = request.method, request.headers, None, replies.cors
         try:
-            if route in _OF_DOCUMENTS:
-                if self.authenticator is not None:
-                    # Each operation of a bulk request needs a scope of its own.
-                    caller = self.authenticator.admit(exchange, "" if route == BULK else method)
-                    service = service.of(caller.grant.tenant)
-                session = session_of(headers, self.tokens)
-                if route == DOCUMENT:
-                    name = target[len(_DOCUMENT_PREFIX) :]
-                    reply = await self._document(exchange, service, session, name, query)
+            if isinstance(caller, Caller):
+                sessions = self._service.sessions
+                session = session_of(headers, sessions) if SESSION in headers else Session()
+                if route is DOCUMENTS and method == "POST":
+                    reply = await self._create(exchange, caller, session, query)
+                elif route is BULK:
+                    reply = await self._bulk(exchange, caller, session, query)
                 else:
-                    carry_out = self._bulk if route == BULK else self._create_or_find
-                    reply = await carry_out(exchange, service, session, query, caller)
+                    reply = await self._document(request, caller.documents, session, path, query)
+            elif caller is not None:
+                reply = replies.refused(caller, headers)
+            elif cors is not None and (lines := cors.preflight(method, headers)):
+                return replies.no_content(lines + cors.lines(headers))
             else:
-                reply = self._pages.answer(method, target, headers)
+                reply = self._pages.answer(method, path, headers)
         except ClientGone:
             return None
         except Exception as error:  # noqa: BLE001 (see rule 2)
-            reply = self.replies.refused(error, headers, session)
+            reply = replies.refused(error, headers, session)
         reply.route = route
         if cors is not None and not reply.code:
             reply.head += cors.lines(headers).encode()
-        if caller is not None and method != "HEAD":
-            caller.account.use(len(reply.body))
+        if isinstance(caller, Caller) and caller.account is not None and method != "HEAD":
+            caller.account.charge(len(reply.body))
         return reply
 
     async def _document(
-        self,
-        exchange: HttpExchange,
-        service: DocumentService,
-        session: Session,
-        name: str,
-        query: str,
+        self, request: Request, documents: DocumentService, session: Session, path: str, query: str
     ) -> Reply:
-        method, headers = exchange.message.method, exchange.message.headers
+        """Read or delete a document, by the id in the path or by the key in the query."""
+        method, headers, replies = request.method, request.headers, self.replies
+        by_key = path == DOCUMENTS
         if method not in _DOCUMENT_METHODS:
-            raise method_not_allowed(method, ", ".join(_DOCUMENT_METHODS))
-        document_id = require_document_id(name)
+            allowed = "GET, HEAD, POST, DELETE" if by_key else "GET, HEAD, DELETE"
+            raise method_not_allowed(method, allowed)
+        if by_key:
+            key, query = take_key(query)
+            document_id = documents.id_of_key(key)
+        else:
+            document_id = require_document_id(path[_ID_AT:])
         quorums = self.quorums(query)
-        deadline_s = self._now_s() + timeout_ms(headers, self._timeout_ms_max) / 1000
+        within_ms = self._timeout_ms_max
+        if TIMEOUT_MS in headers:
+            within_ms = timeout_ms(headers, within_ms)
         if method == "DELETE":
-            condition = condition_of_delete(headers)
-            stored = await service.delete(document_id, quorums, deadline_s, session, condition)
-            reply = self.replies.deleted(stored, session)
-            self.events.tell(service.tenant, document_id, stored, headers, self.replies.request_id)
-            return reply
+            reply = await self._delete(documents, document_id, quorums, within_ms, session, headers)
+            return replies.located(reply, document_id) if by_key else reply
         require_json_accepted(headers)
-        found = await service.read(document_id, quorums.read, deadline_s, session)
-        etag = etag_of(found.create)
-        require_for_read(headers, found.create)
-        if has_already(headers, found.create, etag):
-            return self.replies.not_modified(etag, found, session)
-        return self.replies.document(name.lower(), etag, found, session)
+        found = documents.read_local(document_id, quorums.read, session)
+        is_local = found is not None
+        if found is None:
+            deadline_s = self._now_s() + within_ms / 1000
+            found = await documents.read(document_id, quorums.read, deadline_s, session)
+        if not CONDITIONS.isdisjoint(headers) and is_not_modified(headers, found.create):
+            reply = replies.not_modified(found, session, by_key=by_key)
+        else:
+            reply = replies.document(document_id, found, session, by_key=by_key)
+        reply.native = is_local
+        return replies.located(reply, document_id) if by_key else reply
 
-    async def _create_or_find(
+    async def _delete(
         self,
-        exchange: HttpExchange,
-        service: DocumentService,
-        session: Session,
-        query: str,
-        caller: Caller | None,
-    ) -> Reply:
-        """Create a document, or read or delete the one that a key has created."""
-        if exchange.message.method in _DOCUMENT_METHODS:
-            named, query = take_key(query)
-            name = format_document_id(service.id_of_key(named))
-            reply = await self._document(exchange, service, session, name, query)
-            return self.replies.located(reply, name)
-        headers = headers_of_post(exchange.message, "GET, HEAD, POST, DELETE")
-        key = idempotency_key(headers)
-        terms = self.terms(headers, query)
-        body = await exchange.read_body(CREATE_BYTES_MAX)
-        if caller is not None:
-            caller.account.use(len(body))
-        request = self._bodies.create(body)
-        new = NewDocument(request.content, request.ttl_seconds or None, key)
-        deadline_s = self._now_s() + terms.timeout_s
-        (created,) = await service.create([new], terms.options, deadline_s, session)
-        return self.reply_to_create(
-            service, created, session, headers, representation=terms.representation
-        )
-
-    def terms(self, headers: Headers, query: str) -> CreateTerms:
-        return CreateTerms(
-            self.quorums(query).write,
-            timeout_ms(headers, self._timeout_ms_max) / 1000,
-            wants_representation(headers),
-        )
-
-    def reply_to_create(
-        self,
-        service: DocumentService,
-        created: Created | Exception,
+        documents: DocumentService,
+        document_id: DocumentId,
+        quorums: Quorums,
+        within_ms: int,
         session: Session,
         headers: Headers,
-        *,
-        representation: bool = False,
     ) -> Reply:
-        if isinstance(created, Exception):
-            reply = self.replies.refused(created, headers, session)
-        else:
-            reply = self.replies.created(created, session, representation=representation)
-            self.events.created(service.tenant, created, headers, self.replies.request_id)
-        reply.route = DOCUMENTS
-        return reply
+        condition, request_id = condition_of_delete(headers), self.replies.new_request_id()
+        deadline_s, origin = self._now_s() + within_ms / 1000, partial(_origin, headers, request_id)
+        stored = await documents.delete(
+            document_id, quorums, deadline_s, session, condition, origin
+        )
+        return self.replies.deleted(stored, session, request_id)
+
+    async def _create(
+        self, exchange: Exchange, caller: Caller, session: Session, query: str
+    ) -> Reply:
+        headers = exchange.request.headers
+        require_json_body(headers)
+        require_json_accepted(headers)
+        key = idempotency_key(headers)
+        options = self.quorums(query).write
+        within_ms = timeout_ms(headers, self._timeout_ms_max)
+        body = await exchange.read_body(CREATE_BYTES_MAX)
+        if caller.account is not None:
+            caller.account.charge(len(body))
+        fields, request_id = self._bodies.create(body), self.replies.new_request_id()
+        (created,) = await caller.documents.create(
+            [NewDocument(fields.content, fields.ttl_seconds or None, key)],
+            options,
+            self._now_s() + within_ms / 1000,
+            session,
+            partial(_origin, headers, request_id),
+        )
+        if isinstance(created, StoreError):
+            return self.replies.refused(created, headers, session)
+        representation = wants_representation(headers)
+        return self.replies.created(created, session, request_id, representation=representation)
 
     async def _bulk(
-        self,
-        exchange: HttpExchange,
-        service: DocumentService,
-        session: Session,
-        query: str,
-        caller: Caller | None,
+        self, exchange: Exchange, caller: Caller, session: Session, query: str
     ) -> Reply:
-        headers = headers_of_post(exchange.message)
+        method, headers = exchange.request.method, exchange.request.headers
+        if method != "POST":
+            raise method_not_allowed(method, "POST")
+        require_json_body(headers)
+        require_json_accepted(headers)
         if IDEMPOTENCY_KEY in headers:
             raise RequestRefused(
                 "invalid-header", "a bulk request has an idempotency_key for each operation"
             )
         quorums = self.quorums(query)
-        timeout = timeout_ms(headers, self._timeout_ms_max)
-        body = await exchange.read_body(BULK_BYTES_MAX)
+        within_ms = timeout_ms(headers, self._timeout_ms_max)
+        body = await exchange.read_body(BULK_BYTES_MAX, cost_of_bulk)
         operations = self._bodies.bulk(body)
-        require = None
-        if self.authenticator is not None and caller is not None:
-            caller.account.begin(max(0, len(operations) - 1))
-            caller.account.use(len(body))
-            require = partial(self.authenticator.require, caller)
-        deadline_s = self._now_s() + timeout / 1000
-        request = BulkRequest(
-            service, session, quorums, deadline_s, headers, exchange.take_room, require
+        if caller.account is not None:
+            caller.account.charge(len(body), requests=max(0, len(operations) - 1))
+        deadline_s, origin = self._now_s() + within_ms / 1000, partial(_origin, headers, None)
+        bulk = BulkRequest(
+            caller, session, quorums, deadline_s, headers, origin, exchange.take_room
         )
-        results = await self.bulks.run(operations, request)
-        return self.replies.bulk(results, session)
+        reply = self.replies.bulk(await self._bulks.run(operations, bulk), session)
+        reply.native = self.replies.bodies.is_native and not bulk.needed_python
+        return reply
 
-    def quorums(self, query: str) -> Quorums:
-        quorums = self._quorums_by_query.get(query)
-        if quorums is None:
-            quorums = self.service.quorums(**consistency_in(query))
-            if len(self._quorums_by_query) < _QUERIES_MAX:
-                self._quorums_by_query[query] = quorums
-        return quorums
+    def _parse_query(self, query: str) -> Quorums:
+        return self._service.documents.quorums(**consistency_in(query) if query else {})
 
 
-def headers_of_post(message: Request, allowed: str = "POST") -> Headers:
-    """The headers of a request that has to be a POST of JSON. Raises RequestRefused.
-
-    ``allowed`` has the methods of the path.
-    """
-    headers = message.headers
-    if message.method != "POST":
-        raise method_not_allowed(message.method, allowed)
-    require_json_body(headers)
-    require_json_accepted(headers)
-    return headers
-
-
-def _path_of_absolute_form(target: str) -> str:
-    """Cut the path out of ``http://host/path``, as proxies send it. Keep any other text."""
-    _, scheme_end, rest = target.partition("://")
-    _, slash, path = rest.partition("/")
-    return slash + path if scheme_end else target
+def _origin(headers: Headers, request_id: str | None) -> dict[str, str | None]:
+    """Return the log fields of a request; see ``docservice.events.Origin``."""
+    return {"request_id": request_id, "trace_id": trace_id(headers)}

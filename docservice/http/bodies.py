@@ -29,11 +29,14 @@ from msgspec import UNSET, Meta, UnsetType
 
 from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX, is_key
 from docservice.http.headers import KEY_RULE
-from docservice.http.problems import Problem, RequestRefused, explained, quoted
-from kvnode.native import core
+from docservice.http.problems import Problem, explained, quoted
+from docservice.http.server.messages import RequestRefused
+from kvnode import native
 from kvnode.record import CONTENT_BYTES_MAX, NEVER_MS, Create
+from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")
+_Encode = Callable[[bytes, Create], bytes]
 
 CREATE_BYTES_MAX: Final = 16 * 1024
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -196,15 +199,38 @@ class BulkResponse(msgspec.Struct, frozen=True, kw_only=True):
 encoded: Final = msgspec.json.Encoder().encode
 
 
-def document_of(id_text: str, create: Create) -> Document:
-    return Document(content=create.content.decode(), status="ACTIVE", **fields_of(id_text, create))
+def document_json(document_id: bytes, create: Create) -> bytes:
+    """Encode a ``Document``."""
+    fields = fields_of(document_id, create)
+    return encoded(Document(content=create.content.decode(), status="ACTIVE", **fields))
 
 
-def fields_of(id_text: str, create: Create) -> dict[str, Any]:
-    """Return what each answer about a document has."""
+def created_json(document_id: bytes, create: Create) -> bytes:
+    """Encode a ``CreatedDocument`` without its content."""
+    return encoded(CreatedDocument(status="ACTIVE", **fields_of(document_id, create)))
+
+
+def create_result_json(document_id: bytes, create: Create) -> bytes:
+    """Encode the ``BulkResult`` of a create that was no replay."""
+    return encoded(BulkResult(status=201, **fields_of(document_id, create)))
+
+
+class BodyWriter:
+    """The three encoders above, or the native core's versions of them."""
+
+    def __init__(self) -> None:
+        core = native.core
+        self.is_native = core is not None
+        self.document: _Encode = core.document_json if core else document_json
+        self.created: _Encode = core.created_json if core else created_json
+        self.create_result: _Encode = core.create_result_json if core else create_result_json
+
+
+def fields_of(document_id: bytes, create: Create) -> dict[str, Any]:
+    """Return the fields that every response about a document has."""
     expires_at_ms = create.expires_at_ms
     return {
-        "id": id_text,
+        "id": format_document_id(document_id),
         "created_at": _time(create.created_at_ms),
         "delete_at": None if expires_at_ms == NEVER_MS else _time(expires_at_ms),
         "checksum": create.checksum.hex(),
@@ -226,11 +252,14 @@ class BodyReader:
         self._create = msgspec.json.Decoder(CreateRequest)
         self._bulk = msgspec.json.Decoder(_BulkEnvelope)
         self._operation: msgspec.json.Decoder[Operation] = msgspec.json.Decoder(Operation)
+        self._strings_in: Callable[[bytes], int] = (
+            strings_in if native.core is None else native.core.strings_in
+        )
 
     def create(self, body: bytes) -> CreateRequest:
         """Decode the body of POST /documents. Raises RequestRefused."""
         request = _decoded(self._create, body, len(body))
-        if strings_in(body) != (2 if request.ttl_seconds is UNSET else 3):
+        if self._strings_in(body) != (2 if request.ttl_seconds is UNSET else 3):
             raise explained("malformed-json", _REPEATED)
         return request
 
@@ -253,11 +282,11 @@ class BodyReader:
                 if refused.code == "malformed-json":
                     raise
                 operations.append(refused)
-                strings += strings_in(bytes(raw))
+                strings += self._strings_in(bytes(raw))
             else:
                 operations.append(operation)
                 strings += _strings_of(operation)
-        if strings != strings_in(body):
+        if strings != self._strings_in(body):
             raise explained("malformed-json", _REPEATED)
         return operations
 
@@ -316,13 +345,10 @@ def _strings_of(operation: Operation) -> int:
     return 2 + len(given) + sum(isinstance(value, str) for value in given)
 
 
-def _strings(body: bytes) -> int:
+def strings_in(body: bytes) -> int:
     """Count the strings in valid JSON, keys included: half of its unescaped quotation marks."""
     marks = body.count(b'"')
     if b"\\" in body:
         # Once escaped backslashes are removed, a backslash before a mark can only escape the mark.
         marks -= body.replace(b"\\\\", b"").count(b'\\"')
     return marks // 2
-
-
-strings_in: Final[Callable[[bytes], int]] = _strings if core is None else core.strings_in

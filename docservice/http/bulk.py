@@ -8,22 +8,22 @@ Rules
 3. All operations share the session of the request. Each respects what the session had seen before,
    and the session keeps the latest of their results.
 4. The number of operations under way is bounded. Creates that stand together are one call to the
-   service, and have one task. So do gets that stand together, of which the native core answers
-   those that it can.
+   service, and have one task. Consecutive gets share a task too.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from itertools import takewhile
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from docservice.consistency import Quorums
-from docservice.documents import DocumentService, NewDocument
+from docservice.creation import NewDocument
+from docservice.documents import DocumentService, Found
+from docservice.events import Origin
 from docservice.http.bodies import (
     OPERATIONS_MAX,
     BulkResult,
@@ -31,19 +31,19 @@ from docservice.http.bodies import (
     DeleteOperation,
     GetOperation,
     Operation,
-    document_of,
     encoded,
     fields_of,
 )
-from docservice.http.events import DocumentEvents
-from docservice.http.headers import Headers
-from docservice.http.problems import RequestRefused, explained, quoted
+from docservice.http.problems import explained, quoted
 from docservice.http.replies import ReplyWriter
-from docservice.http.work import all_of
+from docservice.http.server.messages import Headers, RequestRefused
+from docservice.http.server.work import all_of
+from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import StoreError
-from kvnode.store import TOGETHER_MAX, EncodedRecords, ReadOptions
+from kvnode.store import TOGETHER_MAX
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
+from kvnode.trust.tokens import Scope
 
 #: Most operations under way at once. All bulk requests share this number. Otherwise several large
 #: ones could keep the event loop busy for seconds, while other clients wait.
@@ -55,36 +55,37 @@ RESULT_BYTES_SMALL: Final = 512
 _OPERATION_BYTES_MIN: Final = 50
 _OPERATION_BYTES: Final = 2 * 1024
 
-_METHODS: Final = {CreateOperation: "POST", GetOperation: "GET", DeleteOperation: "DELETE"}
+_SCOPES: Final = {
+    CreateOperation: Scope.CREATE,
+    GetOperation: Scope.READ,
+    DeleteOperation: Scope.DELETE,
+}
 
-_ReadHere = Callable[[list[str], DocumentService, ReadOptions, Session], Sequence[bytes | None]]
-_WriteCreated = Callable[[DocumentService, EncodedRecords, Session], Sequence[bytes] | None]
 _Result = BulkResult | bytes | Exception
+#: Holds the place of a result that is not known yet.
+_PENDING: Final = b"pending"
 
 
 class BulkRequest(msgspec.Struct):
     """What all operations of a request share."""
 
-    service: DocumentService
+    caller: Caller
     session: Session
     quorums: Quorums
     deadline_s: float
     headers: Headers
+    origin: Origin
     #: Reserves memory. If there is none for a document, its result is a refusal.
     take_room: Callable[[int], bool]
-    #: Refuses what the client may not do, by the method that a request of its own would have.
-    require: Callable[[str], None] | None
     has_errors: bool = False
+    #: Whether any operation was more than a create, or a read from this node's database.
+    needed_python: bool = False
 
 
 class BulkRunner:
-    def __init__(self, replies: ReplyWriter, events: DocumentEvents) -> None:
+    def __init__(self, service: Service, replies: ReplyWriter) -> None:
+        self._service = service
         self._replies = replies
-        self._events = events
-        #: Reads documents from this node's own disk, as ``docservice.http.reads`` describes.
-        self.read_here: _ReadHere = lambda names, *_: [None] * len(names)
-        #: Writes the results of usual creates, as ``docservice.http.creates`` describes.
-        self.write_created: _WriteCreated = lambda *_: None
         #: How many requests are being carried out.
         self._running = 0
 
@@ -140,59 +141,77 @@ class BulkRunner:
         first = operations[0]
         if isinstance(first, RequestRefused):
             raise first
-        if request.require is not None:
-            request.require(_METHODS[type(first)])
+        self._service.require(request.caller, _SCOPES[type(first)])
         if isinstance(first, CreateOperation):
             return await self._create(operations, request)
         if isinstance(first, GetOperation):
             return await self._read(operations, request)
-        service, name = request.service, _name_of(first, request.service)
-        document_id = require_document_id(name)
-        stored = await service.delete(
-            document_id, request.quorums, request.deadline_s, request.session
+        request.needed_python = True
+        documents = request.caller.documents
+        document_id = _id_of(first, documents)
+        await documents.delete(
+            document_id, request.quorums, request.deadline_s, request.session, origin=request.origin
         )
-        self._events.tell(service.tenant, document_id, stored, request.headers, None)
-        return [BulkResult(status=204, id=name if first.key else UNSET)]
+        return [BulkResult(status=204, id=format_document_id(document_id) if first.key else UNSET)]
 
     async def _read(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:
-        service, session, options = request.service, request.session, request.quorums.read
+        documents, session, options = (
+            request.caller.documents,
+            request.session,
+            request.quorums.read,
+        )
+        encode = self._replies.bodies.document
 
-        async def read(name: str) -> _Result:
+        def result_of(document_id: DocumentId, found: Found) -> bytes:
+            return b'{"status":200,"document":%b}' % encode(document_id, found.create)
+
+        async def read(document_id: DocumentId) -> _Result:
             try:
-                document_id = require_document_id(name)
-                found = await service.read(document_id, options, request.deadline_s, session)
-                document = document_of(format_document_id(document_id), found.create)
-                return BulkResult(status=200, document=document)
+                found = await documents.read(document_id, options, request.deadline_s, session)
+                return result_of(document_id, found)
             except Exception as error:  # noqa: BLE001 (see rule 2)
                 return error
 
-        names = [_name_of(one, service) for one in operations]
-        results = self.read_here(names, service, options, session)
-        missing = [read(name) for name, one in zip(names, results, strict=True) if one is None]
-        others = iter(await all_of(missing))
-        return [next(others) if one is None else one for one in results]
+        results: list[_Result] = []
+
+        def others() -> Iterator[Coroutine[Any, Any, _Result]]:
+            """Do the local reads, and yield the others.
+
+            Each of those starts at once, so the session lists documents in the same order with and
+            without the native core.
+            """
+            for operation in operations:
+                try:
+                    document_id = _id_of(operation, documents)
+                    found = documents.read_local(document_id, options, session)
+                    results.append(_PENDING if found is None else result_of(document_id, found))
+                except Exception as error:  # noqa: BLE001 (see rule 2)
+                    results.append(error)
+                    continue
+                if found is None:
+                    request.needed_python = True
+                    yield read(document_id)
+
+        awaited = iter(await all_of(others()))
+        return [next(awaited) if result is _PENDING else result for result in results]
 
     async def _create(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:
-        service = request.service
         wanted = [
             NewDocument(one.content, one.ttl_seconds or None, one.idempotency_key or None)
             for one in operations
         ]
+        encode = self._replies.bodies.create_result
         results: list[_Result] = []
-        for created in await service.create(
-            wanted,
-            request.quorums.write,
-            request.deadline_s,
-            request.session,
-            partial(self.write_created, service),
+        for created in await request.caller.documents.create(
+            wanted, request.quorums.write, request.deadline_s, request.session, request.origin
         ):
-            if isinstance(created, StoreError | bytes):
+            if isinstance(created, StoreError):
                 results.append(created)
-                continue
-            self._events.created(service.tenant, created, request.headers, None)
-            fields = fields_of(format_document_id(created.document_id), created.create)
-            replayed: Literal[True] | UnsetType = True if created.replayed else UNSET
-            results.append(BulkResult(status=201, replayed=replayed, **fields))
+            elif created.replayed:
+                fields = fields_of(created.document_id, created.create)
+                results.append(BulkResult(status=201, replayed=True, **fields))
+            else:
+                results.append(encode(created.document_id, created.create))
         return results
 
     def _written(self, result: _Result, request: BulkRequest) -> bytes:
@@ -202,7 +221,7 @@ class BulkRunner:
             if len(written) <= RESULT_BYTES_SMALL or request.take_room(len(written)):
                 return written
             result = RequestRefused("short-of-memory")
-        request.has_errors = True
+        request.has_errors = request.needed_python = True
         problem = self._replies.problem(result, request.headers)
         return encoded(BulkResult(status=problem.status, problem=problem))
 
@@ -228,11 +247,11 @@ def _together(
     return operations[: count or 1]
 
 
-def _name_of(operation: GetOperation | DeleteOperation, service: DocumentService) -> str:
-    """The id that an operation has, or the one that belongs to its key."""
+def _id_of(operation: GetOperation | DeleteOperation, documents: DocumentService) -> DocumentId:
+    """Return an operation's id, or the id of its key. Raises RequestRefused."""
     if operation.key:
-        return format_document_id(service.id_of_key(operation.key))
-    return operation.id or ""
+        return documents.id_of_key(operation.key)
+    return require_document_id(operation.id or "")
 
 
 def cost_of_bulk(length: int) -> int:

@@ -18,14 +18,22 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Final
 
-from aiohttp.hdrs import IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE
-
-from docservice.http.headers import Headers
-from docservice.http.problems import RequestRefused, quoted
+from docservice.http.headers import (
+    IF_MATCH,
+    IF_MODIFIED_SINCE,
+    IF_NONE_MATCH,
+    IF_UNMODIFIED_SINCE,
+    listed,
+)
+from docservice.http.problems import quoted
+from docservice.http.server.messages import Headers, RequestRefused
 from kvnode.record import Create
 
 #: Returns whether a request may be carried out on a document, or on None if there is none.
 Condition = Callable[[Create | None], bool]
+
+#: A request without any of these fields has no precondition.
+CONDITIONS: Final = frozenset({IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE})
 
 _ENTITY_TAG = r'(?:W/)?"[\x21\x23-\x7e\x80-\uffff]*"'
 _ENTITY_TAGS = re.compile(rf"[ \t,]*{_ENTITY_TAG}(?:[ \t]*,[ \t,]*{_ENTITY_TAG})*[ \t,]*")
@@ -56,19 +64,19 @@ def condition_of_delete(headers: Headers) -> Condition | None:
     )
 
 
-def require_for_read(headers: Headers, create: Create) -> None:
-    """Refuse a read whose If-Match or If-Unmodified-Since does not hold for the document."""
+def is_not_modified(headers: Headers, create: Create) -> bool:
+    """Whether a reader has the document already, by If-None-Match or If-Modified-Since.
+
+    Raises RequestRefused if If-Match or If-Unmodified-Since does not hold.
+    """
     holds = _precondition(headers, strict=False)
     if holds is not None and not holds(create):
         raise RequestRefused("precondition-failed")
-
-
-def has_already(headers: Headers, create: Create, etag: str) -> bool:
-    """Whether the client has the document already, by If-None-Match or If-Modified-Since."""
     value = headers.get(IF_NONE_MATCH)
     if value is None:
         since_s = _date_s(headers, IF_MODIFIED_SINCE)
         return since_s is not None and create.created_at_ms // 1000 <= since_s
+    etag = etag_of(create)
     return value == etag or _has(_tags(headers, IF_NONE_MATCH, strict=False), etag, weak=True)
 
 
@@ -88,7 +96,7 @@ def _precondition(headers: Headers, *, strict: bool) -> Condition | None:
 
 def _tags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     """Return the entity tags in a header, or ``*``. If it has neither, none or a refusal."""
-    value = ",".join(headers.getall(name))
+    value = listed(headers, name)
     if value.strip() == _ANY:
         return (_ANY,)
     if _ENTITY_TAGS.fullmatch(value):
@@ -96,7 +104,8 @@ def _tags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     if strict:
         raise RequestRefused(
             "invalid-header",
-            f"{name} is {quoted(value)}, and has to be * or ETags with their quotation marks",
+            f"{name.title()} is {quoted(value)}, and has to be * or ETags with their quotation "
+            "marks",
         )
     return ()
 
@@ -108,11 +117,11 @@ def _has(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
 
 def _date_s(headers: Headers, name: str) -> float | None:
     """Parse a date as seconds since 1970. Returns None if the header is not a single valid date."""
-    values = headers.getall(name, ())
-    if len(values) != 1 or not _DATE.fullmatch(values[0]):
+    value = headers.get(name, "")
+    if not _DATE.fullmatch(value):
         return None
     try:
-        date = parsedate_to_datetime(values[0])
+        date = parsedate_to_datetime(value)
     except ValueError:
         return None
     return (date if date.tzinfo is not None else date.replace(tzinfo=UTC)).timestamp()

@@ -13,12 +13,9 @@ Source: Fetch Standard, section 3.3 (CORS protocol).
 
 from typing import Final
 
-from multidict import istr
+from docservice.http.headers import ORIGIN, REQUEST_METHOD, first
+from docservice.http.server.messages import Headers
 
-from docservice.http.headers import Headers
-
-ORIGIN: Final = istr("Origin")
-REQUEST_METHOD: Final = istr("Access-Control-Request-Method")
 _ANY: Final = "*"
 #: What a page may read of an answer, beside what it always may.
 _EXPOSED: Final = (
@@ -46,7 +43,7 @@ class Cors:
             return f"Access-Control-Allow-Origin: *\r\n{_EXPOSED}"
         # Caches must know that a page of another origin gets another answer.
         varies = "Vary: Origin\r\n"
-        origin = headers.get(ORIGIN)
+        origin = first(headers.get(ORIGIN, ""))
         if origin not in self._origins:
             return varies
         return f"{varies}Access-Control-Allow-Origin: {origin}\r\n{_EXPOSED}"
@@ -55,5 +52,5 @@ class Cors:
         """Return further lines for the answer to a preflight, and nothing if this is none."""
         if method != "OPTIONS" or REQUEST_METHOD not in headers:
             return ""
-        allowed = _ANY in self._origins or headers.get(ORIGIN) in self._origins
+        allowed = _ANY in self._origins or first(headers.get(ORIGIN, "")) in self._origins
         return _PREFLIGHT if allowed else ""

@@ -18,29 +18,51 @@ Idempotency-Key), W3C Trace Context level 2 (traceparent).
 
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, get_args
 from urllib.parse import unquote_to_bytes
 
-from aiohttp import hdrs
-from multidict import CIMultiDictProxy, istr
-
 from docservice.client.arguments import KEY_LENGTH_MAX, is_key
 from docservice.client.model import Consistency
-from docservice.http.problems import RequestRefused, explained, quoted
+from docservice.http.problems import explained, quoted
+from docservice.http.server.messages import REPEATED, Headers, RequestRefused
 from docservice.session import TOKENS_MAX, InvalidToken, Session, Tokens
 from kvnode.tracing import CURRENT, TRACE_ID_BYTES
 
-IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
-TIMEOUT_MS: Final = istr("Stele-Timeout-Ms")
-PREFER: Final = istr("Prefer")
-TRACEPARENT: Final = istr("traceparent")
-SESSION: Final = istr("Stele-Session")
+ACCEPT: Final = "accept"
+AUTHORIZATION: Final = "authorization"
+CONTENT_ENCODING: Final = "content-encoding"
+CONTENT_TYPE: Final = "content-type"
+FORWARDED_FOR: Final = "x-forwarded-for"
+IDEMPOTENCY_KEY: Final = "idempotency-key"
+IF_MATCH: Final = "if-match"
+IF_MODIFIED_SINCE: Final = "if-modified-since"
+IF_NONE_MATCH: Final = "if-none-match"
+IF_UNMODIFIED_SINCE: Final = "if-unmodified-since"
+ORIGIN: Final = "origin"
+PREFER: Final = "prefer"
+REQUEST_METHOD: Final = "access-control-request-method"
+SESSION: Final = "stele-session"
+TIMEOUT_MS: Final = "stele-timeout-ms"
+TRACEPARENT: Final = "traceparent"
+#: All fields that the API reads. The parser drops every other one, so a new field must be added
+#: here.
+HEADER_NAMES: Final = (
+    *(ACCEPT, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, FORWARDED_FOR, IDEMPOTENCY_KEY),
+    *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
+    *(REQUEST_METHOD, SESSION, TIMEOUT_MS, TRACEPARENT),
+)
 
 #: What refusals say of a key.
 KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} printable ASCII characters"
 _JSON: Final = "application/json"
 #: Media ranges that include JSON. A larger number means a more specific range.
 _JSON_RANGES: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
+
+#: A browser's Accept takes longer to parse than a read. So many results are cached, for values up
+#: to this length.
+_ACCEPTS_MAX: Final = 64
+_ACCEPT_CACHED_MAX: Final = 512
 
 _SF_STRING = re.compile(r'"([ !#-\[\]-~]*(?:\\["\\][ !#-\[\]-~]*)*)"')
 _SF_ESCAPE = re.compile(r"\\(.)")
@@ -57,6 +79,8 @@ _TRACEPARENT = re.compile(
     r"(?(1)(?:-.*)?)"
 )
 _SAMPLED: Final = 0x01
+#: A query that starts with its only key, which needs no decoding.
+_SIMPLE_KEY = re.compile(rf"key=([\w.~:/-]{{1,{KEY_LENGTH_MAX}}})(?:&(?!.*key)(.*))?", re.ASCII)
 _LONE_PERCENT = re.compile("%(?![0-9A-Fa-f]{2})")
 #: A cluster keeps at most nine copies, so a count has one digit.
 _QUORUMS: Final = {
@@ -71,14 +95,22 @@ _PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
     "sloppy": {"true": True, "false": False},
 }
 
-Headers = CIMultiDictProxy[str]
+
+def first(value: str) -> str:
+    """Return the first value of a field that may have been repeated."""
+    return value.partition(REPEATED)[0]
+
+
+def listed(headers: Headers, name: str) -> str:
+    """Return all values of a list-valued field, joined by commas. Empty if there is none."""
+    return headers.get(name, "").replace(REPEATED, ",")
 
 
 def idempotency_key(headers: Headers) -> str | None:
     """Return the idempotency key, or None if there is none. Raises RequestRefused."""
-    key = _single(headers, IDEMPOTENCY_KEY)
-    if key is None:
+    if IDEMPOTENCY_KEY not in headers:
         return None
+    key = _single(headers, IDEMPOTENCY_KEY)
     if key.startswith('"'):
         inner = _SF_STRING.fullmatch(key)
         key = _SF_ESCAPE.sub(r"\1", inner[1]) if inner else ""
@@ -94,9 +126,9 @@ def idempotency_key(headers: Headers) -> str | None:
 
 def timeout_ms(headers: Headers, ms_max: int) -> int:
     """Return the time that the request may take. ``ms_max`` is the default, too."""
-    value = _single(headers, TIMEOUT_MS)
-    if value is None:
+    if TIMEOUT_MS not in headers:
         return ms_max
+    value = _single(headers, TIMEOUT_MS)
     digits = value.lstrip("0")
     if not digits or not _DIGITS.fullmatch(digits):
         raise RequestRefused(
@@ -108,10 +140,8 @@ def timeout_ms(headers: Headers, ms_max: int) -> int:
 
 
 def session_of(headers: Headers, tokens: Tokens) -> Session:
-    """Return what the client has seen, by all of its tokens. Raises RequestRefused."""
-    if SESSION not in headers:
-        return Session()
-    value = ",".join(headers.getall(SESSION))
+    """Decode the Stele-Session field, which must be present. Raises RequestRefused."""
+    value = listed(headers, SESSION)
     try:
         return tokens.read(value)
     except InvalidToken:
@@ -122,48 +152,60 @@ def session_of(headers: Headers, tokens: Tokens) -> Session:
 
 
 def require_json_body(headers: Headers) -> None:
-    coding = headers.get(hdrs.CONTENT_ENCODING)
-    value = headers.get(hdrs.CONTENT_TYPE, "")
+    coding = headers.get(CONTENT_ENCODING)
+    value = headers.get(CONTENT_TYPE, "")
     if coding is not None:
-        raise explained("unsupported-media-type", f"Content-Encoding is {quoted(coding)}")
+        raise explained("unsupported-media-type", f"Content-Encoding is {quoted(first(coding))}")
     if value != _JSON and not _CONTENT_TYPE.fullmatch(value):
         raise explained("unsupported-media-type", f"Content-Type is {quoted(value)}")
 
 
-def _single(headers: Headers, name: str) -> str | None:
-    """Return the value of a header that may stand once. Raises RequestRefused."""
-    values = headers.getall(name, ())
-    if len(values) > 1:
-        raise RequestRefused("invalid-header", f"{name} is there {len(values)} times; send it once")
-    return values[0] if values else None
+def _single(headers: Headers, name: str) -> str:
+    """Return the value of a field that must not be repeated. Raises RequestRefused."""
+    value = headers[name]
+    if REPEATED in value:
+        count = value.count(REPEATED) + 1
+        raise RequestRefused(
+            "invalid-header", f"{name.title()} is there {count} times; send it once"
+        )
+    return value
 
 
 def require_json_accepted(headers: Headers) -> None:
-    """Refuse a request whose Accept leaves out JSON. The most specific range decides."""
-    value = headers.get(hdrs.ACCEPT)
-    if value is None or value in ("*/*", _JSON):
+    """Reject a request whose Accept excludes JSON."""
+    value = headers.get(ACCEPT)
+    if value is None:
         return
+    accepts = _accepts_json if len(value) <= _ACCEPT_CACHED_MAX else _accepts_json.__wrapped__
+    if not accepts(value):
+        raise explained("not-acceptable", f"Accept is {quoted(first(value))}")
+
+
+@lru_cache(_ACCEPTS_MAX)
+def _accepts_json(value: str) -> bool:
+    """Whether an Accept value includes JSON. The most specific media range decides."""
+    if first(value).strip() in {"", "*/*", _JSON}:
+        return True
     best, accepted = -1, False
-    for item in ",".join(headers.getall(hdrs.ACCEPT)).split(","):
+    for item in value.replace(REPEATED, ",").split(","):
         media_range, *parameters = (part.strip() for part in item.split(";"))
         specific = _JSON_RANGES.get(media_range.lower(), -1)
         if specific > best:
             quality = next(filter(None, map(_QUALITY.fullmatch, parameters)), None)
             best, accepted = specific, quality is None or float(quality[1]) > 0
-    if not accepted and value.strip():
-        raise explained("not-acceptable", f"Accept is {quoted(value)}")
+    return accepted
 
 
 def prefers_html(headers: Headers) -> bool:
     """Whether the client is a browser. Browsers accept text/html, and programs don't ask for it."""
-    return "text/html" in headers.get(hdrs.ACCEPT, "").lower()
+    return "text/html" in first(headers.get(ACCEPT, "")).lower()
 
 
 def wants_representation(headers: Headers) -> bool:
     """Whether Prefer has ``return=representation``. If ``return`` is repeated, the first counts."""
     if PREFER not in headers:
         return False
-    for item in ",".join(headers.getall(PREFER)).split(","):
+    for item in listed(headers, PREFER).split(","):
         preference = item.split(";")[0].replace(" ", "").replace('"', "").lower()
         if preference.startswith("return="):
             return preference == "return=representation"
@@ -181,8 +223,8 @@ class TraceParent(NamedTuple):
 
 def trace_parent(headers: Headers) -> TraceParent | None:
     """Parse the traceparent. Returns None if it is missing, invalid or repeated."""
-    values = headers.getall(TRACEPARENT, ())
-    found = _TRACEPARENT.fullmatch(values[0]) if len(values) == 1 else None
+    value = headers.get(TRACEPARENT, "")
+    found = _TRACEPARENT.fullmatch(value) if REPEATED not in value else None
     if not found:
         return None
     return TraceParent(bytes.fromhex(found[2] + found[3]), bool(int(found[4], 16) & _SAMPLED))
@@ -202,6 +244,8 @@ def take_key(query: str) -> tuple[str, str]:
 
     As in forms, a plus sign stands for a space. Returns the rest as well. Raises RequestRefused.
     """
+    if simple := _SIMPLE_KEY.fullmatch(query):
+        return simple[1], simple[2] or ""
     items = query.split("&")
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
     if len(values) != 1:

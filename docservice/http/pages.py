@@ -16,16 +16,16 @@ from string import Template
 from typing import Final
 
 from docservice.client.errors import CATALOGUE, Problem
-from docservice.http.headers import Headers, prefers_html
+from docservice.http.headers import prefers_html
 from docservice.http.openapi import openapi_json
 from docservice.http.problems import (
     TYPE_PREFIX,
     WITH_TOKENS,
-    RequestRefused,
     method_not_allowed,
     quoted,
 )
 from docservice.http.replies import DOCS, OPENAPI, ROOT, Reply, ReplyWriter
+from docservice.http.server.messages import Headers, RequestRefused
 
 _HTML: Final = "text/html; charset=utf-8"
 #: What only the page of a secure cluster has, and the marks around it.

@@ -14,7 +14,9 @@ from typing import Final
 
 import msgspec
 
+from docservice.authentication import TokenMissing
 from docservice.client.errors import CATALOGUE
+from docservice.http.server.messages import RequestRefused
 from kvnode.errors import Outcome, StoreError
 
 TYPE_PREFIX: Final = "/problems/"
@@ -45,24 +47,6 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str
 
 
-class RequestRefused(Exception):
-    """The request can't be served as it is. This is raised before the store is called.
-
-    Args:
-        code: The code of an entry in the catalogue.
-        detail: What is wrong with this request; see rule 1.
-        headers: More header lines for the answer, each ending in CRLF.
-        retry_after_s: When the request may succeed, if that is known.
-    """
-
-    def __init__(
-        self, code: str, detail: str = "", *, headers: str = "", retry_after_s: int = 0
-    ) -> None:
-        super().__init__(code, detail)
-        self.code, self.detail, self.headers = code, detail, headers
-        self.retry_after_s = retry_after_s
-
-
 def quoted(text: str, length_max: int = _QUOTED_MAX) -> str:
     """Quote a text from a client, shortened and escaped, so that it can't harm its reader."""
     shown = text if len(text) <= length_max else f"{text[:length_max]}..."
@@ -89,6 +73,8 @@ def problem_of(error: Exception, *, instance: str, trace_id: str) -> Problem:
     code = error.code if isinstance(error, StoreError | RequestRefused) else ""
     kind = CATALOGUE.get(code, CATALOGUE["internal"])
     detail = error.detail if isinstance(error, RequestRefused) else str(said or "")
+    if isinstance(error, TokenMissing):
+        detail = "The request has no token; send the header Authorization: Bearer TOKEN."
     return Problem(
         type=TYPE_PREFIX + kind.code,
         title=kind.title,

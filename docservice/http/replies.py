@@ -14,18 +14,18 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Final
 
-import msgspec
-
 from docservice.documents import Created, Found
-from docservice.http.bodies import CreatedDocument, document_of, encoded, fields_of
+from docservice.http.bodies import BodyWriter, encoded
 from docservice.http.cors import Cors
-from docservice.http.headers import Headers, trace_id
-from docservice.http.problems import MEDIA_TYPE, TYPE_PREFIX, Problem, RequestRefused, problem_of
+from docservice.http.credentials import challenge
+from docservice.http.headers import trace_id
+from docservice.http.problems import MEDIA_TYPE, TYPE_PREFIX, Problem, problem_of
+from docservice.http.server.messages import Headers, RequestRefused, Response
+from docservice.quotas import QuotaExceeded
 from docservice.session import Session, Tokens
 from kvnode.log import Log
-from kvnode.native import core
 from kvnode.ports import Entropy
-from kvnode.store import Fetched, Stored, StoredAlike
+from kvnode.store import Stored
 from kvnode.topology.ids import format_document_id
 
 # The values of labels with which requests are counted.
@@ -44,7 +44,11 @@ METHODS: Final = ("GET", "HEAD", "POST", "DELETE", "PUT", "PATCH", "OPTIONS", "T
 _INSTANCE: Final = "urn:stele:request:"
 _JSON: Final = "Content-Type: application/json\r\n"
 _REVALIDATED: Final = "Cache-Control: private, no-cache\r\n"
-_DOCUMENT: Final = f"{_JSON}{_REVALIDATED}"
+#: For a read by key. Under the same URL, other tenants and clusters have other documents, which
+#: have the same ETag if their content is the same.
+_NOT_CACHED: Final = "Cache-Control: no-store\r\n"
+_REQUEST_ID: Final = "X-Request-Id: "
+_PAGES: Final = (ROOT, DOCS, OPENAPI)
 _REPLAYED: Final = "Idempotency-Replayed: true\r\n"
 _REPRESENTATION: Final = "Preference-Applied: return=representation\r\n"
 #: A problem may quote its request, so browsers must not interpret it as a page.
@@ -60,11 +64,9 @@ _SPREAD_S: Final = 4
 _ACKS_MAX: Final = 256
 
 
-class Reply(msgspec.Struct, gc=False):
-    status: int
-    #: Status line and header lines, each ending in CRLF.
-    head: bytes
-    body: bytes = b""
+class Reply(Response, gc=False):
+    """A response, with what metrics and traces record of it."""
+
     #: The pattern of the path, for the metrics.
     route: str = ""
     #: The code of a problem, and the trace that it names.
@@ -72,6 +74,11 @@ class Reply(msgspec.Struct, gc=False):
     trace_id: str = ""
     #: Whether the request has a span already.
     traced: bool = False
+    #: Whether the native core has read or built the documents in it.
+    native: bool = False
+
+    def request_id(self) -> str:
+        return self.head.decode().partition(_REQUEST_ID)[2].partition("\r")[0]
 
 
 class ReplyWriter:
@@ -91,77 +98,77 @@ class ReplyWriter:
         self._tokens = tokens
         self._entropy = entropy
         self._log = log
+        self.bodies = BodyWriter()
         # An id is a random prefix and a count, which makes it unique over processes and restarts.
         self._id_prefix = self._new_prefix()
         self._id_count = 0
         # The settings have checked the name of the region, so it has no line break.
-        always = f"Server: stele\r\nStele-Region: {region}\r\nX-Request-Id: "
+        always = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID}"
         self._starts = {
             status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{always}"
             for status in HTTPStatus
         }
 
-    def document(self, id_text: str, etag: str, found: Found, session: Session) -> Reply:
-        create, start, acks = found.create, self._start(200), _acks_of_read(found.fetched)
-        if core is not None:
-            shown = core.shown_document(
-                start,
-                id_text,
-                create.content,
-                create.created_at_ms,
-                create.expires_at_ms,
-                create.checksum,
-                acks,
-                self._tokens.key,
-                session.rows,
-            )
-            if shown is not None:
-                return Reply(200, *shown)
-        body = encoded(document_of(id_text, create))
+    def document(
+        self, document_id: bytes, found: Found, session: Session, *, by_key: bool
+    ) -> Reply:
+        """Build the response 200 to a read."""
+        create, fetched = found.create, found.fetched
+        body = self.bodies.document(document_id, create)
         head = (
-            f"{start}{_DOCUMENT}ETag: {etag}\r\n{acks}"
-            f"{self._session(session)}Content-Length: {len(body)}\r\n"
+            f"{self._starts[200]}{self.new_request_id()}\r\n"
+            f"{_JSON}{_NOT_CACHED if by_key else _REVALIDATED}"
+            f'ETag: "{create.checksum.hex()}"\r\n'
+            f"{acks(fetched.answered, fetched.required, fetched.copies)}"
+            f"Stele-Session: {self._tokens.write(session)}\r\nContent-Length: {len(body)}\r\n"
         )
         return Reply(200, head.encode(), body)
 
-    def not_modified(self, etag: str, found: Found, session: Session) -> Reply:
+    def parts_of_local_read(self, copies: int) -> tuple[str, str, str, str]:
+        """Return the constant parts of ``document``, for the native core's version of it.
+
+        They are the start up to the number in the request id, the next lines for a read by id and
+        by key, and Stele-Acks. The core counts its responses itself, so it has its own prefix.
+        """
+        start = self._starts[200] + self._new_prefix()
+        return start, _JSON + _REVALIDATED, _JSON + _NOT_CACHED, acks(1, 1, copies)
+
+    def not_modified(self, found: Found, session: Session, *, by_key: bool) -> Reply:
+        fetched = found.fetched
         head = (
-            f"{self._start(304)}{_REVALIDATED}ETag: {etag}\r\n"
-            f"{_acks_of_read(found.fetched)}{self._session(session)}"
+            f"{self._start(304)}{_NOT_CACHED if by_key else _REVALIDATED}"
+            f'ETag: "{found.create.checksum.hex()}"\r\n'
+            f"{acks(fetched.answered, fetched.required, fetched.copies)}{self._session(session)}"
         )
         return Reply(304, head.encode())
 
-    def created(self, created: Created, session: Session, *, representation: bool) -> Reply:
-        """Answer 201. A repeated create gets the same body, and a header that says so."""
-        create = created.create
-        id_text = format_document_id(created.document_id)
-        if representation:
-            body = encoded(document_of(id_text, create))
-        else:
-            body = encoded(CreatedDocument(status="ACTIVE", **fields_of(id_text, create)))
+    def created(
+        self, created: Created, session: Session, request_id: str, *, representation: bool
+    ) -> Reply:
+        """Build the response 201. A replay gets the same body, and a header that marks it."""
+        create, stored, bodies = created.create, created.stored, self.bodies
+        body = (bodies.document if representation else bodies.created)(created.document_id, create)
         head = (
-            f"{self._start(201)}{_JSON}Location: /documents/{id_text}\r\n"
+            f"{self._starts[201]}{request_id}\r\n"
+            f"{_JSON}Location: /documents/{format_document_id(created.document_id)}\r\n"
             f'ETag: "{create.checksum.hex()}"\r\n'
             f"{_REPLAYED if created.replayed else ''}{_REPRESENTATION if representation else ''}"
-            f"{acks_of_write(created.stored)}{self._session(session)}"
-            f"Content-Length: {len(body)}\r\n"
+            f"{acks(stored.acked, stored.required, stored.copies, stored.hints)}"
+            f"Stele-Session: {self._tokens.write(session)}\r\nContent-Length: {len(body)}\r\n"
         )
-        return Reply(201, head.encode(), body)
+        return Reply(201, head.encode(), body, native=bodies.is_native)
 
-    def deleted(self, stored: Stored, session: Session) -> Reply:
-        head = f"{self._start(204)}{acks_of_write(stored)}{self._session(session)}"
+    def deleted(self, stored: Stored, session: Session, request_id: str) -> Reply:
+        head = (
+            f"{self._starts[204]}{request_id}\r\n"
+            f"{acks(stored.acked, stored.required, stored.copies, stored.hints)}"
+            f"{self._session(session)}"
+        )
         return Reply(204, head.encode())
 
-    def located(self, reply: Reply, id_text: str) -> Reply:
-        """Add the id to the answer to a request that had none.
-
-        Caches may not keep it. Under the same URL, other tenants and clusters have other documents,
-        which have the same ETag if their content is the same.
-        """
-        reply.head = (
-            reply.head.replace(_REVALIDATED.encode(), b"Cache-Control: no-store\r\n")
-            + f"Content-Location: /documents/{id_text}\r\n".encode()
-        )
+    def located(self, reply: Reply, document_id: bytes) -> Reply:
+        """Add the document's path to the response to a request by key."""
+        reply.head += f"Content-Location: /documents/{format_document_id(document_id)}\r\n".encode()
         return reply
 
     def bulk(self, body: bytes, session: Session) -> Reply:
@@ -183,24 +190,18 @@ class ReplyWriter:
         head = f"{self._start(302)}Location: {location}\r\nContent-Length: 0\r\n"
         return Reply(302, head.encode())
 
-    def problem(self, error: Exception, headers: Headers | None) -> Problem:
-        """Describe an error for the client. An unexpected one is logged.
-
-        ``headers`` are those of the request, or None if it could not be parsed.
-        """
-        trace = trace_id(headers) if headers is not None else None
+    def problem(self, error: Exception, headers: Headers) -> Problem:
+        """Describe an error for the client. An unexpected one is logged."""
         problem = problem_of(
             error,
-            instance=f"{_INSTANCE}{self._next_id()}",
-            trace_id=trace or self._entropy.random_bytes(16).hex(),
+            instance=f"{_INSTANCE}{self.new_request_id()}",
+            trace_id=trace_id(headers) or self._entropy.random_bytes(16).hex(),
         )
         if problem.code == "internal":
             self._log.error("request.failed", trace_id=problem.trace_id, exc_info=error)
         return problem
 
-    def refused(
-        self, error: Exception, headers: Headers | None, session: Session | None = None
-    ) -> Reply:
+    def refused(self, error: Exception, headers: Headers, session: Session | None = None) -> Reply:
         """Answer a request that failed.
 
         If the client's session is known, this answer has its token as well, so that a client can
@@ -208,12 +209,11 @@ class ReplyWriter:
         """
         problem = self.problem(error, headers)
         body = encoded(problem)
-        more, retry_after_s = "", 0
-        if isinstance(error, RequestRefused):
-            more, retry_after_s = error.headers, error.retry_after_s
+        more = error.headers if isinstance(error, RequestRefused) else challenge(error)
+        retry_after_s = error.retry_after_s if isinstance(error, QuotaExceeded) else 0
         if session is not None:
             more += self._session(session)
-        if self.cors is not None and headers is not None:
+        if self.cors is not None:
             more += self.cors.lines(headers)
         head = (
             f"{self._starts[problem.status]}{problem.instance.removeprefix(_INSTANCE)}\r\n"
@@ -234,34 +234,25 @@ class ReplyWriter:
     def _session(self, session: Session) -> str:
         return f"Stele-Session: {self._tokens.write(session)}\r\n"
 
-    def request_id(self) -> str:
-        """Return the X-Request-Id of the answer that was formatted last."""
-        return f"{self._id_prefix}{self._id_count:x}"
-
-    def _start(self, status: int) -> str:
+    def new_request_id(self) -> str:
+        """Return the X-Request-Id for one response."""
         self._id_count += 1
-        return f"{self._starts[status]}{self._id_prefix}{self._id_count:x}\r\n"
-
-    def start(self, status: int) -> bytes:
-        """Return how answers begin that the native core formats, up to the number in their id.
-
-        The caller counts them, so their ids begin differently each time.
-        """
-        return f"{self._starts[status]}{self._new_prefix()}".encode()
+        return f"{self._id_prefix}{self._id_count:x}"
 
     def _new_prefix(self) -> str:
         return f"{self._entropy.random_bytes(6).hex()}-"
 
-    def _next_id(self) -> str:
-        self._id_count += 1
-        return self.request_id()
+    def _start(self, status: int) -> str:
+        return f"{self._starts[status]}{self.new_request_id()}\r\n"
 
 
 def route_of(path: str) -> str:
-    """Return the pattern of a path, by which its requests are counted."""
+    """Return the pattern of a path. For documents it is one of the constants above itself."""
     if path.startswith("/documents/"):
         return BULK if path == BULK else DOCUMENT
-    if path in (DOCUMENTS, ROOT, DOCS, OPENAPI):
+    if path == DOCUMENTS:
+        return DOCUMENTS
+    if path in _PAGES:
         return path
     return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED
 
@@ -270,12 +261,3 @@ def route_of(path: str) -> str:
 def acks(acked: int, required: int, copies: int, hints: int = 0) -> str:
     """Format the header that says how many replicas have answered."""
     return f"Stele-Acks: {acked}/{required}; n={copies}; hints={hints}\r\n"
-
-
-def _acks_of_read(fetched: Fetched) -> str:
-    return acks(fetched.answered, fetched.required, fetched.copies)
-
-
-def acks_of_write(stored: Stored | StoredAlike) -> str:
-    """Format that header for the answer to a create or a delete."""
-    return acks(stored.acked, stored.required, stored.copies, stored.hints)

@@ -14,11 +14,12 @@ Rules
 """
 
 import re
-from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterable, Mapping
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from heapq import nlargest
 from importlib.metadata import version
 from itertools import accumulate
+from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -170,6 +171,8 @@ gauge stele_layout_partitions_left: Partitions that this node has yet to finish 
     phase.
 gauge stele_layout_still_seconds = layout_changes.still_s: How long a change of owners has not
     progressed because of this node or one that is down.
+counter stele_document_requests{path}: Requests for documents, by whether the native core or Python
+    read or built the documents.
 counter stele_unauthorized_requests{reason}: Requests without a valid token, or without the scope
     that they need.
 counter stele_tenant_requests{tenant}: Requests, and operations of bulk requests.
@@ -394,6 +397,16 @@ class Count:
         else:
             self.outcomes[outcome] = self.outcomes.get(outcome, 0) + times
 
+    def add_all(self, durations_s: Sequence[float]) -> None:
+        """Count successful calls. This costs much less than adding each."""
+        ordered, below = sorted(durations_s), 0
+        for at, bound_s in enumerate((*self.bounds_s, inf)):
+            up_to = bisect_right(ordered, bound_s, below)
+            self.counts[at] += up_to - below
+            below = up_to
+        self.total_s += sum(ordered)
+        self.outcomes[_OK] += len(ordered)
+
 
 def summed(counts: Collection[Count]) -> tuple[list[tuple[str, float]], float]:
     """Each bound with the number of calls up to it, and the sum of all durations in seconds."""
@@ -408,15 +421,38 @@ class HttpMetrics(Collector):
         self._wall_ms = clock.wall_ms
         #: Each with the time when it began.
         self._counts: dict[tuple[str, str, int], tuple[Count, int]] = {}
+        self._native_count = 0
         registry.register(self)
+        registry.register(Figures(self._paths))
 
-    def observe(self, method: str, route: str, status: int, seconds: float, times: int = 1) -> None:
-        """Count a request, or several. ``method`` and ``route`` must be from a small fixed set."""
-        labels = (method, route, status)
-        found = self._counts.get(labels)
-        if found is None:
-            found = self._counts[labels] = Count(_HTTP_BOUNDS_S), self._wall_ms()
-        found[0].add(seconds, times=times)
+    def observe(
+        self, method: str, route: str, status: int, seconds: float, *, native: bool = False
+    ) -> None:
+        """Count a request. ``method`` and ``route`` must be from a small fixed set."""
+        labels = method, route, status
+        (self._counts.get(labels) or self._new_count(labels))[0].add(seconds)
+        self._native_count += native
+
+    def observe_native(
+        self, method: str, route: str, status: int, durations_s: Sequence[float]
+    ) -> None:
+        """Count several requests that the native core has served."""
+        labels = method, route, status
+        (self._counts.get(labels) or self._new_count(labels))[0].add_all(durations_s)
+        self._native_count += len(durations_s)
+
+    def _new_count(self, labels: tuple[str, str, int]) -> tuple[Count, int]:
+        found = self._counts[labels] = Count(_HTTP_BOUNDS_S), self._wall_ms()
+        return found
+
+    def _paths(self) -> Mapping[str, Value]:
+        native = self._native_count
+        return {
+            "stele_document_requests": {
+                "native": native,
+                "python": self.traffic().requests - native,
+            }
+        }
 
     def traffic(self) -> Traffic:
         its = {key: one for key, (one, _) in self._counts.items() if key[1].startswith(_DOCUMENTS)}

@@ -1,9 +1,9 @@
 """``Coordinator``: creates, reads and deletes documents over several replicas.
 
-Any node may coordinate any request. A create passes through ``create`` and ``Write``, then
-``Replica.merge_all`` on this node and ``MERGE`` to the other owners at the same time. A read with
-R=1 that this node can answer passes through ``read`` and ``Replica.get`` only, without a task, a
-future or a network hop.
+Any node may coordinate any request. A create passes through ``create``, ``Batcher`` and ``Write``,
+then ``Replica.merge_all`` on this node and ``MERGE`` to the other owners at the same time. A read
+with R=1 that this node can answer passes through ``read`` and ``Replica.get`` only, without a task,
+a future or a network hop.
 """
 
 import asyncio
@@ -11,9 +11,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-import msgspec
-
-from kvnode.codec import verify
+from kvnode.codec import encode, verify
+from kvnode.coordinator.batching import Batcher
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.placement import WritePlan
@@ -29,7 +28,6 @@ from kvnode.errors import (
     StoreError,
     Unavailable,
 )
-from kvnode.gathering import Gathering
 from kvnode.ports import Entropy
 from kvnode.record import Record
 from kvnode.store import (
@@ -50,26 +48,6 @@ from kvnode.tracing import CURRENT
 WRITES_MAX: Final = 20_000
 #: Any replica, or a fallback node, is enough to recognise a key that came before.
 _ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
-#: Clients have few different options and timeouts. If there are more, all are forgotten.
-_KINDS_MAX: Final = 256
-
-
-class _Deletion(msgspec.Struct):
-    document_id: bytes
-    record: Record
-    deadline_s: float
-    stored: asyncio.Future[Stored]
-
-
-def _tell(deletions: Sequence[_Deletion], answer: asyncio.Future[Sequence[Result]]) -> None:
-    for deletion, result in zip(deletions, answer.result(), strict=True):
-        # The client may have left.
-        if deletion.stored.done():
-            continue
-        if isinstance(result, StoreError):
-            deletion.stored.set_exception(result)
-        else:
-            deletion.stored.set_result(result)
 
 
 class Coordinator:
@@ -90,18 +68,26 @@ class Coordinator:
         self.each_region = EachRegion(context)
         self._entropy = entropy
         self._partitions = context.placement.ring.partitions
-        #: By their options, and how long they may take.
-        self._deletes: dict[tuple[WriteOptions, float], Gathering[_Deletion]] = {}
+        self._creates = Batcher(context.loop, self.clock, self._write_new, self._by_owners)
+        self._deletes = Batcher(context.loop, self.clock, self.write, self._by_owners)
+        #: The partition of new ids, until their batch is written.
+        self._minted: int | None = None
         self._strict_majority = WriteOptions(context.copies // 2 + 1, sloppy=False)
         #: Whether this node may coordinate writes (``kvnode.services.layout.phases``, rule 5).
         self.takes_part = True
 
     def mint_partition(self) -> int | None:
-        """A random partition that this node owns, so that the first copy costs no network hop."""
-        here = self.context.placement.read_here
-        if not here:
-            return None
-        return here[int.from_bytes(self._entropy.random_bytes(2), "big") % len(here)]
+        """Return a random partition that this node owns, so the first copy costs no network hop.
+
+        It stays the same until the next creates are written, so that they can share a batch.
+        """
+        placement = self.context.placement
+        if self._minted is None or not placement.answers[self._minted]:
+            here = placement.read_here
+            if not here:
+                return None
+            self._minted = here[int.from_bytes(self._entropy.random_bytes(2), "big") % len(here)]
+        return self._minted
 
     def may_answer(self, partition: int) -> bool:
         """See ``kvnode.store.OwnDisk``. The rule is that of ``read_here``."""
@@ -123,10 +109,14 @@ class Coordinator:
         ):
             alone = (self._create_alone(*one, options, deadline_s) for one in records)
             return await asyncio.gather(*alone)
+        is_single = len(records.flat) == 2
         if not options.keyed:
-            return await self.write(records, options, deadline_s)
-        if len(records) == 1 or context.placement.all_own_all(context.copies):
-            results = await self.write(records, options, deadline_s)
+            if is_single and CURRENT.get() is None:
+                return await self._creates.add(records, options, deadline_s)
+            return await self._write_new(records, options, deadline_s)
+        if is_single or context.placement.all_own_all(context.copies):
+            write = self._creates.add if is_single and self._batches_any_id() else self.write
+            results = await write(records, options, deadline_s)
             if isinstance(results, StoredAlike):
                 return results
         else:
@@ -138,6 +128,28 @@ class Coordinator:
             self._judged(result, record)
             for (_, record), result in zip(records, results, strict=True)
         ]
+
+    def _write_new(
+        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> "asyncio.Future[Sequence[Result]]":
+        self._minted = None
+        return self.write(records, options, deadline_s)
+
+    def _batches_any_id(self) -> bool:
+        """Whether a write of an id that this node has not minted should wait for a batch.
+
+        That pays only if all ids have the same owners. A traced write goes alone, to keep its span.
+        """
+        return CURRENT.get() is None and self.context.placement.all_own_all(self.copies)
+
+    def _by_owners(self, ids: list[bytes]) -> list[list[bytes]]:
+        """Divide ids into groups that can each be one write."""
+        if self.context.placement.all_own_all(self.copies):
+            return [ids]
+        groups: dict[int, list[bytes]] = {}
+        for document_id in ids:
+            groups.setdefault(partition_of(document_id, self._partitions), []).append(document_id)
+        return list(groups.values())
 
     def _is_contested(self, document_id: bytes, options: WriteOptions) -> bool:
         """Whether a create under a key needs more than to be written, and then to be judged.
@@ -299,38 +311,11 @@ class Coordinator:
     async def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Stored:
-        """Store a tombstone, as ``kvnode.store.DocumentStore`` describes.
-
-        Deletes that arrive together and have as much time are one write.
-        """
-        context = self.context
-        if (
-            options.each_region
-            or CURRENT.get() is not None
-            or not context.placement.all_own_all(context.copies)
-        ):
+        """Store a tombstone, as ``kvnode.store.DocumentStore`` describes."""
+        if options.each_region or not self._batches_any_id():
             return await self._put(document_id, record, options, deadline_s)
-        alike = options, round(deadline_s - self.clock.monotonic_s(), 2)
-        gathering = self._deletes.get(alike)
-        if gathering is None:
-            if len(self._deletes) >= _KINDS_MAX:
-                self._deletes.clear()
-            gathering = self._deletes[alike] = Gathering(partial(self._delete_all, options))
-        deletion = _Deletion(document_id, record, deadline_s, context.loop.create_future())
-        gathering.add(deletion, document_id)
-        return await deletion.stored
-
-    def _delete_all(self, options: WriteOptions, deletions: Sequence["_Deletion"]) -> None:
-        records = [(one.document_id, one.record) for one in deletions]
-        until_s = min(one.deadline_s for one in deletions)
-        try:
-            answer = self.write(records, options, until_s)
-        except Exception as error:  # noqa: BLE001 (all who wait are told)
-            for deletion in deletions:
-                if not deletion.stored.done():
-                    deletion.stored.set_exception(error)
-            return
-        answer.add_done_callback(partial(_tell, deletions))
+        records = EncodedRecords([document_id, encode(document_id, record)])
+        return stored_in(await self._deletes.add(records, options, deadline_s))
 
     def take_in(
         self, document_id: bytes, encoded: bytes, deadline_s: float, *, late_counts: bool = True

@@ -1,23 +1,25 @@
-"""The native core: what is usual, in C++, where it could be built.
+"""The native core: optional C++ versions of the steps that cost Python the most.
 
     core.cc            the module ``kvnode.native.core``, which is built with the installation
     database.cc        Python's classes for databases, as plyvel has them
     writer.cc          the thread that writes batches
     env.cc, pace.h     LevelDB's surroundings, which leave the disk and the processor to requests
     readonly.h         opens a database without writing, for a full disk
-    reads.cc           the plain read of one replica
-    creates.cc         the requests of plain creates, and their answers
+    http.cc            parses the head of an HTTP request
+    reads.cc           reads a live document from this node's database
     documents.cc       the ids and the records of new documents
     records.cc         the plain creates and deletions of a batch, merged with what is stored
     presence.cc        which ids may be stored
     hashtree.cc        the digests of new records in the hash trees
     python.h, bytes.h  what the others need of Python, and how they read bytes
+    arguments.h        converts arguments for the functions that run for every request
     codec.h, keys.h, session.cc, representation.cc    bytes that Python describes as well, in the
                        modules of the same names
     blake2b.cc, crc32c.cc, sha256.h    hashes
 
-The rule: the core takes what is usual, whole or not at all. It has no clock and no randomness of
-its own, and changes nothing when it leaves something to Python, which can do all of it.
+The rule: each function does one step completely, or declines and changes nothing. Python can do
+every step itself, with the same result. The core has no clock and no randomness of its own, and
+keeps nothing of a request.
 """
 
 from importlib import import_module
@@ -26,7 +28,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 #: An older core may be left from before the source was updated.
-_INTERFACE: Final = 9
+_INTERFACE: Final = 10
 
 
 def _load() -> tuple[Any, str]:

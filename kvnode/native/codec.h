@@ -17,7 +17,7 @@ uint32_t Extend(uint32_t checksum, const char* data, size_t size);
 
 namespace stele {
 
-constexpr size_t kContentBytesMax = 2048;
+constexpr size_t kContentBytesMax = 2048, kChecksumBytes = 32, kFingerprintBytes = 16;
 constexpr uint64_t kNeverMs = 0;
 
 // A document as it was created, and not deleted since.
@@ -25,6 +25,7 @@ struct Create {
   uint64_t created_at_ms;
   uint64_t expires_at_ms;
   leveldb::Slice checksum;
+  leveldb::Slice fingerprint;
   leveldb::Slice content;
 };
 
@@ -40,8 +41,9 @@ inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
   const auto version = fields.TakeNumber<char>(), flags = fields.TakeNumber<char>();
   create->created_at_ms = fields.TakeNumber<uint64_t>();
   create->expires_at_ms = fields.TakeNumber<uint64_t>();
-  create->checksum = fields.Take(32);
-  fields.Take(16 + 8 + 8);  // the fingerprint, and the times of a tombstone
+  create->checksum = fields.Take(kChecksumBytes);
+  create->fingerprint = fields.Take(kFingerprintBytes);
+  fields.Take(8 + 8);  // the times of a tombstone
   create->content = fields.Rest();
   return fields.IsWhole() && create->content.size() <= kContentBytesMax && version == kVersion &&
          flags == kHasCreate;

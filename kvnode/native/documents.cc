@@ -4,6 +4,7 @@
 #include <array>
 #include <string>
 
+#include "arguments.h"
 #include "blake2b.h"
 #include "codec.h"
 #include "keys.h"
@@ -14,7 +15,7 @@ namespace {
 
 using leveldb::Slice;
 
-constexpr size_t kRandomBytes = 10, kFingerprintBytes = 16;
+constexpr size_t kRandomBytes = 10;
 constexpr int kTailBits = 16;
 
 void SetVersion(DocumentId* id, unsigned version) {
@@ -73,51 +74,83 @@ std::string Encoded(const DocumentId& id, const Slice& content, uint64_t now_ms,
   return encoded;
 }
 
+// A docservice.creation.NewDocument. The references keep the texts valid.
+struct NewDocument {
+  Text content, key;
+  uint64_t ttl_s = 0;
+  bool is_keyed;
+  Reference held_content, held_key;
+};
+
+// Returns false after it has set an error.
+bool ToNewDocument(PyObject* object, NewDocument* to) {
+  static const Attribute kContent("content"), kTtl("ttl_s"), kKey("key");
+  // Reading an attribute can run Python code, which could remove the object from its list.
+  const Reference held(Py_NewRef(object));
+  if (!kContent.Read(object, &to->held_content, &to->content)) return false;
+  const Reference ttl = kTtl.Of(object);
+  if (ttl == nullptr || (ttl.get() != Py_None && !Convert(ttl.get(), &to->ttl_s))) return false;
+  to->held_key = kKey.Of(object);
+  if (to->held_key == nullptr) return false;
+  to->is_keyed = to->held_key.get() != Py_None;
+  return !to->is_keyed || Convert(to->held_key.get(), &to->key);
+}
+
+PyObject* Invalid(const char* problem) {
+  PyErr_SetString(PyExc_ValueError, problem);
+  return nullptr;
+}
+
 }  // namespace
 
-PyObject* NewDocuments(PyObject*, PyObject* arguments) {
-  PyObject *contents, *lives, *keys;
-  unsigned long long now_ms;
-  unsigned partition, partitions;
-  Slice random, cluster_id, tenant;
+PyObject* IdOfKeyInPython(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  Slice cluster_id;
+  Text tenant, key;
+  if (!Unpack(arguments, count, &cluster_id, &tenant, &key)) return nullptr;
+  if (cluster_id.size() > 64) return Invalid("a cluster id has at most 64 bytes");
+  return ToBytes(SliceOf(IdOfKey(cluster_id, tenant.utf8, key.utf8)));
+}
+
+PyObject* NewDocuments(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  PyObject *create_type, *wanted;
+  uint64_t now_ms, partition, partitions;
+  Slice random, cluster_id;
+  Text tenant;
   DocumentId mask;
-  if (!PyArg_ParseTuple(arguments, "O!O!OKO&IIO&O&O&:new_documents", &PyList_Type, &contents,
-                        &PyList_Type, &lives, &keys, &now_ms, SliceArgument, &random, &partition,
-                        &partitions, SliceArgument, &cluster_id, SliceArgument, &tenant, IdArgument,
-                        &mask)) {
+  if (!Unpack(arguments, count, &create_type, &wanted, &now_ms, &random, &partition, &partitions,
+              &cluster_id, &tenant, &mask)) {
     return nullptr;
   }
-  const Py_ssize_t count = PyList_Size(contents);
-  const bool is_keyed = keys != Py_None;
-  if (PyList_Size(lives) != count ||
-      (is_keyed && (PyList_Check(keys) == 0 || PyList_Size(keys) != count)) ||
-      (!is_keyed && random.size() != static_cast<size_t>(count) * kRandomBytes) ||
-      cluster_id.size() > 64 || partition >= partitions || partitions > 1U << kTailBits) {
-    PyErr_SetString(PyExc_ValueError, "these are no new documents");
-    return nullptr;
+  if (!PyList_Check(wanted) || cluster_id.size() > 64 || partition >= partitions ||
+      partitions > 1U << kTailBits) {
+    return Invalid("expected a list of documents, a cluster id and one of its partitions");
   }
-  Reference flat(PyList_New(0));
-  for (Py_ssize_t at = 0; flat != nullptr && at < count; at++) {
-    Slice content, key;
+  const Reference flat(PyList_New(0)), made(PyList_New(0));
+  for (Py_ssize_t at = 0; flat && made && at < PyList_Size(wanted); at++) {
+    NewDocument document;
+    if (!ToNewDocument(PyList_GetItem(wanted, at), &document)) return nullptr;
     DocumentId id;
-    const unsigned long long life_s = PyLong_AsUnsignedLongLong(PyList_GetItem(lives, at));
-    if (PyErr_Occurred() != nullptr || !ToText(PyList_GetItem(contents, at), &content) ||
-        (is_keyed && !ToText(PyList_GetItem(keys, at), &key))) {
-      return nullptr;
-    }
-    if (is_keyed) {
-      id = IdOfKey(cluster_id, tenant, key);
+    if (document.is_keyed) {
+      id = IdOfKey(cluster_id, tenant.utf8, document.key.utf8);
     } else {
-      id = IdInPartition(now_ms, random, partition, partitions);
+      if (random.size() < kRandomBytes) return Invalid("too few random bytes for the ids");
+      id = IdInPartition(now_ms, random, static_cast<unsigned>(partition),
+                         static_cast<unsigned>(partitions));
       random.remove_prefix(kRandomBytes);
     }
-    id = Masked(id, mask);
-    if (!AddTo(flat, ToBytes(SliceOf(id))) ||
-        !AddTo(flat, ToBytes(Encoded(id, content, now_ms, life_s, is_keyed)))) {
+    const DocumentId stored_id = Masked(id, mask);
+    const std::string record =
+        Encoded(stored_id, document.content.utf8, now_ms, document.ttl_s, document.is_keyed);
+    Create create;
+    if (!DecodeCreate(record, &create)) return Invalid("the content is too large for a record");
+    const Reference created = NewCreate(create_type, create);
+    if (created == nullptr || !AddTo(flat, ToBytes(SliceOf(stored_id))) ||
+        !AddTo(flat, ToBytes(record)) ||
+        !AddTo(made, TupleOf(Reference(ToBytes(SliceOf(id))), created))) {
       return nullptr;
     }
   }
-  return flat.release();
+  return TupleOf(flat, made);
 }
 
 }  // namespace stele

@@ -7,9 +7,12 @@
 
 namespace stele {
 
-// new_documents(contents, lives_s, keys, now_ms, random, partition, partitions, cluster_id, tenant,
-//               mask) -> [id, record, id, record, ...]
-PyObject* NewDocuments(PyObject* module, PyObject* arguments);
+// new_documents(create_type, wanted, now_ms, random, partition, partitions, cluster_id, tenant,
+//               mask) -> ([stored id, record, stored id, record, ...], [(id, create), ...])
+PyObject* NewDocuments(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
+
+// id_of_key(cluster_id, tenant, key) -> id
+PyObject* IdOfKeyInPython(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 
 }  // namespace stele
 

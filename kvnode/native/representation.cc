@@ -1,9 +1,13 @@
 #include "representation.h"
 
 #include <algorithm>
-#include <charconv>
 #include <cstring>
+#include <string>
+#include <string_view>
 #include <utility>
+
+#include "arguments.h"
+#include "codec.h"
 
 namespace stele {
 namespace {
@@ -115,8 +119,6 @@ bool AppendTime(std::string* to, uint64_t wall_ms) {
   return true;
 }
 
-constexpr char kActive[] = ",\"status\":\"ACTIVE\"";
-
 // Adds what follows the status.
 bool AppendRest(std::string* to, const Create& create) {
   to->append(",\"created_at\":");
@@ -133,130 +135,72 @@ bool AppendRest(std::string* to, const Create& create) {
   return true;
 }
 
-void AppendCharacter(std::string* to, unsigned number) {
-  const unsigned more = number < 0x80 ? 0 : number < 0x800 ? 1 : number < 0x10000 ? 2 : 3;
-  // The first byte has a bit for each byte of a character that has several.
-  to->push_back(static_cast<char>((more > 0 ? 0xFF00 >> (more + 1) : 0) | number >> 6 * more));
-  for (unsigned left = more; left > 0; left--) {
-    to->push_back(static_cast<char>(0x80 | (number >> 6 * (left - 1) & 0x3F)));
-  }
+// Which members an object has besides the id, the times and the checksum.
+struct Shape {
+  const char* opening;
+  bool has_content, has_status;
+};
+
+constexpr Shape kDocument{"{", true, true};
+
+bool AppendObject(std::string* to, const Shape& shape, const DocumentId& id, const Create& create) {
+  AppendId(&to->append(shape.opening).append("\"id\":\""), id);
+  to->push_back('"');
+  if (shape.has_content && !AppendString(&to->append(",\"content\":"), create.content))
+    return false;
+  if (shape.has_status) to->append(",\"status\":\"ACTIVE\"");
+  return AppendRest(to, create);
 }
 
-// Takes one part of a text in JSON after the other.
-class JsonReader {
- public:
-  explicit JsonReader(std::string_view text) : left_(text) {}
-
-  bool IsAtEnd() {
-    left_.remove_prefix(std::min(left_.find_first_not_of(" \t\n\r"), left_.size()));
-    return left_.empty();
-  }
-
-  // Each of these returns false if something else is next.
-
-  bool Take(char sign) { return !IsAtEnd() && TakeAtOnce(sign); }
-
-  bool TakeString(std::string* to) {
-    if (!Take('"')) return false;
-    while (true) {
-      // Characters beyond ASCII stand for themselves, too. Python finds out if they are UTF-8.
-      size_t plain = PlainBytes(left_);
-      while (plain < left_.size() && static_cast<uint8_t>(left_[plain]) >= 0x20 &&
-             left_[plain] != '"' && left_[plain] != '\\') {
-        plain++;
-      }
-      to->append(left_, 0, plain);
-      left_.remove_prefix(plain);
-      if (TakeAtOnce('"')) return true;
-      if (!TakeAtOnce('\\') || !TakeEscaped(to)) return false;
-    }
-  }
-
- private:
-  // Without white space before it.
-  bool TakeAtOnce(char sign) {
-    if (left_.empty() || left_.front() != sign) return false;
-    left_.remove_prefix(1);
-    return true;
-  }
-
-  bool TakeEscaped(std::string* to) {
-    static constexpr std::string_view kNames = "\"\\/bfnrt", kCharacters = "\"\\/\b\f\n\r\t";
-    unsigned number, low;
-    if (!TakeAtOnce('u')) {
-      const size_t found = left_.empty() ? kNames.npos : kNames.find(left_.front());
-      if (found == kNames.npos) return false;
-      to->push_back(kCharacters[found]);
-      left_.remove_prefix(1);
-      return true;
-    }
-    if (!TakeNumber(&number)) return false;
-    if (number >= 0xD800 && number < 0xE000) {
-      // It takes two numbers to name a character beyond the first 65,536.
-      if (number >= 0xDC00 || !TakeAtOnce('\\') || !TakeAtOnce('u') || !TakeNumber(&low) ||
-          low < 0xDC00 || low >= 0xE000) {
-        return false;
-      }
-      number = 0x10000 + ((number - 0xD800) << 10) + (low - 0xDC00);
-    }
-    AppendCharacter(to, number);
-    return true;
-  }
-
-  bool TakeNumber(unsigned* number) {
-    if (left_.size() < 4) return false;
-    *number = 0;
-    for (const char digit : left_.substr(0, 4)) {
-      const int value = HexValue(digit);
-      if (value < 0) return false;
-      *number = *number << 4 | static_cast<unsigned>(value);
-    }
-    left_.remove_prefix(4);
-    return true;
-  }
-
-  std::string_view left_;
-};
+PyObject* Json(const Shape& shape, PyObject* const* arguments, Py_ssize_t count) {
+  DocumentId id;
+  CreateArgument given;
+  if (!Unpack(arguments, count, &id, &given)) return nullptr;
+  // The buffer keeps its memory between calls. No Python code runs while it is in use.
+  thread_local std::string buffer;
+  buffer.clear();
+  if (AppendObject(&buffer, shape, id, given.create)) return ToBytes(buffer);
+  PyErr_SetString(PyExc_ValueError, "the content is not UTF-8, or a time is after the year 9999");
+  return nullptr;
+}
 
 }  // namespace
 
-bool AppendDocument(std::string* to, const std::string& id_text, const Create& create) {
-  to->append("{\"id\":\"").append(id_text).append("\",\"content\":");
-  if (!AppendString(to, create.content)) return false;
-  to->append(kActive);
-  return AppendRest(to, create);
+void AppendId(std::string* to, const DocumentId& id) {
+  const char* at = id.data();
+  for (const size_t size : {4, 2, 2, 2, 6}) {
+    if (at != id.data()) to->push_back('-');
+    AppendHex(to, leveldb::Slice(at, size));
+    at += size;
+  }
 }
 
-bool AppendCreated(std::string* to, const std::string& id_text, const Create& create) {
-  to->append("{\"id\":\"").append(id_text).append("\"").append(kActive);
-  return AppendRest(to, create);
+bool AppendDocument(std::string* to, const DocumentId& id, const Create& create) {
+  return AppendObject(to, kDocument, id, create);
 }
 
-bool AppendCreatedInBulk(std::string* to, const std::string& id_text, const Create& create) {
-  to->append("{\"status\":201,\"id\":\"").append(id_text).append("\"");
-  return AppendRest(to, create);
+PyObject* DocumentJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  return Json(kDocument, arguments, count);
 }
 
-void AppendAnswerNumber(std::string* to, uint64_t number) {
-  char digits[2 * sizeof number];
-  to->append(digits, std::to_chars(digits, digits + sizeof digits, number, 16).ptr);
-  to->append("\r\n");
+PyObject* CreatedJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  return Json({"{", false, true}, arguments, count);
 }
 
-bool ParseContent(std::string_view body, std::string* content) {
-  JsonReader json(body);
-  std::string name;
-  return json.Take('{') && json.TakeString(&name) && name == "content" && json.Take(':') &&
-         json.TakeString(content) && json.Take('}') && json.IsAtEnd();
+PyObject* CreateResultJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  return Json({"{\"status\":201,", false, false}, arguments, count);
 }
 
-size_t CountStrings(std::string_view json) {
+PyObject* StringsIn(PyObject*, PyObject* bytes) {
+  leveldb::Slice text;
+  if (!ToSlice(bytes, &text)) return nullptr;
+  std::string_view json(text.data(), text.size());
   size_t marks = 0;
   while (true) {
     json.remove_prefix(PlainBytes(json));
-    if (json.empty()) return marks / 2;
+    if (json.empty()) return PyLong_FromSize_t(marks / 2);
     marks += json.front() == '"' ? 1 : 0;
-    // What a backslash stands before is no mark.
+    // The character after a backslash is not a quotation mark.
     json.remove_prefix(std::min<size_t>(json.front() == '\\' ? 2 : 1, json.size()));
   }
 }

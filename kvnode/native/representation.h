@@ -1,34 +1,36 @@
-// Documents as JSON: see docservice/http/bodies.py.
+// Documents as JSON. docservice/http/bodies.py has the same functions in Python.
 
 #ifndef STELE_NATIVE_REPRESENTATION_H_
 #define STELE_NATIVE_REPRESENTATION_H_
 
 #include <string>
-#include <string_view>
 
 #include "codec.h"
+#include "keys.h"
+#include "python.h"
 
 namespace stele {
 
-// Adds the document to a text, or returns false if Python has to write it or to refuse it: if its
-// content is no UTF-8, or a time is beyond the year 9999.
-bool AppendDocument(std::string* to, const std::string& id_text, const Create& create);
+// Appends an id in its canonical form.
+void AppendId(std::string* to, const DocumentId& id);
 
-// Adds the document without its content, as the answer to a create has it.
-bool AppendCreated(std::string* to, const std::string& id_text, const Create& create);
+// Appends a document with its content. Returns false where DocumentJson raises an error.
+bool AppendDocument(std::string* to, const DocumentId& id, const Create& create);
 
-// Adds the result of a create in a bulk request.
-bool AppendCreatedInBulk(std::string* to, const std::string& id_text, const Create& create);
+// Each of these takes (id, create) and returns bytes. It raises ValueError if the content is not
+// UTF-8 or a time is after the year 9999, as Python does.
 
-// Reads the body of a create that has a content and nothing else. Returns false if Python has to do
-// it. Whether the content is UTF-8 is left to the caller.
-bool ParseContent(std::string_view body, std::string* content);
+// A document with its content.
+PyObject* DocumentJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
+// The response to a create, which omits the content.
+PyObject* CreatedJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
+// The result of a create in a bulk request.
+PyObject* CreateResultJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 
-// Counts the strings in valid JSON, names included.
-size_t CountStrings(std::string_view json);
-
-// Adds the number of an answer, which ends its id, and the end of the line.
-void AppendAnswerNumber(std::string* to, uint64_t number);
+// strings_in(json) -> int
+//
+// Counts the strings in valid JSON, including the names of members.
+PyObject* StringsIn(PyObject* module, PyObject* json);
 
 }  // namespace stele
 

@@ -1,138 +1,100 @@
 #include "session.h"
 
-#include <openssl/crypto.h>
-
 #include <algorithm>
 #include <array>
+#include <string_view>
+
+#include "arguments.h"
+#include "sha256.h"
+
+// After sha256.h, which selects the version of OpenSSL's API.
+#include <openssl/crypto.h>
 
 namespace stele {
 namespace {
 
 using leveldb::Slice;
+using std::string_view;
 
-constexpr char kMagic[] = "\x5e\x01";
-constexpr size_t kMagicBytes = 2, kTagBytes = 16, kIdBytes = 16, kRowBytes = 42;
-constexpr size_t kRowsBytesMax = 32 * kRowBytes;
-// Where the parts of a row begin behind the id: whether it is deleted, the region, when it was
-// seen, until when it is kept, and what identifies the document.
+constexpr string_view kMagic = "\x5e\x01";
+constexpr size_t kTagBytes = 16, kIdBytes = 16, kRowBytes = 42, kRowsBytesMax = 32 * kRowBytes;
+// Offsets in a row, after the id: whether it is deleted, the region, when it was seen, until when
+// it is kept, and what identifies the document.
 constexpr size_t kDeletedAt = 16, kRegionAt = 17, kSeenAt = 19, kUntilAt = 23, kCreatedAt = 31;
-// Longer texts are several tokens, or none.
-constexpr size_t kTextBytesMax = (kMagicBytes + kRowsBytesMax + kTagBytes) / 3 * 4;
+// A longer text is not a single token.
+constexpr size_t kTextBytesMax = (kMagic.size() + kRowsBytesMax + kTagBytes) / 3 * 4;
 constexpr char kDigits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
-// Tokens have a size that needs no padding.
-void AppendBase64(std::string* to, const std::string& bytes) {
-  char* digits = Grow(to, bytes.size() / 3 * 4);
-  for (size_t at = 0; at + 2 < bytes.size(); at += 3) {
+string_view ViewOf(const Slice& bytes) { return {bytes.data(), bytes.size()}; }
+
+// The size of a token is a multiple of three, so base64 needs no padding.
+std::string EncodeBase64(string_view bytes) {
+  std::string text(bytes.size() / 3 * 4, '\0');
+  char* digits = text.data();
+  for (size_t at = 0; at + 2 < bytes.size(); at += 3, digits += 4) {
     const unsigned three = static_cast<uint8_t>(bytes[at]) << 16 |
                            static_cast<uint8_t>(bytes[at + 1]) << 8 |
                            static_cast<uint8_t>(bytes[at + 2]);
-    for (const unsigned shift : {18, 12, 6, 0}) *digits++ = kDigits[three >> shift & 63];
+    digits[0] = kDigits[three >> 18];
+    digits[1] = kDigits[three >> 12 & 63];
+    digits[2] = kDigits[three >> 6 & 63];
+    digits[3] = kDigits[three & 63];
   }
+  return text;
 }
 
-// Returns false if this is no text without padding.
-bool DecodeBase64(const Slice& text, std::string* bytes) {
-  static const std::array<int8_t, 256> kValues = [] {
-    std::array<int8_t, 256> values;
-    values.fill(-1);
-    for (int value = 0; value < 64; value++) {
-      values[static_cast<uint8_t>(kDigits[value])] = static_cast<int8_t>(value);
+// Returns false unless the text is base64 without padding.
+bool DecodeBase64(string_view text, std::string* bytes) {
+  static constexpr std::array<uint8_t, 256> kValues = [] {
+    std::array<uint8_t, 256> values{};
+    for (uint8_t& value : values) value = 0xFF;
+    for (uint8_t value = 0; value < 64; value++) {
+      values[static_cast<uint8_t>(kDigits[value])] = value;
     }
     return values;
   }();
   if (text.size() % 4 != 0) return false;
-  for (size_t at = 0; at < text.size(); at += 4) {
-    int four = 0;
-    for (size_t digit = 0; digit < 4; digit++) {
-      const int value = kValues[static_cast<uint8_t>(text[at + digit])];
-      if (value < 0) return false;
-      four = four << 6 | value;
-    }
-    for (const int shift : {16, 8, 0}) bytes->push_back(static_cast<char>(four >> shift));
+  char* to = Grow(bytes, text.size() / 4 * 3);
+  const auto value = [&](size_t at) -> unsigned { return kValues[static_cast<uint8_t>(text[at])]; };
+  for (size_t at = 0; at < text.size(); at += 4, to += 3) {
+    const unsigned a = value(at), b = value(at + 1), c = value(at + 2), d = value(at + 3);
+    if ((a | b | c | d) > 63) return false;
+    to[0] = static_cast<char>(a << 2 | b >> 4);
+    to[1] = static_cast<char>(b << 4 | c >> 2);
+    to[2] = static_cast<char>(c << 6 | d);
   }
   return true;
 }
 
-// Whether two rows of one id show the same document, which was not deleted.
-bool IsSameDocument(const std::string& one, const std::string& other) {
-  return one[kDeletedAt] == 0 && other[kDeletedAt] == 0 &&
-         one.compare(kCreatedAt, std::string::npos, other, kCreatedAt, std::string::npos) == 0;
-}
-
-// Which of two such rows stays: `join` in docservice/session.py.
-bool IsNewer(const std::string& row, const std::string& than) {
-  if (const int seen = row.compare(kSeenAt, 4, than, kSeenAt, 4)) return seen > 0;
-  if (const int until = row.compare(kUntilAt, 8, than, kUntilAt, 8)) return until < 0;
-  return row.compare(kRegionAt, 2, than, kRegionAt, 2) < 0;
-}
-
-void Begin(SHA256_CTX* hash, const Slice& key, uint8_t pad) {
-  std::array<uint8_t, SHA256_CBLOCK> block;
-  block.fill(pad);
-  for (size_t at = 0; at < std::min(key.size(), block.size()); at++) {
-    block[at] ^= static_cast<uint8_t>(key[at]);
+// Returns the row of a document, or an empty view.
+string_view FindRow(string_view rows, string_view id) {
+  for (; rows.size() >= kRowBytes; rows.remove_prefix(kRowBytes)) {
+    if (rows.substr(0, kIdBytes) == id) return rows.substr(0, kRowBytes);
   }
-  SHA256_Init(hash);
-  SHA256_Update(hash, block.data(), block.size());
+  return {};
 }
 
-}  // namespace
-
-bool HasDeleted(const std::string& rows) {
-  for (size_t row = 0; row < rows.size(); row += kRowBytes) {
-    if (rows[row + kDeletedAt] != 0) return true;
+// Returns `newer`, followed by the rows of `older` for other documents, as far as a token has room.
+std::string Merged(string_view newer, string_view older) {
+  std::string rows;
+  rows.reserve(std::min(newer.size() + older.size(), kRowsBytesMax));
+  rows.append(newer.substr(0, kRowsBytesMax));
+  for (; older.size() >= kRowBytes && rows.size() < kRowsBytesMax; older.remove_prefix(kRowBytes)) {
+    if (FindRow(newer, older.substr(0, kIdBytes)).empty()) rows.append(older.substr(0, kRowBytes));
   }
-  return false;
+  return rows;
 }
 
-Tokens::Tokens(const Slice& key, const Slice& region, uint64_t kept_ms)
-    : region_(region.ToString()), kept_ms_(kept_ms) {
-  Begin(&inner_, key, 0x36);
-  Begin(&outer_, key, 0x5C);
-}
-
-void Tokens::AppendTag(std::string* body) const {
-  std::array<uint8_t, SHA256_DIGEST_LENGTH> digest;
-  SHA256_CTX hash = inner_;
-  SHA256_Update(&hash, body->data(), body->size());
-  SHA256_Final(digest.data(), &hash);
-  hash = outer_;
-  SHA256_Update(&hash, digest.data(), digest.size());
-  SHA256_Final(digest.data(), &hash);
-  body->append(reinterpret_cast<const char*>(digest.data()), kTagBytes);
-}
-
-void Tokens::AppendToken(std::string* to, const Slice& rows) const {
-  std::string token(kMagic, kMagicBytes);
-  Append(&token, rows);
-  AppendTag(&token);
-  AppendBase64(to, token);
-}
-
-bool Tokens::Read(const Slice& text, std::string* rows) const {
-  rows->clear();
-  if (text.empty()) return true;
-  std::string sent;
-  if (text.size() > kTextBytesMax || !DecodeBase64(text, &sent)) return false;
-  Fields token(sent);
-  const Slice magic = token.Take(kMagicBytes);
-  const Slice body = token.Take(sent.size() - std::min(sent.size(), kMagicBytes + kTagBytes));
-  const Slice tag = token.Rest();
-  std::string expected = magic.ToString() + body.ToString();
-  AppendTag(&expected);
-  Append(rows, body);
-  return token.IsWhole() && tag.size() == kTagBytes && magic == Slice(kMagic, kMagicBytes) &&
-         body.size() % kRowBytes == 0 &&
-         CRYPTO_memcmp(tag.data(), expected.data() + kMagicBytes + body.size(), kTagBytes) == 0;
-}
-
-std::string Tokens::Row(const Slice& document_id, const Create& create, uint64_t now_ms) const {
-  const uint64_t kept_until_ms = create.created_at_ms + kept_ms_;
-  std::string row = document_id.ToString();
-  row.push_back('\0');  // it is not deleted
-  row.append(region_);
-  AppendNumber(&row, static_cast<uint32_t>(std::min<uint64_t>(now_ms / 1000, UINT32_MAX)));
+// `shown` in docservice/session.py.
+std::string RowOf(const Sighting& sighting, const Create& create) {
+  const uint64_t kept_until_ms = create.created_at_ms + sighting.kept_ms;
+  const auto seen_s = static_cast<uint32_t>(std::min<uint64_t>(sighting.now_ms / 1000, UINT32_MAX));
+  std::string row;
+  row.reserve(kRowBytes);
+  Append(&row, SliceOf(sighting.id));
+  row.push_back('\0');  // not deleted
+  Append(&row, sighting.region);
+  AppendNumber(&row, seen_s);
   AppendNumber(&row, create.expires_at_ms == kNeverMs
                          ? kept_until_ms
                          : std::min(kept_until_ms, create.expires_at_ms));
@@ -141,21 +103,120 @@ std::string Tokens::Row(const Slice& document_id, const Create& create, uint64_t
   return row;
 }
 
-bool Tokens::AppendAfter(std::string* to, const Slice& before, const Slice& document_id,
-                         const Create& create, uint64_t now_ms) const {
-  std::string rows;
-  if (!Read(before, &rows)) return false;
-  std::string row = Row(document_id, create, now_ms);
-  for (size_t at = 0; at < rows.size(); at += kRowBytes) {
-    if (rows.compare(at, kIdBytes, row, 0, kIdBytes) != 0) continue;
-    const std::string seen = rows.substr(at, kRowBytes);
-    if (!IsSameDocument(seen, row)) return false;
-    if (!IsNewer(row, seen)) row = seen;
-    rows.erase(at, kRowBytes);
-    break;
+// Whether two rows of one id show the same live document.
+bool IsSameDocument(string_view one, string_view other) {
+  return one[kDeletedAt] == 0 && other[kDeletedAt] == 0 &&
+         one.substr(kCreatedAt) == other.substr(kCreatedAt);
+}
+
+// Which of two such rows is kept: `join` in docservice/session.py.
+bool IsNewer(string_view row, string_view than) {
+  if (const int seen = row.compare(kSeenAt, 4, than, kSeenAt, 4)) return seen > 0;
+  if (const int until = row.compare(kUntilAt, 8, than, kUntilAt, 8)) return until < 0;
+  return row.compare(kRegionAt, 2, than, kRegionAt, 2) < 0;
+}
+
+SHA256_CTX Keyed(const Slice& key, uint8_t pad) {
+  std::array<uint8_t, SHA256_CBLOCK> block;
+  block.fill(pad);
+  for (size_t at = 0; at < std::min(key.size(), block.size()); at++) {
+    block[at] ^= static_cast<uint8_t>(key[at]);
   }
-  AppendToken(to, row.append(rows, 0, kRowsBytesMax - kRowBytes));
+  SHA256_CTX hash;
+  SHA256_Init(&hash);
+  SHA256_Update(&hash, block.data(), block.size());
+  return hash;
+}
+
+// Tokens(key)
+PyObject* NewTokens(PyTypeObject* type, PyObject* positional, PyObject*) {
+  Slice key;
+  if (!PyArg_ParseTuple(positional, "O&:Tokens", SliceArgument, &key)) return nullptr;
+  return Object<Tokens>::New(type, key);
+}
+
+// read(token) -> rows | None
+PyObject* Read(PyObject* self, PyObject* token) {
+  Slice text;
+  std::string rows;
+  if (!ToText(token, &text)) return nullptr;
+  if (!Object<Tokens>::Of(self).Read(text, &rows)) Py_RETURN_NONE;
+  return ToBytes(rows);
+}
+
+// write(noted, brought) -> token
+PyObject* Write(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
+  Session session;
+  if (!Unpack(arguments, count, &session.noted, &session.brought)) return nullptr;
+  const std::string token = Object<Tokens>::Of(self).Write(session);
+  return PyUnicode_DecodeASCII(token.data(), static_cast<Py_ssize_t>(token.size()), nullptr);
+}
+
+PyMethodDef kMethods[] = {Method<Read>("read", METH_O), Method<Write>("write", METH_FASTCALL), {}};
+
+}  // namespace
+
+Tokens::Tokens(const Slice& key) : inner_(Keyed(key, 0x36)), outer_(Keyed(key, 0x5C)) {}
+
+std::array<char, SHA256_DIGEST_LENGTH> Tokens::Tag(string_view body) const {
+  std::array<char, SHA256_DIGEST_LENGTH> digest;
+  auto* const bytes = reinterpret_cast<uint8_t*>(digest.data());
+  SHA256_CTX hash = inner_;
+  SHA256_Update(&hash, body.data(), body.size());
+  SHA256_Final(bytes, &hash);
+  hash = outer_;
+  SHA256_Update(&hash, bytes, digest.size());
+  SHA256_Final(bytes, &hash);
+  return digest;
+}
+
+std::string Tokens::Write(const Session& session) const {
+  const std::string rows = Merged(ViewOf(session.noted), ViewOf(session.brought));
+  std::string token;
+  token.reserve(kMagic.size() + rows.size() + kTagBytes);
+  token.append(kMagic).append(rows);
+  return EncodeBase64(token.append(Tag(token).data(), kTagBytes));
+}
+
+bool Tokens::Read(const Slice& text, std::string* rows) const {
+  std::string token;
+  if (text.size() > kTextBytesMax || !DecodeBase64(ViewOf(text), &token) ||
+      token.size() < kMagic.size() + kTagBytes) {
+    return false;
+  }
+  const string_view body = string_view(token).substr(0, token.size() - kTagBytes);
+  rows->assign(body.substr(kMagic.size()));
+  return CRYPTO_memcmp(Tag(body).data(), token.data() + body.size(), kTagBytes) == 0 &&
+         body.substr(0, kMagic.size()) == kMagic && rows->size() % kRowBytes == 0;
+}
+
+bool NoteShown(const Session& session, const Sighting& sighting, const Create& create,
+               std::string* noted) {
+  const string_view id = ViewOf(SliceOf(sighting.id));
+  const std::string row = RowOf(sighting, create);
+  string_view known = FindRow(ViewOf(session.noted), id);
+  if (known.empty()) known = FindRow(ViewOf(session.brought), id);
+  if (row.size() != kRowBytes || (!known.empty() && !IsSameDocument(known, row))) return false;
+  *noted = Merged(known.empty() || IsNewer(row, known) ? row : known, ViewOf(session.noted));
   return true;
+}
+
+PyObject* NoteShownInPython(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  Sighting sighting;
+  CreateArgument shown;
+  Session session;
+  std::string noted;
+  if (!Unpack(arguments, count, &sighting.region, &sighting.kept_ms, &sighting.id, &shown,
+              &session.noted, &session.brought, &sighting.now_ms)) {
+    return nullptr;
+  }
+  if (!NoteShown(session, sighting, shown.create, &noted)) Py_RETURN_NONE;
+  return ToBytes(noted);
+}
+
+bool AddTokens(PyObject* module) {
+  return AddType<Tokens>(module, "kvnode.native.core.Tokens", kMethods, nullptr,
+                         Callable<NewTokens>::Call) != nullptr;
 }
 
 }  // namespace stele

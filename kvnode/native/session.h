@@ -1,54 +1,63 @@
-// The tokens that record what a client has seen: see docservice/session.py, which has the rules.
+// Session tokens, which record what a client has seen. docservice/session.py has the rules.
 
 #ifndef STELE_NATIVE_SESSION_H_
 #define STELE_NATIVE_SESSION_H_
 
 #include <leveldb/slice.h>
 
+#include <array>
 #include <cstdint>
 #include <string>
+#include <string_view>
 
 #include "codec.h"
+#include "keys.h"
+#include "python.h"
 #include "sha256.h"
 
 namespace stele {
 
-// Whether a client has seen that any of the documents in its session was deleted.
-bool HasDeleted(const std::string& rows);
+// The rows of a docservice.session.Session.
+struct Session {
+  leveldb::Slice noted, brought;
+};
 
+// Signs and verifies tokens with HMAC-SHA256. The key is hashed in advance.
 class Tokens {
  public:
-  // `key` is that of the cluster's tokens, and `region` the tag of this node's region. `kept_ms` is
-  // how long a document is kept at least.
-  Tokens(const leveldb::Slice& key, const leveldb::Slice& region, uint64_t kept_ms);
+  explicit Tokens(const leveldb::Slice& key);
 
-  // Takes the rows out of a token, or of an empty text. Returns false if it is not one of this
-  // cluster, or several.
+  std::string Write(const Session& session) const;
+
+  // Returns false unless the text is one valid token of this cluster.
   bool Read(const leveldb::Slice& text, std::string* rows) const;
 
-  // What a session records of a document that the client is shown.
-  std::string Row(const leveldb::Slice& document_id, const Create& create, uint64_t now_ms) const;
-
-  // Adds the token of a client that is shown a document. `before` is the token that it has sent, or
-  // empty.
-  //
-  // Returns false if Python has to decide: if the token is not one of this cluster, or the client
-  // has seen another document under this id, or its deletion.
-  bool AppendAfter(std::string* to, const leveldb::Slice& before, const leveldb::Slice& document_id,
-                   const Create& create, uint64_t now_ms) const;
-
-  // Adds the token of a session with these rows.
-  void AppendToken(std::string* to, const leveldb::Slice& rows) const;
-
  private:
-  void AppendTag(std::string* body) const;
+  std::array<char, SHA256_DIGEST_LENGTH> Tag(std::string_view body) const;
 
-  // HMAC-SHA256, with the key hashed in advance.
-  SHA256_CTX inner_;
-  SHA256_CTX outer_;
-  const std::string region_;
-  const uint64_t kept_ms_;
+  const SHA256_CTX inner_, outer_;
 };
+
+// Which document a client is shown, where and when.
+struct Sighting {
+  DocumentId id;
+  // The tag of this node's region.
+  leveldb::Slice region;
+  // The minimum time for which a document is kept, unless it expires.
+  uint64_t kept_ms;
+  uint64_t now_ms;
+};
+
+// Computes the noted rows after the client is shown a document. Returns false if the session has a
+// deletion or a different document under this id; Python resolves those cases.
+bool NoteShown(const Session& session, const Sighting& sighting, const Create& create,
+               std::string* noted);
+
+// note_shown(region, kept_ms, id, create, noted, brought, now_ms) -> noted | None
+PyObject* NoteShownInPython(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
+
+// Adds the class Tokens to a module. Returns false after it has set an error.
+bool AddTokens(PyObject* module);
 
 }  // namespace stele
 

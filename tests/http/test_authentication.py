@@ -2,17 +2,18 @@
 
 import asyncio
 from functools import partial
+from unittest.mock import Mock
 
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from multidict import CIMultiDict, CIMultiDictProxy
 from prometheus_client import CollectorRegistry
 
-from docservice.http import authentication
+from docservice import quotas
 from docservice.http.bodies import CreatedDocument
+from docservice.http.credentials import Proxies
 from docservice.process import access_figures
 from kvnode.admin.metrics import Figures
 from kvnode.capacity import tokenchecks
@@ -179,12 +180,12 @@ async def test_the_body_of_a_stranger_is_not_read(secure):
 
 
 async def test_the_metrics_name_a_bounded_number_of_tenants(secure, monkeypatch):
-    monkeypatch.setattr(authentication, "TENANTS_NAMED", 2)
+    monkeypatch.setattr(quotas, "TENANTS_NAMED", 2)
     for tenant in ("", "a", "b", "c", "d", "a"):
         await secure.call("GET", TARGET, **bearer(tenant=tenant))
     await secure.call("GET", TARGET)
     registry = CollectorRegistry()
-    registry.register(Figures(partial(access_figures, secure.authenticator)))
+    registry.register(Figures(partial(access_figures, secure.service)))
 
     def count(name, **labels):
         return registry.get_sample_value(name, labels)
@@ -283,8 +284,9 @@ async def test_only_a_trusted_balancer_is_believed():
                 ("10.0.0.8", ["192.0.2.7"], "10.0.0.8"),
                 ("", ["192.0.2.7"], ""),
             ]:
-                headers = CIMultiDictProxy(CIMultiDict(("X-Forwarded-For", one) for one in said))
-                found = served.authenticator.address_of(came_from, headers)
+                exchange = Mock(**{"address.return_value": came_from})
+                exchange.request.headers = {"x-forwarded-for": "\n".join(said)} if said else {}
+                found = Proxies(proxies).client_address(exchange)
                 assert found == (client if proxies else came_from)
             await served.call("GET", TARGET, **{"X-Forwarded-For": "192.0.2.7"})
             assert served.logged[-1]["client"] == ("192.0.2.7" if proxies else "127.0.0.1")
@@ -304,7 +306,7 @@ async def test_no_token_counts_before_a_node_has_said_which_were_revoked(secure,
 async def test_a_quota_bounds_requests(secure, book):
     book.set_quota("", Quota(requests_per_s=4), NOW_S)
     now_s = secure.clock.monotonic_s()
-    secure.authenticator._now_s = lambda: now_s
+    secure.clock.monotonic_s = lambda: now_s
     header = bearer()
     assert (await secure.call("GET", TARGET, **header)).status == 404
     body = b'{"operations":[%b]}' % b",".join([b'{"op":"create","content":"a"}'] * 9)
@@ -316,7 +318,7 @@ async def test_a_quota_bounds_requests(secure, book):
     assert (await secure.call("GET", TARGET, **header)).status == 429
     now_s += 0.25
     assert (await secure.call("GET", TARGET, **header)).status == 404
-    usage = secure.authenticator.usage["_default"]
+    usage = secure.service.quotas.usage["_default"]
     assert (usage.request_count, usage.refused_count) == (11, 2)
 
 
@@ -337,7 +339,7 @@ async def test_a_quota_bounds_bytes_in_both_directions(secure, book):
     """The content alone is not the whole body, and the answer to HEAD has none."""
     book.set_quota("", Quota(bytes_per_s=100), NOW_S)
     now_s = secure.clock.monotonic_s()
-    secure.authenticator._now_s = lambda: now_s
+    secure.clock.monotonic_s = lambda: now_s
     header = bearer()
     assert (await secure.call("HEAD", TARGET, **header)).status == 404
     used = 0
@@ -346,7 +348,7 @@ async def test_a_quota_bounds_bytes_in_both_directions(secure, book):
         answer = await secure.call("POST", target, body, **header)
         assert answer.status < 300
         used += len(body) + len(answer.body)
-        assert secure.authenticator.usage["_default"].byte_count == used
+        assert secure.service.quotas.usage["_default"].byte_count == used
         answer = await secure.call("GET", TARGET, **header)
         assert "100 bytes a second" in answer.problem.detail
         now_s += 60

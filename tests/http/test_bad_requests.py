@@ -11,7 +11,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.support.http import request
+from kvnode.topology.settings import HttpSettings
+from tests.support.http import request, serving
 
 ID = "01890a5d-ac96-774b-bcce-b302099a8057"
 TARGET = f"/documents/{ID}"
@@ -293,3 +294,17 @@ async def test_any_bytes_get_answers_of_the_catalogue_and_an_end(served, stream,
         100, 200, 201, 204, 304, 400, 404, 405, 406, 410, 413, 415, 417, 422, 501, 505,
     }  # fmt: skip
     assert (await served.call("GET", "/")).status == 302
+
+
+@pytest.mark.parametrize("allowed", ["*", "https://shop.example"])
+@pytest.mark.parametrize(
+    ("target", "long", "status"),
+    [("/" + "a" * 3000, "a", 414), ("/", "a" * 17_000, 431)],
+    ids=["target", "header"],
+)
+async def test_a_page_can_read_that_its_request_was_too_long(allowed, target, long, status):
+    """Origin comes after the line that is too long."""
+    async with serving(http=HttpSettings(cors_origins=(allowed,))) as served:
+        response = await served.call("GET", target, X_Long=long, Origin="https://shop.example")
+    assert response.problem.status == status
+    assert response.headers["access-control-allow-origin"] == allowed

@@ -19,10 +19,11 @@ from docservice.http.bodies import (
     BulkRequest,
     CreateOperation,
     DeleteOperation,
+    Document,
     GetOperation,
-    document_of,
+    document_json,
 )
-from docservice.http.problems import RequestRefused
+from docservice.http.server.messages import RequestRefused
 from kvnode.record import NEVER_MS, Create
 from tests.support.http import one_loop, request
 
@@ -303,6 +304,7 @@ def test_times_in_answers_are_those_of_rfc_3339_with_milliseconds(wall_ms):
     """Up to 9999, the last year that they can have."""
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=wall_ms)
     expected = moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    document = document_of("", Create(b"", wall_ms, wall_ms or NEVER_MS, bytes(32)))
+    create = Create(b"", wall_ms, wall_ms or NEVER_MS, bytes(32))
+    document = msgspec.json.decode(document_json(bytes(16), create), type=Document)
     assert document.created_at == expected
     assert document.delete_at == (expected if wall_ms else None)

@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from docservice.http import connection
 from docservice.http.bodies import Document
-from docservice.http.connection import PIPELINED_MAX
 from docservice.http.replies import DOCUMENT
+from docservice.http.server import connection
+from docservice.http.server.connection import PIPELINED_MAX
 from kvnode.topology.settings import HttpSettings
 from tests.support.http import PATIENCE_S, request, serving
 

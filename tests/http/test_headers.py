@@ -8,11 +8,10 @@ import pytest
 from aiohttp import hdrs
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
-from multidict import CIMultiDict, CIMultiDictProxy
 
 from docservice.http import conditions
 from docservice.http import headers as parse
-from docservice.http.problems import RequestRefused
+from docservice.http.server.messages import REPEATED, RequestRefused
 from kvnode.record import NEVER_MS, Create, Record, merge
 from kvnode.store import Fetched, ReadOptions
 from kvnode.topology.ids import parse_document_id
@@ -27,7 +26,12 @@ header_values = st.text(st.characters(codec="utf-8", exclude_characters="\0\r\n"
 
 
 def having(*pairs):
-    return CIMultiDictProxy(CIMultiDict(pairs))
+    """Headers as the parser delivers them."""
+    names = dict.fromkeys(name.lower() for name, _ in pairs)
+    return {
+        name: REPEATED.join(value for given, value in pairs if given.lower() == name)
+        for name in names
+    }
 
 
 def attempt(parser, value):
@@ -330,19 +334,21 @@ async def test_a_read_keeps_its_conditions_in_their_order(served):
 
 @given(st.lists(st.tuples(st.booleans(), tags), min_size=1), tags)
 def test_a_list_of_entity_tags_matches_what_it_names(listed, tag):
-    items = [f'{"W/" if weak else ""}"{opaque}"' for weak, opaque in listed]
+    """``tag`` stands for the document's own."""
+    own = {tag: HELLO.checksum.hex()}
+    items = [f'{"W/" if weak else ""}"{own.get(opaque, opaque)}"' for weak, opaque in listed]
     expected = tag in [opaque for _, opaque in listed]
     one_line = having((hdrs.IF_NONE_MATCH, " , ".join(items)))
     lines = having(*[(hdrs.IF_NONE_MATCH, item) for item in items])
-    assert conditions.has_already(one_line, HELLO, f'"{tag}"') == expected
-    assert conditions.has_already(lines, HELLO, f'"{tag}"') == expected
+    assert conditions.is_not_modified(one_line, HELLO) == expected
+    assert conditions.is_not_modified(lines, HELLO) == expected
 
 
 @given(header_values)
 @example('"')
 @example('W/"a" "b"')
 def test_any_condition_is_understood_or_ignored_or_refused(value):
-    assert not conditions.has_already(having((hdrs.IF_NONE_MATCH, value)), HELLO, ETAG) or (
+    assert not conditions.is_not_modified(having((hdrs.IF_NONE_MATCH, value)), HELLO) or (
         value == "*"
     )
     try:

@@ -8,8 +8,8 @@ from typing import cast
 import pytest
 
 from docservice.http import bulk as bulks
-from docservice.http import listener
-from docservice.http.connection import PIPELINED_MAX, Connection
+from docservice.http.server import listener
+from docservice.http.server.connection import PIPELINED_MAX, Connection
 from kvnode.topology.settings import HttpSettings
 from tests.http.test_connections import (
     BODY,

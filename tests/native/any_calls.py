@@ -3,7 +3,7 @@
 import os
 import sys
 from array import array
-from base64 import b64encode
+from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from random import Random
@@ -17,8 +17,8 @@ NOT_BYTES = (None, 3, "text", bytearray(b"a"), [], b"a", b"")
 
 def called(random, call):
     """With arguments that nobody should give. Any error of Python will do."""
-    arguments = [random.choice(NOT_BYTES) for _ in range(random.randrange(4))]
-    with suppress(TypeError, ValueError, RuntimeError, core.Error):
+    arguments = [random.choice(NOT_BYTES) for _ in range(random.randrange(11))]
+    with suppress(TypeError, ValueError, RuntimeError, core.Error, AttributeError):
         call(*arguments)
 
 
@@ -36,49 +36,81 @@ def sealed(document_id, body):
     return crc32c(body, crc32c(document_id)).to_bytes(4, "big") + body
 
 
+Create = namedtuple("Create", "content created_at_ms expires_at_ms checksum fingerprint")
+NewDocument = namedtuple("NewDocument", "content ttl_s key")
+REQUEST = (
+    b"POST /documents?key=a HTTP/1.1\r\nHost: a\r\nConnection: a, close\r\n"
+    b"Accept: \xff 12345678\r\naccept:b\r\nContent-Length: 2\r\n\r\n{}"
+)
+
+
+def parse_anything(random):
+    """Every prefix of a request, and mutations of it, at any offset."""
+    parser = core.HeadParser(lambda *fields: fields, ("accept",), ("accept-once",), 30, 30, 5)
+    assert parser.parse(REQUEST, 0)[1:] == (0, 0)
+    for size in range(len(REQUEST) - 2):
+        assert parser.parse(REQUEST[:size], 0) is None
+    for _ in range(2000):
+        data = changed(random, REQUEST)
+        found = parser.parse(data, random.choice([0, 0, 0, random.randrange(200), 2**64 - 1]))
+        assert found is None or found[1] < len(data)
+    with suppress(ValueError):
+        names = tuple("a" * random.randrange(50) + str(number) for number in range(70))
+        core.HeadParser(tuple, names, (), 1, 1, 1)
+    called(random, parser.parse)
+    called(random, core.HeadParser)
+
+
 def read_anything(random, database):
-    """Requests, tokens and records of strangers, as far as they get past the first checks."""
-    reads = core.Reads(key=b"key", region=b"ab", kept_ms=1, acks=b"", partitions=8)
-    name, token = "0123abcd-" + "0000-" * 3 + 12 * "0", b64encode(b"\x5e\x01" + bytes(58))
-    data = f"GET /documents/{name} HTTP/1.1\r\nStele-Session: {token.decode()}\r\n\r\n".encode()
-    document_id = bytes.fromhex("0123abcd") + bytes(12)
+    """Tokens, sessions and records of strangers, as far as they get past the first checks."""
+    tokens, document_id = core.Tokens(b"key"), bytes.fromhex("0123abcd") + bytes(12)
     record = b"\1\1" + bytes(80) + random.randbytes(random.randrange(99))
+    respond = core.ReadResponder(b"key", b"ab", 1, 8, "", "", "", "").respond
+    path = b"/documents/0123abcd-0000-0000-0000-000000000000"
+    rows = (document_id + bytes(26)) * random.choice([1, 2, 40])
     for _ in range(300):
-        found = sealed(document_id, changed(random, record))
         batch = database.write_batch()
+        found = sealed(document_id, changed(random, record))
         batch.put(b"r" + document_id[14:] + document_id[:14], found)
         batch.write()
-        request = changed(random, data)
-        reads.learn(database, request, 5, b"", b"", bytes(16), 1)
-        assert reads.read(database, changed(random, request), 5, b"", 1, b"") is None
-        names = [changed(random, name.encode()).decode("latin-1") for _ in range(2)]
-        assert len(reads.read_all(database, names, bytes(16), 5)) == 2
-    called(random, reads.learn)
-    called(random, reads.read)
-    called(random, reads.read_all)
-    called(random, core.Reads)
+        session, region = (changed(random, rows), changed(random, rows)), changed(random, b"ab")
+        core.read_live(Create, region, 1, 8, database, bytes(16), 5, (document_id, *session))
+        create = Create(changed(random, record), 0, random.getrandbits(49), bytes(32), b"")
+        core.note_shown(region, 1, document_id, create, *session, 5)
+        tokens.read(changed(random, tokens.write(*session).encode()).decode("latin-1"))
+        name = random.choice(
+            [document_id, changed(random, path).decode("utf-8", "surrogateescape")]
+        )
+        respond(database, bytes(16), 5, (name, random.choice([None, tokens.write(*session)]), b""))
+        with suppress(ValueError):
+            core.document_json(document_id, create._replace(checksum=changed(random, bytes(32))))
+    for call in (respond, core.ReadResponder, core.id_of_key):
+        called(random, call)
+    encoders = core.document_json, core.created_json, core.create_result_json
+    for call in (
+        tokens.read,
+        tokens.write,
+        core.Tokens,
+        core.read_live,
+        core.note_shown,
+        *encoders,
+    ):
+        called(random, call)
 
 
 def create_anything(random):
     """Creates of strangers."""
-    creates = core.Creates(key=b"key", region=b"ab", kept_ms=1)
     body = b'{"content": "a\\n\\u00e9\\ud83d\\ude00/\xc3\xa9"}'
-    values = b'Idempotency-Key: "k"\r\ntraceparent: t\r\n'
-    known = deleted = 0
+    deleted = 0
     leaves, presence = array("Q", bytes(8 << 16)), core.Presence(0)
     for _ in range(300):
         sent = changed(random, body)
-        head = b"POST /documents HTTP/1.1\r\n%bContent-Length: %d\r\n\r\n" % (values, len(sent))
-        creates.learn(head + sent, b'"k"', b"", b"t", 1)
-        known += creates.read(head + sent) is not None
-        creates.read(changed(random, head + sent))
         assert core.strings_in(sent) <= sent.count(b'"')
-        creates.read(changed(random, head) + sent)
+        text = sent.decode("latin-1") * random.choice([1, 1, 100])
+        wanted = [NewDocument(text, random.choice([None, 2**63]), random.choice([None, text]))] * 2
+        with suppress(ValueError):  # the content is too long, or the random bytes are too few
+            core.new_documents(Create, wanted, 5, sent[:25], 1, 8, bytes(16), text, bytes(16))
         record = changed(random, b"\0\0\0\0\1\1" + bytes(80) + sent)
-        flat = [random.randbytes(16), record]
-        with suppress(ValueError):  # the record is damaged
-            creates.answer(flat, [sent], bytes(16), head, random.getrandbits(64), sent, 5)
-            creates.results(flat, bytes(16), 5)
         deletion = changed(random, b"\0\0\0\0\1\2" + bytes(76) + sent[:4])
         known_id = b"a" * 16
         stored = {known_id: sealed(known_id, changed(random, b"\1\1" + bytes(80) + sent))}
@@ -90,13 +122,9 @@ def create_anything(random):
         deleted += len(merged[3])
         rows = [random.randbytes(random.randrange(16, 129)) for _ in range(3)]
         assert core.add_leaves(rows, leaves, array("Q", bytes(64)), {})
-    assert known
     assert deleted
-    functions = (
-        *(core.Creates, core.merge_plain, core.new_documents, core.add_leaves, core.Presence),
-        core.strings_in,
-    )
-    for call in (creates.learn, creates.read, creates.answer, creates.results, *functions):
+    functions = core.merge_plain, core.new_documents, core.add_leaves, core.Presence
+    for call in (*functions, core.strings_in):
         called(random, call)
 
 
@@ -145,6 +173,7 @@ def main(seed):
             }
             database.compact_range(start=b"", stop=b"5")
             assert database.approximate_size(b"", b"9") >= 0
+            parse_anything(random)
             read_anything(random, database)
             create_anything(random)
             for one in (database, *kept[-6:]):

@@ -7,7 +7,8 @@ client waits in the test's own process, so the result is known even if the machi
 import asyncio
 
 from docservice.consistency import Quorums
-from docservice.documents import DEFAULT_TENANT, Created, NewDocument
+from docservice.creation import NewDocument
+from docservice.documents import DEFAULT_TENANT, Created
 from docservice.session import Session, Tokens
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions

@@ -17,7 +17,8 @@ import msgspec
 import structlog
 
 from docservice.documents import DocumentService
-from docservice.http.server import serve_documents
+from docservice.http.serving import serve_documents
+from docservice.service import Service
 from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.codec import decode
@@ -146,7 +147,10 @@ class Papers:
 class _Uncounted:
     """The ``HttpMetrics`` of a node whose metrics nobody reads."""
 
-    def observe(self, method, route, status, seconds):
+    def observe_native(self, method, route, status, durations_s):
+        """Count nothing."""
+
+    def observe(self, method, route, status, seconds, *, native):
         """Do nothing."""
 
 
@@ -236,18 +240,25 @@ class NodeMachine(Machine):
             await listener.stop(_DRAIN_S)
 
     async def _serve_http(self, node):
-        return await serve_documents(
+        service = Service(
             node.coordinator,
             self.settings,
-            host=self.own.host,
-            port=self.own.http_port,
             region=self.own.region,
             secret=SECRET,
+            clock=self.clock,
+            entropy=node.tracer.entropy,
+            log=self._new_log(),
+            own=node.coordinator,
+        )
+        return await serve_documents(
+            service,
+            self.settings.http,
+            host=self.own.host,
+            port=self.own.http_port,
             tracer=node.tracer,
             metrics=_Uncounted(),
             log=self._new_log(),
             capacity=Capacity(self.settings.http, self.clock.monotonic_s),
-            own=node.coordinator,
         )
 
     def _open_engine(self, _):

@@ -17,7 +17,8 @@ import asyncio
 
 import msgspec
 
-from docservice.documents import Created, NewDocument
+from docservice.creation import NewDocument
+from docservice.documents import Created
 from docservice.session import Session
 from kvnode.errors import CannotStart
 from kvnode.storage.keys import ACCESS_PREFIX

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
 
-from docservice.documents import NewDocument
+from docservice.creation import NewDocument
 from docservice.session import Session
 from kvnode.admin.actions import recover
 from kvnode.admin.health import Weight, check, troubles

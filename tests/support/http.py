@@ -7,21 +7,23 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
 import structlog
 from structlog.testing import LogCapture
 
-from docservice.http.authentication import Authenticator
-from docservice.http.listener import DataListener
+from docservice.authentication import Authenticator
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
 from docservice.http.replies import METHODS
-from docservice.http.server import serve_documents
+from docservice.http.server.listener import Listener
+from docservice.http.serving import serve_documents
+from docservice.service import Service
+from kvnode import native
 from kvnode.admin.metrics import Calls
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode
-from kvnode.native import core
 from kvnode.storage.keys import record_key
 from kvnode.system import SystemEntropy
 from kvnode.topology.settings import (
@@ -52,6 +54,36 @@ RETENTION_S = 3600.0
 WITHOUT_BODY = (204, 304)
 #: Whether listeners and connections use TLS. A test changes it with ``monkeypatch``.
 ENCRYPTED = False
+#: Header fields like those that common clients and proxies add.
+REAL_HEADERS = {
+    "fetch": {
+        "connection": "keep-alive",
+        "accept": "*/*",
+        "accept-language": "*",
+        "sec-fetch-mode": "cors",
+        "user-agent": "node",
+        "accept-encoding": "gzip, deflate",
+    },
+    "browser": {
+        "sec-ch-ua": '"Chromium";v="140", "Not=A?Brand";v="24"',
+        "Accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8",
+        "Origin": "https://shop.example",
+        "Referer": "https://shop.example/",
+        "Cookie": "name=Zo\xeb",
+    },
+    "proxy": {
+        "X-Forwarded-For": "192.0.2.7",
+        "X-Forwarded-Proto": "https",
+        "X-Request-Id": "5f0c",
+        "Via": "1.1 proxy",
+    },
+    "java": {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMA"},
+}
+
+
+def without_core():
+    """Whatever is constructed within this block runs in plain Python, also after the block."""
+    return patch.object(native, "core", None)
 
 
 class StoppedWallClock:
@@ -78,11 +110,18 @@ class StoppedWallClock:
 class CountedRequests:
     def __init__(self):
         self.observed = []
+        #: For each request, whether the native core has served it.
+        self.native = []
 
-    def observe(self, method, route, status, seconds, times=1):
+    def observe(self, method, route, status, seconds, *, native):
         assert method in METHODS
         assert seconds >= 0
-        self.observed += [(method, route, status)] * times
+        self.observed += [(method, route, status)]
+        self.native.append(native)
+
+    def observe_native(self, method, route, status, durations_s):
+        for seconds in durations_s:
+            self.observe(method, route, status, seconds, native=True)
 
 
 class Response(msgspec.Struct):
@@ -213,7 +252,7 @@ class Wire:
 class Served:
     """A running listener and everything behind it."""
 
-    listener: DataListener
+    listener: Listener
     store: MemoryStore
     clock: StoppedWallClock
     metrics: CountedRequests
@@ -221,7 +260,7 @@ class Served:
     logged: list[MutableMapping[str, Any]]
     traces: Any
     capacity: Capacity
-    authenticator: Authenticator | None
+    service: Service
     own: "OwnDisk | None"
     #: Calls to the store, as metrics have them.
     calls: Calls
@@ -230,6 +269,10 @@ class Served:
     def port(self):
         """The port, also once nobody listens on it any more."""
         return self.listener.port
+
+    @property
+    def authenticator(self):
+        return self.service.authenticator
 
     @property
     def faults(self):
@@ -251,7 +294,10 @@ class Served:
         """Send bytes on a new connection, and return the first answer."""
         async with await self.connect() as wire:
             wire.send(raw)
-            return await wire.receive(head=head)
+            response = await wire.receive(head=head)
+        # So the metrics have it, even if it was a native read.
+        self.listener.app.tick()
+        return response
 
     async def call(self, method, target, body=None, **headers):
         """Send a well-formed request. Underscores in names of ``headers`` become hyphens."""
@@ -284,14 +330,15 @@ class OwnDisk:
     def __init__(self, store, partitions, directory):
         self._store = store
         self.partitions = partitions
-        self._database = core.DB(directory, create_if_missing=True)
+        self._database = native.core.DB(directory, create_if_missing=True)
         self._written = {}
         #: Whether this process may answer without asking others.
         self.answers = True
 
     def database(self):
-        """The database with all records, unless a test has stopped or broken the store."""
-        if self._store.failure is not None or self._store.gate is not None:
+        """The database with all records, unless a test has changed how the store reads."""
+        store = self._store
+        if store.failure or store.gate or store.more or "read" in vars(store):
             return None
         for document_id, record in self._store.records.items():
             if self._written.get(document_id) is not record:
@@ -305,7 +352,7 @@ class OwnDisk:
 
 
 @asynccontextmanager
-async def serving(*, http=None, replication=None, trace=None, book=None, tls=None):
+async def serving(*, http=None, replication=None, trace=None, book=None, tls=None, entropy=None):
     """A listener on a free port, which is stopped when the block is left.
 
     With a book it is the listener of a secure cluster, and asks for tokens.
@@ -325,7 +372,7 @@ async def serving(*, http=None, replication=None, trace=None, book=None, tls=Non
     if trace is None or trace.slow_ms == TraceSettings().slow_ms:
         # On a busy machine any request may be slow, and leave a span that nobody expects.
         trace = msgspec.structs.replace(trace or TraceSettings(), slow_ms=NEVER_SLOW_MS)
-    clock, entropy, metrics = StoppedWallClock(), SystemEntropy(), CountedRequests()
+    clock, entropy, metrics = StoppedWallClock(), entropy or SystemEntropy(), CountedRequests()
     calls = Calls(store.copies)
     tracer = Tracer("a1", trace, clock, entropy)
     logged = LogCapture()
@@ -335,30 +382,37 @@ async def serving(*, http=None, replication=None, trace=None, book=None, tls=Non
     )
     authenticator = None
     if book is not None:
-        proxies, verifier = settings.http.trusted_proxies, Verifier(SECRET, settings.cluster_id)
-        authenticator = Authenticator(verifier, book, clock=clock, log=log, proxies=proxies)
+        verifier = Verifier(SECRET, settings.cluster_id)
+        authenticator = Authenticator(verifier, book, clock=clock, log=log)
     directory = memory_directory()
     partitions = settings.replication.partitions
-    own = OwnDisk(store, partitions, directory.name) if core is not None else None
-    listener = await serve_documents(
+    own = OwnDisk(store, partitions, directory.name) if native.core is not None else None
+    service = Service(
         store,
         settings,
-        host="127.0.0.1",
-        port=0,
         region=REGION,
         secret=SECRET,
+        clock=clock,
+        entropy=entropy,
+        log=log,
+        authenticator=authenticator,
+        own=own,
+        counts=calls,
+    )
+    listener = await serve_documents(
+        service,
+        settings.http,
+        host="127.0.0.1",
+        port=0,
         tracer=tracer,
         metrics=metrics,
         capacity=capacity,
         log=log,
-        authenticator=authenticator,
         tls=contexts("a1").clients if ENCRYPTED else tls,
-        own=own,
-        counts=calls,
     )
     served = Served(
         *(listener, store, clock, metrics, logged.entries, tracer.store),
-        *(capacity, authenticator, own, calls),
+        *(capacity, service, own, calls),
     )
     try:
         yield served

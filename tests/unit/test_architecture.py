@@ -139,6 +139,21 @@ def test_the_client_needs_nothing_of_the_server(imports):
     )
 
 
+def test_the_http_server_knows_no_documents_and_the_service_no_http(imports):
+    """So a second protocol gets authentication, quotas, events and batching from the service."""
+    server = ["docservice.http.server"]
+    used = {b for a, b in imports if within(a, server) and not within(b, server)}
+    assert not [name for name in used if within(name, ["docservice", "kvnode.store"])]
+    adapters = [
+        "docservice.http",
+        "docservice.process",
+        "docservice.standin",
+        "docservice.__main__",
+    ]
+    service = [(a, b) for a, b in imports if within(a, ["docservice"]) and not within(a, adapters)]
+    assert [(a, b) for a, b in service if within(b, ["docservice.http"])] == []
+
+
 def test_a_seed_plays_the_same_history_each_time(modules):
     """Nodes share an interpreter, so no module has state. Sets have another order each time."""
     empty = {"[]", "{}", "set()", "dict()", "list()", "deque()"}

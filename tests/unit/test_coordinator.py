@@ -15,9 +15,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from docservice.http.work import Work, all_of
+from docservice.http.server.work import all_of, start
 from kvnode.codec import encode
-from kvnode.coordinator import coordinator, handlers, write
+from kvnode.coordinator import batching, coordinator, handlers, write
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.placement import Latencies, Placement
@@ -324,11 +324,11 @@ async def test_keys_of_several_owners_are_created_together():
 @virtually
 async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
     """Unless one is of the same document or has less time. Each client has its own answer."""
-    monkeypatch.setattr(coordinator, "_KINDS_MAX", 3)
+    monkeypatch.setattr(batching, "_QUEUES_MAX", 3)
     region, writes = Region(A1), []
     region.placement.all_own_all = lambda copies: copies == 3
     write = region.coordinator.write
-    region.coordinator.write = lambda records, *more: (
+    region.coordinator._deletes._write = lambda records, *more: (
         writes.append(len(records)) or write(records, *more)
     )
     ids = [region.id[:15] + bytes([number]) for number in (1, 2, 3, 3, 4)]
@@ -341,16 +341,14 @@ async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
         except Unavailable as error:
             return type(error)
 
-    left = Work(delete(2, ids[0]), lambda _: None)
-    left.begin()
-    left.cancel()
+    start(delete(2, ids[0]), lambda _: None).cancel()
     assert await all_of([delete(2, one) for one in ids[1:]]) == [Stored] * 4
     assert writes == [3, 1, 1]
     for region.id in ids:
         assert region.having(GONE) == {*OWNERS}
     region.begin(a2=Fate.DOWN, a3=Fate.DOWN)
     assert await all_of([delete(3, one) for one in ids]) == [Unavailable] * 5
-    assert len(region.coordinator._deletes) <= 3, "clients may send any number of timeouts"
+    assert len(region.coordinator._deletes._queues) <= 3, "clients may send any number of timeouts"
 
 
 @virtually
@@ -358,7 +356,7 @@ async def test_deletes_that_arrive_together_fail_together():
     """Whatever was wrong, no client waits for an answer that never comes."""
     region = Region(A1)
     region.placement.all_own_all = lambda copies: True
-    region.coordinator.write = lambda *_: 1 / 0
+    region.coordinator._deletes._write = lambda *_: 1 / 0
 
     async def delete():
         until_s = region.clock.monotonic_s() + DEADLINE_S
@@ -973,9 +971,35 @@ async def test_every_partition_of_a_node_gets_new_documents():
         random_bytes=lambda count: next(numbers).to_bytes(2, "big")[-count:]
     )
     region.placement.read_here = tuple(range(5, 1005))
-    assert {region.coordinator.mint_partition() for _ in range(1000)} == {*range(5, 1005)}
-    region.placement.read_here = ()
+    region.placement.answers = [True] * 1005
+    region.coordinator.write = lambda *_: asyncio.sleep(0)
+    minted, options = set(), WriteOptions(1, sloppy=True)
+    for _ in range(1000):
+        partition = region.coordinator.mint_partition()
+        assert region.coordinator.mint_partition() == partition, "until the batch is written"
+        minted.add(partition)
+        await region.coordinator.create([(region.id, LIVE)] * 2, options, region._deadline_s)
+    assert minted == {*range(5, 1005)}
+    region.coordinator.mint_partition()
+    region.placement.read_here, region.placement.answers = (), [False] * 1005
     assert region.coordinator.mint_partition() is None
+
+
+@virtually
+async def test_concurrent_creates_are_one_write_for_each_set_of_owners():
+    region, writes = Region(A3), []
+    write = region.coordinator.write
+    region.coordinator.write = lambda records, *more: (
+        writes.append(len(records)) or write(records, *more)
+    )
+    ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(5)]
+    options = WriteOptions(1, sloppy=False)
+    creates = [region.coordinator.create([(one, LIVE)], options, region._deadline_s) for one in ids]
+    assert [stored_in(results).record for results in await all_of(creates)] == [LIVE] * 5
+    assert writes == [3, 2]
+    await region.settled()
+    for number, region.id in enumerate(ids):
+        assert region.having(LIVE) == {*PARTITIONS[number % 2]}
 
 
 @pytest.mark.parametrize("here", NODES)

@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docservice.client.arguments import TTL_SECONDS_MAX
+from docservice.creation import NewDocument
 from docservice.documents import (
     ContentTooLarge,
     Created,
     DocumentDeleted,
     DocumentService,
-    NewDocument,
 )
 from docservice.session import Session, Tokens
 from kvnode.errors import KeyDeleted, KeyReused, StoreError

@@ -21,7 +21,7 @@ from crc32c import crc32c
 from cluster.config.topology import read_cluster_file
 from cluster.errors import UsageError
 from docservice.http.headers import consistency_in
-from docservice.http.problems import RequestRefused
+from docservice.http.server.messages import RequestRefused
 from docservice.session import InvalidToken, Session, Tokens, gone, shown
 from kvnode.codec import decode, encode
 from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock

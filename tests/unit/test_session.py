@@ -20,7 +20,6 @@ from docservice.session import (
     Session,
     SessionEntry,
     Tokens,
-    _pack,
     join,
 )
 from docservice.session import gone as gone_in
@@ -212,18 +211,6 @@ def test_a_session_knows_the_join_of_what_it_was_told(notes):
         expected[document_id] = known if before is None else join(before, known)
     for document_id in (bytes(16), bytes([1] * 16), bytes([0] * 15 + [1]), bytes([2] * 16)):
         assert session.known(document_id) == expected.get(document_id)
-
-
-@given(brought=sessions, noted=sessions, rows=sessions)
-def test_rows_are_noted_together_as_one_after_the_other(brought, noted, rows):
-    together, each = (Session(session_of(brought).rows) for _ in range(2))
-    for document_id, known in noted:
-        together.note(document_id, known)
-        each.note(document_id, known)
-    for document_id, known in rows:
-        each.note(document_id, known)
-    together.note_rows([_pack(*row) for row in rows])
-    assert together.rows == each.rows
 
 
 @given(st.lists(st.integers(0, 60), max_size=100))

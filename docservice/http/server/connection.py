@@ -6,9 +6,9 @@ closes its side early, and it quotes what it could not parse.
 Rules
 -----
 1. Requests are answered in order, one at a time, as soon as they are there. They take no tasks
-   (``docservice.http.work``). At most PIPELINED_MAX parsed requests wait. If there are more, the
-   socket is not read. Waiting requests, unread bodies and unread answers count towards the memory
-   that all clients share (``kvnode.capacity.capacity``).
+   (``docservice.http.server.work``). At most PIPELINED_MAX parsed requests wait. If there are more,
+   the socket is not read. Waiting requests, unread bodies and unread answers count towards the
+   memory that all clients share (``kvnode.capacity.capacity``).
 2. A request has no timer of its own. Each step records the time on the listener's coarse clock, and
    the listener regularly compares that time with the deadline (``check``).
 3. A request that can't be parsed or arrives too slowly is answered when its turn comes, and then
@@ -27,27 +27,22 @@ Rules
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
-from aiohttp import hdrs
-
-from docservice.http.bodies import CREATE_BYTES_MAX
-from docservice.http.bulk import cost_of_bulk
-from docservice.http.creates import CREATE, PlainCreate
-from docservice.http.flow import Flow
-from docservice.http.listener import IDLE_S, MADE_WAY, Admission, DataListener
-from docservice.http.parser import HEADER_BYTES_MAX, NO_BODY, Body, ClientGone, Parser, Request
-from docservice.http.problems import RequestRefused
-from docservice.http.reads import READ
-from docservice.http.replies import OTHER_METHOD, UNMATCHED, Reply, route_of
-from docservice.http.work import Work
+from docservice.http.server.body import Body
+from docservice.http.server.flow import Flow
+from docservice.http.server.listener import IDLE_S, MADE_WAY, Admission, Listener
+from docservice.http.server.messages import ClientGone, Request, RequestRefused, Response
+from docservice.http.server.parser import HEADER_BYTES_MAX, Parsed, Parser
+from docservice.http.server.work import Work, start
 from kvnode.capacity.capacity import MemoryReservation
 
 PIPELINED_MAX: Final = 32
 #: How long input is discarded after the server has closed its side.
 LINGER_S: Final = 1.0
-#: Most memory of a parsed request. Most of it is for small objects, one for each header line.
+#: The memory that is reserved for each queued request.
 _REQUEST_BYTES: Final = 16 * 1024
 #: Most memory of unread input while reading is paused: one read of the socket and a body.
 _UNREAD_BYTES: Final = 384 * 1024
@@ -76,11 +71,12 @@ _IDLE, _HEADER, _SERVING, _WRITING, _LINGERING = Phase
 class Connection(Flow):
     """A connection from a client."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, shared: DataListener) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, shared: Listener) -> None:
         super().__init__(loop)
         self._shared = shared
-        self._messages: deque[tuple[Request, Body]] = deque()
-        self._parser = Parser(self, self._messages, PIPELINED_MAX)
+        self._messages: deque[Request] = deque()
+        self._parser = Parser(shared.grammar, self, self._messages, PIPELINED_MAX)
+        self._parse_head = shared.grammar.parse_head
         self._phase = _IDLE
         self._since_s = shared.now_s
         #: The body that is still arriving, which belongs to the last parsed request.
@@ -98,13 +94,10 @@ class Connection(Flow):
         self._unread = MemoryReservation(shared.capacity)
         self._working = MemoryReservation(shared.capacity)
         self._started_s = 0.0
-        #: What has arrived, while it is one whole request that is answered at once.
-        self._only = b""
-        #: What answers the present request, if there is one.
-        self._work: Work[Reply | None] | PlainCreate | None = None
-        #: The request being answered.
-        self.message: Request
-        self.payload: Body
+        #: The application's work on the present request, while that waits for something.
+        self._work: Work[Response | None] | None = None
+        #: The request being served.
+        self.request: Request
 
     # Methods that the event loop calls.
 
@@ -125,77 +118,33 @@ class Connection(Flow):
         """Take requests. ``data`` is empty after a pause, when the parser has kept some."""
         if self._closing:
             return
+        parsed = None
         if self._phase is _IDLE and self._parser.is_between and not self._messages:
-            if data.startswith(READ) and self._read_natively(data):
+            parsed = self._parse_head(data, 0)
+            if parsed is not None and not parsed[1] and not parsed[2]:
+                # Nearly all input is one complete request on an idle connection. It needs no queue.
+                self._start(parsed[0])
                 return
-            if data.startswith(CREATE) and self._create_natively(data):
-                return
-            message = self._shared.known_headers.recall(data)
-            if message is not None:
-                self._only = data
-                self._answer(message, NO_BODY)
-                self._only = b""
-                return
-        self._parse(data)
+        self._enqueue(data, parsed)
 
-    def _read_natively(self, data: bytes) -> bool:
-        """Have the native core answer a read, if it can."""
-        shared, transport = self._shared, self.transport
-        reads = shared.reads
-        if reads is None or transport is None or shared.sends_away:
-            return False
-        answer = reads.answer(data, shared.end_keep_alive)
-        if answer is None:
-            return False
-        transport.write(answer)
-        self._since_s = shared.now_s
-        if self.writing_paused:
-            self._phase = _WRITING
-            if not self._working.hold(transport.get_write_buffer_size()):
-                self._abort()
-        return True
-
-    def _create_natively(self, data: bytes) -> bool:
-        """Begin a create that the native core has read, if it can."""
-        shared = self._shared
-        if shared.creates is None or shared.in_flight >= shared.http.requests_max:
-            return False
-        begun = shared.creates.begin(data, self._on_reply)
-        if begun is None:
-            return False
-        message, self._work = begun
-        self._take(message, NO_BODY)
-        return True
-
-    def _parse(self, data: bytes) -> None:
-        parser, waiting = self._parser, len(self._messages)
-        was_between, refusal = parser.is_between, None
+    def _enqueue(self, data: bytes, first: Parsed | None) -> None:
+        parser, queue = self._parser, self._messages
+        waiting, refusal = len(queue), None
         try:
-            parser.feed(data)
+            parser.feed(data, first)
         except RequestRefused as refused:
             refusal = refused
-        if len(self._messages) > waiting:
+        if len(queue) > waiting:
             self._header_bytes = 0
-            message, payload = self._messages[-1]
-            if not payload.is_complete:
-                self._arriving = payload
-                self._arriving_since_s = self._shared.now_s
-            elif was_between and parser.is_between and len(self._messages) == 1:
-                self._only = data
-                self._shared.known_headers.learn(data, message)
-                if self._shared.creates is not None and data.startswith(CREATE):
-                    self._shared.creates.learn(data, message)
-        elif self._arriving is None:
-            if data:
-                self._header_arrives(len(data))
-        elif self._arriving.is_complete:
-            self._arriving = None
+        elif self._arriving is None and data:
+            self._header_arrives(len(data))
+        if parser.body is not self._arriving:
+            self._arriving, self._arriving_since_s = parser.body, self._shared.now_s
         if refusal is not None:
             self._refuse(refusal)
-        elif self._body_is_full or len(self._messages) > 1:
+        elif self._body_is_full or len(queue) > 1:
             self._count_unread()
         self._serve()
-        self._only = b""
 
     def eof_received(self) -> bool:
         """Note that the client has closed its side. It may still wait for answers.
@@ -262,103 +211,112 @@ class Connection(Flow):
         if self._phase in {_IDLE, _HEADER} and not self._messages:
             self._hang_up()
 
-    # Methods that the API calls.
+    # Methods that the application calls; ``Exchange`` describes them.
 
     def address(self) -> str:
-        """Return the address of the client, or an empty text if it has left."""
         peer = self.transport.get_extra_info("peername") if self.transport is not None else None
         return str(peer[0]) if peer else ""
 
-    async def read_body(self, bytes_max: int) -> bytes:
-        """Read the whole body of the present request.
-
-        Raises:
-            RequestRefused: The body is longer than ``bytes_max``, malformed or too slow, or there
-                is too little memory for it.
-            ClientGone: The client left before the body was complete.
-        """
-        payload, headers = self.payload, self.message.headers
-        declared = headers.get(hdrs.CONTENT_LENGTH)
-        if declared is not None and int(declared) > bytes_max:
+    async def read_body(self, bytes_max: int, cost: Callable[[int], int] | None = None) -> bytes:
+        body = self.request.body
+        length = len(body) if isinstance(body, bytes) else body.length
+        if length is not None and length > bytes_max:
             raise RequestRefused("body-too-large")
-        if bytes_max > CREATE_BYTES_MAX:
-            length = bytes_max if declared is None else int(declared)
-            if not self._working.hold(cost_of_bulk(length)):
-                raise RequestRefused("short-of-memory")
-        expects = hdrs.EXPECT in headers and self.message.version != "1.0"
-        if expects and not payload.is_complete and self.transport is not None:
+        if cost and not self._working.hold(cost(bytes_max if length is None else length)):
+            raise RequestRefused("short-of-memory")
+        if isinstance(body, bytes):
+            return body
+        if body.awaits_continue and not body.is_complete and self.transport is not None:
             self.transport.write(_CONTINUE)
-        return await payload.read(bytes_max)
+        return await body.read(bytes_max)
 
     def take_room(self, size: int) -> bool:
-        """Reserve more memory for the answer, if there is enough and the client is still there."""
         return self.transport is not None and self._working.hold(self._working.size + size)
 
     # Answering.
 
     def _serve(self) -> None:
         """Answer the next request, or end the connection if no more will come."""
-        if self._work is not None or self._phase is _WRITING or self._phase is _LINGERING:
+        if self._phase is not _IDLE and self._phase is not _HEADER:
             return
+        shared = self._shared
         if self._messages:
-            self._answer(*self._messages.popleft())
+            self._start(self._messages.popleft(), is_queued=True)
         elif self._queue_is_full:
             # The parser has kept the input that came after PIPELINED_MAX requests.
             self.release_queue()
             self._serve()
         elif self._refusal is not None:
-            reply = self._shared.replies.refused(self._refusal, None)
-            self._send(reply, None, last=True)
-            self._shared.metrics.observe(OTHER_METHOD, UNMATCHED, reply.status, 0.0)
+            response = shared.app.reject(self._refusal, self._parser.headers, "")
+            self._write(response.head + shared.end_close, response.body)
+            shared.app.observe(None, response, shared.monotonic_s())
             self._end()
-        elif self._closing or self._shared.draining:
+        elif self._closing or shared.draining:
             self._end()
 
-    def _take(self, message: Request, payload: Body) -> None:
-        self.message, self.payload = message, payload
-        shared, self._phase = self._shared, _SERVING
-        self._started_s = shared.clock.monotonic_s()
-        shared.in_flight += 1
+    def _start(self, request: Request, *, is_queued: bool = False) -> None:
+        """Pass a request to the application."""
+        shared, self.request = self._shared, request
         if shared.sends_away:
             shared.send_away(self.address())
-
-    def _answer(self, message: Request, payload: Body) -> None:
-        self._take(message, payload)
-        shared = self._shared
-        if shared.in_flight > shared.http.requests_max:
-            reply = shared.replies.refused(RequestRefused("too-many-requests"), message.headers)
-            reply.route = route_of(message.path.partition("?")[0])
-            self._on_reply(reply)
+        if shared.in_flight >= shared.requests_max:
+            self._count_in()
+            refusal = RequestRefused("too-many-requests")
+            self._on_response(shared.app.reject(refusal, request.headers, request.target))
             return
-        self._work = work = Work(shared.answer(self), self._on_reply)
-        work.begin()
+        # A response in bytes is possible only if the connection simply stays idle afterwards.
+        is_special = (
+            is_queued or request.should_close or request.version != "1.1" or shared.sends_away
+        )
+        outcome = shared.respond(self, b"" if is_special else shared.end_keep_alive)
+        if isinstance(outcome, bytes):
+            assert self.transport is not None, "the request has just arrived"
+            self.transport.write(outcome)
+            self._since_s = shared.now_s
+            if self.writing_paused:
+                self._await_reader(self.transport)
+        else:
+            self._count_in()
+            if work := start(outcome, self._on_response):
+                self._work = work
 
-    def _on_reply(self, reply: Reply | None) -> None:
-        """Send the answer, and go on with the next request."""
-        shared, message = self._shared, self.message
+    def _count_in(self) -> None:
+        shared = self._shared
+        self._phase, self._started_s = _SERVING, shared.monotonic_s()
+        shared.in_flight += 1
+
+    def _await_reader(self, transport: asyncio.Transport) -> None:
+        """Count the unsent response as memory, until the client has read most of it."""
+        self._phase = _WRITING
+        if not self._working.hold(transport.get_write_buffer_size()):
+            self._abort()
+
+    def _on_response(self, response: Response | None) -> None:
+        """Send the response, and continue with the next request."""
+        shared, request = self._shared, self.request
         shared.in_flight -= 1
         self._work = None
-        if reply is None or self.transport is None:
-            # The client has left.
+        if response is None or self.transport is None:
+            # The client has disconnected.
             self._end()
             self._forget()
             return
+        body = request.body
         last = (
-            message.should_close
-            or not self.payload.is_complete
+            request.should_close
+            or not (isinstance(body, bytes) or body.is_complete)
             or shared.sends_away
             or (self._closing and not self._messages and self._refusal is None)
         )
-        if shared.reads is not None and self._only.startswith(READ):
-            shared.reads.learn(self._only, message, reply)
-        self._send(reply, message, last=last)
-        shared.observe(reply, message, self._started_s)
+        if last:
+            end = shared.end_close
+        else:
+            end = shared.end_keep_alive_10 if request.version == "1.0" else shared.end_keep_alive
+        self._write(response.head + end, b"" if request.method == "HEAD" else response.body)
+        shared.app.observe(request, response, self._started_s)
         self._since_s = shared.now_s
         if self.writing_paused:
-            # Until the client has read most of its answer, that takes memory.
-            self._phase = _WRITING
-            if not self._working.hold(self.transport.get_write_buffer_size()):
-                self._abort()
+            self._await_reader(self.transport)
         elif self._working.size:
             self._working.hold(0)
         if last:
@@ -371,7 +329,7 @@ class Connection(Flow):
         self._phase = _HEADER if self._header_bytes else _IDLE
         if self._messages:
             # Requests that a client has sent ahead can wait, so other connections come first.
-            self._loop.call_soon(self._serve)
+            self.loop.call_soon(self._serve)
         elif self._closing or self._queue_is_full or self._shared.draining:
             self._serve()
         elif self._unread.size:
@@ -409,17 +367,6 @@ class Connection(Flow):
         if self._work is not None:
             self._work.cancel()
         self._abort()
-
-    def _send(self, reply: Reply, message: Request | None, *, last: bool) -> None:
-        shared = self._shared
-        if last:
-            end = shared.end_close
-        elif message is not None and message.version == "1.0":
-            end = shared.end_keep_alive_10
-        else:
-            end = shared.end_keep_alive
-        has_body = message is None or message.method != hdrs.METH_HEAD
-        self._write(reply.head + end, reply.body if has_body else b"")
 
     # Changes of state.
 

@@ -1,4 +1,4 @@
-"""The listening socket of the document API, and what its connections share.
+"""The listening socket, and what its connections share.
 
 That is bounds, counts, and a coarse clock, whose ticks check the deadlines of all connections.
 
@@ -20,21 +20,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from email.utils import formatdate
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final, Protocol
 
-from docservice.http.creates import PlainCreates
-from docservice.http.parser import KnownHeaders, Request
-from docservice.http.reads import PlainReads
-from docservice.http.replies import METHODS, OTHER_METHOD, Reply, ReplyWriter
-from docservice.http.traces import RequestTraces
-from kvnode.admin.metrics import HttpMetrics
+from docservice.http.server.messages import Application
+from docservice.http.server.parser import Grammar
 from kvnode.capacity.capacity import Capacity, Scarce
 from kvnode.log import Log, Sampler
+from kvnode.ports import Clock
 from kvnode.topology.settings import HttpSettings
 from kvnode.trust.listener import NEEDS_TLS, SecureServer
-
-if TYPE_CHECKING:
-    from docservice.http.connection import Connection
 
 #: Longest time between two checks of all connections' deadlines.
 SWEEP_INTERVAL_S: Final = 0.25
@@ -56,6 +50,18 @@ MADE_WAY: Final = (
 )
 
 
+class Client(Protocol):
+    """What a listener needs of a connection (``docservice.http.server.connection``)."""
+
+    @property
+    def idle_since_s(self) -> float | None: ...
+    def check(self) -> None: ...
+    def make_way(self) -> None: ...
+    def leave_now(self) -> None: ...
+    def drain(self) -> None: ...
+    def cut_off(self) -> None: ...
+
+
 class Admission(Enum):
     SERVED = auto()
     REFUSED = auto()
@@ -65,17 +71,17 @@ class Admission(Enum):
 class ConnectionLimit:
     """Admits connections to one listener. Those being refused or closed count as well."""
 
-    def __init__(self, capacity: Capacity, connections: "dict[Connection, None]") -> None:
+    def __init__(self, capacity: Capacity, connections: dict[Client, None]) -> None:
         self._capacity = capacity
         self._connections = connections
         #: Connections that are being refused or closed, oldest first. Each removes itself once it
         #: is closed.
-        self.leaving: dict[Connection, None] = {}
+        self.leaving: dict[Client, None] = {}
         #: The connections that were idle when last checked. The longest idle one is last.
-        self._idle: list[tuple[float, Connection]] = []
+        self._idle: list[tuple[float, Client]] = []
         self._looked_s = -1.0
 
-    def admit(self, new: "Connection", now_s: float) -> Admission:
+    def admit(self, new: Client, now_s: float) -> Admission:
         present, capacity = len(self._connections), self._capacity
         if present - len(self.leaving) < capacity.admitted_max:
             return Admission.SERVED
@@ -112,30 +118,19 @@ class ConnectionLimit:
         return False
 
 
-class DataListener:
+class Listener:
+    """Serves an application on one socket."""
+
     def __init__(
-        self,
-        http: HttpSettings,
-        metrics: HttpMetrics,
-        replies: ReplyWriter,
-        traces: RequestTraces,
-        capacity: Capacity,
-        log: Log,
-        reads: PlainReads | None,
-        creates: PlainCreates | None,
+        self, app: Application[Any], http: HttpSettings, capacity: Capacity, clock: Clock, log: Log
     ) -> None:
-        self.http = http
-        self.clock = clock = traces.tracer.clock
-        self.metrics = metrics
-        self.replies = replies
-        self._traces = traces
-        self.answer = traces.answer
-        #: These have the native core answer reads and read creates, if there is one.
-        self.reads, self.creates = reads, creates
-        self.known_headers = KnownHeaders()
+        self.app, self.respond = app, app.respond
+        self.grammar = Grammar(app.header_names)
+        self.http, self.requests_max = http, http.requests_max
+        self.clock, self.monotonic_s = clock, clock.monotonic_s
         #: All connections in order of arrival. A connection is removed once it is closed, and
         #: nothing more is done for it.
-        self.connections: dict[Connection, None] = {}
+        self.connections: dict[Client, None] = {}
         self.capacity = capacity
         capacity.connection_count = lambda: len(self.connections)
         #: Decides whether a new connection is served.
@@ -248,19 +243,11 @@ class DataListener:
 
     # What connections tell.
 
-    def forget(self, connection: "Connection") -> None:
+    def forget(self, connection: Client) -> None:
         self.connections.pop(connection, None)
         self.limit.leaving.pop(connection, None)
         if not self.connections and self._empty is not None and not self._empty.done():
             self._empty.set_result(None)
-
-    def observe(self, reply: Reply, message: Request, started_s: float) -> None:
-        """Count a request that was answered, and leave a span if it took long or failed."""
-        method = message.method if message.method in METHODS else OTHER_METHOD
-        seconds = self.clock.monotonic_s() - started_s
-        self.metrics.observe(method, reply.route, reply.status, seconds)
-        if seconds >= self._traces.slow_s or reply.status >= 500:
-            self._traces.note_untraced(message, reply, started_s, seconds)
 
     # The clock.
 
@@ -271,8 +258,7 @@ class DataListener:
             self._looked_s = self.now_s
             self.capacity.look()
         self.sends_away = self.draining or self._is_leaving()
-        if self.reads is not None:
-            self.reads.count()
+        self.app.tick()
         line = f"Date: {formatdate(self.clock.wall_ms() / 1000, usegmt=True)}\r\n".encode()
         self.end_keep_alive = line + b"\r\n"
         self.end_keep_alive_10 = line + b"Connection: keep-alive\r\n\r\n"

@@ -14,7 +14,7 @@ _WRITE_BYTES: Final = 64 * 1024
 
 class Flow(asyncio.Protocol):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+        self.loop = loop
         #: None before the connection is open, and after it is closed.
         self.transport: asyncio.Transport | None = None
         self._encrypted = False

@@ -1,0 +1,96 @@
+"""Checks the bearer tokens of clients, for any protocol.
+
+A token is never logged or sent back. The log has its name if the signature was valid.
+"""
+
+from typing import Final
+
+from kvnode.capacity.tokenchecks import TokenChecks, TooManyWrong
+from kvnode.errors import StoreError, Unavailable
+from kvnode.log import Log, Sampler
+from kvnode.ports import Clock
+from kvnode.replica.access import AccessBook
+from kvnode.trust.tokens import Grant, Reason, Rejected, Scope, Unchecked, Verifier
+
+_LINES_PER_S: Final = 5
+#: Reasons to reject a request, in addition to the reasons to reject a token.
+_MISSING, _SCOPE, _TOO_MANY = "missing", "scope", "too-many"
+
+
+class Unauthorized(StoreError):
+    """The request has no valid token."""
+
+    code = "unauthorized"
+
+
+class TokenMissing(Unauthorized):
+    """The request has no token at all. The protocol's adapter explains how to send one."""
+
+
+class ScopeMissing(StoreError):
+    """The token is valid, but does not permit the operation."""
+
+    code = "scope-missing"
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(f"The token lacks the scope {scope}.")
+        self.scope = scope
+
+
+class TooManyTokens(StoreError):
+    """So many recent tokens were invalid that unknown ones are not checked for a moment."""
+
+    code = "too-many-tokens"
+    retryable = True
+
+
+class Authenticator:
+    """Verifies tokens, and counts and logs the requests that are rejected."""
+
+    def __init__(self, verifier: Verifier, access: AccessBook, *, clock: Clock, log: Log) -> None:
+        self.verifier, self.access = verifier, access
+        self._checks = TokenChecks(verifier, clock)
+        self._clock = clock
+        self._log = log
+        self._lines = Sampler(_LINES_PER_S)
+        #: The number of rejected requests by reason, for the metrics.
+        self.refused = dict.fromkeys([*map(str, Reason), _MISSING, _SCOPE, _TOO_MANY], 0)
+        verifier.changed.append(self._checks.forget)
+
+    def grant(self, token: str, address: str) -> Grant:
+        """Return what a token permits. ``address`` is that of the client.
+
+        Raises Unauthorized, TooManyTokens, or Unavailable if the token can't be checked now.
+        """
+        if not token:
+            self._count(_MISSING, address=address)
+            raise TokenMissing
+        try:
+            grant = self._checks.grant(token, address)
+        except Unchecked as error:
+            raise Unavailable(str(error)) from error
+        except TooManyWrong:
+            self._count(_TOO_MANY, address=address)
+            raise TooManyTokens from None
+        except Rejected as error:
+            self._count(error.reason, error.name, address)
+            raise Unauthorized(str(error)) from None
+        if self.access.is_revoked(grant.name, grant.issued_s):
+            self._count(Reason.REVOKED, grant.name, address)
+            raise Unauthorized("The token was revoked.")
+        return grant
+
+    def require(self, grant: Grant, scope: Scope) -> None:
+        """Raise ScopeMissing unless a grant includes the scope."""
+        if scope not in grant.scopes:
+            self._count(_SCOPE, grant.name)
+            raise ScopeMissing(scope)
+
+    def _count(self, reason: str, name: str = "", address: str = "") -> None:
+        """Count a rejected request, and log it unless there are many."""
+        self.refused[reason] += 1
+        unlogged = self._lines.admit(self._clock.monotonic_s())
+        if unlogged is not None:
+            fields = {"name": name, "client": address, "unlogged": unlogged}
+            known = {key: value for key, value in fields.items() if value}
+            self._log.info("request.unauthorized", reason=str(reason), **known)

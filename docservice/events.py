@@ -1,0 +1,64 @@
+"""Logs creates and deletes of documents, up to a number of lines per second.
+
+Rules
+-----
+1. ``documents_per_s`` in the section ``[log]`` limits the lines per second, for creates and deletes
+   separately. The next line reports how many were left out, as ``unlogged``. Metrics count all.
+2. A line has the document's id, sizes and times, but never its content or an idempotency key. The
+   protocol's adapter adds the ids of the request and of its trace.
+3. The id is the one that the client knows. The line names the tenant, unless it is the default one.
+"""
+
+from collections.abc import Callable, Mapping
+
+from kvnode.log import Log, Sampler
+from kvnode.ports import Clock
+from kvnode.record import NEVER_MS, Create
+from kvnode.store import Stored
+from kvnode.topology.ids import format_document_id
+
+#: Returns log fields that identify a request. It is called only if a line is written, and fields
+#: without a value are left out.
+Origin = Callable[[], Mapping[str, str | None]]
+
+
+class DocumentEvents:
+    """Writes the events ``document.created`` and ``document.deleted``."""
+
+    def __init__(self, log: Log, clock: Clock, lines_per_s: int) -> None:
+        self._log = log
+        self._now_s = clock.monotonic_s
+        self._creates, self._deletes = Sampler(lines_per_s), Sampler(lines_per_s)
+
+    def created(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
+        """Log an acknowledged create."""
+        unlogged = self._creates.admit(self._now_s())
+        if unlogged is not None:
+            fields = _fields(tenant, document_id, stored, origin, unlogged)
+            self._log.info("document.created", **fields, **_sizes(stored.record.create))
+
+    def deleted(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
+        """Log an acknowledged delete, even if there was no such document."""
+        unlogged = self._deletes.admit(self._now_s())
+        if unlogged is not None:
+            fields = _fields(tenant, document_id, stored, origin, unlogged)
+            self._log.info("document.deleted", **fields)
+
+
+def _fields(
+    tenant: str, document_id: bytes, stored: Stored, origin: Origin, unlogged: int
+) -> dict[str, object]:
+    optional = {**origin(), "tenant": tenant, "unlogged": unlogged}
+    return {
+        "document": format_document_id(document_id),
+        "acks": stored.acked,
+        "hints": stored.hints,
+        **{name: value for name, value in optional.items() if value},
+    }
+
+
+def _sizes(create: Create | None) -> dict[str, int]:
+    assert create is not None
+    if create.expires_at_ms == NEVER_MS:
+        return {"size_bytes": len(create.content)}
+    return {"size_bytes": len(create.content), "expires_at_ms": create.expires_at_ms}

@@ -1,0 +1,128 @@
+"""``DocumentApplication`` is what the HTTP server calls. Every request takes the same steps here.
+
+It is routed, admitted by the service, and possibly traced. A read is then tried on this node's own
+database (``LocalReads``). All else goes to ``DocumentApi``. Finally the request is counted.
+"""
+
+from collections.abc import Coroutine, Mapping
+from functools import partial
+from typing import Any, Final
+
+from docservice.http.api import Admission, DocumentApi
+from docservice.http.credentials import Proxies, bearer_token
+from docservice.http.headers import HEADER_NAMES, TRACEPARENT
+from docservice.http.localreads import LocalReads
+from docservice.http.replies import (
+    BULK,
+    DOCUMENT,
+    DOCUMENTS,
+    METHODS,
+    OTHER_METHOD,
+    UNMATCHED,
+    Reply,
+    ReplyWriter,
+    route_of,
+)
+from docservice.http.server.messages import Exchange, Headers, Request, RequestRefused
+from docservice.http.traces import RequestTraces
+from docservice.service import Caller, Service
+from kvnode import native
+from kvnode.admin.metrics import HttpMetrics
+from kvnode.topology.settings import HttpSettings
+from kvnode.tracing import Tracer
+from kvnode.trust.tokens import Scope
+
+_SCOPES: Final[Mapping[str, Scope]] = {
+    "GET": Scope.READ,
+    "HEAD": Scope.READ,
+    "POST": Scope.CREATE,
+    "DELETE": Scope.DELETE,
+}
+#: All other routes are pages.
+_OF_DOCUMENTS: Final = (DOCUMENT, DOCUMENTS, BULK)
+
+
+class DocumentApplication:
+    """Implements ``docservice.http.server.messages.Application``."""
+
+    header_names: tuple[str, ...] = HEADER_NAMES
+
+    def __init__(
+        self,
+        service: Service,
+        replies: ReplyWriter,
+        http: HttpSettings,
+        tracer: Tracer,
+        metrics: HttpMetrics,
+    ) -> None:
+        self._service, self._anonymous = service, service.anonymous
+        self._replies = replies
+        self._proxies = Proxies(http.trusted_proxies)
+        self._api = DocumentApi(service, replies, http, tracer.clock)
+        self._tracer, self._traces = tracer, RequestTraces(tracer)
+        self._metrics = metrics
+        self._now_s = tracer.clock.monotonic_s
+        self._local = None
+        if native.core is not None:
+            self._local = LocalReads(service, replies, self._api.quorums, self._traces, metrics)
+
+    def respond(self, exchange: Exchange, end: bytes) -> bytes | Coroutine[Any, Any, Reply | None]:
+        request = exchange.request
+        path, _, query = request.target.partition("?")
+        route = route_of(path)
+        if route is UNMATCHED and not path.startswith("/"):
+            path = _path_of_absolute_form(path)
+            route = route_of(path)
+        caller: Admission = None
+        if route in _OF_DOCUMENTS and (
+            request.method != "OPTIONS" or not self._is_preflight(request)
+        ):
+            caller = self._anonymous or self._admit(exchange, route)
+        if (TRACEPARENT in request.headers or self._tracer.is_next()) and (
+            span := self._traces.begin(request.headers)
+        ):
+            serve = partial(self._api.respond, exchange, route, path, query, caller)
+            return self._traces.trace(span, request, serve)
+        if end and request.method == "GET" and self._local and isinstance(caller, Caller):
+            response = self._local.respond(request, caller, route, path, query, end)
+            if response is not None:
+                return response
+        return self._api.respond(exchange, route, path, query, caller)
+
+    def _is_preflight(self, request: Request) -> bool:
+        cors = self._replies.cors
+        return cors is not None and bool(cors.preflight(request.method, request.headers))
+
+    def _admit(self, exchange: Exchange, route: str) -> Admission:
+        request = exchange.request
+        # Each operation of a bulk request needs its own scope.
+        scope = None if route is BULK else _SCOPES.get(request.method)
+        address = partial(self._proxies.client_address, exchange)
+        try:
+            return self._service.admit(bearer_token(request.headers), scope, address)
+        except Exception as error:  # noqa: BLE001 (the API responds with it, and logs it if unexpected)
+            return error
+
+    def reject(self, error: RequestRefused, headers: Headers, target: str) -> Reply:
+        reply = self._replies.refused(error, headers)
+        reply.route = route_of(target.partition("?")[0]) if target else UNMATCHED
+        return reply
+
+    def observe(self, request: Request | None, response: Reply, started_s: float) -> None:
+        """Count a response, and record a span if the request was slow or failed."""
+        seconds, status = self._now_s() - started_s, response.status
+        method = request.method if request and request.method in METHODS else OTHER_METHOD
+        self._metrics.observe(method, response.route, status, seconds, native=response.native)
+        if (seconds >= self._traces.slow_s or status >= 500) and request:
+            self._traces.note_untraced(request, response, started_s, seconds)
+
+    def tick(self) -> None:
+        if self._local is not None:
+            self._local.count()
+
+
+def _path_of_absolute_form(target: str) -> str:
+    """Cut the path out of ``http://host/path``, as proxies send it. Keep any other text."""
+    _, scheme_end, rest = target.partition("://")
+    _, slash, path = rest.partition("/")
+    return slash + path if scheme_end else target

@@ -1,0 +1,62 @@
+"""Finds a request's bearer token and its client's address, and formats WWW-Authenticate.
+
+``X-Forwarded-For`` is trusted only from the addresses in ``http.trusted_proxies``. Each of these
+load balancers appends the address that it sees. So the client is the last address that is not a
+trusted one, and anything before it may be forged.
+
+Source: RFC 6750 (bearer tokens; section 3 for WWW-Authenticate).
+"""
+
+from collections.abc import Iterable
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+from docservice.authentication import ScopeMissing, TokenMissing, Unauthorized
+from docservice.http.headers import AUTHORIZATION, FORWARDED_FOR, first, listed
+from docservice.http.server.messages import Exchange, Headers
+
+_CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="stele"'
+
+
+def bearer_token(headers: Headers) -> str:
+    """Return the token, or an empty string if the request has none."""
+    scheme, _, token = first(headers.get(AUTHORIZATION, "")).partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def challenge(error: Exception) -> str:
+    """Return the WWW-Authenticate line for an error, or an empty string if it needs none."""
+    if isinstance(error, TokenMissing):
+        # RFC 6750 wants no error code if no token was sent.
+        return f"{_CHALLENGE}\r\n"
+    if isinstance(error, Unauthorized):
+        return f'{_CHALLENGE}, error="invalid_token", error_description="{error}"\r\n'
+    if isinstance(error, ScopeMissing):
+        return f'{_CHALLENGE}, error="insufficient_scope", scope="{error.scope}"\r\n'
+    return ""
+
+
+class Proxies:
+    """The networks of the load balancers whose X-Forwarded-For is trusted."""
+
+    def __init__(self, networks: Iterable[str]) -> None:
+        self._networks = tuple(ip_network(network, strict=False) for network in networks)
+
+    def client_address(self, exchange: Exchange) -> str:
+        address = exchange.address()
+        for earlier in reversed(listed(exchange.request.headers, FORWARDED_FOR).split(",")):
+            if not address or not self._is_proxy(address):
+                break
+            try:
+                address = str(ip_address(earlier.strip()))
+            except ValueError:
+                break
+        return address
+
+    def _is_proxy(self, address: str) -> bool:
+        if not self._networks:
+            return False
+        parsed = ip_address(address)
+        # A listener for both families sees IPv4 addresses mapped into IPv6.
+        plain = getattr(parsed, "ipv4_mapped", None) or parsed
+        return any(plain in network for network in self._networks)

@@ -1,0 +1,121 @@
+"""Requests and responses, and the interface between the server and its application."""
+
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Protocol, TypeVar
+
+import msgspec
+
+#: The header fields that the application reads, by lower-case name. Other fields are dropped.
+Headers = dict[str, str]
+#: Separates the values of a field that was sent more than once. No value can contain it.
+REPEATED: Final = "\n"
+
+
+class RequestRefused(Exception):
+    """The request can't be served as it was sent. Nothing has been changed.
+
+    Args:
+        code: Names the problem. The application chooses the status and the body by it.
+        detail: What is wrong with this request.
+        headers: More header lines for the response, each ending in CRLF.
+    """
+
+    def __init__(self, code: str, detail: str = "", *, headers: str = "") -> None:
+        super().__init__(code, detail)
+        self.code, self.detail, self.headers = code, detail, headers
+
+
+class ClientGone(Exception):
+    """The client disconnected before its request was complete."""
+
+
+class ArrivingBody(Protocol):
+    """A body that had not arrived together with its head (``docservice.http.server.body``)."""
+
+    #: None if the body is sent in chunks.
+    length: int | None
+    #: Whether the client waits for ``100 Continue`` before it sends the body.
+    awaits_continue: bool
+    is_complete: bool
+
+    async def read(self, bytes_max: int) -> bytes: ...
+
+
+class Request(msgspec.Struct):
+    """A parsed request. The native core builds these too, and passes the fields in this order."""
+
+    method: str
+    #: The path and the query, exactly as they were sent.
+    target: str
+    #: 1.0 or 1.1.
+    version: str
+    headers: Headers
+    #: Whether the client wants the connection closed after the response.
+    should_close: bool
+    #: Applications call ``Exchange.read_body`` instead.
+    body: bytes | ArrivingBody
+
+
+class Response(msgspec.Struct, gc=False):
+    """A response. The server adds Date and Connection, and omits the body after HEAD."""
+
+    status: int
+    #: The status line and the header lines, each ending in CRLF.
+    head: bytes
+    body: bytes = b""
+
+
+class Exchange(Protocol):
+    """A request that is waiting for its response."""
+
+    request: Request
+
+    def address(self) -> str:
+        """Return the peer's IP address, or an empty string if it has disconnected."""
+
+    async def read_body(self, bytes_max: int, cost: Callable[[int], int] | None = None) -> bytes:
+        """Return the complete body.
+
+        Args:
+            cost: Estimates the memory needed to serve a body of a given length. That much is
+                reserved before the body is read.
+
+        Raises:
+            RequestRefused: The body is longer than ``bytes_max``, malformed or too slow, or there
+                is too little memory for it.
+            ClientGone: The client disconnected before the body was complete.
+        """
+
+    def take_room(self, size: int) -> bool:
+        """Reserve more memory for the response. Returns False if there is none, or no client."""
+
+
+R = TypeVar("R", bound=Response)
+
+
+class Application(Protocol[R]):
+    """What the server calls."""
+
+    #: The lower-case names of all header fields that the application reads.
+    header_names: tuple[str, ...]
+
+    def respond(self, exchange: Exchange, end: bytes) -> bytes | Coroutine[Any, Any, R | None]:
+        """Serve a request. The coroutine's result is None if the client has disconnected.
+
+        Args:
+            end: The server's header lines and the empty line, or empty. If it is given, the
+                application may return the bytes of a complete response instead of a coroutine. The
+                server then does not call ``observe``.
+        """
+
+    def tick(self) -> None:
+        """Do periodic work. This is called a few times a second."""
+
+    def reject(self, error: RequestRefused, headers: Headers, target: str) -> R:
+        """Build the response to a request that the server rejects.
+
+        ``headers`` are those that could be parsed. ``target`` is empty if parsing failed.
+        """
+
+    def observe(self, request: Request | None, response: R, started_s: float) -> None:
+        """Record a response that was sent. ``request`` is None if it could not be parsed."""

@@ -1,0 +1,326 @@
+"""Parses the bytes that a connection receives into requests.
+
+Each request is parsed by one of two parsers, with the same result. The native core parses a valid
+head that arrived in one piece (``kvnode/native/http.h``). All other input goes to httptools, which
+wraps llhttp, the parser of Node.js, in its strict mode. This module adds the checks that llhttp
+leaves to its users.
+
+Rules
+-----
+1. A request is queued as soon as its head is complete. Its body may still be arriving.
+2. At most ``room`` requests are queued. Further input is kept, and parsed when they have left.
+3. Every line has a size limit, also while it arrives. The connection limits the head as a whole.
+4. An offer to upgrade the protocol is ignored (RFC 9110, section 7.8). llhttp treats what follows
+   such a head as another protocol, so it is given a substitute head for the body.
+5. A request needs a Host, a target form that fits its method, and a body whose end is known. No
+   singleton field may be repeated (RFC 9110, section 5.3; RFC 9112, sections 3.2 and 6.3).
+   Otherwise a proxy and this server could disagree about where a request ends. For the same reason
+   the connection must close after a rejection.
+6. After a line that is too long, the head is still parsed as far as it has arrived. The error
+   response may depend on a later field, such as Origin.
+"""
+
+import re
+from collections import deque
+from collections.abc import Callable, Sequence
+from http import HTTPMethod
+from typing import Final
+from urllib.parse import urlsplit
+
+from httptools import (
+    HttpParserError,
+    HttpParserInvalidMethodError,
+    HttpParserUpgrade,
+    HttpRequestParser,
+)
+
+from docservice.http.server.body import Body
+from docservice.http.server.flow import Flow
+from docservice.http.server.messages import REPEATED, Headers, Request, RequestRefused
+from kvnode import native
+
+TARGET_BYTES_MAX: Final = 2 * 1024
+#: Enough for a token of ``TOKEN_LENGTH_MAX``.
+HEADER_LINE_BYTES_MAX: Final = 16 * 1024
+HEADER_LINES_MAX: Final = 64
+#: The size limit of a head that is still arriving.
+HEADER_BYTES_MAX: Final = 24 * 1024
+#: Ends a head, and a chunked body.
+_END: Final = b"\r\n\r\n"
+#: Longer numbers are rejected. llhttp treats a length of 2**64-1 as "no length", and would then
+#: read everything that follows as the body.
+_LENGTH_DIGITS_MAX: Final = 18
+#: Fields that must not be repeated.
+_SINGLETONS: Final = (
+    "content-length",
+    "content-location",
+    "content-range",
+    "content-type",
+    "host",
+    "max-forwards",
+    "transfer-encoding",
+    "user-agent",
+)
+#: Fields that the parser itself reads.
+_OWN_FIELDS: Final = frozenset({*_SINGLETONS, "expect"})
+_METHODS: Final = frozenset(method.value.encode() for method in HTTPMethod)
+_METHOD_TOKEN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)")
+
+#: A request that the core has parsed, the number of input bytes after it, and the number of bytes
+#: that its body still lacks.
+Parsed = tuple[Request, int, int]
+
+
+class Grammar:
+    """What the parsers of all connections of one listener share.
+
+    Args:
+        header_names: The lower-case names of the fields that requests keep.
+    """
+
+    def __init__(self, header_names: tuple[str, ...]) -> None:
+        self.header_names = frozenset(header_names)
+        #: Parses input from an offset. None means that httptools must parse the request.
+        self.parse_head: Callable[[bytes, int], Parsed | None] = lambda _data, _at: None
+        if native.core is not None:
+            limits = TARGET_BYTES_MAX, HEADER_LINE_BYTES_MAX, HEADER_LINES_MAX
+            parser = native.core.HeadParser(Request, header_names, _SINGLETONS, *limits)
+            self.parse_head = parser.parse
+
+
+class Parser:
+    """The parser of one connection. It appends to ``requests``.
+
+    ``close`` must be called at the end, because httptools and this object refer to each other.
+    """
+
+    def __init__(self, grammar: Grammar, flow: Flow, requests: deque[Request], room: int) -> None:
+        self._header_names, self._parse_head = grammar.header_names, grammar.parse_head
+        self._flow = flow
+        self._requests = requests
+        self._room = room
+        self._llhttp: HttpRequestParser | None = HttpRequestParser(self)
+        #: Whether all input so far was complete requests.
+        self.is_between = True
+        #: The body that is arriving. It belongs to the last request.
+        self.body: Body | None = None
+        #: The fields of the head that is arriving.
+        self.headers: Headers = {}
+        #: Input that is waiting by rule 2.
+        self._kept = b""
+        #: How many bytes the body lacks, if the native core has parsed its head.
+        self._missing = 0
+        self._target = b""
+        self._line_count = 0
+        self._own_fields: Headers = {}
+        #: The substitute head of rule 4.
+        self._again = b""
+        #: How many bytes have arrived without adding to the body, such as those of a trailer.
+        self._silent = 0
+        #: Why a callback has rejected the request.
+        self._refusal: RequestRefused | None = None
+
+    def close(self) -> None:
+        self._llhttp = None
+
+    def feed(self, data: bytes, first: Parsed | None = None) -> None:
+        """Parse input. If it raises RequestRefused, all earlier requests have been queued.
+
+        Args:
+            first: The request at the start of the input, if the caller has parsed it already.
+        """
+        if self._kept:
+            data, self._kept = self._kept + data, b""
+        at = 0 if first is None else len(data) - self._take(*first)
+        while at < len(data):
+            if self._missing:
+                at = self._feed_body(data, at)
+            elif len(self._requests) >= self._room and self.body is None:
+                self._kept = data[at:]
+                return
+            elif self.is_between and (parsed := self._parse_head(data, at)):
+                at = len(data) - self._take(*parsed)
+            else:
+                data, at = self._feed_llhttp(data, at)
+
+    def _take(self, request: Request, surplus: int, missing: int) -> int:
+        """Queue a request that the core has parsed. Returns ``surplus``."""
+        if missing:
+            arrived = request.body
+            assert isinstance(arrived, bytes)
+            request.body = self.body = body = Body(self._flow, len(arrived) + missing)
+            self._missing, self.is_between = missing, False
+            body.add(arrived)
+        self._requests.append(request)
+        return surplus
+
+    def _feed_body(self, data: bytes, at: int) -> int:
+        """Add input to the body after a head that the core has parsed. Returns the next offset."""
+        part = data[at : at + self._missing]
+        self._missing -= len(part)
+        self.on_body(part)
+        if not self._missing:
+            self.on_message_complete()
+        return at + len(part)
+
+    def _feed_llhttp(self, data: bytes, at: int) -> tuple[bytes, int]:
+        """Parse at most one more head with httptools. Returns the input and the next offset."""
+        assert self._llhttp is not None, "a closed connection receives nothing"
+        end = data.find(_END, at) + len(_END)
+        part = data[at:end] if end >= len(_END) else data[at:]
+        self._silent += len(part)
+        try:
+            self._llhttp.feed_data(part)
+            at += len(part)
+        except HttpParserUpgrade as offer:
+            # The old parser may consider the connection closed.
+            self._llhttp = HttpRequestParser(self)
+            data, at = self._again + data[at + offer.args[0] :], 0
+        except HttpParserError as error:
+            raise self._refusal or _refusal_of_bytes(error, part) from None
+        if self._refusal is not None:
+            raise self._refusal
+        if self.body is not None and self._silent > HEADER_BYTES_MAX:
+            raise RequestRefused("headers-too-large")
+        return data, at
+
+    # Callbacks of httptools.
+
+    def on_message_begin(self) -> None:
+        self.is_between = False
+
+    def on_url(self, part: bytes) -> None:
+        self._target += part
+        if len(self._target) > TARGET_BYTES_MAX:
+            self._refuse_later("target-too-long")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """Take a header field. Trailer fields are ignored."""
+        if self.body is not None:
+            self._silent = 0
+            return
+        self._line_count += 1
+        if self._line_count > HEADER_LINES_MAX:
+            self._refuse("headers-too-large")
+        if len(name) + len(value) > HEADER_LINE_BYTES_MAX:
+            self._refuse_later("headers-too-large")
+            return
+        lower = name.decode("ascii").lower()
+        is_own, is_wanted = lower in _OWN_FIELDS, lower in self._header_names
+        if not is_own and not is_wanted:
+            return
+        text = value.rstrip(b" \t").decode("utf-8", "surrogateescape")
+        if is_own:
+            if lower in self._own_fields and lower in _SINGLETONS:
+                self._refuse("malformed-request")
+            self._own_fields.setdefault(lower, text)
+        if is_wanted:
+            earlier = self.headers.get(lower)
+            self.headers[lower] = text if earlier is None else earlier + REPEATED + text
+
+    def on_headers_complete(self) -> None:
+        parser = self._llhttp
+        assert parser is not None
+        if self._refusal is not None:
+            raise self._refusal
+        target, fields = self._target.decode("ascii"), self._own_fields
+        self._target, self._own_fields, self._line_count = b"", {}, 0
+        if self._again:
+            self._again = b""
+            return
+        method, version = parser.get_method().decode("ascii"), parser.get_http_version()
+        coding, length = fields.get("transfer-encoding", ""), fields.get("content-length")
+        chunked = bool(coding) and coding.rpartition(",")[2].strip().lower() == "chunked"
+        if (
+            ("host" not in fields and version == "1.1")
+            or not _is_target(method, target)
+            or (coding and not chunked)
+        ):
+            self._refuse("malformed-request")
+        has_body = chunked or length is not None
+        # Nearly all requests without a body need no further checks.
+        is_usual = version == "1.1" and method != "CONNECT" and "expect" not in fields
+        if (has_body or not is_usual) and (refusal := _refusal_of(method, version, fields)):
+            self._refuse(*refusal)
+        if has_body and parser.should_upgrade():
+            framing = f"Transfer-Encoding: {coding}" if chunked else f"Content-Length: {length}"
+            self._again = f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode("ascii")
+        headers, self.headers, self._silent = self.headers, {}, 0
+        self.body = Body(
+            self._flow,
+            None if chunked else int(length or 0),
+            awaits_continue="expect" in fields and version != "1.0",
+        )
+        should_close = not parser.should_keep_alive()
+        self._requests.append(Request(method, target, version, headers, should_close, self.body))
+
+    def on_body(self, part: bytes) -> None:
+        assert self.body is not None
+        self._silent = 0
+        self.body.add(part)
+
+    def on_message_complete(self) -> None:
+        """Finish the body, unless it follows a substitute head that is yet to be parsed."""
+        if not self._again:
+            assert self.body is not None
+            self.body.finish()
+            self.body = None
+            self.is_between = True
+
+    def _refuse_later(self, code: str, detail: str = "") -> None:
+        """Reject the request at the end of its head, or of the input; see rule 6."""
+        self._refusal = self._refusal or RequestRefused(code, detail)
+
+    def _refuse(self, code: str, detail: str = "") -> None:
+        self._refuse_later(code, detail)
+        assert self._refusal is not None
+        raise self._refusal
+
+
+def _refusal_of(method: str, version: str, fields: Headers) -> Sequence[str]:
+    """Return why a valid request can't be served, as a code and a detail. Empty if it can."""
+    is_old, coding = version == "1.0", fields.get("transfer-encoding", "")
+    refusals = (
+        (version not in {"1.1", "1.0"}, "http-version-not-supported", ""),
+        (method == "CONNECT", "not-implemented", "this server is no proxy"),
+        (
+            len(fields.get("content-length", "")) > _LENGTH_DIGITS_MAX,
+            "malformed-request",
+            "Content-Length is out of range",
+        ),
+        (
+            fields.get("expect", "100-continue").lower() != "100-continue" and not is_old,
+            "expectation-failed",
+            "",
+        ),
+        (is_old and coding, "malformed-request", "HTTP/1.0 has no transfer codings"),
+        (
+            coding.lower() not in {"", "chunked"},
+            "not-implemented",
+            "chunked is the only transfer coding",
+        ),
+    )
+    return next((refusal for holds, *refusal in refusals if holds), ())
+
+
+def _refusal_of_bytes(error: HttpParserError, received: bytes) -> RequestRefused:
+    """Choose the rejection for an error that llhttp has found in ``received``."""
+    if isinstance(error, HttpParserInvalidMethodError):
+        token = _METHOD_TOKEN.match(received)
+        if token and token[1] not in _METHODS:
+            return RequestRefused("not-implemented")
+    elif error.args == ("Invalid HTTP version",):
+        return RequestRefused("http-version-not-supported")
+    return RequestRefused("malformed-request")
+
+
+def _is_target(method: str, target: str) -> bool:
+    """Whether a request can have this target. CONNECT has a host, and is rejected later."""
+    if target[0] == "/" or method == "CONNECT":
+        return True
+    if target == "*":
+        return method == "OPTIONS"
+    try:
+        return bool(urlsplit(target).hostname)
+    except ValueError:
+        return False

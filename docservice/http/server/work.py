@@ -1,0 +1,98 @@
+"""Runs a coroutine in callbacks of the event loop, without a task.
+
+Most reads finish at once, and most creates wait for one future. A task for each would cost as much
+as a read, and one more iteration of the loop. The coroutine may create tasks of its own. Code that
+needs the current task, such as ``asyncio.timeout``, must run in one of those.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Any, Generic, TypeVar, cast
+
+T = TypeVar("T")
+
+
+class Work(Generic[T]):
+    """A coroutine that is waiting for a future."""
+
+    __slots__ = ("_awaited", "_context", "_coroutine", "_done")
+
+    def __init__(
+        self,
+        coroutine: Coroutine[Any, Any, T],
+        done: Callable[[T | None], None],
+        context: Context,
+        awaited: asyncio.Future[Any],
+    ) -> None:
+        self._coroutine, self._done, self._context, self._awaited = (
+            coroutine,
+            done,
+            context,
+            awaited,
+        )
+        awaited.add_done_callback(self._resume, context=context)
+
+    def cancel(self) -> None:
+        """Cancel the awaited future, and thereby the coroutine."""
+        self._awaited.cancel()
+
+    def _resume(self, _: object) -> None:
+        try:
+            self._awaited = self._coroutine.send(None)
+        except StopIteration as end:
+            self._done(end.value)
+        except BaseException as error:
+            self._done(None)
+            if not isinstance(error, asyncio.CancelledError):
+                raise
+        else:
+            self._awaited.add_done_callback(self._resume, context=self._context)
+
+
+def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -> Work[T] | None:
+    """Run a coroutine until it has to wait. Returns None if it has finished by then.
+
+    Args:
+        done: Called once with the result, possibly before this function returns. It gets None if
+            the coroutine was cancelled or has failed.
+    """
+    context = copy_context()
+    try:
+        awaited = context.run(coroutine.send, None)
+    except StopIteration as end:
+        done(end.value)
+    except BaseException as error:
+        done(None)
+        if not isinstance(error, asyncio.CancelledError):
+            raise
+    else:
+        return Work(coroutine, done, context, awaited)
+    return None
+
+
+async def all_of(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
+    """Run coroutines concurrently, and return their results in order.
+
+    Each starts before the next one is taken from ``coroutines``. They must catch their exceptions.
+    """
+    results: dict[int, T] = {}
+    works: list[Work[T] | None] = []
+    ended: asyncio.Future[None] | None = None
+
+    def end(at: int, result: T | None) -> None:
+        results[at] = cast("T", result)
+        if ended is not None and len(results) == len(works) and not ended.done():
+            ended.set_result(None)
+
+    try:
+        for at, coroutine in enumerate(coroutines):
+            works.append(start(coroutine, partial(end, at)))
+        if len(results) < len(works):
+            ended = asyncio.get_running_loop().create_future()
+            await ended
+    finally:
+        for work in filter(None, works):
+            work.cancel()
+    return [results[at] for at in range(len(works))]

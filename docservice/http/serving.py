@@ -1,0 +1,47 @@
+"""Builds and starts the data listener, which serves the document API over HTTP.
+
+Storage nodes and stateless document services both run it, each over its own kind of store.
+"""
+
+import asyncio
+import ssl
+from functools import partial
+
+from docservice.http.application import DocumentApplication
+from docservice.http.cors import Cors
+from docservice.http.replies import ReplyWriter
+from docservice.http.server.connection import Connection
+from docservice.http.server.listener import Listener
+from docservice.service import Service
+from kvnode.admin.metrics import HttpMetrics
+from kvnode.capacity.capacity import Capacity
+from kvnode.log import Log
+from kvnode.topology.settings import HttpSettings
+from kvnode.tracing import Tracer
+
+
+async def serve_documents(
+    service: Service,
+    http: HttpSettings,
+    *,
+    host: str,
+    port: int,
+    tracer: Tracer,
+    metrics: HttpMetrics,
+    log: Log,
+    capacity: Capacity,
+    tls: ssl.SSLContext | None = None,
+) -> Listener:
+    """Serve a service's documents on ``host:port``. Port 0 picks a free one. Raises OSError.
+
+    Args:
+        tls: Has the certificate that clients see. With None, the listener does not use TLS.
+    """
+    cors = Cors(http.cors_origins) if http.cors_origins else None
+    replies = ReplyWriter(
+        region=service.region, tokens=service.sessions, entropy=tracer.entropy, log=log, cors=cors
+    )
+    app = DocumentApplication(service, replies, http, tracer, metrics)
+    listener = Listener(app, http, capacity, tracer.clock, log)
+    await listener.start(partial(Connection, asyncio.get_running_loop(), listener), host, port, tls)
+    return listener

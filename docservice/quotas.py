@@ -1,0 +1,136 @@
+"""Limits and counts what each tenant uses of one node.
+
+Rules
+-----
+1. A quota applies to one node: how many requests, and how many bytes of bodies in both directions,
+   a tenant may use each second. Each operation of a bulk request counts as a request.
+2. A request is rejected only before it starts. What it turns out to need is charged afterwards. So
+   a tenant can overdraw its quota, and must then wait longer.
+3. Metrics name the first TENANTS_NAMED tenants. All others are counted together.
+"""
+
+import math
+from typing import Final
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from kvnode.errors import StoreError
+from kvnode.ports import Clock
+from kvnode.replica.access import AccessBook
+from kvnode.views.nodes import Quota
+
+TENANTS_NAMED: Final = 50
+#: Labels for the default tenant, and for all tenants without a label of their own. No tenant can
+#: have these names.
+DEFAULT: Final = "_default"
+OTHER: Final = "_other"
+
+
+class QuotaExceeded(StoreError):
+    """The tenant has used up its quota on this node, and must wait ``retry_after_s`` seconds."""
+
+    code = "quota-exceeded"
+    retryable = True
+
+    def __init__(self, detail: str, retry_after_s: int) -> None:
+        super().__init__(detail)
+        self.retry_after_s = retry_after_s
+
+
+class Usage(msgspec.Struct):
+    """The counts of one metric label since the process started."""
+
+    request_count: int = 0
+    byte_count: int = 0
+    refused_count: int = 0
+
+
+class _Bucket:
+    """A token bucket for one limit of a quota."""
+
+    __slots__ = ("_filled_s", "_per_s", "_size", "_unit", "left")
+
+    def __init__(self, per_s: float, unit: str, now_s: float) -> None:
+        self._per_s, self._unit = per_s, unit
+        self._size = self.left = max(1.0, per_s)
+        self._filled_s = now_s
+
+    def wait_s(self, now_s: float) -> float:
+        """Refill the bucket, and return how long it will stay empty. Negative if it is not."""
+        if not self._per_s:
+            return -math.inf
+        self.left = min(self._size, self.left + (now_s - self._filled_s) * self._per_s)
+        self._filled_s = now_s
+        return (1.0 - self.left) / self._per_s
+
+    def __str__(self) -> str:
+        return f"{self._per_s:,g} {self._unit}"
+
+
+class Account:
+    """What is left of one tenant's quota."""
+
+    __slots__ = ("__weakref__", "_bytes", "_clock", "_is_limited", "_requests", "_usage")
+
+    def __init__(self, quota: Quota, usage: Usage, clock: Clock) -> None:
+        now_s = clock.monotonic_s()
+        self._usage, self._clock = usage, clock
+        self._requests = _Bucket(quota.requests_per_s, "requests", now_s)
+        self._bytes = _Bucket(quota.bytes_per_s, "bytes", now_s)
+        self._is_limited = bool(quota.requests_per_s or quota.bytes_per_s)
+
+    def admit(self) -> None:
+        """Charge one request. Raises QuotaExceeded if it may not start."""
+        if self._is_limited:
+            now_s = self._clock.monotonic_s()
+            if self._requests.wait_s(now_s) > 0 or self._bytes.wait_s(now_s) > 0:
+                raise self._reject(now_s)
+        self._usage.request_count += 1
+        self._requests.left -= 1
+
+    def charge(self, size: int, requests: int = 0) -> None:
+        """Charge bytes, and further requests, to a request that was admitted."""
+        usage = self._usage
+        usage.byte_count += size
+        self._bytes.left -= size
+        if requests:
+            usage.request_count += requests
+            self._requests.left -= requests
+
+    def _reject(self, now_s: float) -> QuotaExceeded:
+        self._usage.refused_count += 1
+        bucket = max(self._requests, self._bytes, key=lambda limit: limit.wait_s(now_s))
+        wait_s = math.ceil(bucket.wait_s(now_s))
+        return QuotaExceeded(
+            f"This node takes {bucket} a second of this tenant; send the request again in "
+            f"{wait_s} s.",
+            wait_s,
+        )
+
+
+class Quotas:
+    """The accounts of all tenants."""
+
+    def __init__(self, access: AccessBook, clock: Clock) -> None:
+        self._access, self._clock = access, clock
+        #: An account lives as long as a token of its tenant is cached.
+        self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
+        #: What tenants have used, by metric label.
+        self.usage = {DEFAULT: Usage(), OTHER: Usage()}
+
+    def account(self, tenant: str) -> Account:
+        account = self._accounts.get(tenant)
+        if account is None:
+            label = tenant or DEFAULT
+            if label not in self.usage and len(self.usage) >= TENANTS_NAMED + 2:
+                label = OTHER
+            usage = self.usage.setdefault(label, Usage())
+            account = self._accounts[tenant] = Account(
+                self._access.quota(tenant), usage, self._clock
+            )
+        return account
+
+    def reset(self) -> None:
+        """Drop all accounts, so that new ones follow the current quotas."""
+        self._accounts.clear()

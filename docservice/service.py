@@ -1,0 +1,130 @@
+"""``Service`` is the entry point for every protocol: it admits a client to its tenant's documents.
+
+An adapter such as ``docservice.http`` parses a request, calls ``admit`` and then one method of the
+caller's ``documents``, charges the bytes to the caller's ``account``, and formats the result.
+Authentication, quotas, tenants, sessions, events, call metrics and batching all lie behind this.
+
+Callers are cached by token until the token expires, or until revocations, quotas or the keys of an
+identity provider change. The least recently used ones are evicted first. A signature is verified
+again only after the keys have changed (``kvnode.capacity.tokenchecks``).
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from docservice.authentication import Authenticator
+from docservice.documents import DocumentService
+from docservice.events import DocumentEvents
+from docservice.quotas import Account, Quotas
+from docservice.session import Tokens
+from kvnode.admin.metrics import Calls
+from kvnode.log import Log
+from kvnode.ports import Clock, Entropy
+from kvnode.recent import Recent
+from kvnode.store import DocumentStore, OwnDisk
+from kvnode.topology.settings import ClusterSettings
+from kvnode.trust.tokens import Grant, Scope
+
+_CALLERS_BYTES_MAX: Final = 32 * 1024 * 1024
+#: The memory of a cached caller without its token, if it is the only one of its tenant.
+_CALLER_BYTES: Final = 2048
+
+
+class Caller(msgspec.Struct, frozen=True):
+    """An admitted client. ``grant`` and ``account`` are None in a cluster without tokens."""
+
+    documents: DocumentService
+    grant: Grant | None = None
+    account: Account | None = None
+
+
+class Service:
+    """The document service of one process.
+
+    Args:
+        secret: The cluster's secret.
+        authenticator: Checks tokens. Without it, every client is admitted to the default tenant.
+        counts, own: See ``DocumentService``.
+    """
+
+    def __init__(
+        self,
+        store: DocumentStore,
+        settings: ClusterSettings,
+        *,
+        region: str,
+        secret: bytes,
+        clock: Clock,
+        entropy: Entropy,
+        log: Log,
+        authenticator: Authenticator | None = None,
+        counts: Calls | None = None,
+        own: OwnDisk | None = None,
+    ) -> None:
+        self.region = region
+        #: Reads and writes session tokens.
+        self.sessions = Tokens(secret)
+        self.authenticator = authenticator
+        self.quotas: Quotas | None = None
+        self._wall_ms = clock.wall_ms
+        #: Those of the default tenant. Adapters use the ``documents`` of a caller.
+        self.documents = DocumentService(
+            store,
+            settings,
+            clock=clock,
+            entropy=entropy,
+            region=region,
+            secret=secret,
+            counts=counts,
+            own=own,
+            events=DocumentEvents(log, clock, settings.log.documents_per_s),
+        )
+        #: The caller of every request, if the cluster has no tokens.
+        self.anonymous = Caller(self.documents) if authenticator is None else None
+        self._callers: Recent[tuple[Caller, Grant, Account]] = Recent(_CALLERS_BYTES_MAX)
+        if authenticator is not None:
+            self.quotas = Quotas(authenticator.access, clock)
+            authenticator.access.changed.append(self._evict_callers)
+            authenticator.verifier.changed.append(self._evict_callers)
+
+    def admit(self, token: str, scope: Scope | None, address: Callable[[], str]) -> Caller:
+        """Authenticate a request, check its scope and charge it to its tenant's quota.
+
+        Raises Unauthorized, TooManyTokens, ScopeMissing, QuotaExceeded or Unavailable.
+
+        Args:
+            token: Empty if the client has sent none.
+            scope: None if the adapter calls ``require`` later, for each operation.
+            address: Returns the client's address. It is called only for a token that is not cached.
+        """
+        if self.anonymous is not None:
+            return self.anonymous
+        cached = self._callers.get(token)
+        if cached is None or cached[1].expires_s * 1000 <= self._wall_ms():
+            cached = self._authenticate(token, address())
+        caller, grant, account = cached
+        if scope is not None and scope not in grant.scopes:
+            self.require(caller, scope)
+        account.admit()
+        return caller
+
+    def require(self, caller: Caller, scope: Scope) -> None:
+        """Raise ScopeMissing unless the caller's token includes the scope."""
+        if self.authenticator is not None and caller.grant is not None:
+            self.authenticator.require(caller.grant, scope)
+
+    def _authenticate(self, token: str, address: str) -> tuple[Caller, Grant, Account]:
+        assert self.authenticator is not None
+        assert self.quotas is not None
+        grant = self.authenticator.grant(token, address)
+        account = self.quotas.account(grant.tenant)
+        cached = Caller(self.documents.of(grant.tenant), grant, account), grant, account
+        self._callers.keep(token, cached, len(token) + _CALLER_BYTES)
+        return cached
+
+    def _evict_callers(self) -> None:
+        assert self.quotas is not None
+        self._callers = Recent(_CALLERS_BYTES_MAX)
+        self.quotas.reset()

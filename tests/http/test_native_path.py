@@ -1,0 +1,157 @@
+"""Which requests the native core serves, and that they are counted and limited like all others."""
+
+import json
+
+import pytest
+
+from docservice.http.replies import DOCUMENT
+from kvnode.replica.access import AccessBook
+from kvnode.topology.settings import HttpSettings, LogSettings, TraceSettings
+from kvnode.views.nodes import Quota
+from tests.native.building import needs_core
+from tests.support.http import (
+    NEVER_SLOW_MS,
+    NOW_MS,
+    REAL_HEADERS,
+    bearer,
+    one_loop,
+    request,
+    serving,
+)
+
+pytestmark = [needs_core, one_loop]
+
+BODY = b'{"content": "a \\"text\\""}'
+UNSAMPLED = f"00-{'a' * 32}-{'b' * 16}-00"
+
+
+async def create(served, **headers):
+    response = await served.call("POST", "/documents", BODY, **headers)
+    assert response.status == 201
+    return response.headers["location"]
+
+
+async def is_read_natively(served, path, status=200, **headers):
+    """Whether the core serves a read. The metric must agree with what has reached the store."""
+    before = served.store.arrived
+    assert (await served.call("GET", path, **headers)).status == status
+    assert served.metrics.native[-1] == (served.store.arrived == before)
+    return served.metrics.native[-1]
+
+
+@pytest.mark.parametrize("cors_origins", [(), ("https://shop.example",)])
+@pytest.mark.parametrize("client", REAL_HEADERS)
+async def test_the_first_request_of_a_real_client_is_native(client, cors_origins):
+    headers = {**REAL_HEADERS[client], "traceparent": UNSAMPLED}
+    async with serving(http=HttpSettings(cors_origins=cors_origins)) as served:
+        path = await create(served, Idempotency_Key="a b", **headers)
+        assert served.metrics.native == [True]
+        for target in (path, f"{path}?r=1", "/documents?key=a+b"):
+            assert await is_read_natively(served, target, **headers)
+        assert served.metrics.observed[1] == ("GET", DOCUMENT, 200)
+        assert served.calls.own_region["read"][1].outcomes["ok"] == 3
+
+
+@pytest.mark.parametrize("ttl", ["60", "null"])
+async def test_a_create_with_a_ttl_and_a_late_body_is_native(served, ttl):
+    body = b'{"content": "a", "ttl_seconds": %b}' % ttl.encode()
+    async with await served.connect() as wire:
+        wire.send(request("POST", "/documents", body)[: -len(body)])
+        await wire.drain()
+        assert (await wire.ask(body)).status == 201
+    assert served.metrics.native == [True]
+
+
+async def test_a_revalidation_is_native(served):
+    path = await create(served)
+    etag = (await served.call("GET", path)).headers["etag"]
+    assert await is_read_natively(served, path, 304, If_None_Match=etag)
+
+
+async def test_reads_that_need_other_replicas_go_to_the_coordinator(served):
+    path = await create(served)
+    assert not await is_read_natively(served, f"{path}?r=2")
+    assert not await is_read_natively(served, f"{path}?consistency=each_quorum")
+    # This node may distrust its copies, or the document may have other owners by now.
+    served.own.answers = False
+    assert not await is_read_natively(served, path)
+
+
+async def test_a_deleted_document_is_gone_whatever_was_read_before(served):
+    path = await create(served)
+    assert await is_read_natively(served, path)
+    assert (await served.call("DELETE", path)).status == 204
+    assert not await is_read_natively(served, path, 410)
+
+
+async def test_a_share_of_native_requests_is_traced():
+    async with serving(trace=TraceSettings(sample_ratio=0.1)) as served:
+        path = await create(served)
+        traced = ["traceparent" in (await served.call("GET", path)).headers for _ in range(9)]
+        assert traced == [False] * 8 + [True]
+
+
+async def test_a_slow_native_read_leaves_a_span(served, monkeypatch):
+    path = await create(served)
+
+    def answer_late(_):
+        served.clock.ahead_s += 2 * NEVER_SLOW_MS / 1000
+        return True
+
+    monkeypatch.setattr(served.own, "may_answer", answer_late)
+    assert await is_read_natively(served, path)
+    ((span,),) = served.traces.traces()
+    assert (span.name, span.document) == (f"GET {DOCUMENT}", path.rpartition("/")[2])
+
+
+async def test_bulk_reads_are_native_under_the_same_conditions(served):
+    name = (await create(served)).rpartition("/")[2]
+    body = json.dumps({"operations": [{"op": "get", "id": name}]}).encode()
+    responses = []
+    for query, headers, is_native in (
+        ("", {}, True),
+        ("?r=2", {}, False),
+        ("", {"traceparent": UNSAMPLED[:-1] + "1"}, False),
+    ):
+        before = served.store.arrived
+        responses.append(await served.call("POST", f"/documents/_bulk{query}", body, **headers))
+        assert served.metrics.native[-1] == (served.store.arrived == before) == is_native
+    assert len({(one.body, one.headers["stele-session"]) for one in responses}) == 1
+    assert served.calls.own_region["read"][1].outcomes["ok"] == 2
+
+
+async def test_creates_are_logged_with_their_request_id_up_to_the_limit(served):
+    now_s, limit = served.clock.monotonic_s(), LogSettings().documents_per_s
+    served.service.documents._events._now_s = lambda: now_s
+    responses = [await served.call("POST", "/documents", BODY) for _ in range(limit + 2)]
+    logged = [line["request_id"] for line in served.logged if line["event"] == "document.created"]
+    assert logged == [response.headers["x-request-id"] for response in responses[:limit]]
+
+
+async def test_native_reads_see_only_the_tenant_of_a_valid_token():
+    async with serving(book=AccessBook()) as served:
+        mine, theirs = bearer(), bearer(name="other", tenant="other")
+        path = await create(served, **mine)
+        assert await is_read_natively(served, path, **mine)
+        assert await is_read_natively(served, await create(served, **theirs), **theirs)
+        assert (await served.call("GET", path, **theirs)).status == 404
+        served.clock.now_ms += 3_601_000
+        assert (await served.call("GET", path, **mine)).status == 401
+
+
+@pytest.mark.parametrize("query", ["", "?r=2"])
+async def test_every_read_is_charged_to_its_tenant(query):
+    book, headers = AccessBook(), bearer()
+    async with serving(book=book) as served:
+        path = await create(served, **headers) + query
+        usage = served.service.quotas.usage["_default"]
+        before = usage.request_count, usage.byte_count
+        bodies = [(await served.call("GET", path, **headers)).body for _ in range(5)]
+        after = usage.request_count, usage.byte_count
+        assert after == (before[0] + 5, before[1] + len(b"".join(bodies)))
+
+        now_s = served.clock.monotonic_s()
+        served.clock.monotonic_s = lambda: now_s
+        book.set_quota("", Quota(requests_per_s=4), NOW_MS // 1000)
+        statuses = [(await served.call("GET", path, **headers)).status for _ in range(6)]
+        assert statuses == [200] * 4 + [429] * 2

@@ -1,0 +1,144 @@
+"""The core's HTTP parser against httptools: for any input, both produce the same requests."""
+
+from collections import deque
+from random import Random
+
+import pytest
+
+from docservice.http.headers import HEADER_NAMES
+from docservice.http.server.flow import Flow
+from docservice.http.server.messages import RequestRefused
+from docservice.http.server.parser import (
+    HEADER_LINE_BYTES_MAX,
+    HEADER_LINES_MAX,
+    TARGET_BYTES_MAX,
+    Grammar,
+    Parser,
+)
+from tests.native.building import needs_core
+from tests.support.http import REAL_HEADERS, without_core
+from tests.support.mutations import changed
+
+pytestmark = needs_core
+
+NATIVE = Grammar(HEADER_NAMES)
+with without_core():
+    HTTPTOOLS = Grammar(HEADER_NAMES)
+
+METHODS = [b"GET", b"POST", b"DELETE", b"HEAD", b"PUT", b"PATCH", b"OPTIONS"]
+TARGETS = [b"/", b"/documents?key=a%20b&r=2", b"/documents/" + b"a" * 36, b"//a#b?c#d", b'/"<{|^']
+FIELDS = [
+    *(b"Accept: */*", b"accept:text/html", b"ACCEPT: \t a \t", b"Accept:", b"Prefer:  "),
+    *(
+        b"Stele-Session: AAAA",
+        b"Stele-Session: ",
+        b"Idempotency-Key: \xc3\xa9\xff",
+        b"Origin: a\tb",
+    ),
+    *(b"Connection: close", b"Connection: Keep-Alive", b"connection: a , CLOSE,", b"Connection:"),
+    *(b"Connection: close d", b"Connection: closed", b"Connection: ,keep-alive ,b"),
+    *(b"Proxy-Connection: close", b"Connection: upgrade\r\nUpgrade: h2c", b"Upgrade: websocket"),
+    *(b"User-Agent: a", b"Content-Type: application/json", b"X-!#$%&'*+.^_`|~: \x80"),
+    *(b"Connectio: close", b"Connections: close", b"Content-Lengths: x", b"Cookie: " + b"c" * 70),
+]
+ODD_FIELDS = [
+    *(b"Transfer-Encoding: chunked", b"Transfer-Encoding: gzip", b"Expect: 100-continue"),
+    *(b"Content-Length: 0", b"Content-Length: +1", b"Content-Length: 1 1", b"Content-Length:"),
+    *(b"Content-Length: 2 ", b"Content-Length: 2\t", b"Content-Length: " + b"9" * 19, b"Host: b"),
+    *(b" folded", b"Name : a", b": a", b"No colon", b"A: \x00", b"A: \x7f", b"A: b\nC: d"),
+    *(b"Connection: close\t", b"Connection:\tclose", b"A: 12345678\x1f", b"A: \xff\xff\x7f12345"),
+]
+
+
+def parsed(grammar, chunks):
+    """The requests that a connection would serve, and the code of the error after them."""
+    requests, code = deque(), None
+    parser = Parser(grammar, Flow(None), requests, 1000)
+    try:
+        for chunk in chunks:
+            parser.feed(chunk)
+    except RequestRefused as refusal:
+        code = refusal.code
+    parser.close()
+    found = []
+    for request in requests:
+        body = request.body
+        if isinstance(body, bytes):
+            body = body, len(body), True
+        else:
+            body = bytes(body._buffer), body.length, body.is_complete
+        head = request.method, request.target, request.version, request.headers
+        found.append((*head, request.should_close, body))
+        if request.should_close and body[2]:
+            # The connection ignores whatever follows.
+            return found, None
+    return found, code
+
+
+def valid_request(random, more=()):
+    body = random.choice([b"", b"{}", b"GET / HTTP/1.1\r\n\r\n"])
+    fields = [b"Host: a", *random.sample(FIELDS, random.randrange(5)), *more]
+    if body or random.random() < 0.2:
+        fields.append(b"content-length: %s%d" % (random.choice([b"", b"00"]), len(body)))
+    random.shuffle(fields)
+    line = b"%b %b HTTP/1.%d" % (
+        random.choice(METHODS),
+        random.choice(TARGETS),
+        random.random() < 0.8,
+    )
+    return b"\r\n".join([line, *fields, b"", body])
+
+
+def assert_same(data, random):
+    cuts = sorted(random.randrange(len(data) + 1) for _ in range(random.choice([0, 0, 1, 3])))
+    chunks = [data[a:b] for a, b in zip([0, *cuts], [*cuts, len(data)], strict=True)]
+    (requests, code), (expected, expected_code) = parsed(NATIVE, chunks), parsed(HTTPTOOLS, chunks)
+    assert requests == expected, chunks
+    # Which error is reported for an invalid method depends on where httptools starts to read.
+    assert code == expected_code or {code, expected_code} == INVALID_METHOD, chunks
+
+
+INVALID_METHOD = {"malformed-request", "not-implemented"}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_both_parsers_agree_on_valid_and_mutated_pipelines(seed):
+    random = Random(seed)
+    for _ in range(1500):
+        requests = [valid_request(random) for _ in range(random.randint(1, 3))]
+        assert NATIVE.parse_head(requests[0], 0) is not None
+        assert_same(b"".join(requests), random)
+        odd = valid_request(random, [random.choice(ODD_FIELDS)])
+        assert_same(odd + requests[0], random)
+        assert_same(changed(requests, random) + requests[0], random)
+
+
+def test_both_parsers_agree_on_every_byte_at_every_position():
+    data = b"PUT /a?b HTTP/1.1\r\nHost: a\r\nAccept: 0123456789\r\nConnection: close,a\r\n"
+    data += b"Content-Length: 2\r\n\r\n{}"
+    for at in range(len(data)):
+        for byte in range(256):
+            mutated = data[:at] + bytes([byte]) + data[at + 1 :]
+            if NATIVE.parse_head(mutated, 0) is not None:
+                assert parsed(NATIVE, [mutated]) == parsed(HTTPTOOLS, [mutated]), mutated
+
+
+@pytest.mark.parametrize("excess", [-1, 0, 1])
+def test_both_parsers_have_the_same_limits(excess):
+    heads = [
+        b"GET /%b HTTP/1.1\r\nHost: a" % (b"a" * (TARGET_BYTES_MAX - 1 + excess)),
+        b"GET / HTTP/1.1\r\nHost: a\r\nA:" + b"a" * (HEADER_LINE_BYTES_MAX - 1 + excess),
+        b"GET / HTTP/1.1\r\nHost: a" + b"\r\nA: a" * (HEADER_LINES_MAX - 1 + excess),
+    ]
+    for head in heads:
+        data = head + b"\r\n\r\n"
+        assert parsed(NATIVE, [data]) == parsed(HTTPTOOLS, [data])
+        assert (NATIVE.parse_head(data, 0) is None) == (excess > 0)
+
+
+@pytest.mark.parametrize("client", REAL_HEADERS)
+def test_the_core_parses_the_requests_of_real_clients(client):
+    fields = "".join(f"{name}: {value}\r\n" for name, value in REAL_HEADERS[client].items())
+    data = f"GET /documents?key=a HTTP/1.1\r\nHost: a\r\n{fields}\r\n".encode()
+    _, surplus, missing = NATIVE.parse_head(data, 0)
+    assert (surplus, missing) == (0, 0)

@@ -30,7 +30,7 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
     content: str
     #: The TTL, at least 1. With None the document lives until it is deleted.
     ttl_s: int | None = None
-    #: 1..255 printable ASCII characters. A repeated key gets the first response again.
+    #: 1 to 255 bytes in UTF-8. A repeated key gets the first response again.
     key: str | None = None
 
 

@@ -11,6 +11,7 @@ Rules, also for ``load``
 import asyncio
 import logging
 import math
+import os
 import re
 import secrets
 import shlex
@@ -36,6 +37,7 @@ from cluster.commands.options import (
     path,
     print_json,
 )
+from cluster.commands.tables import printable
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
 from cluster.loading.documents import Document, Refusal
 from cluster.loading.files import STANDARD_INPUT, SourceError, find_sources, read_items
@@ -69,9 +71,22 @@ _OUTCOMES: Final[Mapping[Outcome, str]] = {
     "applied": "it was done",
 }
 
+
+def _utf_8_key(key: str | None) -> str | None:
+    """Decode a key as UTF-8 whatever the locale, because keys are compared as bytes."""
+    try:
+        return key and os.fsencode(key).decode()
+    except UnicodeError:
+        raise UsageError("--key is not valid UTF-8; convert it, for example with iconv.") from None
+
+
 KeyOption = Annotated[
     str | None,
-    typer.Option(metavar="KEY", help="The key that it was created with, in place of the id."),
+    typer.Option(
+        metavar="KEY",
+        help="The key that it was created with, in place of the id.",
+        callback=_utf_8_key,
+    ),
 ]
 
 
@@ -154,7 +169,10 @@ def put(
     empty: Annotated[bool, typer.Option("--empty", help="An empty document is meant.")] = False,
     ttl: Annotated[int | None, typer.Option(metavar="SECONDS", help="How long it lives.")] = None,
     key: Annotated[
-        str | None, typer.Option(help="Idempotency key: repeating it makes no second document.")
+        str | None,
+        typer.Option(
+            help="Idempotency key: repeating it makes no second document.", callback=_utf_8_key
+        ),
     ] = None,
 ) -> None:
     """Create a document, and print its id.
@@ -163,7 +181,7 @@ def put(
     """
     key = key or secrets.token_hex(_KEY_BYTES)
     document = stele.NewDocument(_content(file, encoding, empty=empty), ttl, key)
-    with _telling(f"the same command with --key {shlex.quote(key)} can't make a second one"):
+    with _telling(f"the same command with --key {_quoted(key)} can't make a second one"):
         create = creating(document, InvalidHeader)
         [(node, answer)] = call.answers([create])
     created: dict[str, Any] = msgspec.json.decode(answer.body)
@@ -218,7 +236,7 @@ def rm(
                 named = {"id": document, "key": key} if key else {"id": name}
                 print_json(named | {"deleted": True, "acks": _acks(answer)}, one_line=True)
             else:
-                note(f"{name} deleted by {node}: {_replicas(answer)}")
+                note(f"{printable(name)} deleted by {node}: {_replicas(answer)}")
 
 
 @contextmanager
@@ -241,6 +259,13 @@ def _telling(again: str = "") -> Iterator[None]:
         if again and error.outcome == "unknown":
             sentence += f", and {again}"
         raise CommandError(f"{sentence}.", code) from error
+
+
+def _quoted(key: str) -> str:
+    """Quote a key for a shell, with escapes for characters that a terminal must not get."""
+    if key.isprintable():
+        return shlex.quote(key)
+    return "$'" + "".join(f"\\x{byte:02x}" for byte in key.encode()) + "'"
 
 
 def _check_one_given(document: object, key: str | None) -> None:

@@ -18,7 +18,7 @@ from typing import ClassVar, Final, NamedTuple
 import msgspec
 
 from cluster.encodings import shown
-from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX, is_key
+from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
 from docservice.client.wire import CONTENT_BYTES_MAX
 
 FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
@@ -121,7 +121,7 @@ def document(
     if raw and b"\0" in content:
         reason = f"no text: byte {content.index(0) + 1} of it is NUL"
     elif key is not None and not is_key(key):
-        allowed = f"text of 1 to {KEY_LENGTH_MAX} printable ASCII characters"
+        allowed = f"text of {KEY_RULE}"
         reason = _wrong(names[0], key, allowed)
     elif ttl is not None and seconds is None:
         reason = _wrong(names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}")

@@ -94,8 +94,14 @@ export class Stele {
     const call = this.#newCall(options);
     const operation = createOperation(content, key, ttlSeconds, "invalid-header");
     const { idempotency_key, ttl_seconds } = operation;
-    const headers = { "Idempotency-Key": `"${idempotency_key.replace(/["\\]/g, "\\$&")}"` };
+    const headers = {};
     const body = { content, ttl_seconds };
+    // Load balancers retry a create only with the header, and older nodes know no other way.
+    if (PRINTABLE_ASCII.test(idempotency_key)) {
+      headers["Idempotency-Key"] = `"${idempotency_key.replace(/["\\]/g, "\\$&")}"`;
+    } else {
+      body.idempotency_key = idempotency_key;
+    }
     const request = { method: "POST", path: "", headers, body, accepts: isCreated };
     const response = await this.#request(call, request);
     this.#session.record([[operation, response.value.id]], response);
@@ -434,11 +440,11 @@ function checkDuration(value, name) {
 }
 
 function checkKey(key, code) {
+  const bytes = new TextEncoder().encode(checkText(key, "key")).length;
+  if (bytes >= 1 && bytes <= KEY_BYTES_MAX) return key;
   // Errors never quote a key: it may be all that protects a document.
-  if (!PRINTABLE_ASCII.test(checkText(key, "key")) || key.length > KEY_BYTES_MAX) {
-    throw rejection(code, `a key has 1 to ${KEY_BYTES_MAX} printable ASCII characters`);
-  }
-  return key;
+  const detail = `it has ${bytes} bytes, and must have 1 to ${KEY_BYTES_MAX} bytes in UTF-8`;
+  throw rejection(code, detail, "The key is not valid");
 }
 
 function wrongType(value, name, wanted) {
@@ -589,8 +595,8 @@ const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOU
 const BAD_CERTIFICATE = /CERT|^UNABLE_TO_VERIFY_LEAF_SIGNATURE$/;
 
 /** The error that a server would return, for a request that it need not or did not see. */
-function rejection(code, detail) {
-  const [status, title] = REJECTIONS[code];
+function rejection(code, detail, title = REJECTIONS[code][1]) {
+  const [status] = REJECTIONS[code];
   return new SteleError({ code, status, title, detail, outcome: "not_applied" });
 }
 

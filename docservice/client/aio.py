@@ -214,9 +214,10 @@ class AsyncClient:
         Args:
             content: At most 2,048 bytes in UTF-8.
             ttl_seconds: The time after which the document expires.
-            key: The idempotency key. Every create with the same key gives the same document, and
-                ``get`` and ``delete`` find it by the key. With None, or an empty text, a new key is
-                made, so that the retries of this call make no second document.
+            key: The idempotency key: any text of up to 255 bytes in UTF-8. Every create with the
+                same key gives the same document, and ``get`` and ``delete`` find it by the key.
+                With None, or an empty text, a new key is made, so that the retries of this call
+                make no second document.
             how: The consistency of the request.
 
         Raises:

@@ -24,8 +24,10 @@ from urllib.parse import urlsplit
 
 T = TypeVar("T")
 
-# Servers use these two as well.
+# Servers use these three as well.
+#: In bytes of UTF-8.
 KEY_LENGTH_MAX: Final = 255
+KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} bytes in UTF-8"
 #: A hundred years. With a longer time to live, the year of expiry could have more than four digits.
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 _EXAMPLE: Final = "http://127.0.0.1:8101"
@@ -61,8 +63,13 @@ def one_given(other: object, name: str, given: str) -> None:
 
 
 def is_key(value: object) -> bool:
-    """Whether servers take an idempotency key."""
-    return isinstance(value, str) and 0 < len(value) <= KEY_LENGTH_MAX and is_header(value)
+    """Whether servers take an idempotency key. Only ``is_header`` ones fit into the header."""
+    if not isinstance(value, str) or not 0 < len(value) <= KEY_LENGTH_MAX:
+        return False
+    try:
+        return value.isascii() or len(value.encode()) <= KEY_LENGTH_MAX
+    except UnicodeEncodeError:
+        return False
 
 
 def token(value: object, name: str) -> str:

@@ -61,15 +61,16 @@ _TABLE: Final = """
     A document id is a UUID in its usual form: 36 characters, hexadecimal digits in groups of
     8-4-4-4-12, in upper or lower case, nothing percent-encoded.
 400 invalid-query: The query string is not understood
-    GET, HEAD and DELETE of /documents need key: the Idempotency-Key of a create, percent-encoded,
-    once. Other parameters are consistency (one, two, quorum, all, local_quorum, each_quorum), or r
-    and w (one, quorum, all or a count), and sloppy (true, false). Each at most once, consistency
-    not together with r or w, and each_quorum not with sloppy=true.
+    GET, HEAD and DELETE of /documents need key: the Idempotency-Key or idempotency_key of a create,
+    as percent-encoded UTF-8, once. Other parameters are consistency (one, two, quorum, all,
+    local_quorum, each_quorum), or r and w (one, quorum, all or a count), and sloppy (true, false).
+    Each at most once, consistency not together with r or w, and each_quorum not with sloppy=true.
 400 invalid-consistency: More replicas were asked for than there are
     r and w lie between 1 and the number of copies that the cluster keeps of a document.
 400 invalid-header: A request header is not understood
-    Idempotency-Key is 1 to 255 printable ASCII characters, quoted or not. Stele-Timeout-Ms is a
-    whole number of milliseconds, at least 1. Neither is repeated.
+    Idempotency-Key is 1 to 255 printable ASCII characters, quoted or not; send any other key as
+    idempotency_key in the body. Stele-Timeout-Ms is a whole number of milliseconds, at least 1.
+    Neither header is repeated.
 400 invalid-session: The session token is not one of this cluster's
     Stele-Session brings back, unchanged, what an earlier answer of this cluster held; up to 32 of
     these, separated by commas. Leave it out to begin a new session, which is promised nothing of
@@ -327,9 +328,10 @@ PROBLEM_CLASSES: Final[Mapping[str, type[ProblemError]]] = {
 }
 
 
-def refusal(kind: type[ProblemError], detail: str) -> ProblemError:
+def refusal(kind: type[ProblemError], detail: str, title: str = "") -> ProblemError:
     """Make the error that the server would answer with, if the client knows it in advance."""
-    return kind(msgspec.structs.replace(CATALOGUE[kind.code], detail=detail))
+    listed = CATALOGUE[kind.code]
+    return kind(msgspec.structs.replace(listed, detail=detail, title=title or listed.title))
 
 
 def error_of(problem: Problem) -> ProblemError:

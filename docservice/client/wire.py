@@ -159,8 +159,8 @@ def about(name: str, document_id: object, key: object = None) -> Operation:
 def _check_key(key: str, refused: type[ProblemError]) -> None:
     if not arguments.is_key(key):
         # It may be all that keeps somebody else's document apart, so it is not repeated.
-        longest = arguments.KEY_LENGTH_MAX
-        raise refusal(refused, f"a key has 1 to {longest} printable ASCII characters")
+        detail = f"it has {len(key.encode()):,} bytes, and must have {arguments.KEY_RULE}"
+        raise refusal(refused, detail, "The key is not valid")
 
 
 def creates(documents: Iterable[str | NewDocument]) -> Iterator[Operation | SteleError]:
@@ -252,8 +252,11 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     fields = operation.copy()
     name = fields.pop("op")
     if name == "create":
-        escaped = fields.pop("idempotency_key").replace("\\", "\\\\").replace('"', '\\"')
-        headers = {**_JSON, "Idempotency-Key": f'"{escaped}"'}
+        headers = _JSON
+        # Load balancers retry a create only with the header, and older nodes know no other way.
+        if arguments.is_header(fields["idempotency_key"]):
+            escaped = fields.pop("idempotency_key").replace("\\", "\\\\").replace('"', '\\"')
+            headers = {**_JSON, "Idempotency-Key": f'"{escaped}"'}
         body = msgspec.json.encode(fields)
         return Request(method="POST", target=f"/documents{_query(how)}", body=body, headers=headers)
     if "id" in fields:

@@ -6,7 +6,7 @@
     api.py             routes a request                bulk.py           many operations at once
     headers.py         headers and the query string    conditions.py     preconditions
     credentials.py     bearer tokens, client addresses providerkeys.py   keys of other issuers
-    bodies.py          request and response bodies
+    bodies.py          request and response bodies     diagnostics.py    why a body was rejected
     replies.py         responses as bytes              problems.py       every error response
     pages.py           describes the API to people     openapi.py        and to programs
 

@@ -169,6 +169,13 @@ class DocumentApi:
         if caller.account is not None:
             caller.account.charge(len(body))
         fields, request_id = self._bodies.create(body), self.replies.new_request_id()
+        if fields.idempotency_key:
+            if key not in (None, fields.idempotency_key):
+                raise RequestRefused(
+                    "invalid-header",
+                    "Idempotency-Key differs from idempotency_key in the body; send only one",
+                )
+            key = fields.idempotency_key
         (created,) = await caller.documents.create(
             [NewDocument(fields.content, fields.ttl_seconds or None, key)],
             options,

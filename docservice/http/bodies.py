@@ -27,8 +27,8 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX, is_key
-from docservice.http.headers import KEY_RULE
+from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
+from docservice.http import diagnostics
 from docservice.http.problems import Problem, explained, quoted
 from docservice.http.server.messages import RequestRefused
 from kvnode import native
@@ -43,8 +43,10 @@ BULK_BYTES_MAX: Final = 4 * 1024 * 1024
 OPERATIONS_MAX: Final = 1000
 #: How many objects and arrays may be within each other.
 DEPTH_MAX: Final = 100
-_REPEATED: Final = "An object has the same key twice"
+_REPEATED: Final = "An object has the same field twice"
 _COMPLAINT_MAX: Final = 160
+#: The strings of ``"op": "get"``.
+_TAG_STRINGS: Final = 2
 
 _Content = Annotated[
     str,
@@ -58,12 +60,12 @@ _TtlSeconds = Annotated[
     int,
     Meta(ge=1, le=TTL_SECONDS_MAX, description="Seconds until the document is deleted by itself."),
 ]
-# The schema is for clients. ``_require_key`` checks keys, for "$" would permit a line end.
-_KEY: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX, "pattern": "^[ -~]+$"}
+# The schema is for clients. The limit is in bytes, which ``is_key`` checks.
+_KEY: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX}
 _Key = Annotated[
     str,
     Meta(
-        description="A create repeated with its key gives the first answer again.",
+        description=f"{KEY_RULE}. A create repeated with its key gets the first response again.",
         extra_json_schema=_KEY,
     ),
 ]
@@ -82,6 +84,7 @@ class CreateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     content: _Content
     ttl_seconds: _TtlSeconds | UnsetType | None = UNSET
+    idempotency_key: _Key | UnsetType | None = UNSET
 
 
 class CreateOperation(
@@ -258,9 +261,9 @@ class BodyReader:
 
     def create(self, body: bytes) -> CreateRequest:
         """Decode the body of POST /documents. Raises RequestRefused."""
-        request = _decoded(self._create, body, len(body))
+        request = _decoded(self._create, body, len(body), diagnostics.explain_create)
         if self._strings_in(body) != (2 if request.ttl_seconds is UNSET else 3):
-            raise explained("malformed-json", _REPEATED)
+            _check_keyed_create(request, body)
         return request
 
     def bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
@@ -268,7 +271,7 @@ class BodyReader:
 
         Raises RequestRefused if none of them may be carried out.
         """
-        given = _decoded(self._bulk, body, len(body)).operations
+        given = _decoded(self._bulk, body, len(body), diagnostics.explain_bulk).operations
         if len(given) > OPERATIONS_MAX:
             count = f"{len(given):,} operations came, and at most {OPERATIONS_MAX:,}"
             raise RequestRefused("body-too-large", f"{count} are taken")
@@ -277,7 +280,7 @@ class BodyReader:
         strings = 1
         for raw in given:
             try:
-                operation = _decoded(self._operation, raw, len(body))
+                operation = _decoded(self._operation, raw, len(body), diagnostics.explain_operation)
             except RequestRefused as refused:
                 if refused.code == "malformed-json":
                     raise
@@ -287,11 +290,25 @@ class BodyReader:
                 operations.append(operation)
                 strings += _strings_of(operation)
         if strings != self._strings_in(body):
-            raise explained("malformed-json", _REPEATED)
+            named = (diagnostics.explain_repetition(bytes(raw)) for raw in given)
+            raise explained("malformed-json", next(filter(None, named), _REPEATED))
         return operations
 
 
-def _decoded(decoder: msgspec.json.Decoder[T], part: bytes | msgspec.Raw, length: int) -> T:
+def _check_keyed_create(request: CreateRequest, body: bytes) -> None:
+    """Check a create that has more strings than its content and TTL. Raises RequestRefused."""
+    if strings_in(body) != _strings_of(request) - _TAG_STRINGS:
+        raise explained("malformed-json", diagnostics.explain_repetition(body) or _REPEATED)
+    if request.idempotency_key is not None and not is_key(request.idempotency_key):
+        raise RequestRefused("invalid-document", diagnostics.explain_create(body))
+
+
+def _decoded(
+    decoder: msgspec.json.Decoder[T],
+    part: bytes | msgspec.Raw,
+    length: int,
+    explain: Callable[[bytes], str],
+) -> T:
     """Decode a part of a body of this length. Raises RequestRefused, by rule 3."""
     try:
         return decoder.decode(part)
@@ -300,10 +317,11 @@ def _decoded(decoder: msgspec.json.Decoder[T], part: bytes | msgspec.Raw, length
             raise explained("malformed-json", fault) from None
         # The error may have the name of a field.
         complaint = quoted(str(error), _COMPLAINT_MAX)[1:-1]
-        refusal = RequestRefused("invalid-document", f"{complaint}; see /docs for the fields")
-        raise refusal from None
+        detail = explain(bytes(part)) or f"{complaint}; see /docs for the fields"
+        raise RequestRefused("invalid-document", detail) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise explained("malformed-json", str(error)) from None
+        cause = diagnostics.explain_encoding(bytes(part)) or str(error)
+        raise explained("malformed-json", cause) from None
 
 
 def _fault_in(part: bytes, length: int) -> str:
@@ -316,8 +334,10 @@ def _fault_in(part: bytes, length: int) -> str:
         value = msgspec.json.decode(part)
         json.loads(part, object_pairs_hook=_unique, parse_int=str)
         return f"There are more than {DEPTH_MAX} levels" if _depth(value) > DEPTH_MAX else ""
+    except _RepeatedField:
+        return diagnostics.explain_repetition(part) or _REPEATED
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        return str(error)
+        return diagnostics.explain_encoding(part) or str(error)
 
 
 def _depth(value: object) -> int:
@@ -326,10 +346,14 @@ def _depth(value: object) -> int:
     return 1 + max(map(_depth, inner), default=0) if isinstance(inner, list) else 0
 
 
+class _RepeatedField(Exception):
+    """An object has the same field twice."""
+
+
 def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    """Make an object of its keys and values. Raises ValueError if a key is repeated."""
+    """Make an object of its keys and values. Raises _RepeatedField."""
     if len(made := dict(pairs)) < len(pairs):
-        raise ValueError(_REPEATED)
+        raise _RepeatedField
     return made
 
 
@@ -339,10 +363,10 @@ def _require_key(key: object) -> None:
         raise ValueError(f"Expected a key of {KEY_RULE}")
 
 
-def _strings_of(operation: Operation) -> int:
+def _strings_of(operation: Operation | CreateRequest) -> int:
     """Count the strings that an operation has in JSON: its name and fields, and their texts."""
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
-    return 2 + len(given) + sum(isinstance(value, str) for value in given)
+    return _TAG_STRINGS + len(given) + sum(isinstance(value, str) for value in given)
 
 
 def strings_in(body: bytes) -> int:

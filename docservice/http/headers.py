@@ -22,7 +22,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, get_args
 from urllib.parse import unquote_to_bytes
 
-from docservice.client.arguments import KEY_LENGTH_MAX, is_key
+from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, is_header, is_key
 from docservice.client.model import Consistency
 from docservice.http.problems import explained, quoted
 from docservice.http.server.messages import REPEATED, Headers, RequestRefused
@@ -53,8 +53,6 @@ HEADER_NAMES: Final = (
     *(REQUEST_METHOD, SESSION, TIMEOUT_MS, TRACEPARENT),
 )
 
-#: What refusals say of a key.
-KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} printable ASCII characters"
 _JSON: Final = "application/json"
 #: Media ranges that include JSON. A larger number means a more specific range.
 _JSON_RANGES: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
@@ -114,12 +112,13 @@ def idempotency_key(headers: Headers) -> str | None:
     if key.startswith('"'):
         inner = _SF_STRING.fullmatch(key)
         key = _SF_ESCAPE.sub(r"\1", inner[1]) if inner else ""
-    if not is_key(key):
+    if not 0 < len(key) <= KEY_LENGTH_MAX or not is_header(key):
         # It may be all that keeps somebody else's document apart, so it is not repeated.
         raise RequestRefused(
             "invalid-header",
-            f"Idempotency-Key takes {KEY_RULE}. If it begins with a quotation mark, it ends with "
-            'another one, and inside " and \\ have a \\ before them.',
+            f"Idempotency-Key takes 1 to {KEY_LENGTH_MAX} printable ASCII characters; send any "
+            "other key as idempotency_key in the body. If the header begins with a quotation mark, "
+            'it ends with another one, and inside " and \\ have a \\ before them.',
         )
     return key
 
@@ -251,7 +250,8 @@ def take_key(query: str) -> tuple[str, str]:
     if len(values) != 1:
         raise explained("invalid-query", "The parameter key is missing, or there twice")
     encoded = values[0].replace("+", " ").encode(errors="surrogateescape")
-    key = unquote_to_bytes(encoded).decode(errors="replace")
+    # Invalid bytes become surrogates, which no key has. U+FFFD would name another key.
+    key = unquote_to_bytes(encoded).decode(errors="surrogateescape")
     if _LONE_PERCENT.search(values[0]) or not is_key(key):
         raise explained("invalid-query", f"The parameter key is not {KEY_RULE}, percent-encoded")
     return key, "&".join(item for item in items if item.partition("=")[0] != "key")

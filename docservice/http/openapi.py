@@ -153,7 +153,8 @@ def _paths(any_call: Sequence[str]) -> _Object:
         [*any_call, *_ANY_READ, "write-timeout"],
         description="Also when it is unknown or deleted already. Repeat freely. Under a condition "
         "a majority of the document's owners is read first; if it does not hold, nothing is "
-        "deleted.",
+        "deleted. Without a condition, deleting a key that was never used blocks that key for the "
+        "tombstone retention, 30 days by default.",
     )
     bulk = _operation(
         "bulk",
@@ -308,7 +309,7 @@ _PARAMETERS: Final[Mapping[str, _Object]] = {
     "idempotencyKey": _header_of(
         "Idempotency-Key",
         "1 to 255 printable ASCII characters, quoted or not. A create repeated with "
-        "its key makes no second document.",
+        "its key makes no second document. Send any other key as idempotency_key in the body.",
     ),
 }
 _CONSISTENCY: Final = [_ref("parameters", name) for name in _PARAMETERS if name != "idempotencyKey"]
@@ -318,7 +319,7 @@ _ID: Final = _query("id", "The document's.", {"type": "string", "format": "uuid"
 }
 _KEY: Final = _query(
     "key",
-    "The Idempotency-Key of the create, without quotation marks around it.",
+    "The idempotency key of the create: up to 255 bytes in UTF-8, without quotation marks.",
     {"type": "string", "minLength": 1, "maxLength": KEY_LENGTH_MAX},
 ) | {"required": True}
 _PREFER: Final = _header_of("Prefer", "return=representation puts the content into the answer.")

@@ -84,7 +84,7 @@ def uuid8_of_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> Docume
     Args:
         cluster_id: 16 bytes that key the hash, so ids of one cluster say nothing about another.
         tenant: Whose key it is, because tenants choose their keys without knowing of each other.
-        idempotency_key: At most 255 printable ASCII characters.
+        idempotency_key: At most 255 bytes in UTF-8. It is not normalised.
     """
     digest = bytearray(
         hashlib.blake2b(

@@ -106,6 +106,23 @@ def test_creates_reads_and_deletes(client, key):
     assert failure(client.get({"id": created["id"]})) == ("deleted", "not_applied")
 
 
+@pytest.mark.parametrize(
+    "suffix", ["é", "世界\N{GRINNING FACE}", "\n", "\0\x7f", "é+%41 &#"], ids=ascii
+)
+def test_only_a_key_that_does_not_fit_the_header_goes_into_the_body(client, proxy, key, suffix):
+    """Older nodes know only the header."""
+    created = client.create("text", key=key + suffix)
+    assert client.get({"key": key + suffix})["id"] == created["id"]
+    assert client.create_many([{"content": "text", "key": key + suffix}])[0]["replayed"]
+    assert client.create("text", key="a\\b" + '"')["id"] != created["id"]
+    first, *_, last = proxy.requests
+    assert json.loads(first.body) == {"content": "text", "idempotency_key": key + suffix}
+    assert "idempotency-key" not in first.headers
+    assert (last.body, last.headers["idempotency-key"]) == (b'{"content":"text"}', r'"a\\b\""')
+    assert client.delete({"key": key + suffix}) is None
+    assert client.get({"id": created["id"]}).code == "deleted"
+
+
 @pytest.mark.parametrize("missing", [None, ""])
 def test_creates_without_a_key_are_distinct_documents(client, missing):
     first, second = (client.create("text", key=missing, ttl_seconds=None) for _ in range(2))
@@ -150,7 +167,7 @@ def test_values_out_of_range_get_the_servers_error_without_a_request(client, pro
     rejected = {
         "content-too-large": {"content": "é" * 1024 + "x"},
         "invalid-document": {"content": "a", "ttl_seconds": 0},
-        "invalid-header": {"content": "a", "key": "k" * 256},
+        "invalid-header": {"content": "a", "key": "é" * 128},
     }
     for code, fields in rejected.items():
         assert failure(client.create(**fields)) == (code, "not_applied")

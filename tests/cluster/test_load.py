@@ -93,7 +93,7 @@ def test_what_cannot_be_a_document_is_listed_by_file_and_line_and_the_rest_is_lo
     lines: list[object] = [
         {"content": "also good", "idempotency_key": "my key", "ttl_seconds": 3600},
         {"content": "too short a life", "ttl_seconds": 0},
-        {"content": "bad key", "idempotency_key": "é"},
+        {"content": "bad key", "idempotency_key": "é" * 128},
         {"content": 5},
         {"content": "", "idempotency_key": "empty"},
     ]

@@ -194,10 +194,10 @@ def test_how_deep_json_may_be_is_the_same_everywhere(opens, closes):
 @pytest.mark.parametrize(
     ("body", "cause"),
     [
-        (b"{}", "missing required field `content`"),
-        (b'{"content":["secret"]}', "Expected `str`, got `array` - at `$.content`"),
-        (b'{"x\\n\\u202e%b":0}' % (b"x" * 5000), r"unknown field `x\n\u202exxx"),
-        (b'{"content":"","ttl_seconds":0}', "Expected `int` >= 1 - at `$.ttl_seconds`"),
+        (b"{}", "content is missing"),
+        (b'{"content":["secret"]}', "content is an array"),
+        (b'{"x\\n\\u202e%b":0}' % (b"x" * 5000), r"Unknown field 'x\n\u202exxx"),
+        (b'{"content":"","ttl_seconds":0}', "ttl_seconds is 0"),
     ],
 )
 def test_a_refusal_says_what_is_wrong(body, cause):
@@ -252,9 +252,9 @@ def test_operations_are_read_in_order_whatever_the_order_of_their_keys():
         b'{"op":"get"}', b'{"op":"get","id":1}', b'{"op":"get","id":"x","content":"a"}',
         b'{"op":"get","id":null,"key":null}', b'{"op":"create","content":"a","ttl_seconds":0}',
         b'{"op":"create","content":"a","idempotency_key":""}',
-        b'{"op":"create","content":"a","idempotency_key":"a\\nb"}',
+        b'{"op":"create","content":"a","idempotency_key":["a"]}',
         b'{"op":"create","content":"a","idempotency_key":"%b"}' % (b"k" * 256),
-        b'{"op":"get","id":"x","key":"k"}', b'{"op":"delete","key":"\xc3\xa9"}',
+        b'{"op":"get","id":"x","key":"k"}', b'{"op":"delete","key":"%b"}' % (b"\xc3\xa9" * 128),
     ],
 )  # fmt: skip
 def test_what_is_no_operation_fails_alone(operation):

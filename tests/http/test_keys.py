@@ -79,7 +79,7 @@ async def test_what_names_no_document_is_refused(served, method):
     async with await served.connect() as wire:
         for target in (
             "/documents", "/documents?r=1", "/documents?key", "/documents?key=a&r=1&key=a",
-            by_key("k" * 256), by_key("a\n"), by_key("é"), "/documents?key=%FF",
+            by_key("k" * 256), by_key("é" * 128), "/documents?key=%FF",
             "/documents?key=100%", "/documents?key=%4g", "/documents?key=a&R=1",
             "/documents/01890a5d-ac96-774b-bcce-b302099a8057?key=a",
         ):  # fmt: skip

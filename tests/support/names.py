@@ -1,6 +1,6 @@
 """Names that mean something else when they are cut, decoded, split or matched as a pattern."""
 
-#: Printable ASCII, as an idempotency key has to be.
+#: Printable ASCII, so that they fit into the header Idempotency-Key.
 KEYS = (
     "ann#2",
     "ann?2",

@@ -114,7 +114,6 @@ put --key ü /dev/null         | /dev/null is empty
 rm 1234                       | The id is not a document id: '1234' is no UUID; nothing was changed.
 rm                            | type either the id of a document or --key KEY.
 get 1234 --key k              | type either the id of a document or --key KEY.
-get --key ü                   | The query string is not understood:
 get 1234 -c a/b               | --consistency is 'a/b', and has to be one of: one, two, quorum
 owners 1234                   | 1234 is no document's id
 trace 1234                    | 1234 is no trace's id
@@ -423,3 +422,11 @@ def test_leave_warns_before_a_zone_loses_its_last_node(
     stele(capsys, "leave", leaving, "--no-wait", "--var", str(tmp_path))
     [warning] = printed_before
     assert ("zone z2 will have no nodes" in warning) == is_warned == bool(warning)
+
+
+@pytest.mark.parametrize("command", ["put", "get", "rm"])
+def test_an_invalid_key_is_a_usage_error(capsys, command):
+    for key, why in ((b"caf\xe9", "--key is not valid UTF-8"), ("ü".encode() * 128, "256 bytes")):
+        assert (
+            why in stele(capsys, command, "--key", os.fsdecode(key), content=b"x", exit_code=2)[1]
+        )

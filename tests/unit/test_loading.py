@@ -23,7 +23,7 @@ from cluster.loading.files import SourceError, find_sources, kept, read_document
 from cluster.loading.forms import Asked, Form
 from cluster.local.launch import say
 from cluster.zstd import zstd
-from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX
+from docservice.client.arguments import TTL_SECONDS_MAX
 from kvnode.record import CONTENT_BYTES_MAX
 
 characters = st.characters(exclude_categories=["Cs"])
@@ -310,8 +310,8 @@ def test_the_bound_is_in_bytes_of_utf_8(length, character):
 
 def test_the_limits_are_those_of_the_server():
     """What is refused here names the line; the server could only name the document."""
-    here = (limits.CONTENT_BYTES_MAX, limits.TTL_SECONDS_MAX, limits.KEY_LENGTH_MAX)
-    assert here == (CONTENT_BYTES_MAX, TTL_SECONDS_MAX, KEY_LENGTH_MAX)
+    here = (limits.CONTENT_BYTES_MAX, limits.TTL_SECONDS_MAX)
+    assert here == (CONTENT_BYTES_MAX, TTL_SECONDS_MAX)
 
 
 def test_a_key_follows_from_content_and_time_to_live():
@@ -341,7 +341,7 @@ def test_a_key_follows_from_content_and_time_to_live():
         (b'{"content": "a", "ttl_seconds": 0}', "is 0; it must be a whole number from 1"),
         (b'{"content": "a", "ttl_seconds": 1.5}', "ttl_seconds is 1.5; it must be"),
         (b'{"content": "a", "ttl_seconds": true}', "ttl_seconds is true; it must be"),
-        (b'{"content": "a", "idempotency_key": "\\u00e9"}', 'idempotency_key is "é"; it must be'),
+        (b'{"content": "a", "idempotency_key": "\\ud800"}', "it must be text of 1 to 255 bytes"),
         (b'{"content": "a", "idempotency_key": 17}', "idempotency_key is 17; it must be text"),
         (b'{"content": "%s"}' % (b"a" * 70_000), "is longer than 65,536 bytes"),
     ],
@@ -392,6 +392,12 @@ class TestKeyValueDumps:
         rows = [("session:ann", "active", 3600), ("session:bob", "active", 60)]
         items = _read(_dump(name, f"key {column or 'content'} ttl", *rows), name, column=column)
         assert [(item.idempotency_key, item.content, item.ttl_seconds) for item in items] == rows
+
+    def test_a_key_is_any_utf_8_of_up_to_255_bytes(self, name):
+        rows = [(key, "v") for key in ("café", "界" * 85, "界" * 85 + "x")]
+        *valid, too_long = _read(_dump(name, "key content", *rows), name)
+        assert [(item.idempotency_key, item.content) for item in valid] == rows[:2]
+        assert "1 to 255 bytes in UTF-8" in too_long.reason
 
     def test_each_ignored_column_is_named_once(self, name):
         rows = [("k1", "a", "text", "x", 5), ("k2", "b", "text", "y", 5)]

@@ -1,0 +1,170 @@
+"""Explains why a JSON body was rejected: the field, its value, and what is allowed.
+
+``docservice.http.bodies`` decides whether a body is valid. This module runs only after a rejection.
+
+Rules
+-----
+1. Content and keys are never quoted, nor is anything inside an array or an object. For those, an
+   explanation names the JSON type or the length.
+2. Only the top level of a small object is decoded, so that a rejection stays cheap.
+3. A function returns an empty string if it has no explanation. The caller then uses the decoder's.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
+from docservice.http.problems import quoted
+
+#: Takes a field's value as JSON. Returns what is wrong with it, or an empty string.
+_Check = Callable[[bytes], str]
+
+_EXAMINED_BYTES_MAX: Final = 16 * 1024
+_SHOWN_BYTES_MAX: Final = 40
+_NULL: Final = b"null"
+#: JSON types by the first byte of a value. All other values are numbers.
+_TYPES: Final = {
+    b'"': "a string",
+    b"[": "an array",
+    b"{": "an object",
+    b"t": "a boolean",
+    b"f": "a boolean",
+    b"n": "null",
+}
+_TTL: Final = re.compile(rb"[1-9][0-9]{0,11}")
+#: Within a string, the quotation mark after the name would have a backslash before it.
+_FIELD_NAME: Final = re.compile(
+    rb'"(operations|op|content|ttl_seconds|idempotency_key|id|key)"\s*:'
+)
+
+
+def explain_encoding(body: bytes) -> str:
+    """Explain a body that is empty or not plain UTF-8."""
+    if not body.strip():
+        return "The body is empty"
+    if body.startswith(b"\xef\xbb\xbf"):
+        return "The body starts with a byte order mark (EF BB BF); remove it"
+    if body.startswith((b"\xff\xfe", b"\xfe\xff")) or b"\0" in body[:4]:
+        return "The body is UTF-16 or UTF-32; send UTF-8"
+    try:
+        body.decode()
+    except UnicodeDecodeError as error:
+        return f"The body is not valid UTF-8 at byte {error.start}"
+    return ""
+
+
+def explain_repetition(part: bytes) -> str:
+    """Name the field that an object has twice."""
+    names = _FIELD_NAME.findall(part[:_EXAMINED_BYTES_MAX])
+    name = next((name for name in dict.fromkeys(names) if names.count(name) > 1), None)
+    return f"The field {name.decode()} appears twice" if name else ""
+
+
+def explain_create(body: bytes) -> str:
+    """Explain why valid JSON is not the body of POST /documents."""
+    return _explain_object(body, _CREATE, "content")
+
+
+def explain_bulk(body: bytes) -> str:
+    """Explain why valid JSON is not the body of a bulk request."""
+    return _explain_object(body, {"operations": _check_array}, "operations")
+
+
+def explain_operation(part: bytes) -> str:
+    """Explain why valid JSON is not an operation of a bulk request."""
+    fields = _fields_of(part)
+    if fields is None:
+        return _explain_object(part, {}, "op")
+    if "op" not in fields:
+        return f"The field op is missing. It must be one of: {', '.join(_OPERATIONS)}."
+    if problem := _check_op(fields["op"]):
+        return f"op {problem}."
+    op = _text_of(fields["op"])
+    checks = {"op": _check_op, **_OPERATIONS[op]}
+    if op == "create":
+        return _explain_object(part, checks, "content")
+    return _explain_object(part, checks, "op") or f"A {op} needs exactly one of id and key."
+
+
+def _explain_object(part: bytes, checks: Mapping[str, _Check], required: str) -> str:
+    if not part.lstrip().startswith(b"{"):
+        return f"Expected an object with {required}, not {_type_of(part.lstrip())}."
+    fields = _fields_of(part)
+    if fields is None:
+        return ""
+    for name, value in fields.items():
+        if name not in checks:
+            return f"Unknown field {quoted(name)}. Allowed fields: {', '.join(checks)}."
+        is_left_out = value == _NULL and name != required
+        if not is_left_out and (problem := checks[name](value)):
+            return f"{name} {problem}."
+    return "" if required in fields else f"The field {required} is missing."
+
+
+def _fields_of(part: bytes) -> dict[str, bytes] | None:
+    """Split an object into its fields. Returns None for any other value, or a large object."""
+    if len(part) > _EXAMINED_BYTES_MAX:
+        return None
+    try:
+        fields = msgspec.json.decode(part, type=dict[str, msgspec.Raw])
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    return {name: bytes(value).strip() for name, value in fields.items()}
+
+
+def _check_string(value: bytes) -> str:
+    return "" if value.startswith(b'"') else f"is {_type_of(value)}; it must be a string"
+
+
+def _check_array(value: bytes) -> str:
+    return "" if value.startswith(b"[") else f"is {_type_of(value)}; it must be an array"
+
+
+def _check_key(value: bytes) -> str:
+    if is_key(key := _text_of(value)):
+        return ""
+    found = f"has {len(key.encode())} bytes" if value.startswith(b'"') else f"is {_type_of(value)}"
+    return f"{found}; it must be a string of {KEY_RULE}"
+
+
+def _check_ttl(value: bytes) -> str:
+    if _TTL.fullmatch(value) and int(value) <= TTL_SECONDS_MAX:
+        return ""
+    return f"is {_shown(value)}; it must be a whole number of seconds from 1 to {TTL_SECONDS_MAX}"
+
+
+def _check_op(value: bytes) -> str:
+    if _text_of(value) in _OPERATIONS:
+        return ""
+    return f"is {_shown(value)}; it must be one of: {', '.join(_OPERATIONS)}"
+
+
+def _type_of(value: bytes) -> str:
+    return _TYPES.get(value[:1], "a number")
+
+
+def _text_of(value: bytes) -> str:
+    """Decode a JSON string. Any other value, and invalid UTF-8, gives an empty string."""
+    try:
+        return msgspec.json.decode(value, type=str)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return ""
+
+
+def _shown(value: bytes) -> str:
+    """Quote a short scalar, and name the type of any other value."""
+    if len(value) > _SHOWN_BYTES_MAX or value.startswith((b"[", b"{")):
+        return _type_of(value)
+    return f"the string {quoted(_text_of(value))}" if value.startswith(b'"') else value.decode()
+
+
+_CREATE: Final[Mapping[str, _Check]] = {
+    "content": _check_string,
+    "ttl_seconds": _check_ttl,
+    "idempotency_key": _check_key,
+}
+_EXISTING: Final[Mapping[str, _Check]] = {"id": _check_string, "key": _check_key}
+_OPERATIONS: Final = {"create": _CREATE, "get": _EXISTING, "delete": _EXISTING}

@@ -5,6 +5,7 @@ thread of its own, so any test may use it, blocking or not, and many can run sid
 """
 
 import logging
+import math
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
@@ -13,11 +14,13 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from docservice.authentication import Authenticator
+from docservice.client import arguments
 from docservice.client.sync import Worker
 from docservice.http.serving import serve_documents
 from docservice.service import Service
 from kvnode.admin.metrics import HttpMetrics
 from kvnode.capacity.capacity import Capacity
+from kvnode.codec import encode, lifetime_of
 from kvnode.errors import StoreError
 from kvnode.log import Log
 from kvnode.record import Record, merge
@@ -40,13 +43,30 @@ _REGION: Final = "test"
 _GRACE_S: Final = 1.0
 
 
-class Url(str):
-    """The URL of a server, with a token for it."""
+class _AdvancingClock(SystemClock):
+    """The system's clock, with a wall time that a test can move forward."""
 
-    __slots__ = ("token",)
+    skipped_ms = 0
+
+    def wall_ms(self) -> int:
+        return super().wall_ms() + self.skipped_ms
+
+
+class Url(str):
+    """The URL of a server, with a token for it and control of its clock."""
+
+    __slots__ = ("_clock", "token")
 
     #: Permits everything. Only a server that was started with ``secure=True`` asks for it.
     token: str
+    _clock: _AdvancingClock
+
+    def advance(self, seconds: float) -> None:
+        """Let time pass for the server's documents at once. The token stays valid."""
+        skipped_s = self._clock.skipped_ms / 1000 + arguments.number(seconds, "seconds", zero=True)
+        if skipped_s > arguments.TTL_SECONDS_MAX:
+            raise ValueError(f"seconds is {seconds}; the clock can advance by 100 years in total")
+        self._clock.skipped_ms += math.ceil(1000 * seconds)
 
 
 class MemoryStore:
@@ -76,7 +96,7 @@ class MemoryStore:
         return results
 
     def _create(self, document_id: bytes, record: Record, options: WriteOptions) -> Result:
-        held = self.records.get(document_id)
+        held = self._held(document_id)
         if held is None or not options.keyed:
             return self._merge(document_id, record, options)
         assert record.create is not None
@@ -89,7 +109,7 @@ class MemoryStore:
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
         del deadline_s
         required = options.quorum
-        return Fetched(self.records.get(document_id), required, required, self.copies)
+        return Fetched(self._held(document_id), required, required, self.copies)
 
     async def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
@@ -98,9 +118,31 @@ class MemoryStore:
         return self._merge(document_id, record, options)
 
     def _merge(self, document_id: bytes, record: Record, options: WriteOptions) -> Stored:
-        held = self.records.get(document_id)
+        held = self._held(document_id)
         joined = self.records[document_id] = record if held is None else merge(held, record)
         return Stored(joined, options.quorum, options.quorum, self.copies, hints=0)
+
+    def _held(self, document_id: bytes) -> Record | None:
+        return self.records.get(document_id)
+
+
+class _PurgingStore(MemoryStore):
+    """Forgets a record one purge bucket after its expiry or retention, as a cluster does."""
+
+    def __init__(self, settings: ClusterSettings, clock: _AdvancingClock) -> None:
+        super().__init__(copies=settings.replication.copies)
+        self._bucket_ms = 1000 * settings.lifecycle.purge_bucket_s
+        self._clock = clock
+
+    def _held(self, document_id: bytes) -> Record | None:
+        record = self.records.get(document_id)
+        if record is None:
+            return None
+        ends_at_ms = lifetime_of(encode(document_id, record)).ends_at_ms
+        if ends_at_ms and ends_at_ms + self._bucket_ms <= self._clock.wall_ms():
+            del self.records[document_id]
+            return None
+        return record
 
 
 @contextmanager
@@ -123,12 +165,14 @@ def server(*, secure: bool = False) -> Iterator[Url]:
 
 @asynccontextmanager
 async def _serving(secure: bool) -> AsyncIterator[Url]:
-    clock, entropy, log = SystemClock(), SystemEntropy(), _log()
+    clock, entropy, log = _AdvancingClock(), SystemEntropy(), _log()
     secret, cluster_id = entropy.random_bytes(32), entropy.random_bytes(16).hex()
     settings = ClusterSettings(cluster_id=cluster_id, node=())
-    authenticator = Authenticator(Verifier(secret, cluster_id), AccessBook(), clock=clock, log=log)
+    verifier = Verifier(secret, cluster_id)
+    # Tokens follow the real time, so that they outlive ``advance``.
+    authenticator = Authenticator(verifier, AccessBook(), clock=SystemClock(), log=log)
     service = Service(
-        MemoryStore(copies=settings.replication.copies),
+        _PurgingStore(settings, clock),
         settings,
         region=_REGION,
         secret=secret,
@@ -150,6 +194,7 @@ async def _serving(secure: bool) -> AsyncIterator[Url]:
     url, now_s = Url(f"http://127.0.0.1:{listener.port}"), clock.wall_ms() // 1000
     grant = Grant("test", "", frozenset(Scope), now_s, now_s + TOKEN_LIFE_S)
     url.token = Signer(secret, cluster_id).sign(grant)
+    url._clock = clock  # noqa: SLF001 (a subclass of str has no constructor for it)
     try:
         yield url
     finally:

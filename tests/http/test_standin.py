@@ -17,31 +17,19 @@ import stele.testing
 from tests.support.trusted import authority
 
 
-def test_it_behaves_as_a_cluster():
-    with stele.testing.server() as url, stele.Client(url) as client:
-        created = client.create("text \N{SNOWMAN}", ttl_seconds=60, key="a/b")
-        found = client.get(key="a/b")
-        assert found == client.get(created.id, how=stele.How(sloppy=False))
-        assert (found.content, found.checksum) == ("text \N{SNOWMAN}", created.checksum)
-        assert (found.delete_at - found.created_at).total_seconds() == 60
-        again = client.create("text \N{SNOWMAN}", ttl_seconds=60, key="a/b", how=stele.How("all"))
-        assert again.replayed
-        with pytest.raises(stele.KeyReused):
-            client.create("other", key="a/b")
-        client.delete(key="a/b")
+def test_advance_moves_only_the_time_of_documents():
+    """``tests/cluster/test_contract.py`` compares the stand-in with a cluster."""
+    with stele.testing.server(secure=True) as url, stele.Client(url, token=url.token) as client:
+        created = client.create("text", ttl_seconds=86_400)
+        url.advance(86_400)
         with pytest.raises(stele.Deleted):
             client.get(created.id)
-        with pytest.raises(stele.Deleted):
-            client.create("text", key="a/b")
+        url.advance(10 * 366 * 86_400)
         with pytest.raises(stele.NotFound):
-            client.get("01890a5d-ac96-774b-bcce-b302099a8057")
-        with client.session() as session:
-            many = client.create_many(["1", "x" * 3000, "2"])
-            assert [type(one) for one in many] == [
-                stele.CreatedDocument, stele.ContentTooLarge, stele.CreatedDocument,
-            ]  # fmt: skip
-        with client.session(session.token):
-            assert client.get(many[2].id).content == "2"
+            client.get(created.id)
+        for seconds in (-1, float("nan"), float("inf")):
+            with pytest.raises(ValueError, match="seconds"):
+                url.advance(seconds)
 
 
 async def test_several_stand_side_by_side():
@@ -82,7 +70,7 @@ def test_its_examples_work(tmp_path, monkeypatch):
     Path("shop.token").write_text("token")
     Path("ca.crt").write_text(authority().certificate)
     examples = [block for block in BLOCKS if "def test_" not in block]
-    assert len(examples) == 5
+    assert len(examples) == 6
     typed = {"__name__": "page"}
     with stele.testing.server() as url:
         for block in examples:

@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import asdict, replace
 
 from kvnode.coordinator.batching import PAUSE_S, Batcher
 from kvnode.errors import Unavailable
@@ -78,6 +79,15 @@ async def test_records_share_a_write_only_with_the_same_owners_options_and_timeo
     batches = sorted(writes.batches)
     assert [ids for ids, _ in batches] == [[b"a1", b"a5"], [b"a2"], [b"a3"], [b"b4"]]
     assert batches[0][1] == pytest.approx(now_s + 4.999, abs=1e-5)
+
+
+@virtually
+async def test_records_whose_options_differ_in_any_field_do_not_share_a_write():
+    """A strict write in a sloppy batch would be acknowledged on the strength of a hint."""
+    writes = Writes()
+    others = [replace(ONE, **{name: int(not value)}) for name, value in asdict(ONE).items()]
+    await asyncio.gather(*(writes.add(f"a{at}", kind) for at, kind in enumerate([ONE, *others])))
+    assert writes.sizes == [1] * (1 + len(others))
 
 
 @virtually

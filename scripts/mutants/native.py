@@ -47,7 +47,10 @@ _RECORDS: Final = (
     *("tests/unit/test_presence.py", "tests/unit/test_hashtree.py"),
     *("tests/unit/test_merged_batches.py", _MODEL),
 )
-_REQUESTS: Final = ("tests/native/test_reads.py", "tests/native/test_creates.py", _MODEL)
+_REQUESTS: Final = (
+    *(f"tests/native/test_{name}.py" for name in ("http", "reads", "creates")),
+    *("tests/http/test_independence.py", "tests/http/test_sessions.py", _MODEL),
+)
 #: The tests of a file, by its stem. Any other file serves requests.
 TESTS: Final = {
     **dict.fromkeys(("env", "pace"), _ENV),

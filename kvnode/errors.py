@@ -79,7 +79,7 @@ class Overloaded(StoreError):
 
 
 class DiskLow(StoreError):
-    """The disk is too full for creates. Reads and deletes still work."""
+    """The disk is too full for creates, or even for deletes. Reads still work."""
 
     code = "disk-low"
     retryable = True

@@ -172,7 +172,8 @@ _TABLE: Final = """
 505 http-version-not-supported: Only HTTP/1.1 and HTTP/1.0 are spoken here
     Send the request as HTTP/1.1.
 507 disk-low (retryable): The disk is nearly full
-    Creates are refused until space is freed; reads and deletes still work.
+    Try another node. An operator must remove other files from the disk, or enlarge it; deleting
+    documents frees no space at first. Reads still work, and so do deletes until the disk is full.
 """
 _ROW: Final = re.compile(r"(\d+) ([a-z-]+)(?: \((.+)\))?: (.+)\n((?:    .+\n)+)")
 CATALOGUE: Final[Mapping[str, Problem]] = {

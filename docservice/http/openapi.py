@@ -150,7 +150,7 @@ def _paths(any_call: Sequence[str]) -> _Object:
             _header_of("If-None-Match", "ETags of which the document must have none."),
         ],
         {"204": _answer("Deleted.", _ANY_DOCUMENT)},
-        [*any_call, *_ANY_READ, "write-timeout"],
+        [*any_call, *_ANY_READ, "write-timeout", "disk-low"],
         description="Also when it is unknown or deleted already. Repeat freely. Under a condition "
         "a majority of the document's owners is read first; if it does not hold, nothing is "
         "deleted. Without a condition, deleting a key that was never used blocks that key for the "

@@ -102,8 +102,7 @@ class Coordinator:
         """Store new documents, as ``kvnode.store.DocumentStore`` describes."""
         context, records = self.context, EncodedRecords.of(records)
         if context.replica.disk_low:
-            msg = "the disk is below its low mark: delete documents or add space"
-            return [DiskLow(msg)] * len(records)
+            return [self._no_space()] * len(records)
         if options.each_region or (
             options.keyed and any(self._is_contested(one, options) for one in records.ids)
         ):
@@ -312,6 +311,8 @@ class Coordinator:
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Stored:
         """Store a tombstone, as ``kvnode.store.DocumentStore`` describes."""
+        if self.context.replica.disk_low and self.context.replica.out_of_space:
+            raise self._no_space()
         if options.each_region or not self._batches_any_id():
             return await self._put(document_id, record, options, deadline_s)
         records = EncodedRecords([document_id, encode(document_id, record)])
@@ -372,6 +373,13 @@ class Coordinator:
         answer: asyncio.Future[Sequence[Result]] = self.context.loop.create_future()
         answer.set_result([refusal] * count)
         return answer
+
+    def _no_space(self) -> DiskLow:
+        state = "full" if self.context.replica.out_of_space else "nearly full"
+        return DiskLow(
+            f"the disk of node {self.context.node} is {state}: remove other files from it, or "
+            "enlarge it; deleting documents frees no space until their tombstones are purged"
+        )
 
     def _refusal(self, plan: WritePlan, required: int) -> StoreError | None:
         """Say why this node can't begin a write now."""

@@ -191,6 +191,7 @@ def test_without_a_ballast_a_full_node_serves_reads_restarts_and_lets_its_peers_
     check_readable(small, documents)
     assert call("POST", url, {"content": "no room"}).status == 507
     deleted, _ = documents.popitem()
+    assert call("DELETE", f"{url}/{deleted}").status == 507
     assert call("DELETE", f"{small.http_url('a1')}/documents/{deleted}?w=quorum").status == 204
     for node in ("a2", "a3"):
         small.stele("stop", node)

@@ -2,13 +2,17 @@
 
 import asyncio
 
+import pytest
+
+from kvnode.errors import DiskLow
+from kvnode.node import DISK_INTERVAL_S
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 
 
 def fill_disk(cluster, name):
     """Hold the node's next commit back for good, as the engine does until there is space."""
-    engine = cluster.nodes[name].engine
+    engine, cluster.nodes[name].space.low = cluster.nodes[name].engine, True
     engine.out_of_space, engine._begin = True, lambda _: None
     # The real engine writes the note to a file.
     engine.barrier_or_note = lambda _, done: cluster.loop.call_soon(done)
@@ -27,4 +31,22 @@ async def test_requests_of_peers_do_not_pile_up_on_a_full_node(cluster):
     await asyncio.sleep(PURGED_WITHIN_S)
     assert len(engine._gathered_barriers) == waiting
     cluster.kill("a3")
+    cluster.nodes["a3"].space.low = False
+    await cluster.restart("a3")
+
+
+@simulated(seeds=2)
+async def test_a_full_node_serves_reads_and_rejects_writes_with_advice(cluster):
+    created = await cluster.create("a1", "a document", write=3)
+    fill_disk(cluster, "a3")
+    await asyncio.sleep(2 * DISK_INTERVAL_S)
+    await cluster.read("a3", created.document_id)
+    advice = "node a3 is full: remove other files from it, or enlarge it"
+    with pytest.raises(DiskLow, match=advice):
+        await cluster.create("a3", "rejected")
+    with pytest.raises(DiskLow, match=advice):
+        await cluster.delete("a3", created.document_id)
+    await cluster.delete("a1", created.document_id, write=2)
+    cluster.kill("a3")
+    cluster.nodes["a3"].space.low = False
     await cluster.restart("a3")

@@ -22,7 +22,7 @@ Rules
 8. Every acknowledged create and delete is an event (``docservice.events``), except a replay.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from functools import partial
 from typing import Any, Final
@@ -32,7 +32,7 @@ import msgspec
 from docservice.consistency import Quorums, quorums_of
 from docservice.creation import Built, NewDocument, builder
 from docservice.events import DocumentEvents, Origin
-from docservice.session import ENTRIES_MAX, Session, SessionEntry, gone, shown
+from docservice.session import Session, SessionEntry, gone, shown
 from docservice.tenants import TenantStore
 from kvnode import native
 from kvnode.admin.metrics import Calls
@@ -66,6 +66,9 @@ from kvnode.tracing import CURRENT
 #: Reads a live document (``kvnode/native/reads.h``), given the database, the tenant's mask, the
 #: time and further arguments. The result starts with the document's partition.
 NativeRead = Callable[[object, bytes, int, tuple[object, ...]], tuple[Any, ...] | None]
+
+#: A document to create, with the session and the origin of its request.
+_Creation = tuple[NewDocument, Session, Origin]
 
 #: The tenant of all clients without a token, and of all documents from before there were others.
 DEFAULT_TENANT: Final = ""
@@ -214,43 +217,67 @@ class DocumentService:
     def id_of_key(self, idempotency_key: str) -> DocumentId:
         return self._id_of_key(self._cluster_id, self.tenant, idempotency_key)
 
-    async def create(
+    def create(
         self,
-        wanted: list[NewDocument],
+        new: NewDocument,
         options: WriteOptions,
         deadline_s: float,
         session: Session,
         origin: Origin = dict,
-    ) -> list[Created | StoreError]:
-        """Create documents, and return the result of each, in the same order.
+    ) -> Awaitable[Created | StoreError]:
+        """Create a document. The store may batch it with those of other clients.
 
         ContentTooLarge, KeyReused and KeyDeleted mean that nothing was written, and WriteTimeout
-        that the outcome is unknown. The store's other errors are among the results too.
+        that the outcome is unknown. The store's other errors are results too.
+
+        Args:
+            session: What the client has seen. The result is added to it.
+        """
+        if new.key is not None:
+            options = _keyed(options)
+        creation = new, session, origin
+        return self._store.batch(self._create_batch, creation, new.key, options, deadline_s)
+
+    async def create_all(
+        self,
+        wanted: Sequence[NewDocument],
+        options: WriteOptions,
+        deadline_s: float,
+        session: Session,
+        origin: Origin = dict,
+    ) -> Sequence[Created | StoreError]:
+        """Create one client's batch of documents, and return what ``create`` would for each.
 
         Args:
             wanted: At most TOGETHER_MAX, each with a key of its own, or all without.
-            session: What the client has seen. The results are added to it.
         """
-        refusals, accepted = [], []
-        for at, new in enumerate(wanted):
-            refusal = self._refusal(new, session)
+        if wanted and wanted[0].key is not None:
+            options = _keyed(options)
+        creations = [(new, session, origin) for new in wanted]
+        return await self._create_batch(creations, options, deadline_s)
+
+    async def _create_batch(
+        self, creations: list[_Creation], options: WriteOptions, deadline_s: float
+    ) -> Sequence[Created | StoreError]:
+        wanted, clients, refusals = [], [], []
+        for at, creation in enumerate(creations):
+            refusal = self._refusal(creation[0], creation[1])
             if refusal is None:
-                accepted.append(new)
+                wanted.append(creation[0])
+                clients.append(creation)
             else:
                 refusals.append((at, refusal))
         results: list[Created | StoreError] = []
-        if accepted:
-            if accepted[0].key is not None:
-                options = WriteOptions(options.quorum, options.sloppy, options.each_region, True)
-            flat, made = self._new_documents(accepted)
+        if wanted:
+            flat, made = self._new_documents(wanted)
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
-            alike = stored if isinstance(stored, StoredAlike) else None
-            # A session keeps only the last documents.
-            unseen = len(made) - ENTRIES_MAX
-            for at, (document_id, create) in enumerate(made):
-                result = stored[at] if alike is None else alike.of(create)
-                seen_by = session if at >= unseen else None
-                results.append(self._created(document_id, create, result, seen_by, origin))
+            events = self._events
+            if isinstance(stored, StoredAlike):
+                stored = stored.of([create for _, create in made])
+                if events is not None and events.skip_creates(len(made)):
+                    events = None
+            finish = partial(self._created, events, self._wall_ms())
+            results = list(map(finish, clients, made, stored))
         for at, refusal in refusals:
             results.insert(at, refusal)
         return results
@@ -276,30 +303,38 @@ class DocumentService:
             if owned is None:
                 owned = partition_of_tail(int.from_bytes(random[-2:], "big"), self.partitions)
             partition = owned
-        now_ms, place = self._clock.wall_ms(), (partition, self.partitions)
-        return self._build(wanted, now_ms, random, *place, self._cluster_id, self.tenant, self.mask)
+        return self._build(
+            wanted,
+            self._wall_ms(),
+            random,
+            partition,
+            self.partitions,
+            self._cluster_id,
+            self.tenant,
+            self.mask,
+        )
 
     def _created(
         self,
-        document_id: DocumentId,
-        wanted: Create,
+        events: DocumentEvents | None,
+        now_ms: int,
+        creation: _Creation,
+        made: tuple[DocumentId, Create],
         result: Result,
-        session: Session | None,
-        origin: Origin,
     ) -> Created | StoreError:
         """Turn the store's result of one create into the client's, and record it."""
+        (_, session, origin), (document_id, wanted) = creation, made
         if not isinstance(result, Stored):
-            if session is not None and isinstance(result, KeyDeleted):
+            if isinstance(result, KeyDeleted):
                 session.note(document_id, self._gone(None))
             return result
         # If the key was used before, this is the first create.
         create = result.record.create
         assert create is not None
-        if session is not None:
-            self._note_shown(session, document_id, create)
+        self._note_shown(session, document_id, create, now_ms)
         replayed = create.created_at_ms != wanted.created_at_ms
-        if self._events is not None and not replayed:
-            self._events.created(self.tenant, document_id, result, origin)
+        if events is not None and not replayed:
+            events.created(self.tenant, document_id, result, origin)
         return Created(document_id, create, result, replayed)
 
     def read_local(
@@ -373,7 +408,7 @@ class DocumentService:
             session.note(document_id, seen)
             reason = self._reason(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, create=create)
-        self._note_shown(session, document_id, create)
+        self._note_shown(session, document_id, create, self._wall_ms())
         return Found(create, fetched)
 
     async def delete(
@@ -445,8 +480,9 @@ class DocumentService:
             if not condition(found.create):
                 raise ConditionFailed("the document is there, and not as the condition says")
 
-    def _note_shown(self, session: Session, document_id: DocumentId, create: Create) -> None:
-        now_ms = self._clock.wall_ms()
+    def _note_shown(
+        self, session: Session, document_id: DocumentId, create: Create, now_ms: int
+    ) -> None:
         if self._note_natively is not None:
             noted = self._note_natively(document_id, create, session.noted, session.brought, now_ms)
             if noted is not None:
@@ -468,3 +504,7 @@ class DocumentService:
     def _is_over(self, known: SessionEntry) -> bool:
         """Whether the document may have been purged by now, on any node's clock."""
         return self._clock.wall_ms() > known.until_ms + self._clock_skew_ms
+
+
+def _keyed(options: WriteOptions) -> WriteOptions:
+    return WriteOptions(options.quorum, options.sloppy, options.each_region, keyed=True)

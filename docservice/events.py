@@ -30,6 +30,10 @@ class DocumentEvents:
         self._now_s = clock.monotonic_s
         self._creates, self._deletes = Sampler(lines_per_s), Sampler(lines_per_s)
 
+    def skip_creates(self, count: int) -> bool:
+        """If no create can be logged now, count this many as left out and return True."""
+        return self._creates.leave_out(self._now_s(), count)
+
     def created(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
         """Log an acknowledged create."""
         unlogged = self._creates.admit(self._now_s())

@@ -124,18 +124,15 @@ def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
     return min(a, b, key=lambda known: (known.created_at_ms, known.checksum_head, *_when(known)))
 
 
-class Session:
+class Session(msgspec.Struct, gc=False, eq=False):
     """What one client has seen: the content of its token, and what this request adds.
 
     The content of the token stays known until the end of the request, however much is added.
     """
 
-    __slots__ = ("brought", "noted")
-
-    def __init__(self, rows: bytes = b"") -> None:
-        #: The rows of the client's token, and those that this request has added, newest first.
-        self.brought = rows
-        self.noted = b""
+    #: The rows of the client's token, and those that this request has added, newest first.
+    brought: bytes = b""
+    noted: bytes = b""
 
     def known(self, document_id: bytes) -> SessionEntry | None:
         """What the client has seen of a document, or None."""

@@ -6,9 +6,9 @@ thread of its own, so any test may use it, blocking or not, and many can run sid
 
 import logging
 import math
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Hashable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 from prometheus_client import CollectorRegistry
@@ -31,13 +31,18 @@ from kvnode.store import (
     Result,
     Stored,
     StoredAlike,
+    WriteBatch,
     WriteOptions,
     first_create,
+    write_alone,
 )
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.settings import ClusterSettings
 from kvnode.tracing import Tracer
 from kvnode.trust.tokens import TOKEN_LIFE_S, Grant, Scope, Signer, Verifier
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 _REGION: Final = "test"
 _GRACE_S: Final = 1.0
@@ -81,6 +86,18 @@ class MemoryStore:
 
     def mint_partition(self) -> int | None:
         return None
+
+    def batch(
+        self,
+        write: WriteBatch[T, R],
+        item: T,
+        name: Hashable,
+        options: WriteOptions,
+        deadline_s: float,
+    ) -> Awaitable[R]:
+        """Write at once, because a batch saves nothing in memory."""
+        del name
+        return write_alone(write, item, options, deadline_s)
 
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float

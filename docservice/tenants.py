@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Coroutine, Sequence
 from itertools import zip_longest
 from typing import Any, TypeVar
 
-from kvnode.admin.metrics import Calls
+from kvnode.admin.metrics import Calls, Count
 from kvnode.errors import StoreError, Unavailable
 from kvnode.ports import Clock
 from kvnode.record import Record
@@ -50,7 +50,7 @@ class TenantStore:
         self._counts = counts
         self._tenant = tenant
         self._mask = mask
-        self.mint_partition = store.mint_partition
+        self.mint_partition, self.batch = store.mint_partition, store.batch
 
     def of(self, tenant: str, mask: int) -> "TenantStore":
         return TenantStore(self._store, self._clock, self._counts, tenant, mask)
@@ -65,11 +65,13 @@ class TenantStore:
             ids = [masked(one, self._mask) for one in records.ids]
             creating = self._traced("create", ids, options, creating)
         results = await creating
-        if isinstance(results, StoredAlike):
-            self._count("create", options, begun_s, None, len(results))
-        else:
-            for result in results:
-                self._count("create", options, begun_s, result)
+        if self._counts is not None:
+            count, seconds = self._count_of("create", options), self._now_s() - begun_s
+            if isinstance(results, StoredAlike):
+                count.add_all([seconds] * len(results))
+            else:
+                for result in results:
+                    _add(count, seconds, result)
         return results
 
     def read(
@@ -100,16 +102,16 @@ class TenantStore:
         self._count(name, options, begun_s, None)
         return answer
 
-    def _count(
-        self, name: str, options: _Options, begun_s: float, result: object, times: int = 1
-    ) -> None:
+    def _count(self, name: str, options: _Options, begun_s: float, result: object) -> None:
+        if self._counts is not None:
+            _add(self._count_of(name, options), self._now_s() - begun_s, result)
+
+    def _count_of(self, name: str, options: _Options) -> Count:
         counts = self._counts
-        if counts is None:
-            return
-        each = options.each_region
-        count = counts.each_region[name] if each else counts.own_region[name][options.quorum]
-        outcome = result.code if isinstance(result, StoreError) else "ok"
-        count.add(self._now_s() - begun_s, outcome, times)
+        assert counts is not None
+        if options.each_region:
+            return counts.each_region[name]
+        return counts.own_region[name][options.quorum]
 
     async def _traced(
         self, name: str, ids: Sequence[bytes], options: _Options, call: Awaitable[T]
@@ -143,6 +145,13 @@ class TenantStore:
                 span.note(keyed=options.keyed)
         span.note(sloppy=options.sloppy, each_region=options.each_region)
         return span
+
+
+def _add(count: Count, seconds: float, result: object) -> None:
+    if isinstance(result, StoreError):
+        count.add_failure(seconds, result.code)
+    else:
+        count.add(seconds)
 
 
 def _end(span: OpenSpan, result: object) -> None:

@@ -154,3 +154,10 @@ class Sampler:
         self._let_through += 1
         left_out, self._left_out = self._left_out, 0
         return left_out
+
+    def leave_out(self, now_s: float, count: int) -> bool:
+        """Leave out several events, if not even the first would be admitted. Returns whether."""
+        is_full = now_s - self._second_from_s < 1.0 and self._let_through >= self._per_s
+        if is_full:
+            self._left_out += count
+        return is_full

@@ -8,15 +8,18 @@ This module also holds what the adapters share: the options and results of a cal
 many replicas take part in it, and the rule for a second create under the same idempotency key.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from datetime import UTC, datetime
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
 from kvnode.codec import decode_verified, encode
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
 from kvnode.record import Create, Record, SeenCreate, Status
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 _YEAR_9999_S: Final = 253_402_300_799
 #: Most records that are created together. So many of the largest documents are one message to each
@@ -119,15 +122,25 @@ class StoredAlike(Sequence[Stored]):
     def __getitem__(self, at: int) -> Stored:  # type: ignore[override]
         return Stored(self._records[at][1], self.acked, self.required, self.copies, self.hints)
 
-    def of(self, create: Create) -> Stored:
-        """Return the result for one of the given documents, without decoding its record."""
-        return Stored(Record(create), self.acked, self.required, self.copies, self.hints)
+    def of(self, creates: Sequence[Create]) -> list[Stored]:
+        """Return the results for the given documents, without decoding their records."""
+        acked, required, copies = self.acked, self.required, self.copies
+        return [Stored(Record(create), acked, required, copies, 0) for create in creates]
 
 
 #: What became of a write. An error is what the write alone would have raised.
 Result = Stored | StoreError
 #: A function that reads a document as ``DocumentStore.read`` does, perhaps from fewer nodes.
 ReadDocument = Callable[[bytes, ReadOptions, float], Awaitable[Fetched]]
+#: Writes items with the same options and deadline, and returns the result of each.
+WriteBatch = Callable[[list[T], WriteOptions, float], Awaitable[Sequence[R]]]
+
+
+async def write_alone(
+    write: WriteBatch[T, R], item: T, options: WriteOptions, deadline_s: float
+) -> R:
+    """Write one item at once, as a batch of its own."""
+    return (await write([item], options, deadline_s))[0]
 
 
 def stored_in(results: Sequence[Result]) -> Stored:
@@ -208,6 +221,22 @@ class DocumentStore(Protocol):
         """Return a partition that this process can write without a network hop.
 
         None means that any partition will do.
+        """
+
+    def batch(
+        self,
+        write: WriteBatch[T, R],
+        item: T,
+        name: Hashable,
+        options: WriteOptions,
+        deadline_s: float,
+    ) -> Awaitable[R]:
+        """Have ``write`` called for an item, together with concurrent items if that saves work.
+
+        The caller then builds all their records at once, and passes them to one ``create``.
+
+        Args:
+            name: The item's key, if it has one. No batch has the same name twice.
         """
 
     async def create(

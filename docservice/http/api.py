@@ -24,6 +24,7 @@ from docservice.http.bulk import BulkRequest, BulkRunner, cost_of_bulk, require_
 from docservice.http.conditions import CONDITIONS, condition_of_delete, is_not_modified
 from docservice.http.headers import (
     IDEMPOTENCY_KEY,
+    PREFER,
     SESSION,
     TIMEOUT_MS,
     consistency_in,
@@ -159,16 +160,20 @@ class DocumentApi:
     async def _create(
         self, exchange: Exchange, caller: Caller, session: Session, query: str
     ) -> Reply:
-        headers = exchange.request.headers
+        request, replies = exchange.request, self.replies
+        headers, body = request.headers, request.body
         require_json_body(headers)
         require_json_accepted(headers)
-        key = idempotency_key(headers)
+        key = idempotency_key(headers) if IDEMPOTENCY_KEY in headers else None
         options = self.quorums(query).write
-        within_ms = timeout_ms(headers, self._timeout_ms_max)
-        body = await exchange.read_body(CREATE_BYTES_MAX)
+        within_ms = self._timeout_ms_max
+        if TIMEOUT_MS in headers:
+            within_ms = timeout_ms(headers, within_ms)
+        if not isinstance(body, bytes) or len(body) > CREATE_BYTES_MAX:
+            body = await exchange.read_body(CREATE_BYTES_MAX)
         if caller.account is not None:
             caller.account.charge(len(body))
-        fields, request_id = self._bodies.create(body), self.replies.new_request_id()
+        fields, request_id = self._bodies.create(body), replies.new_create_id()
         if fields.idempotency_key:
             if key not in (None, fields.idempotency_key):
                 raise RequestRefused(
@@ -176,17 +181,17 @@ class DocumentApi:
                     "Idempotency-Key differs from idempotency_key in the body; send only one",
                 )
             key = fields.idempotency_key
-        (created,) = await caller.documents.create(
-            [NewDocument(fields.content, fields.ttl_seconds or None, key)],
+        created = await caller.documents.create(
+            NewDocument(fields.content, fields.ttl_seconds or None, key),
             options,
             self._now_s() + within_ms / 1000,
             session,
             partial(_origin, headers, request_id),
         )
         if isinstance(created, StoreError):
-            return self.replies.refused(created, headers, session)
-        representation = wants_representation(headers)
-        return self.replies.created(created, session, request_id, representation=representation)
+            return replies.refused(created, headers, session)
+        representation = PREFER in headers and wants_representation(headers)
+        return replies.created(created, session, request_id, representation=representation)
 
     async def _bulk(
         self, exchange: Exchange, caller: Caller, session: Session, query: str

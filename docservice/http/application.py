@@ -112,7 +112,7 @@ class DocumentApplication:
         """Count a response, and record a span if the request was slow or failed."""
         seconds, status = self._now_s() - started_s, response.status
         method = request.method if request and request.method in METHODS else OTHER_METHOD
-        self._metrics.observe(method, response.route, status, seconds, native=response.native)
+        self._metrics.observe(method, response.route, status, seconds, response.native)
         if (seconds >= self._traces.slow_s or status >= 500) and request:
             self._traces.note_untraced(request, response, started_s, seconds)
 

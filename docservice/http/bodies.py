@@ -219,13 +219,12 @@ def create_result_json(document_id: bytes, create: Create) -> bytes:
 
 
 class BodyWriter:
-    """The three encoders above, or the native core's versions of them."""
+    """``document_json`` and ``create_result_json``, or the native core's versions of them."""
 
     def __init__(self) -> None:
         core = native.core
         self.is_native = core is not None
         self.document: _Encode = core.document_json if core else document_json
-        self.created: _Encode = core.created_json if core else created_json
         self.create_result: _Encode = core.create_result_json if core else create_result_json
 
 

@@ -37,13 +37,13 @@ from docservice.http.bodies import (
 from docservice.http.problems import explained, quoted
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
-from docservice.http.server.work import all_of
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import StoreError
 from kvnode.store import TOGETHER_MAX
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
 from kvnode.trust.tokens import Scope
+from kvnode.work import all_of
 
 #: Most operations under way at once. All bulk requests share this number. Otherwise several large
 #: ones could keep the event loop busy for seconds, while other clients wait.
@@ -202,7 +202,7 @@ class BulkRunner:
         ]
         encode = self._replies.bodies.create_result
         results: list[_Result] = []
-        for created in await request.caller.documents.create(
+        for created in await request.caller.documents.create_all(
             wanted, request.quorums.write, request.deadline_s, request.session, request.origin
         ):
             if isinstance(created, StoreError):

@@ -151,10 +151,10 @@ def session_of(headers: Headers, tokens: Tokens) -> Session:
 
 
 def require_json_body(headers: Headers) -> None:
-    coding = headers.get(CONTENT_ENCODING)
+    if CONTENT_ENCODING in headers:
+        coding = first(headers[CONTENT_ENCODING])
+        raise explained("unsupported-media-type", f"Content-Encoding is {quoted(coding)}")
     value = headers.get(CONTENT_TYPE, "")
-    if coding is not None:
-        raise explained("unsupported-media-type", f"Content-Encoding is {quoted(first(coding))}")
     if value != _JSON and not _CONTENT_TYPE.fullmatch(value):
         raise explained("unsupported-media-type", f"Content-Type is {quoted(value)}")
 

@@ -10,12 +10,13 @@ Rules
    problem ends with it.
 """
 
+from collections.abc import Callable
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Final
 
 from docservice.documents import Created, Found
-from docservice.http.bodies import BodyWriter, encoded
+from docservice.http.bodies import BodyWriter, created_json, encoded
 from docservice.http.cors import Cors
 from docservice.http.credentials import challenge
 from docservice.http.headers import trace_id
@@ -23,6 +24,7 @@ from docservice.http.problems import MEDIA_TYPE, TYPE_PREFIX, Problem, problem_o
 from docservice.http.server.messages import Headers, RequestRefused, Response
 from docservice.quotas import QuotaExceeded
 from docservice.session import Session, Tokens
+from kvnode import native
 from kvnode.log import Log
 from kvnode.ports import Entropy
 from kvnode.store import Stored
@@ -67,6 +69,8 @@ _ACKS_MAX: Final = 256
 class Reply(Response, gc=False):
     """A response, with what metrics and traces record of it."""
 
+    #: Whether the native core has read or built the documents in it.
+    native: bool = False
     #: The pattern of the path, for the metrics.
     route: str = ""
     #: The code of a problem, and the trace that it names.
@@ -74,8 +78,6 @@ class Reply(Response, gc=False):
     trace_id: str = ""
     #: Whether the request has a span already.
     traced: bool = False
-    #: Whether the native core has read or built the documents in it.
-    native: bool = False
 
     def request_id(self) -> str:
         return self.head.decode().partition(_REQUEST_ID)[2].partition("\r")[0]
@@ -108,6 +110,13 @@ class ReplyWriter:
             status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{always}"
             for status in HTTPStatus
         }
+        #: Returns the request id for ``created``. It is needed earlier, for the create's log line.
+        self.new_create_id: Callable[[], str] = self.new_request_id
+        self._created_natively = None
+        if native.core is not None:
+            # The core counts its responses itself, so it has its own prefix.
+            core = native.core.CreateResponder(tokens.key, self._new_prefix(), self._starts[201])
+            self.new_create_id, self._created_natively = core.new_request_id, core.respond
 
     def document(
         self, document_id: bytes, found: Found, session: Session, *, by_key: bool
@@ -124,14 +133,14 @@ class ReplyWriter:
         )
         return Reply(200, head.encode(), body)
 
-    def parts_of_local_read(self, copies: int) -> tuple[str, str, str, str]:
+    def parts_of_local_read(self, copies: int) -> tuple[str, ...]:
         """Return the constant parts of ``document``, for the native core's version of it.
 
-        They are the start up to the number in the request id, the next lines for a read by id and
-        by key, and Stele-Acks. The core counts its responses itself, so it has its own prefix.
+        They are a new prefix for request ids, the head up to that id, the next lines for a read by
+        id and by key, and Stele-Acks.
         """
-        start = self._starts[200] + self._new_prefix()
-        return start, _JSON + _REVALIDATED, _JSON + _NOT_CACHED, acks(1, 1, copies)
+        by_id, by_key = _JSON + _REVALIDATED, _JSON + _NOT_CACHED
+        return self._new_prefix(), self._starts[200], by_id, by_key, acks(1, 1, copies)
 
     def not_modified(self, found: Found, session: Session, *, by_key: bool) -> Reply:
         fetched = found.fetched
@@ -146,17 +155,24 @@ class ReplyWriter:
         self, created: Created, session: Session, request_id: str, *, representation: bool
     ) -> Reply:
         """Build the response 201. A replay gets the same body, and a header that marks it."""
-        create, stored, bodies = created.create, created.stored, self.bodies
-        body = (bodies.document if representation else bodies.created)(created.document_id, create)
+        create, stored = created.create, created.stored
+        replicas = acks(stored.acked, stored.required, stored.copies, stored.hints)
+        if self._created_natively is not None and not (created.replayed or representation):
+            parts = self._created_natively(
+                request_id, created.document_id, create, replicas, session.noted, session.brought
+            )
+            if parts is not None:
+                return Reply(201, parts[0], parts[1], True)
+        encode = self.bodies.document if representation else created_json
+        body = encode(created.document_id, create)
         head = (
             f"{self._starts[201]}{request_id}\r\n"
             f"{_JSON}Location: /documents/{format_document_id(created.document_id)}\r\n"
             f'ETag: "{create.checksum.hex()}"\r\n'
             f"{_REPLAYED if created.replayed else ''}{_REPRESENTATION if representation else ''}"
-            f"{acks(stored.acked, stored.required, stored.copies, stored.hints)}"
-            f"Stele-Session: {self._tokens.write(session)}\r\nContent-Length: {len(body)}\r\n"
+            f"{replicas}{self._session(session)}Content-Length: {len(body)}\r\n"
         )
-        return Reply(201, head.encode(), body, native=bodies.is_native)
+        return Reply(201, head.encode(), body, self.bodies.is_native)
 
     def deleted(self, stored: Stored, session: Session, request_id: str) -> Reply:
         head = (

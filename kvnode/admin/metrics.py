@@ -14,7 +14,7 @@ Rules
 """
 
 import re
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from heapq import nlargest
 from importlib.metadata import version
@@ -49,6 +49,7 @@ BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0
 _HTTP_BOUNDS_S: Final = (*BOUNDS_S, 10.0)
 _HTTP_NAME: Final = "http_server_request_duration_seconds"
 _OK: Final = "ok"
+_PENDING_MAX: Final = 256
 _EACH: Final = "each_quorum"
 #: How the routes of the document API begin.
 _DOCUMENTS: Final = "/documents"
@@ -378,34 +379,57 @@ def answered(
 class Count:
     """Durations and outcomes of requests of one kind, such as reads at one consistency level."""
 
-    __slots__ = ("bounds_s", "counts", "outcomes", "total_s")
+    __slots__ = ("_counts", "_failures", "_pending_s", "_total_s", "bounds_s")
 
     def __init__(self, bounds_s: tuple[float, ...] = BOUNDS_S) -> None:
         self.bounds_s = bounds_s
-        #: The number of calls in each bucket. The last bucket is for those above all bounds.
-        self.counts = [0] * (len(bounds_s) + 1)
-        self.total_s = 0.0
-        #: The number of calls by the code of their error, or ``ok`` if they had none.
-        self.outcomes = {_OK: 0}
+        self._counts = [0] * (len(bounds_s) + 1)
+        self._total_s = 0.0
+        self._failures: dict[str, int] = {}
+        #: Durations that are not in the buckets yet. Sorting many in costs much less than each.
+        self._pending_s: list[float] = []
 
-    def add(self, duration_s: float, outcome: str = _OK, times: int = 1) -> None:
-        """Count a call that has ended, or several that began and ended together."""
-        self.counts[bisect_left(self.bounds_s, duration_s)] += times
-        self.total_s += duration_s * times
-        if outcome is _OK:
-            self.outcomes[_OK] += times
-        else:
-            self.outcomes[outcome] = self.outcomes.get(outcome, 0) + times
+    def add(self, duration_s: float) -> None:
+        """Count a call that has ended."""
+        self._pending_s.append(duration_s)
+        if len(self._pending_s) > _PENDING_MAX:
+            self._settle()
 
     def add_all(self, durations_s: Sequence[float]) -> None:
-        """Count successful calls. This costs much less than adding each."""
-        ordered, below = sorted(durations_s), 0
+        self._pending_s += durations_s
+        if len(self._pending_s) > _PENDING_MAX:
+            self._settle()
+
+    def add_failure(self, duration_s: float, code: str) -> None:
+        self._failures[code] = self._failures.get(code, 0) + 1
+        self.add(duration_s)
+
+    @property
+    def counts(self) -> list[int]:
+        """The number of calls in each bucket. The last bucket is for those above all bounds."""
+        self._settle()
+        return self._counts
+
+    @property
+    def total_s(self) -> float:
+        self._settle()
+        return self._total_s
+
+    @property
+    def outcomes(self) -> dict[str, int]:
+        """The number of calls by the code of their error, or ``ok`` if they had none."""
+        return {_OK: sum(self.counts) - sum(self._failures.values()), **self._failures}
+
+    def _settle(self) -> None:
+        ordered, below = sorted(self._pending_s), 0
+        if not ordered:
+            return
+        self._pending_s.clear()
+        self._total_s += sum(ordered)
         for at, bound_s in enumerate((*self.bounds_s, inf)):
             up_to = bisect_right(ordered, bound_s, below)
-            self.counts[at] += up_to - below
+            self._counts[at] += up_to - below
             below = up_to
-        self.total_s += sum(ordered)
-        self.outcomes[_OK] += len(ordered)
 
 
 def summed(counts: Collection[Count]) -> tuple[list[tuple[str, float]], float]:
@@ -426,7 +450,7 @@ class HttpMetrics(Collector):
         registry.register(Figures(self._paths))
 
     def observe(
-        self, method: str, route: str, status: int, seconds: float, *, native: bool = False
+        self, method: str, route: str, status: int, seconds: float, native: bool = False
     ) -> None:
         """Count a request. ``method`` and ``route`` must be from a small fixed set."""
         labels = method, route, status

@@ -5,9 +5,9 @@ because it lies behind ``kvnode.store.DocumentStore``.
 
 Rules
 -----
-1. Records share a batch if they have the same options and nearly the same timeout. The batch gets
-   the earliest of their deadlines.
-2. A batch has at most TOGETHER_MAX records, and no id twice. A repeated id starts the next batch.
+1. Items share a batch if they have the same writer and options, and nearly the same timeout. The
+   batch gets the earliest of their deadlines.
+2. A batch has at most TOGETHER_MAX items, and no name twice. A repeated name starts the next batch.
 3. A batch starts in the next iteration of the event loop. It waits PAUSE_S only under recent
    concurrent load, because clients that got their responses together return together. That time is
    regained later: the commit of a batch need not wait for more (``kvnode.storage.commit``).
@@ -15,12 +15,15 @@ Rules
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Final
+from collections.abc import Hashable
+from typing import Any, Final, TypeVar
 
 from kvnode.ports import Clock
-from kvnode.store import TOGETHER_MAX, EncodedRecords, Result, StoredAlike, WriteOptions
+from kvnode.store import TOGETHER_MAX, WriteBatch, WriteOptions
+from kvnode.work import start
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 #: The event loop's timers have a resolution of one millisecond.
 PAUSE_S: Final = 0.002
@@ -29,97 +32,90 @@ _CONCURRENT: Final = 3
 _RECENT_S: Final = 0.02
 #: Timeouts are compared in steps of 10 ms.
 _STEPS_PER_S: Final = 100
-#: Clients use few combinations of options and timeouts. Beyond this many, all queues are evicted.
+#: Beyond this many kinds of batches, all queues are evicted. Their items are still written.
 _QUEUES_MAX: Final = 256
-
-Results = asyncio.Future[Sequence[Result]]
-#: Starts to store records, given their options and their deadline.
-Write = Callable[[EncodedRecords, WriteOptions, float], Results]
 
 
 class _Queue:
-    """The records that wait for the next batch with one kind of options and timeout."""
+    """The items that wait for the next batch of one kind."""
 
-    __slots__ = ("busy_until_s", "deadline_s", "options", "timer", "waiting")
+    __slots__ = ("busy_until_s", "deadline_s", "items", "options", "results", "timer", "write")
 
-    def __init__(self, options: WriteOptions) -> None:
-        self.options = options
-        #: By id: each record alone, and the future of its result.
-        self.waiting: dict[bytes, tuple[EncodedRecords, Results]] = {}
+    def __init__(self, write: WriteBatch[Any, Any], options: WriteOptions) -> None:
+        self.write, self.options = write, options
+        self.items: list[Any] = []
+        #: The future of each item, by its name, or by the future itself if the item has none.
+        self.results: dict[Hashable, asyncio.Future[Any]] = {}
         self.deadline_s = 0.0
         self.busy_until_s = 0.0
         self.timer: asyncio.Handle | None = None
 
 
 class Batcher:
-    """Batches single records for one kind of write.
+    """The queues of one coordinator."""
 
-    Args:
-        split: Divides ids into groups that have the same owners. Each group is one write.
-    """
-
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        clock: Clock,
-        write: Write,
-        split: Callable[[list[bytes]], list[list[bytes]]],
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
         self._loop = loop
         self._now_s = clock.monotonic_s
-        self._write, self._split = write, split
-        self._queues: dict[tuple[WriteOptions, int], _Queue] = {}
+        self._queues: dict[Hashable, _Queue] = {}
 
-    def add(self, record: EncodedRecords, options: WriteOptions, deadline_s: float) -> Results:
-        """Queue one record. The future gets what a write of this record alone would return."""
+    def add(
+        self,
+        write: WriteBatch[T, R],
+        item: T,
+        name: Hashable,
+        options: WriteOptions,
+        deadline_s: float,
+    ) -> asyncio.Future[R]:
+        """Queue an item, as ``kvnode.store.DocumentStore.batch`` describes."""
         now_s = self._now_s()
-        kind = options, round((deadline_s - now_s) * _STEPS_PER_S)
+        kind = write, options, round((deadline_s - now_s) * _STEPS_PER_S)
         queue = self._queues.get(kind)
         if queue is None:
             if len(self._queues) >= _QUEUES_MAX:
                 self._queues.clear()
-            queue = self._queues[kind] = _Queue(options)
-        document_id = record.flat[0]
-        if len(queue.waiting) == TOGETHER_MAX or document_id in queue.waiting:
-            self._flush(queue)
-        if not queue.waiting:
-            queue.deadline_s = deadline_s
-            if now_s < queue.busy_until_s:
-                queue.timer = self._loop.call_later(PAUSE_S, self._flush, queue)
-            else:
-                queue.timer = self._loop.call_soon(self._flush, queue)
+            queue = self._queues[kind] = _Queue(write, options)
+        if not 0 < len(queue.items) < TOGETHER_MAX or name in queue.results:
+            self._open(queue, now_s, deadline_s)
         elif deadline_s < queue.deadline_s:
             queue.deadline_s = deadline_s
-        results: Results = self._loop.create_future()
-        queue.waiting[document_id] = record, results
-        return results
+        result: asyncio.Future[R] = self._loop.create_future()
+        queue.items.append(item)
+        queue.results[name or result] = result
+        return result
+
+    def _open(self, queue: _Queue, now_s: float, deadline_s: float) -> None:
+        """Schedule the next batch of a queue. If items are waiting, they are written now."""
+        if queue.items:
+            self._flush(queue)
+        queue.deadline_s = deadline_s
+        if now_s < queue.busy_until_s:
+            queue.timer = self._loop.call_later(PAUSE_S, self._flush, queue)
+        else:
+            queue.timer = self._loop.call_soon(self._flush, queue)
 
     def _flush(self, queue: _Queue) -> None:
-        assert queue.timer is not None, "a record is waiting"
+        assert queue.timer is not None, "an item is waiting"
         queue.timer.cancel()
-        waiting, queue.waiting = queue.waiting, {}
-        if len(waiting) >= _CONCURRENT:
+        items, results = queue.items, list(queue.results.values())
+        queue.items, queue.results = [], {}
+        if len(items) >= _CONCURRENT:
             queue.busy_until_s = self._now_s() + _RECENT_S
-        for ids in self._split(list(waiting)):
-            callers = [waiting[document_id] for document_id in ids]
-            records = EncodedRecords([part for record, _ in callers for part in record.flat])
-            try:
-                written = self._write(records, queue.options, queue.deadline_s)
-            except Exception as error:  # noqa: BLE001 (it is raised in every caller)
-                for _, results in callers:
-                    if not results.done():
-                        results.set_exception(error)
-            else:
-                written.add_done_callback(partial(_distribute, callers))
+        start(_write(queue, items, results), lambda _: None)
 
 
-def _distribute(callers: list[tuple[EncodedRecords, Results]], written: Results) -> None:
-    """Give each caller its part of a batch's results, unless it was cancelled."""
-    every = written.result()
-    for at, (record, results) in enumerate(callers):
-        if results.done():
-            continue
-        if isinstance(every, StoredAlike):
-            results.set_result(StoredAlike(record, every.acked, every.required, every.copies))
-        else:
-            results.set_result([every[at]])
+async def _write(queue: _Queue, items: list[Any], futures: list[asyncio.Future[Any]]) -> None:
+    """Write a batch, and give each caller its result, unless it was cancelled."""
+    try:
+        results = await queue.write(items, queue.options, queue.deadline_s)
+        for future, result in zip(futures, results, strict=True):
+            if not future.done():
+                future.set_result(result)
+    except asyncio.CancelledError:
+        for future in futures:
+            future.cancel()
+        raise
+    except Exception as error:  # noqa: BLE001 (it is raised in every caller)
+        for future in futures:
+            if not future.done():
+                future.set_exception(error)

@@ -1,17 +1,17 @@
 """``Coordinator``: creates, reads and deletes documents over several replicas.
 
-Any node may coordinate any request. A create passes through ``create``, ``Batcher`` and ``Write``,
+Any node may coordinate any request. A create passes through ``batch``, ``create`` and ``Write``,
 then ``Replica.merge_all`` on this node and ``MERGE`` to the other owners at the same time. A read
 with R=1 that this node can answer passes through ``read`` and ``Replica.get`` only, without a task,
 a future or a network hop.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Hashable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
-from kvnode.codec import encode, verify
+from kvnode.codec import verify
 from kvnode.coordinator.batching import Batcher
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.idempotency import hold_election
@@ -37,12 +37,17 @@ from kvnode.store import (
     Result,
     Stored,
     StoredAlike,
+    WriteBatch,
     WriteOptions,
     first_create,
     stored_in,
+    write_alone,
 )
 from kvnode.topology.ids import partition_of
 from kvnode.tracing import CURRENT
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 #: How many writes may be under way at once. Further ones are refused.
 WRITES_MAX: Final = 20_000
@@ -68,31 +73,45 @@ class Coordinator:
         self.each_region = EachRegion(context)
         self._entropy = entropy
         self._partitions = context.placement.ring.partitions
-        self._creates = Batcher(context.loop, self.clock, self._write_new, self._by_owners)
-        self._deletes = Batcher(context.loop, self.clock, self.write, self._by_owners)
-        #: The partition of new ids, until their batch is written.
-        self._minted: int | None = None
+        self._batcher = Batcher(context.loop, self.clock)
         self._strict_majority = WriteOptions(context.copies // 2 + 1, sloppy=False)
         #: Whether this node may coordinate writes (``kvnode.services.layout.phases``, rule 5).
         self.takes_part = True
 
     def mint_partition(self) -> int | None:
-        """Return a random partition that this node owns, so the first copy costs no network hop.
-
-        It stays the same until the next creates are written, so that they can share a batch.
-        """
-        placement = self.context.placement
-        if self._minted is None or not placement.answers[self._minted]:
-            here = placement.read_here
-            if not here:
-                return None
-            self._minted = here[int.from_bytes(self._entropy.random_bytes(2), "big") % len(here)]
-        return self._minted
+        """A random partition that this node owns, so that the first copy costs no network hop."""
+        here = self.context.placement.read_here
+        if not here:
+            return None
+        return here[int.from_bytes(self._entropy.random_bytes(2), "big") % len(here)]
 
     def may_answer(self, partition: int) -> bool:
         """See ``kvnode.store.OwnDisk``. The rule is that of ``read_here``."""
         context = self.context
         return context.placement.answers[partition] and context.replica.believes(partition)
+
+    def batch(
+        self,
+        write: WriteBatch[T, R],
+        item: T,
+        name: Hashable,
+        options: WriteOptions,
+        deadline_s: float,
+    ) -> Awaitable[R]:
+        """Combine concurrent writes, as ``kvnode.store.DocumentStore`` describes.
+
+        An item does not wait if it could not share a write: if it is traced, or needs a quorum in
+        each region or a vote. A named item has its own id, so it also needs all ids to have the
+        same owners.
+        """
+        if (
+            options.each_region
+            or CURRENT.get() is not None
+            or (options.keyed and options.quorum > self.copies // 2)
+            or (name is not None and not self.context.placement.all_own_all(self.copies))
+        ):
+            return write_alone(write, item, options, deadline_s)
+        return self._batcher.add(write, item, name, options, deadline_s)
 
     # Creating -----------------------------------------------------------------------------------
 
@@ -108,14 +127,10 @@ class Coordinator:
         ):
             alone = (self._create_alone(*one, options, deadline_s) for one in records)
             return await asyncio.gather(*alone)
-        is_single = len(records.flat) == 2
         if not options.keyed:
-            if is_single and CURRENT.get() is None:
-                return await self._creates.add(records, options, deadline_s)
-            return await self._write_new(records, options, deadline_s)
-        if is_single or context.placement.all_own_all(context.copies):
-            write = self._creates.add if is_single and self._batches_any_id() else self.write
-            results = await write(records, options, deadline_s)
+            return await self.write(records, options, deadline_s)
+        if len(records) == 1 or context.placement.all_own_all(context.copies):
+            results = await self.write(records, options, deadline_s)
             if isinstance(results, StoredAlike):
                 return results
         else:
@@ -127,28 +142,6 @@ class Coordinator:
             self._judged(result, record)
             for (_, record), result in zip(records, results, strict=True)
         ]
-
-    def _write_new(
-        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
-    ) -> "asyncio.Future[Sequence[Result]]":
-        self._minted = None
-        return self.write(records, options, deadline_s)
-
-    def _batches_any_id(self) -> bool:
-        """Whether a write of an id that this node has not minted should wait for a batch.
-
-        That pays only if all ids have the same owners. A traced write goes alone, to keep its span.
-        """
-        return CURRENT.get() is None and self.context.placement.all_own_all(self.copies)
-
-    def _by_owners(self, ids: list[bytes]) -> list[list[bytes]]:
-        """Divide ids into groups that can each be one write."""
-        if self.context.placement.all_own_all(self.copies):
-            return [ids]
-        groups: dict[int, list[bytes]] = {}
-        for document_id in ids:
-            groups.setdefault(partition_of(document_id, self._partitions), []).append(document_id)
-        return list(groups.values())
 
     def _is_contested(self, document_id: bytes, options: WriteOptions) -> bool:
         """Whether a create under a key needs more than to be written, and then to be judged.
@@ -313,10 +306,20 @@ class Coordinator:
         """Store a tombstone, as ``kvnode.store.DocumentStore`` describes."""
         if self.context.replica.disk_low and self.context.replica.out_of_space:
             raise self._no_space()
-        if options.each_region or not self._batches_any_id():
+        if options.each_region:
             return await self._put(document_id, record, options, deadline_s)
-        records = EncodedRecords([document_id, encode(document_id, record)])
-        return stored_in(await self._deletes.add(records, options, deadline_s))
+        deletion = document_id, record
+        result = await self.batch(self._delete_all, deletion, document_id, options, deadline_s)
+        return stored_in([result])
+
+    async def _delete_all(
+        self, deletions: list[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
+    ) -> Sequence[Result]:
+        if self.context.placement.all_own_all(self.copies):
+            return await self.write(deletions, options, deadline_s)
+        # The layout may have changed while they waited.
+        writes = [self.write([deletion], options, deadline_s) for deletion in deletions]
+        return [result for write in writes for result in await write]
 
     def take_in(
         self, document_id: bytes, encoded: bytes, deadline_s: float, *, late_counts: bool = True

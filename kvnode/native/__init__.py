@@ -7,6 +7,7 @@
     readonly.h         opens a database without writing, for a full disk
     http.cc            parses the head of an HTTP request
     reads.cc           reads a live document from this node's database
+    responses.cc       formats the responses to a read and to a create
     documents.cc       the ids and the records of new documents
     records.cc         the plain creates and deletions of a batch, merged with what is stored
     presence.cc        which ids may be stored
@@ -28,7 +29,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 #: An older core may be left from before the source was updated.
-_INTERFACE: Final = 10
+_INTERFACE: Final = 11
 
 
 def _load() -> tuple[Any, str]:

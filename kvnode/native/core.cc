@@ -11,6 +11,7 @@
 #include "reads.h"
 #include "records.h"
 #include "representation.h"
+#include "responses.h"
 #include "session.h"
 #include "writer.h"
 
@@ -18,7 +19,7 @@ namespace stele {
 namespace {
 
 // Raise it, here and in __init__.py, when Python has to call the core in another way.
-constexpr int kInterface = 10;
+constexpr int kInterface = 11;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<MergePlain>("merge_plain", METH_VARARGS),
@@ -27,7 +28,6 @@ PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<ReadLive>("read_live", METH_FASTCALL),
                            Method<NoteShownInPython>("note_shown", METH_FASTCALL),
                            Method<DocumentJson>("document_json", METH_FASTCALL),
-                           Method<CreatedJson>("created_json", METH_FASTCALL),
                            Method<CreateResultJson>("create_result_json", METH_FASTCALL),
                            Method<StringsIn>("strings_in", METH_O),
                            {}};
@@ -41,9 +41,9 @@ PyMODINIT_FUNC PyInit_core() {
   const std::string version =
       std::to_string(leveldb::kMajorVersion) + "." + std::to_string(leveldb::kMinorVersion);
   if (module != nullptr &&
-      (!AddDatabase(module) || !AddHeadParser(module) || !AddReadResponder(module) ||
-       !AddTokens(module) || !AddPresence(module) || !AddWriter(module) ||
-       PyModule_AddIntConstant(module, "INTERFACE", kInterface) < 0 ||
+      (!AddDatabase(module) || !AddHeadParser(module) || !AddCreateResponder(module) ||
+       !AddReadResponder(module) || !AddTokens(module) || !AddPresence(module) ||
+       !AddWriter(module) || PyModule_AddIntConstant(module, "INTERFACE", kInterface) < 0 ||
        PyModule_AddStringConstant(module, "__leveldb_version__", version.c_str()) < 0)) {
     Py_DECREF(module);
     return nullptr;

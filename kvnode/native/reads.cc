@@ -1,6 +1,5 @@
 #include "reads.h"
 
-#include <charconv>
 #include <string>
 
 #include "arguments.h"
@@ -8,6 +7,7 @@
 #include "database.h"
 #include "keys.h"
 #include "representation.h"
+#include "responses.h"
 #include "session.h"
 
 namespace stele {
@@ -61,9 +61,9 @@ struct Parts {
 // Formats the response of `ReplyWriter.document`. Its buffers keep their memory between reads.
 class ReadResponder {
  public:
-  ReadResponder(const Slice& key, const Slice& region, uint64_t kept_ms, uint64_t partitions,
+  ReadResponder(HeadWriter writer, const Slice& region, uint64_t kept_ms, uint64_t partitions,
                 Parts parts)
-      : tokens_(key),
+      : writer_(std::move(writer)),
         region_(region.ToString()),
         kept_ms_(kept_ms),
         partitions_(partitions),
@@ -78,50 +78,46 @@ class ReadResponder {
     brought_.clear();
     body_.clear();
     if ((!by_key && !(ToClientText(name, &text) && ParsePath(text, &sighting.id))) ||
-        (token != Py_None && !(ToClientText(token, &text) && tokens_.Read(text, &brought_))) ||
+        (token != Py_None &&
+         !(ToClientText(token, &text) && writer_.tokens().Read(text, &brought_))) ||
         !lookup_.Run(database, sighting, mask, partitions_, {Slice(), brought_}) ||
         !AppendDocument(&body_, sighting.id, lookup_.create)) {
       Py_RETURN_NONE;
     }
     response_.assign(parts_.start);
-    AppendInteger(++count_, 16);
-    response_.append("\r\n").append(by_key ? parts_.by_key : parts_.by_id).append("ETag: \"");
-    AppendHex(&response_, lookup_.create.checksum);
-    response_.append("\"\r\n").append(parts_.acks).append("Stele-Session: ");
-    response_.append(tokens_.Write({lookup_.noted, brought_})).append("\r\nContent-Length: ");
-    AppendInteger(body_.size(), 10);
-    if (by_key) AppendId(&response_.append("\r\nContent-Location: /documents/"), sighting.id);
-    response_.append("\r\n").append(end.data(), end.size()).append(body_);
+    writer_.AppendNextId(&response_);
+    response_.append("\r\n").append(by_key ? parts_.by_key : parts_.by_id);
+    writer_.AppendTail(&response_, lookup_.create, parts_.acks, {lookup_.noted, brought_},
+                       body_.size());
+    if (by_key) {
+      AppendId(&response_.append("Content-Location: /documents/"), sighting.id);
+      response_.append("\r\n");
+    }
+    response_.append(end.data(), end.size()).append(body_);
     return TupleOf(Reference(PyLong_FromLong(lookup_.partition)), Reference(ToBytes(response_)),
                    Reference(PyLong_FromSize_t(body_.size())));
   }
 
  private:
-  void AppendInteger(uint64_t number, int base) {
-    char digits[20];
-    response_.append(digits, std::to_chars(digits, digits + sizeof digits, number, base).ptr);
-  }
-
-  const Tokens tokens_;
+  HeadWriter writer_;
   const std::string region_;
   const uint64_t kept_ms_, partitions_;
   const Parts parts_;
-  // Ends the id of the last response.
-  uint64_t count_ = 0;
   Lookup lookup_;
   std::string brought_, body_, response_;
 };
 
-// ReadResponder(key, region, kept_ms, partitions, start, by_id, by_key, acks)
+// ReadResponder(key, region, kept_ms, partitions, id_prefix, start, by_id, by_key, acks)
 PyObject* NewResponder(PyTypeObject* type, PyObject* positional, PyObject*) {
   Slice key, region;
   uint64_t kept_ms, partitions;
-  Text start, by_id, by_key, acks;
-  if (!UnpackTuple(positional, &key, &region, &kept_ms, &partitions, &start, &by_id, &by_key,
-                   &acks)) {
+  Text id_prefix, start, by_id, by_key, acks;
+  if (!UnpackTuple(positional, &key, &region, &kept_ms, &partitions, &id_prefix, &start, &by_id,
+                   &by_key, &acks)) {
     return nullptr;
   }
-  return Object<ReadResponder>::New(type, key, region, kept_ms, partitions,
+  return Object<ReadResponder>::New(type, HeadWriter(key, id_prefix.utf8), region, kept_ms,
+                                    partitions,
                                     Parts{start.utf8.ToString(), by_id.utf8.ToString(),
                                           by_key.utf8.ToString(), acks.utf8.ToString()});
 }

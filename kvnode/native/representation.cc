@@ -179,12 +179,12 @@ bool AppendDocument(std::string* to, const DocumentId& id, const Create& create)
   return AppendObject(to, kDocument, id, create);
 }
 
-PyObject* DocumentJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
-  return Json(kDocument, arguments, count);
+bool AppendCreated(std::string* to, const DocumentId& id, const Create& create) {
+  return AppendObject(to, {"{", false, true}, id, create);
 }
 
-PyObject* CreatedJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
-  return Json({"{", false, true}, arguments, count);
+PyObject* DocumentJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
+  return Json(kDocument, arguments, count);
 }
 
 PyObject* CreateResultJson(PyObject*, PyObject* const* arguments, Py_ssize_t count) {

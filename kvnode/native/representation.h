@@ -14,16 +14,16 @@ namespace stele {
 // Appends an id in its canonical form.
 void AppendId(std::string* to, const DocumentId& id);
 
-// Appends a document with its content. Returns false where DocumentJson raises an error.
+// Append a document with and without its content. They return false where DocumentJson raises an
+// error.
 bool AppendDocument(std::string* to, const DocumentId& id, const Create& create);
+bool AppendCreated(std::string* to, const DocumentId& id, const Create& create);
 
 // Each of these takes (id, create) and returns bytes. It raises ValueError if the content is not
 // UTF-8 or a time is after the year 9999, as Python does.
 
 // A document with its content.
 PyObject* DocumentJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
-// The response to a create, which omits the content.
-PyObject* CreatedJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 // The result of a create in a bulk request.
 PyObject* CreateResultJson(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 

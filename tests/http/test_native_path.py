@@ -1,10 +1,15 @@
 """Which requests the native core serves, and that they are counted and limited like all others."""
 
+import asyncio
 import json
+from unittest.mock import Mock
 
 import pytest
 
+from docservice.creation import NewDocument
 from docservice.http.replies import DOCUMENT
+from docservice.session import Session
+from kvnode.coordinator.batching import Batcher
 from kvnode.replica.access import AccessBook
 from kvnode.topology.settings import HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
@@ -155,3 +160,29 @@ async def test_every_read_is_charged_to_its_tenant(query):
         book.set_quota("", Quota(requests_per_s=4), NOW_MS // 1000)
         statuses = [(await served.call("GET", path, **headers)).status for _ in range(6)]
         assert statuses == [200] * 4 + [429] * 2
+
+
+async def test_concurrent_creates_share_a_write_only_within_a_tenant():
+    """Each client still gets its own document, session and error."""
+    async with serving(book=AccessBook()) as served:
+        documents, sizes, store_create = served.service.documents, [], served.store.create
+        documents._store.batch = Batcher(asyncio.get_running_loop(), Mock(monotonic_s=float)).add
+        served.store.create = lambda records, *more: (
+            sizes.append(len(records)) or store_create(records, *more)
+        )
+        other = documents.of("other")
+        other._store.batch = documents._store.batch
+        clients = [(documents, "a"), (other, "b"), (documents, "x" * 3000), (documents, "c")]
+        sessions, options = [Session() for _ in clients], documents.default_quorums.write
+        deadline_s = 5.0
+        results = await asyncio.gather(
+            *(
+                tenant.create(NewDocument(content), options, deadline_s, session)
+                for (tenant, content), session in zip(clients, sessions, strict=True)
+            )
+        )
+    assert sizes == [2, 1]
+    assert (results.pop(2).code, sessions.pop(2).rows) == ("content-too-large", b"")
+    assert [created.create.content for created in results] == [b"a", b"b", b"c"]
+    for created, session in zip(results, sessions, strict=True):
+        assert [other for other in results if session.known(other.document_id)] == [created]

@@ -65,7 +65,8 @@ def read_anything(random, database):
     """Tokens, sessions and records of strangers, as far as they get past the first checks."""
     tokens, document_id = core.Tokens(b"key"), bytes.fromhex("0123abcd") + bytes(12)
     record = b"\1\1" + bytes(80) + random.randbytes(random.randrange(99))
-    respond = core.ReadResponder(b"key", b"ab", 1, 8, "", "", "", "").respond
+    respond = core.ReadResponder(b"key", b"ab", 1, 8, "", "", "", "", "").respond
+    created = core.CreateResponder(b"key", "", "").respond
     path = b"/documents/0123abcd-0000-0000-0000-000000000000"
     rows = (document_id + bytes(26)) * random.choice([1, 2, 40])
     for _ in range(300):
@@ -76,6 +77,7 @@ def read_anything(random, database):
         session, region = (changed(random, rows), changed(random, rows)), changed(random, b"ab")
         core.read_live(Create, region, 1, 8, database, bytes(16), 5, (document_id, *session))
         create = Create(changed(random, record), 0, random.getrandbits(49), bytes(32), b"")
+        created("", document_id, create, "", *session)
         core.note_shown(region, 1, document_id, create, *session, 5)
         tokens.read(changed(random, tokens.write(*session).encode()).decode("latin-1"))
         name = random.choice(
@@ -84,9 +86,9 @@ def read_anything(random, database):
         respond(database, bytes(16), 5, (name, random.choice([None, tokens.write(*session)]), b""))
         with suppress(ValueError):
             core.document_json(document_id, create._replace(checksum=changed(random, bytes(32))))
-    for call in (respond, core.ReadResponder, core.id_of_key):
+    for call in (respond, core.ReadResponder, core.id_of_key, core.CreateResponder, created):
         called(random, call)
-    encoders = core.document_json, core.created_json, core.create_result_json
+    encoders = core.document_json, core.create_result_json
     for call in (
         tokens.read,
         tokens.write,

@@ -134,7 +134,7 @@ def test_the_core_accepts_exactly_the_tokens_that_python_accepts(ids, random):
 def test_json_is_the_same_as_pythons(content, created_ms, expires_ms, document_id):
     text = content.encode("utf-8", "replace")
     create = Create(text, created_ms, expires_ms, sha256(text).digest())
-    for name in ("document_json", "created_json", "create_result_json"):
+    for name in ("document_json", "create_result_json"):
         assert getattr(core, name)(document_id, create) == getattr(bodies, name)(
             document_id, create
         )

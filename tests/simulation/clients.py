@@ -67,7 +67,7 @@ class Clients:
         new = NewDocument(content, ttl_s, key)
 
         async def call(documents, options, deadline_s, seen):
-            (created,) = await documents.create([new], options, deadline_s, seen)
+            created = await documents.create(new, options, deadline_s, seen)
             if isinstance(created, StoreError):
                 raise created
             return created

@@ -150,7 +150,7 @@ class _Uncounted:
     def observe_native(self, method, route, status, durations_s):
         """Count nothing."""
 
-    def observe(self, method, route, status, seconds, *, native):
+    def observe(self, method, route, status, seconds, native):
         """Do nothing."""
 
 

@@ -84,7 +84,7 @@ class FormerHost(NodeMachine):
         operation.content, operation.disturbed = content, True
         operation.answer = NoAnswer(f"{self.name} had another disk")
         deadline_s = self.clock.monotonic_s() + TIMEOUT_S
-        creating = self.documents.create([NewDocument(content)], options, deadline_s, Session())
+        creating = self.documents.create_all([NewDocument(content)], options, deadline_s, Session())
         task = self.loop.spawn(self.process, creating)
         await asyncio.wait([task, self.gone], return_when=asyncio.FIRST_COMPLETED)
         operation.answered_s = self._cluster.now_s()

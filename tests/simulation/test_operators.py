@@ -54,7 +54,7 @@ async def test_a_repair_is_done_when_every_peer_was_compared_to_the_end(cluster)
 async def test_an_operator_finds_a_tenants_document_by_the_id_that_its_client_has(cluster):
     """And learns the id that logs and other views of the nodes have."""
     machine = cluster.nodes["a1"]
-    (made,) = await machine.documents.of("shop").create(
+    (made,) = await machine.documents.of("shop").create_all(
         [NewDocument("theirs")],
         WriteOptions(quorum=3, sloppy=False),
         machine.clock.monotonic_s() + 1.0,

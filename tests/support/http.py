@@ -113,7 +113,7 @@ class CountedRequests:
         #: For each request, whether the native core has served it.
         self.native = []
 
-    def observe(self, method, route, status, seconds, *, native):
+    def observe(self, method, route, status, seconds, native):
         assert method in METHODS
         assert seconds >= 0
         self.observed += [(method, route, status)]

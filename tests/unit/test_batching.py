@@ -1,47 +1,40 @@
-"""Records that arrive together are one write, and each caller gets its own result."""
+"""Items that arrive together are one write, and each caller gets its own result."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import asdict, replace
 
 from kvnode.coordinator.batching import PAUSE_S, Batcher
-from kvnode.errors import Unavailable
-from kvnode.store import TOGETHER_MAX, EncodedRecords, StoredAlike, WriteOptions
+from kvnode.store import TOGETHER_MAX, WriteOptions
 from tests.support.owners import virtually
 
 ONE, TWO = WriteOptions(1, sloppy=True), WriteOptions(2, sloppy=True)
 
 
 class Writes:
-    """A batcher whose writes succeed at once. Ids with the same first byte have the same owners."""
+    """A batcher whose writes succeed at once, with each item in upper case as its result."""
 
     def __init__(self):
         self.loop = asyncio.get_running_loop()
-        #: The ids and the deadline of each write.
+        #: The items and the deadline of each write.
         self.batches = []
-        self.results_of = lambda records, options: StoredAlike(records, 3, options.quorum, 3)
-        clock = SimpleNamespace(monotonic_s=self.loop.time)
-        self._batcher = Batcher(self.loop, clock, self._write, self._split)
+        self.result_of = str.upper
+        self._batcher = Batcher(self.loop, SimpleNamespace(monotonic_s=self.loop.time))
 
     @property
     def sizes(self):
-        return [len(ids) for ids, _ in self.batches]
+        return [len(items) for items, _ in self.batches]
 
-    def add(self, name, options=ONE, timeout_s=5.0):
-        record = EncodedRecords([name.encode(), b"record of " + name.encode()])
-        return self._batcher.add(record, options, self.loop.time() + timeout_s)
+    def add(self, item, options=ONE, timeout_s=5.0, write=None, named=False):
+        name, deadline_s = item if named else None, self.loop.time() + timeout_s
+        return self._batcher.add(write or self.write, item, name, options, deadline_s)
 
-    def _write(self, records, options, deadline_s):
-        assert records.flat[1::2] == [b"record of " + name for name in records.ids]
-        self.batches.append((records.ids, deadline_s))
-        written = self.loop.create_future()
-        written.set_result(self.results_of(records, options))
-        return written
-
-    def _split(self, ids):
-        return [[one for one in ids if one[0] == owner] for owner in sorted({i[0] for i in ids})]
+    async def write(self, items, options, deadline_s):
+        self.batches.append((items, deadline_s))
+        return list(map(self.result_of, items))
 
 
 @virtually
@@ -51,7 +44,7 @@ async def test_a_full_batch_starts_at_once_and_the_rest_in_the_next_iteration():
     assert writes.sizes == [TOGETHER_MAX]
     results = await asyncio.gather(*futures)
     assert writes.sizes == [TOGETHER_MAX, 6]
-    assert {(len(result), result.acked, result.required) for result in results} == {(1, 3, 1)}
+    assert results == [f"A{number}" for number in range(TOGETHER_MAX + 6)]
 
 
 @virtually
@@ -66,18 +59,18 @@ async def test_a_write_waits_for_others_only_under_recent_concurrent_load():
 
 
 @virtually
-async def test_records_share_a_write_only_with_the_same_owners_options_and_timeout():
+async def test_items_share_a_write_only_with_the_same_writer_options_and_timeout():
     writes = Writes()
     now_s = writes.loop.time()
     await asyncio.gather(
         writes.add("a1", timeout_s=5.001),
         writes.add("a2", TWO),
         writes.add("a3", timeout_s=1.0),
-        writes.add("b4", timeout_s=5.002),
+        writes.add("b4", write=partial(writes.write)),
         writes.add("a5", timeout_s=4.999),
     )
     batches = sorted(writes.batches)
-    assert [ids for ids, _ in batches] == [[b"a1", b"a5"], [b"a2"], [b"a3"], [b"b4"]]
+    assert [ids for ids, _ in batches] == [["a1", "a5"], ["a2"], ["a3"], ["b4"]]
     assert batches[0][1] == pytest.approx(now_s + 4.999, abs=1e-5)
 
 
@@ -91,25 +84,24 @@ async def test_records_whose_options_differ_in_any_field_do_not_share_a_write():
 
 
 @virtually
-async def test_a_repeated_id_starts_the_next_batch():
+async def test_a_repeated_name_starts_the_next_batch():
     writes = Writes()
-    await asyncio.gather(*map(writes.add, ["a1", "a2", "a1", "a3"]))
-    assert [ids for ids, _ in writes.batches] == [[b"a1", b"a2"], [b"a1", b"a3"]]
+    await asyncio.gather(*[writes.add(item, named=True) for item in ["a1", "a2", "a1", "a3"]])
+    assert [ids for ids, _ in writes.batches] == [["a1", "a2"], ["a1", "a3"]]
 
 
 @virtually
 async def test_each_caller_gets_its_own_result_even_if_another_is_cancelled():
     writes = Writes()
-    writes.results_of = lambda records, _: [Unavailable(name.decode()) for name in records.ids]
     cancelled, *futures = map(writes.add, ["a1", "a2", "a3"])
     cancelled.cancel()
-    assert [str(result) for (result,) in await asyncio.gather(*futures)] == ["a2", "a3"]
+    assert await asyncio.gather(*futures) == ["A2", "A3"]
     assert writes.sizes == [3]
 
 
 @virtually
 async def test_an_exception_reaches_every_caller():
     writes = Writes()
-    writes.results_of = lambda *_: 1 / 0
+    writes.result_of = lambda _: 1 / 0
     results = await asyncio.gather(*map(writes.add, ["a1", "a2"]), return_exceptions=True)
     assert [type(result) for result in results] == [ZeroDivisionError] * 2

@@ -15,7 +15,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from docservice.http.server.work import all_of, start
 from kvnode.codec import encode
 from kvnode.coordinator import batching, coordinator, handlers, write
 from kvnode.coordinator.context import RequestContext
@@ -52,6 +51,7 @@ from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.ring import Move, Ring
 from kvnode.topology.settings import HintSettings
+from kvnode.work import all_of, start
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
 
@@ -328,7 +328,7 @@ async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
     region, writes = Region(A1), []
     region.placement.all_own_all = lambda copies: copies == 3
     write = region.coordinator.write
-    region.coordinator._deletes._write = lambda records, *more: (
+    region.coordinator.write = lambda records, *more: (
         writes.append(len(records)) or write(records, *more)
     )
     ids = [region.id[:15] + bytes([number]) for number in (1, 2, 3, 3, 4)]
@@ -348,7 +348,7 @@ async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
         assert region.having(GONE) == {*OWNERS}
     region.begin(a2=Fate.DOWN, a3=Fate.DOWN)
     assert await all_of([delete(3, one) for one in ids]) == [Unavailable] * 5
-    assert len(region.coordinator._deletes._queues) <= 3, "clients may send any number of timeouts"
+    assert len(region.coordinator._batcher._queues) <= 3, "clients may send any number of timeouts"
 
 
 @virtually
@@ -356,7 +356,7 @@ async def test_deletes_that_arrive_together_fail_together():
     """Whatever was wrong, no client waits for an answer that never comes."""
     region = Region(A1)
     region.placement.all_own_all = lambda copies: True
-    region.coordinator._deletes._write = lambda *_: 1 / 0
+    region.coordinator.write = lambda *_: 1 / 0
 
     async def delete():
         until_s = region.clock.monotonic_s() + DEADLINE_S
@@ -971,35 +971,24 @@ async def test_every_partition_of_a_node_gets_new_documents():
         random_bytes=lambda count: next(numbers).to_bytes(2, "big")[-count:]
     )
     region.placement.read_here = tuple(range(5, 1005))
-    region.placement.answers = [True] * 1005
-    region.coordinator.write = lambda *_: asyncio.sleep(0)
-    minted, options = set(), WriteOptions(1, sloppy=True)
-    for _ in range(1000):
-        partition = region.coordinator.mint_partition()
-        assert region.coordinator.mint_partition() == partition, "until the batch is written"
-        minted.add(partition)
-        await region.coordinator.create([(region.id, LIVE)] * 2, options, region._deadline_s)
-    assert minted == {*range(5, 1005)}
-    region.coordinator.mint_partition()
-    region.placement.read_here, region.placement.answers = (), [False] * 1005
+    assert {region.coordinator.mint_partition() for _ in range(1000)} == {*range(5, 1005)}
+    region.placement.read_here = ()
     assert region.coordinator.mint_partition() is None
 
 
 @virtually
-async def test_concurrent_creates_are_one_write_for_each_set_of_owners():
-    region, writes = Region(A3), []
-    write = region.coordinator.write
-    region.coordinator.write = lambda records, *more: (
-        writes.append(len(records)) or write(records, *more)
-    )
-    ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(5)]
-    options = WriteOptions(1, sloppy=False)
-    creates = [region.coordinator.create([(one, LIVE)], options, region._deadline_s) for one in ids]
-    assert [stored_in(results).record for results in await all_of(creates)] == [LIVE] * 5
-    assert writes == [3, 2]
+async def test_a_batch_of_deletes_is_split_if_their_owners_have_changed_meanwhile():
+    region = Region(A3)
+    region.placement.all_own_all = lambda _: True
+    ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
+    options, results = WriteOptions(1, sloppy=False), []
+    for one in ids:
+        start(region.coordinator.delete(one, GONE, options, region._deadline_s), results.append)
+    region.placement.all_own_all = lambda _: False
     await region.settled()
+    assert [type(result) for result in results] == [Stored] * 4
     for number, region.id in enumerate(ids):
-        assert region.having(LIVE) == {*PARTITIONS[number % 2]}
+        assert region.having(GONE) == {*PARTITIONS[number % 2]}
 
 
 @pytest.mark.parametrize("here", NODES)
@@ -1059,3 +1048,30 @@ async def test_other_regions_are_asked_for_what_may_be_missing_here(
         assert [request[:3] for request in asked] == [(["b"], region.id, 2)]
     else:
         assert (found.record, asked) == (here, [])
+
+
+@pytest.mark.parametrize(
+    ("options", "name", "same_owners", "sizes"),
+    [
+        (WriteOptions(2, sloppy=True), None, False, [2]),
+        (WriteOptions(1, sloppy=True, keyed=True), "key", True, [2]),
+        (WriteOptions(1, sloppy=True, keyed=True), "key", False, [1, 1]),
+        (WriteOptions(2, sloppy=True, keyed=True), "key", True, [1, 1]),
+        (WriteOptions(2, sloppy=False, each_region=True), None, True, [1, 1]),
+    ],
+)
+@virtually
+async def test_creates_wait_for_a_batch_only_if_they_can_share_a_write(
+    options, name, same_owners, sizes
+):
+    region, written = Region(A1), []
+    region.placement.all_own_all = lambda _: same_owners
+
+    async def write(items, *_):
+        written.append(len(items))
+        return items
+
+    batch, until_s = region.coordinator.batch, region._deadline_s
+    results = [batch(write, item, name and name + item, options, until_s) for item in "ab"]
+    assert [await result for result in results] == ["a", "b"]
+    assert written == sizes

@@ -61,14 +61,15 @@ class World:
         self.service = DocumentService(self.store, settings, region="north", secret=SECRET, **ports)
 
     def create(self, content, ttl_s=None, key=None, session=None):
-        (created,) = self.create_all([NewDocument(content, ttl_s, key)], session)
+        new, options = NewDocument(content, ttl_s, key), self.service.default_quorums.write
+        created = done(self.service.create(new, options, 1.0, session or Session()))
         if isinstance(created, StoreError):
             raise created
         return created
 
     def create_all(self, wanted, session=None):
         options = self.service.default_quorums.write
-        return done(self.service.create(wanted, options, 1.0, session or Session()))
+        return done(self.service.create_all(wanted, options, 1.0, session or Session()))
 
     def read(self, document_id, session=None):
         options = self.service.default_quorums.read

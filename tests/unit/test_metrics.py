@@ -44,7 +44,7 @@ def test_a_histogram_counts_each_duration_in_every_bucket_that_holds_it(some, ot
     for span_s in some:
         count.add(span_s)
     for span_s in others:
-        other.add(span_s, "write-timeout")
+        other.add_failure(span_s, "write-timeout")
     buckets, total_s = summed([count, other])
     assert buckets == [
         (str(bound) if bound < inf else "+Inf", sum(span_s <= bound for span_s in some + others))

@@ -4,7 +4,6 @@
     listener.py     the listening socket, and what its connections share
     connection.py   one connection                  flow.py   its flow control
     parser.py       bytes to requests               body.py   a body that is still arriving
-    work.py         runs a coroutine without a task
 
 The rule: nothing here imports from the rest of ``docservice``, and no response depends on an
 earlier request. A request is parsed once, and nothing of it is kept after its response.

@@ -6,7 +6,7 @@ closes its side early, and it quotes what it could not parse.
 Rules
 -----
 1. Requests are answered in order, one at a time, as soon as they are there. They take no tasks
-   (``docservice.http.server.work``). At most PIPELINED_MAX parsed requests wait. If there are more,
+   (``kvnode.work``). At most PIPELINED_MAX parsed requests wait. If there are more,
    the socket is not read. Waiting requests, unread bodies and unread answers count towards the
    memory that all clients share (``kvnode.capacity.capacity``).
 2. A request has no timer of its own. Each step records the time on the listener's coarse clock, and
@@ -27,17 +27,17 @@ Rules
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from enum import Enum, auto
-from typing import Final
+from typing import Any, Final
 
 from docservice.http.server.body import Body
 from docservice.http.server.flow import Flow
 from docservice.http.server.listener import IDLE_S, MADE_WAY, Admission, Listener
 from docservice.http.server.messages import ClientGone, Request, RequestRefused, Response
 from docservice.http.server.parser import HEADER_BYTES_MAX, Parsed, Parser
-from docservice.http.server.work import Work, start
 from kvnode.capacity.capacity import MemoryReservation
+from kvnode.work import Work, start
 
 PIPELINED_MAX: Final = 32
 #: How long input is discarded after the server has closed its side.
@@ -260,15 +260,12 @@ class Connection(Flow):
         if shared.sends_away:
             shared.send_away(self.address())
         if shared.in_flight >= shared.requests_max:
-            self._count_in()
-            refusal = RequestRefused("too-many-requests")
-            self._on_response(shared.app.reject(refusal, request.headers, request.target))
-            return
-        # A response in bytes is possible only if the connection simply stays idle afterwards.
-        is_special = (
-            is_queued or request.should_close or request.version != "1.1" or shared.sends_away
-        )
-        outcome = shared.respond(self, b"" if is_special else shared.end_keep_alive)
+            outcome: bytes | Coroutine[Any, Any, Response | None] = self._reject_as_excess(request)
+        else:
+            # A response in bytes is possible only if the connection simply stays idle afterwards.
+            is_last = request.should_close or shared.sends_away
+            is_special = is_queued or is_last or request.version != "1.1"
+            outcome = shared.respond(self, b"" if is_special else shared.end_keep_alive)
         if isinstance(outcome, bytes):
             assert self.transport is not None, "the request has just arrived"
             self.transport.write(outcome)
@@ -276,14 +273,15 @@ class Connection(Flow):
             if self.writing_paused:
                 self._await_reader(self.transport)
         else:
-            self._count_in()
+            self._phase, self._started_s = _SERVING, shared.monotonic_s()
+            shared.in_flight += 1
             if work := start(outcome, self._on_response):
                 self._work = work
 
-    def _count_in(self) -> None:
-        shared = self._shared
-        self._phase, self._started_s = _SERVING, shared.monotonic_s()
-        shared.in_flight += 1
+    async def _reject_as_excess(self, request: Request) -> Response | None:
+        refusal = RequestRefused("too-many-requests")
+        response: Response = self._shared.app.reject(refusal, request.headers, request.target)
+        return response
 
     def _await_reader(self, transport: asyncio.Transport) -> None:
         """Count the unsent response as memory, until the client has read most of it."""
@@ -304,14 +302,14 @@ class Connection(Flow):
         body = request.body
         last = (
             request.should_close
-            or not (isinstance(body, bytes) or body.is_complete)
             or shared.sends_away
+            or not (isinstance(body, bytes) or body.is_complete)
             or (self._closing and not self._messages and self._refusal is None)
         )
         if last:
             end = shared.end_close
         else:
-            end = shared.end_keep_alive_10 if request.version == "1.0" else shared.end_keep_alive
+            end = shared.end_keep_alive if request.version == "1.1" else shared.end_keep_alive_10
         self._write(response.head + end, b"" if request.method == "HEAD" else response.body)
         shared.app.observe(request, response, self._started_s)
         self._since_s = shared.now_s

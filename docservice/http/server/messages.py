@@ -52,7 +52,7 @@ class Request(msgspec.Struct):
     headers: Headers
     #: Whether the client wants the connection closed after the response.
     should_close: bool
-    #: Applications call ``Exchange.read_body`` instead.
+    #: The bytes, if they arrived with the head. ``Exchange.read_body`` handles both cases.
     body: bytes | ArrivingBody
 
 

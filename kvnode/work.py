@@ -11,44 +11,34 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
+import msgspec
+
 T = TypeVar("T")
 
 
-class Work(Generic[T]):
+class Work(msgspec.Struct, Generic[T], eq=False):
     """A coroutine that is waiting for a future."""
 
-    __slots__ = ("_awaited", "_context", "_coroutine", "_done")
-
-    def __init__(
-        self,
-        coroutine: Coroutine[Any, Any, T],
-        done: Callable[[T | None], None],
-        context: Context,
-        awaited: asyncio.Future[Any],
-    ) -> None:
-        self._coroutine, self._done, self._context, self._awaited = (
-            coroutine,
-            done,
-            context,
-            awaited,
-        )
-        awaited.add_done_callback(self._resume, context=context)
+    coroutine: Coroutine[Any, Any, T]
+    done: Callable[[T | None], None]
+    context: Context
+    awaited: asyncio.Future[Any]
 
     def cancel(self) -> None:
         """Cancel the awaited future, and thereby the coroutine."""
-        self._awaited.cancel()
+        self.awaited.cancel()
 
-    def _resume(self, _: object) -> None:
+    def resume(self, _: object) -> None:
         try:
-            self._awaited = self._coroutine.send(None)
+            self.awaited = self.coroutine.send(None)
         except StopIteration as end:
-            self._done(end.value)
+            self.done(end.value)
         except BaseException as error:
-            self._done(None)
+            self.done(None)
             if not isinstance(error, asyncio.CancelledError):
                 raise
         else:
-            self._awaited.add_done_callback(self._resume, context=self._context)
+            self.awaited.add_done_callback(self.resume, context=self.context)
 
 
 def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -> Work[T] | None:
@@ -68,7 +58,9 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -
         if not isinstance(error, asyncio.CancelledError):
             raise
     else:
-        return Work(coroutine, done, context, awaited)
+        work = Work(coroutine, done, context, awaited)
+        awaited.add_done_callback(work.resume, context=context)
+        return work
     return None
 
 

@@ -38,9 +38,13 @@ inline std::string RecordKey(const DocumentId& id) {
 // The number of a bucket has six bytes.
 constexpr uint64_t kBuckets = uint64_t{1} << 48;
 
-// The key in the index of DELETED records.
-inline std::string DeletedKey(uint16_t partition, uint64_t bucket, const DocumentId& id) {
-  std::string key = "e\x02";
+// The families of records that end: `Family` in kvnode/codec.py.
+enum class Family : char { kExpiring = 1, kDeleted = 2 };
+
+// The key in the index of records by the time at which they end.
+inline std::string EndingKey(Family family, uint16_t partition, uint64_t bucket,
+                             const DocumentId& id) {
+  std::string key{'e', static_cast<char>(family)};
   AppendNumber(&key, partition);
   AppendNumber(&key, bucket);
   key.erase(4, 2);

@@ -8,11 +8,11 @@
 namespace stele {
 
 // merge_plain(pairs, partitions, is_open, created_after_ms, presence, is_sound, latest, bucket_ms,
-//             first_bucket) -> (others, changes, rows, deleted)
+//             first_bucket, first_kept) -> (others, changes, rows, deleted, expiring)
 //
 // `others` are the positions of the records that are left to Python, and `changes` is what has to
 // be stored, by its key. HashForest gets `rows` by toggle_lasting, and each of `deleted` by
-// toggle_deleted.
+// toggle_in. `expiring` has (partition, bucket, digest, count) for new documents with a TTL.
 PyObject* MergePlain(PyObject* module, PyObject* arguments);
 
 }  // namespace stele

@@ -97,18 +97,20 @@ class RecordStore:
         is_open: Callable[[int], bool],
         created_after_ms: int,
         first_bucket: int,
+        first_kept: Callable[[], int],
         *,
         is_sound: bool,
     ) -> Sequence[int]:
         """Have the native core merge the records of a batch about which nothing is unusual.
 
-        A create is stored if it lasts, and it is known at once that nothing is stored under its id.
+        A create is stored if it is known at once that nothing is stored under its id.
         A deletion is merged with a document that exists and lasts. That is nearly all there is.
 
         Args:
             is_open: Returns whether a partition takes such records.
             created_after_ms: Creates that are not newer may be of purged documents.
             first_bucket: Deletions in the buckets before it may have been purged.
+            first_kept: Returns the first bucket of expiring documents that is not over.
             is_sound: Whether the bytes need no check.
 
         Returns:
@@ -116,7 +118,7 @@ class RecordStore:
         """
         if core is None:
             return range(len(pairs))
-        others, changes, rows, deleted = core.merge_plain(
+        others, changes, rows, deleted, expiring = core.merge_plain(
             pairs,
             self.forest.partitions,
             is_open,
@@ -126,6 +128,7 @@ class RecordStore:
             self.latest,
             self.forest.bucket_ms,
             first_bucket,
+            first_kept,
         )
         if changes:
             self._changed += len(rows)
@@ -134,6 +137,10 @@ class RecordStore:
             self.forest.toggle_lasting(rows)
             for partition, number, digest in deleted:
                 self.forest.toggle_in(Bucket(DELETED, partition, number), digest)
+            for partition, number, digest, count in expiring:
+                self._changed += count
+                self.count += count
+                self.forest.toggle_in(Bucket(EXPIRING, partition, number), digest)
             self._engine.put_all(changes)
         return cast("Sequence[int]", others)
 

@@ -250,6 +250,7 @@ class Replica:
             self._takes_new,
             self.lifecycle.late_before_ms,
             first_bucket,
+            self.lifecycle.first_kept,
             is_sound=is_sound,
         )
 

@@ -120,7 +120,7 @@ def create_anything(random):
         pairs = [(random.randbytes(16), changed(random, record)), *others]
         # Whatever is called may change the list.
         terms = 256, lambda partition, pairs=pairs: pairs.clear() or partition, -1, presence, True
-        merged = core.merge_plain(pairs, *terms, stored.get, 9, 0)
+        merged = core.merge_plain(pairs, *terms, stored.get, 9, 0, int)
         deleted += len(merged[3])
         rows = [random.randbytes(random.randrange(16, 129)) for _ in range(3)]
         assert core.add_leaves(rows, leaves, array("Q", bytes(64)), {})

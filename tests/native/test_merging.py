@@ -29,11 +29,13 @@ def flipped(record):
     return record[:-1] + bytes([record[-1] ^ 1])
 
 
-def is_merged(record, stored=None, *, created_after_ms=-1, is_sound=False, first_bucket=0):
+def is_merged(
+    record, stored=None, *, created_after_ms=-1, is_sound=False, first_bucket=0, first_kept=0
+):
     """Whether the core merges one record. If it does not, it must change nothing."""
     admission = 8, lambda _: True, created_after_ms, core.Presence(0), is_sound
     left, changes, *_ = core.merge_plain(
-        [(ID, record)], *admission, lambda _: stored, 1, first_bucket
+        [(ID, record)], *admission, lambda _: stored, 1, first_bucket, lambda: first_kept
     )
     assert bool(left) != bool(changes)
     return not left
@@ -64,10 +66,14 @@ def test_a_record_of_another_form_is_not_merged_even_if_its_checksum_is_not_chec
         assert not is_merged(wrong, stored, is_sound=True)
 
 
-def test_a_create_that_may_have_been_purged_or_has_a_ttl_is_not_merged():
+def test_a_create_that_may_have_been_purged_or_has_expired_is_not_merged():
     assert is_merged(created(), created_after_ms=CREATED_MS - 1)
     assert not is_merged(created(), created_after_ms=CREATED_MS)
-    assert not is_merged(created(expires_at_ms=9000))
+    assert is_merged(created(expires_at_ms=9000), first_kept=9000)
+    assert is_merged(created(expires_at_ms=9000), first_kept=-1)
+    assert not is_merged(created(expires_at_ms=9000), first_kept=9001)
+    assert not is_merged(created(expires_at_ms=9000), created_after_ms=CREATED_MS)
+    assert not is_merged(created(expires_at_ms=BUCKETS))
 
 
 def test_a_delete_is_merged_only_into_a_bucket_that_is_open():

@@ -31,6 +31,11 @@ FOREIGN = uuid7(5, bytes(8) + b"\xff\xff")
 LASTING = Record(Create(b"x", 1, 0, bytes(32)))
 #: Newer than all that was purged, and a deletion that may have been.
 NEW = MINTED[0], Record(Create(b"x", 10**12, 0, bytes(32))), None
+#: Two of them end in the same bucket.
+WITH_TTL = [
+    (document_id, Record(Create(b"x", 10**12, ends_ms, bytes(32))), None)
+    for document_id, ends_ms in zip(MINTED, (10**13, 10**13, 10**14, 1), strict=True)
+]
 DELETION = MINTED[0], Record(tombstone=Tombstone(2, 3)), None
 
 batches = st.lists(
@@ -99,6 +104,7 @@ class Merged:
 @example(told=[[(FOREIGN, LASTING, None)]], sender_purged=None)
 @example(told=[[NEW], [DELETION, DELETION]], sender_purged=None)
 @example(told=[[NEW], [DELETION]], sender_purged=0)
+@example(told=[WITH_TTL, WITH_TTL, [DELETION]], sender_purged=None)
 @given(told=st.lists(batches | damaged, max_size=3), sender_purged=st.none() | st.integers(0, 1))
 @settings(max_examples=30, deadline=None)
 def test_a_batch_does_what_its_records_would_do_one_by_one(condition, told, sender_purged):
@@ -144,18 +150,18 @@ def test_only_what_is_new_beyond_doubt_is_not_compared_with_the_disk(is_sound):
         )
     ]
     pairs[-1] = damaged, pairs[-1][1][:-1] + b"?"
-    terms = PARTITIONS, (0).__eq__, 1, presence.Presence(0), is_sound, None, 1, 0
+    terms = PARTITIONS, (0).__eq__, 1, presence.Presence(0), is_sound, None, 1, 0, lambda: 10
     others, changes, *_ = core.merge_plain(pairs, *terms)
     assert [*others] == [1, 2, 3, 4] + [5] * (not is_sound)
     assert [*changes] == [record_key(new)] + [record_key(damaged)] * is_sound
 
 
 @needs_core
-def test_plain_deletions_are_left_to_the_core():
+def test_plain_deletions_and_creates_with_a_ttl_are_left_to_the_core():
     """It takes a third of the time."""
     merged = Merged(CONDITIONS[0])
     with patch.object(merged.replica, "merge_verified", None):
-        for document_id, record, _ in (NEW, DELETION):
+        for document_id, record, _ in (NEW, DELETION, *WITH_TTL[1:3]):
             merged.merge_all([(document_id, encode(document_id, record))], None)
             merged.loop.run_all()
             assert merged.answers.pop() == {}

@@ -30,11 +30,12 @@ from scripts.bench.requests import Material
 from scripts.bench.results import ROOT
 from scripts.bench.servers import Servers, fill
 from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, running
-from scripts.stage.cluster import LocalCluster, wait_until
+from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
 from scripts.stage.processes import process_table
 
 #: Longer than ``ship_interval_s``, for which writes wait before they go to another region.
 _SHIPPING_PAUSE_S: Final = 0.3
+_READY_WITHIN_S: Final = 120.0
 _TOKEN_LIFE_S: Final = 86_400
 _METRICS_TIMEOUT_S: Final = 30.0
 _REQUESTS_BY_PATH: Final = re.compile(
@@ -145,7 +146,14 @@ class SecureStele(Stele):
         run = self.command("run", "prod/a1.stele", "--directory", str(self.directory / "disk"))
         with (self.directory / "log").open("wb") as log:
             self._host = subprocess.Popen(run, cwd=self.directory, stdout=log, stderr=log)
-        wait_until(lambda: not self.stele("status", exit_code=None).returncode)
+        try:
+            wait_until(lambda: not self.stele("status", exit_code=None).returncode, _READY_WITHIN_S)
+        except ClusterError as error:
+            status = self.stele("status", exit_code=None)
+            log = (self.directory / "log").read_text(errors="replace")
+            raise ClusterError(
+                f"the secure cluster is not ready: {error}\n{status.stdout}{status.stderr}{log}"
+            ) from error
         host_file = self.directory / "prod" / "a1.stele"
         trust = read_trust(host_file)
         assert trust is not None, "it is a host's file"

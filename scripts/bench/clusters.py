@@ -150,9 +150,9 @@ class SecureStele(Stele):
             wait_until(lambda: not self.stele("status", exit_code=None).returncode, _READY_WITHIN_S)
         except ClusterError as error:
             status = self.stele("status", exit_code=None)
-            log = (self.directory / "log").read_text(errors="replace")
+            logged = (self.directory / "log").read_text(errors="replace")
             raise ClusterError(
-                f"the secure cluster is not ready: {error}\n{status.stdout}{status.stderr}{log}"
+                f"the secure cluster is not ready: {error}\n{status.stdout}{status.stderr}{logged}"
             ) from error
         host_file = self.directory / "prod" / "a1.stele"
         trust = read_trust(host_file)

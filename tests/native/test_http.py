@@ -123,6 +123,13 @@ def test_both_parsers_agree_on_every_byte_at_every_position():
                 assert parsed(NATIVE, [mutated]) == parsed(HTTPTOOLS, [mutated]), mutated
 
 
+@pytest.mark.parametrize("name", sorted(HEADER_NAMES))
+def test_the_core_recognises_a_header_name_in_upper_case(name):
+    data = f"GET / HTTP/1.1\r\nHost: a\r\n{name.upper()}: 0\r\n\r\n".encode()
+    assert NATIVE.parse_head(data, 0) is not None
+    assert parsed(NATIVE, [data]) == parsed(HTTPTOOLS, [data])
+
+
 @pytest.mark.parametrize("excess", [-1, 0, 1])
 def test_both_parsers_have_the_same_limits(excess):
     heads = [

@@ -153,6 +153,20 @@ def test_what_python_cannot_encode_the_core_rejects_too(content, created_ms):
             encoder(bytes(16), Create(content, created_ms, NEVER_MS, bytes(32)))
 
 
+def test_the_core_accepts_the_same_utf8_as_python_at_every_boundary():
+    def json_of(encoder, content):
+        try:
+            return encoder(bytes(16), Create(content, 1, NEVER_MS, bytes(32)))
+        except ValueError:
+            return None
+
+    for first in range(0x7F, 0x100):
+        for second in (0x7F, 0x80, 0x8F, 0x90, 0x9F, 0xA0, 0xBF, 0xC0):
+            for size in range(1, 5):
+                text = bytes([first, second, 0x80, 0xBF])[:size]
+                assert json_of(core.document_json, text) == json_of(bodies.document_json, text)
+
+
 @given(record=st.binary(max_size=200), at=st.integers(0, 5000))
 def test_deleted_and_corrupt_records_are_left_to_python(database, record, at):
     document_id = sha256(record).digest()[:16]

@@ -33,7 +33,7 @@ def clocks(
     for name, view in views.items():
         call.say(f"{name}  {moment(view.now_ms)} UTC  {_state(view, name in confirmed)}")
     for name, why in answers.missing.items():
-        call.say(f"{name}  does not respond ({why})")
+        call.say(f"{name}  unknown: {why}")
     is_pending = any(one.jump_s and name not in confirmed for name, one in views.items())
     is_wrong = len(able) < len(views)
     result = {"nodes": views, "confirmed": list(confirmed), "silent": list(answers.missing)}

@@ -18,6 +18,7 @@ from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import EachRegion, OtherRegions
+from kvnode.coordinator.timestamps import timeless, wrong_clock
 from kvnode.coordinator.write import Write
 from kvnode.errors import (
     CorruptRecord,
@@ -88,7 +89,8 @@ class Coordinator:
     def may_answer(self, partition: int) -> bool:
         """See ``kvnode.store.OwnDisk``. The rule is that of ``read_here``."""
         context = self.context
-        return context.placement.answers[partition] and context.replica.believes(partition)
+        is_sure = context.placement.answers[partition] and context.replica.believes(partition)
+        return is_sure and not context.clock_guard.is_wrong
 
     def batch(
         self,
@@ -120,8 +122,9 @@ class Coordinator:
     ) -> Sequence[Result]:
         """Store new documents, as ``kvnode.store.DocumentStore`` describes."""
         context, records = self.context, EncodedRecords.of(records)
-        if context.replica.disk_low:
-            return [self._no_space()] * len(records)
+        guard = context.clock_guard
+        if guard.is_wrong or context.replica.disk_low:
+            return [wrong_clock(guard) if guard.is_wrong else self._no_space()] * len(records)
         if options.each_region or (
             options.keyed and any(self._is_contested(one, options) for one in records.ids)
         ):
@@ -245,7 +248,9 @@ class Coordinator:
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
         """Read a document, as ``kvnode.store.DocumentStore`` describes."""
-        seen = options.seen
+        seen, guard = options.seen, self.context.clock_guard
+        if guard.is_wrong:
+            return timeless(await self.read_here(document_id, options, deadline_s), options, guard)
         if options.each_region:
             fetched = await self.each_region.read(document_id, options, self.read_here, deadline_s)
             if seen is None or seen.is_in(fetched.record):

@@ -20,7 +20,7 @@ from msgspec import UNSET
 
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.nodes import DrainState, NodeStatus, RegionSeen
-from kvnode.views.words import Finding, found
+from kvnode.views.words import Finding, Severity, found
 
 #: Name of the load balancer among the processes of a local cluster; no node may have it.
 EDGE: Final = "edge"
@@ -79,6 +79,10 @@ def answered(
     elif status.stage is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
         trouble = found(status.stage.value, node.id)
+    elif any(
+        one.code == "clock" and one.severity is Severity.CRITICAL for one in status.findings or ()
+    ):
+        trouble = found("not-ready", node.id, reasons=status.reasons, kind="clock")
     return NodeView(node, state, status, trouble, process)
 
 

@@ -217,6 +217,7 @@ critical heard: can't be asked from here, though {others} can
   > look at the network and the firewalls between here and {host}
 critical not-ready: is not ready: {reasons}
   > it recovers by itself as soon as enough others run and reach it
+  clock> it recovers by itself as soon as its clock is corrected; `stele clocks` shows all clocks
 warning draining: is not ready: draining, as an operator asked
   > `stele drain --back {nodes}` has it serve again
 warning drained: is not ready: drained, as an operator asked

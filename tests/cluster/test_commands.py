@@ -109,6 +109,13 @@ def test_a_document_without_a_trace_is_told_by_its_events_and_copies(cluster):
     stele(cluster, "trace", document[:-1] + ("0" if document[-1] != "0" else "1"), exit_code=1)
 
 
+def test_clocks_that_agree_are_shown_and_need_no_confirmation(cluster):
+    lines = stele(cluster, "clocks")[0].splitlines()
+    assert lines
+    assert all(line.endswith(" UTC  ok") for line in lines)
+    assert shown(cluster, "clocks", "--confirm")["confirmed"] == [one.split()[0] for one in lines]
+
+
 def test_a_repair_tells_programs_what_became_of_it(cluster):
     """Its progress is beside, on standard error."""
     out, said = stele(cluster, "repair", "a1", "-o", "json")

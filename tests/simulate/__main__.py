@@ -23,6 +23,7 @@ from tests.simulate.tally import TOLD_WHOLE, Tally, duration
 _MIXED = (
     *("histories", "histories", "lifetimes", "sessions", "histories", "returns", "regions"),
     *("histories", "sessions", "lifetimes", "histories", "histories", "sessions", "layouts"),
+    "clocks",
 )
 #: How often a line of progress is written where it can't overwrite the last one.
 _LINE_EVERY_S = 10.0

@@ -20,6 +20,7 @@ import msgspec
 from scripts.mutants.forks import in_forks
 from tests.simulation.cluster import SimCluster
 from tests.simulation.histories import (
+    random_clocks,
     random_history,
     random_layouts,
     random_lifetimes,
@@ -52,6 +53,7 @@ class Kind(NamedTuple):
 
 
 KINDS = {
+    "clocks": Kind(random_clocks, met_in_history),
     "histories": Kind(random_history, met_in_history),
     "layouts": Kind(random_layouts, met_in_layouts),
     "lifetimes": Kind(random_lifetimes, met_in_lifetimes),

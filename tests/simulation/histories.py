@@ -21,6 +21,7 @@ from kvnode.topology.settings import (
 )
 from tests.simulation.changes import Changes, strays
 from tests.simulation.checker.workload import MIX, SHORT_LIVES, EachRegion, Sessions, Workload
+from tests.simulation.clocks import NOTICED_S, RETENTION_S, ClockFaults
 from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.conditions import conditions_of
 from tests.simulation.convergence import converge, delivered, ended, level, untrusted
@@ -41,6 +42,7 @@ LIFETIMES_S = 40.0
 REGIONS_S = 25.0
 LAYOUTS_S = 50.0
 RETURNS_S = 40.0
+CLOCKS_S = 45.0
 #: The number of clients without a token, next to those with one.
 _BESIDE_SESSIONS = 2
 _SLOW_LINK_S = (0.001, 0.08)
@@ -262,6 +264,35 @@ def random_layouts(seed, plan=None):
         await works_without_one(cluster)
 
     return simulate(scenario, seed, settings, order=order, conditions=conditions)
+
+
+def random_clocks(seed, plan=None):
+    """Run and judge the history of a seed in which clocks are wrong by seconds to years.
+
+    Documents expire and are purged meanwhile. In half of the histories owners change, in some of
+    those in two regions, and in half of all there are other faults too.
+    """
+    plan = plan or Plan()
+    chance = Random(f"{seed}/clocks")
+    settings, order = short_lived(chance), random_order(chance)
+    lifecycle = msgspec.structs.replace(settings.lifecycle, tombstone_retention_s=RETENTION_S)
+    settings = msgspec.structs.replace(settings, lifecycle=lifecycle)
+    changing, nemeses = chance.random() < 0.5, chance.randint(0, 1)
+    if changing:
+        settings = _with_spares(settings, chance)
+
+    async def scenario(cluster):
+        clocks, changes = ClockFaults(cluster, plan), Changes(cluster)
+        troubles = [Workload(cluster, SHORT_LIVES), clocks, *_nemeses(cluster, plan, nemeses)]
+        await _live(cluster, [*troubles, changes] if changing else troubles, CLOCKS_S)
+        clocks.judge()
+        await cluster.calm()
+        await asyncio.sleep(NOTICED_S)
+        await changes.end()
+        await level(cluster)
+        await works(cluster)
+
+    return simulate(scenario, seed, settings, order=order)
 
 
 def _with_spares(settings, chance):

@@ -269,7 +269,8 @@ class Nemesis(Trouble):
         name, seconds = self._any(), self._chance.uniform(-_JUMP_S, _JUMP_S)
         ahead_s = self._cluster.machines[name].clock.ahead_s
         seconds = min(max(seconds, -WALL_AHEAD_S - ahead_s), WALL_AHEAD_S - ahead_s)
-        if self._happens:
+        # A clock that ``tests.simulation.clocks`` has moved far away is left alone.
+        if self._happens and abs(seconds) <= _JUMP_S:
             self._cluster.note(f"the wall clock of {name} jumps {seconds:+.3f} s")
             self._cluster.machines[name].clock.jump(seconds)
 

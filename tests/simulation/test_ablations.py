@@ -3,11 +3,19 @@
 import pytest
 
 from tests.simulation import test_backup, test_crash_points, test_leveldb
-from tests.simulation.ablations import ABLATIONS, layouts, lifetimes, regions, requests, sessions
+from tests.simulation.ablations import (
+    ABLATIONS,
+    clocks,
+    layouts,
+    lifetimes,
+    regions,
+    requests,
+    sessions,
+)
 
 #: Those that register them, each when it is imported.
 REGISTERED = (
-    *(requests, lifetimes, sessions, regions, layouts),
+    *(requests, lifetimes, sessions, regions, layouts, clocks),
     *(test_backup, test_crash_points, test_leveldb),
 )
 # In an order that doesn't depend on who imports them.

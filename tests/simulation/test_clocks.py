@@ -10,7 +10,7 @@ from docservice.documents import DocumentDeleted
 from kvnode.admin.health import findings
 from kvnode.clocks.guard import SETTLE_MS
 from kvnode.clocks.skew import PROBE
-from kvnode.errors import ClockWrong, StoreError, Unavailable, WriteTimeout
+from kvnode.errors import ClockWrong, Refused, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record, Tombstone
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.services.membership.gossip import Gossip
@@ -20,7 +20,8 @@ from kvnode.topology.settings import HintSettings, RegionSettings
 from tests.simulation.clocks import HOUR_S, NOTICED_S, YEAR_S, jump
 from tests.simulation.cluster import DOCS, settings_of
 from tests.simulation.convergence import level, unready_reasons
-from tests.simulation.run import simulated
+from tests.simulation.histories import random_clocks
+from tests.simulation.run import each_seed, simulated
 from tests.simulation.test_lifecycle import RETENTION_S, ending, holders, purged
 
 BOTH_WAYS = pytest.mark.parametrize(
@@ -76,6 +77,12 @@ async def is_deleted(cluster, document_id):
         await cluster.read("a1", document_id, read=3)
 
 
+@each_seed(4)
+def test_wrong_clocks_break_no_promise(seed):
+    """All invariants hold by true time, and I30 to I32 (``tests.simulation.clocks``)."""
+    random_clocks(seed)
+
+
 # One clock is wrong -----------------------------------------------------------------------------
 
 
@@ -94,6 +101,7 @@ async def test_a_server_with_a_wrong_clock_steps_aside_until_it_is_corrected(
         partial(cluster.create, name, "rejected", ttl_s=60),
         partial(cluster.create, name, "rejected too", key="key"),
         partial(cluster.delete, name, expiring.document_id),
+        partial(cluster.read, name, expiring.document_id),
     ):
         with pytest.raises(ClockWrong, match=r"its clock is 1[78],\d\d\d s (ahead of|behind)"):
             await request()
@@ -106,6 +114,21 @@ async def test_a_server_with_a_wrong_clock_steps_aside_until_it_is_corrected(
     assert unready(cluster) == []
     await cluster.create(name, "accepted", ttl_s=60, write=3)
     await cluster.read(name, expiring.document_id)
+
+
+@simulated(brief())
+async def test_a_node_with_a_wrong_clock_serves_reads_that_need_no_clock(cluster):
+    kept, gone = [await cluster.create("a1", text, write=3) for text in ("kept", "gone")]
+    await cluster.delete("a1", gone.document_id, write=3)
+    jump(cluster, YEAR_S, "a2")
+    await asyncio.sleep(NOTICED_S)
+    await cluster.read("a2", kept.document_id)
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a2", gone.document_id)
+    # The native core would decide on expiry.
+    assert not cluster.nodes["a2"].serving.coordinator.may_answer(0)
+    with pytest.raises(Refused, match="correct it first"):
+        await cluster.nodes["a2"].serving.clocks.confirm()
 
 
 @pytest.mark.parametrize("kind", ["delete", "create", "expiring create"])

@@ -42,6 +42,13 @@ def says(views, *names, **changes):
         views[name] = answered(views[name].node, replace(status, **changes))
 
 
+def test_a_node_that_is_out_for_its_clock_is_not_told_to_wait_for_its_peers():
+    views = sound()
+    clock = found("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
+    says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
+    assert "its clock is corrected" in worded(views["a1"].trouble).do
+
+
 def silent(views, *names, code="unreachable"):
     for name in names:
         node = views[name].node

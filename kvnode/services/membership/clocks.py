@@ -86,8 +86,8 @@ class ClockWatch(NodePart):
         if before.trouble:
             raise Refused(f"{self._node}: {before.trouble}; correct it first")
         self._guard.confirm()
-        self._store_checkpoint()
-        await self._replica.durable()
+        if self._replica.store_clock_checkpoint():
+            await self._replica.durable()
         if before.jump_s:
             self._log.warning("clock.confirmed", jump_s=before.jump_s)
         return before

@@ -1,0 +1,122 @@
+"""For wrong clocks."""
+
+from functools import partial
+
+from kvnode.clocks.guard import ClockGuard
+from kvnode.clocks.jumps import Jump
+from kvnode.codec import DELETED, EXPIRING
+from kvnode.coordinator import coordinator, write
+from kvnode.coordinator.write import CarefulWrite, Write
+from kvnode.replica.lifecycle import Admission, Lifecycle
+from kvnode.replica.outbox import Outbox
+from kvnode.replica.replica import Replica
+from kvnode.replica.watermarks import Watermarks
+from kvnode.services.removal.sweep import Sweep
+from tests.simulation import test_clocks
+from tests.simulation.ablations import ablation, instead, played
+from tests.simulation.clocks import HOUR_S
+from tests.simulation.histories import random_clocks
+
+_HISTORIES = played(random_clocks, 0)
+_LEAP = partial(test_clocks.test_a_leap_of_all_clocks_removes_nothing, 0, restarts=True)
+_INSTANT = partial(test_clocks.test_a_write_in_the_instant_of_a_jump_back_is_not_lost, 0)
+_FUTURE_MARK = partial(test_clocks.test_purge_marks_in_the_future_are_repaired, 0, 60.0)
+_DEADLINE = partial(test_clocks.test_a_tombstone_outlasts_a_purge_mark_beyond_its_deadline, 0)
+_WATERMARKS = partial(test_clocks.test_watermarks_return_from_the_future, 0)
+_NEW_DISK = partial(
+    test_clocks.test_a_new_disk_learns_from_its_peers_that_the_time_is_unconfirmed, 0
+)
+_WRONG_START = partial(
+    test_clocks.test_a_node_that_starts_with_a_wrong_clock_is_never_ready, 0, 5 * HOUR_S, wiped=True
+)
+
+
+@instead(Jump, "advance", "I5: |I30: ", _HISTORIES)
+def jumps_confirmed_at_once(*_):
+    """The wall clock is believed, however it has moved."""
+
+
+@instead(write, "vetted", "I32: |I18: ", _HISTORIES)
+def writes_dated_by_a_suspect_clock(records, *_):
+    """A node coordinates writes although its clock has jumped back."""
+    return records
+
+
+@instead(coordinator, "timeless", "I31: ", _HISTORIES)
+def expiry_decided_by_a_wrong_clock(fetched, *_):
+    """A node that knows that its clock is wrong serves all reads."""
+    return fetched
+
+
+@instead(ClockGuard, "_classify", "'a2' in", _WRONG_START)
+def peers_not_compared(*_):
+    """No peer's clock ever counts as far from this one."""
+
+
+@instead(ClockGuard, "restore", "downtime", _LEAP)
+def jumps_confirmed_by_a_restart(*_):
+    """A node that starts believes its clock."""
+
+
+@instead(ClockGuard, "observe_probe", "'a3'", _NEW_DISK)
+def new_disks_not_told(self, peer, sent_ms, reply):
+    """A node without a checkpoint does not learn of a jump before its start."""
+    self.observe(peer, sent_ms, reply.wall_ms)
+
+
+@instead(Write, "_answer", "has nothing|I18: ", partial(_INSTANT, kind="expiring create"))
+def jumps_during_a_write_ignored(self, original, results):
+    """A write is acknowledged although it has just revealed a jump."""
+    self._is_vetted = True
+    original(self, results)
+
+
+@instead(
+    CarefulWrite,
+    "_is_disregarded",
+    "DID NOT RAISE",
+    partial(test_clocks.test_a_write_that_its_owners_disregard_is_not_acknowledged, 0),
+)
+def disregarded_writes_acknowledged(*_):
+    """Owners that quarantine a document, or ignore a tombstone, count toward W."""
+    return False
+
+
+@instead(Replica, "repair_purge_marks", "after .* s still", _FUTURE_MARK)
+def future_purge_marks_kept(_):
+    """A purge mark in the future stays there."""
+    return 0
+
+
+@instead(Sweep, "_firsts", r"\[\] == ", _DEADLINE)
+def tombstones_swept_before_their_deadline(self, partition, first_kept):
+    """Whatever is below the purge mark is removed."""
+    state = self._replica.lifecycle.purge_state(partition)
+    return {EXPIRING: first_kept, DELETED: 0 if state.untrusted else state.purged_up_to}
+
+
+@instead(Lifecycle, "admit", r"== \[\]", _DEADLINE)
+def tombstones_dropped_before_their_deadline(self, original, partition, lifetime, vouched):
+    """A new tombstone below the purge mark is acknowledged and not stored."""
+    is_below = lifetime.ends_at_ms // self.bucket_ms < self.purge_state(partition).purged_up_to
+    if lifetime.family is DELETED and is_below:
+        return Admission.OVER
+    return original(self, partition, lifetime, vouched=vouched)
+
+
+@instead(
+    Lifecycle,
+    "may_be_purged",
+    r"== \[\]",
+    partial(test_clocks.test_a_document_that_was_dated_ahead_stays_deleted, 0),
+)
+def future_documents_taken_for_new(self, partition, lifetime):
+    """A rebuilt node keeps a document that is dated after every purged deletion."""
+    return self.admit(partition, lifetime, vouched=False) is Admission.LATE
+
+
+@ablation("has nothing", _WATERMARKS)
+def future_watermarks_kept(patch):
+    """Regions go on believing that all writes of the next year have arrived."""
+    patch.setattr(Outbox, "rewind", lambda *_: None)
+    patch.setattr(Watermarks, "rewind", lambda *_: None)

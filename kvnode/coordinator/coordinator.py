@@ -273,11 +273,7 @@ class Coordinator:
         context, required, seen = self.context, options.quorum, options.seen
         partition = partition_of(document_id, self._partitions)
         is_sure, held = self._held_here(document_id)
-        if (
-            held is not None
-            and (required == 1 or held[0].tombstone is not None)
-            and (seen is None or seen.is_in(held[0]))
-        ):
+        if held is not None and required == 1 and (seen is None or seen.is_in(held[0])):
             return Fetched(held[0], 1, required, context.copies)
         targets = context.placement.read_plan(partition, sloppy=options.sloppy)
         read = Read(
@@ -299,7 +295,7 @@ class Coordinator:
         A later quorum of other readers would miss it otherwise. This is rule 4 of
         ``kvnode.coordinator.read`` for the owners before and after the change.
         """
-        if record is not None and record.tombstone is None:
+        if record is not None:
             options = WriteOptions(required, sloppy=False)
             stored_in(await self.write([(document_id, record)], options, deadline_s, shipped=True))
 

@@ -14,7 +14,6 @@ Rules
    vouches for it. The whole answer is "absent" only when a majority of the N owners, and at least R
    of them, say so, and all others have answered or had the time that an answer takes. One of them
    may be the only one that has an acknowledged document yet.
-5. A tombstone settles a read at once, because nothing that other replicas hold can undo it.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.5 and 4.6.
 """
@@ -88,13 +87,10 @@ class ReadTally:
         self.open_count = askable
         self.found = 0
         self.absent = 0
-        self.settled = False
         self.had_time = False
 
-    def find(self, *, tombstone: bool) -> None:
+    def find(self) -> None:
         """Count a replica or a fallback node that has a record."""
-        # By rule 1 a tombstone that arrives after LOST settles nothing.
-        self.settled = self.settled or (tombstone and self.verdict is not Verdict.LOST)
         self.open_count -= 1
         self.found += 1
 
@@ -112,7 +108,7 @@ class ReadTally:
         """REACHED, LOST or PENDING. REACHED with nothing found means "absent"."""
         answered = self.found + self.absent
         if self.found:
-            reached = self.settled or answered >= self.required
+            reached = answered >= self.required
         else:
             enough = self.absent >= self.absent_required
             reached = enough and (self.had_time or not self.open_count)

@@ -10,8 +10,8 @@ Rules
 3. The answers are merged. Replicas that answered with something older, or with nothing, get the
    merged record afterwards.
 4. With R > 1 the answer waits until R of the replicas that answered have the merged record on disk.
-   Otherwise a later quorum could miss what this read has shown. As a rule they have it already. A
-   tombstone is final, wherever it is, and needs no wait.
+   Otherwise a later quorum could miss what this read has shown. As a rule they have it already.
+   This holds for tombstones too, but any tombstone will do.
 5. A client that has seen the document before gets what it has seen, or more. While the merged
    record has less, the read goes on to every replica. It ends with less only when all owners have
    answered.
@@ -170,10 +170,11 @@ class Read:
     # Rule 4 -------------------------------------------------------------------------------------
 
     def _is_shown_enough(self, merged: Record) -> bool:
-        """Whether R of the replicas that answered have the merged record, or it has a tombstone."""
+        """Whether R of the replicas that answered have the merged record, or a tombstone."""
         held = [record for _, record in self._seen] + self._held_for_others
         self._holders = held.count(merged)
-        return self._holders >= self._tally.required or merged.tombstone is not None
+        deleted = sum(one is not None and one.tombstone is not None for one in held)
+        return max(self._holders, deleted) >= self._tally.required
 
     def _repair(self, merged: Record, deadline_s: float, *, awaited: int) -> None:
         """Send the merged record to the replicas that have answered with less."""
@@ -301,7 +302,7 @@ class Read:
             self._header = header_of(encoded) if encoded is not None else None
         else:
             self._merged = merge(self._merged, record)
-        self._tally.find(tombstone=record.tombstone is not None)
+        self._tally.find()
 
     def _watch(self) -> None:
         """Ask one more replica when the last one asked takes longer than it usually does."""

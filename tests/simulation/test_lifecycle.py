@@ -7,7 +7,7 @@ import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.codec import encode
-from kvnode.errors import StoreError
+from kvnode.errors import StoreError, Unavailable
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost
@@ -437,3 +437,22 @@ async def test_a_deletion_stores_no_id_that_nobody_can_have(cluster):
     await cluster.delete("a2", early.document_id, write=2)
     with pytest.raises(DocumentDeleted):
         await cluster.read("a3", early.document_id, read=2)
+
+
+@simulated()
+async def test_a_quorum_read_reports_a_deletion_only_once_a_quorum_has_it(cluster):
+    """Otherwise a later quorum without the one replica that has it would find the document."""
+    document_id = (await cluster.create("a1", "deleted on one replica", write=3)).document_id
+    await cluster.lose("a2", "a3")
+    await cluster.delete("a1", document_id)
+    with pytest.raises(Unavailable):
+        await cluster.read("a1", document_id, read=2, sloppy=False)
+    # The read alone must bring the tombstone to a second replica.
+    cluster.nodes["a1"].serving.background.handoff._is_ready = lambda _: False
+    await cluster.restart("a2")
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a1", document_id, read=2, sloppy=False)
+    await cluster.lose("a1")
+    await cluster.restart("a3")
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a3", document_id, read=2, sloppy=False)

@@ -387,7 +387,6 @@ async def test_a_read_shows_what_a_quorum_has(region, random):
         unrepaired = region.owners(Fate.READS) - region.having(merged)
         assert len(able - unrepaired) < (quorum if known else max(quorum, 2))
         gone = region.owners(Fate.GONE, Fate.DOWN)
-        assert gone or unrepaired or DELETED not in known, "a deletion settles it"
         late = region.owners(Fate.HANGS, Fate.MUTE, Fate.READS)
         assert late if isinstance(failed, ReadTimeout) else gone
     else:
@@ -396,7 +395,7 @@ async def test_a_read_shows_what_a_quorum_has(region, random):
         if found.record is None:
             assert len(able) >= max(quorum, 2)
             assert not known, "one owner that has it is enough"
-        elif found.record.tombstone is None:
+        else:
             assert found.answered >= quorum
             assert len(region.having(found.record)) >= quorum
 
@@ -410,7 +409,10 @@ async def test_a_read_shows_what_a_quorum_has(region, random):
     assert failed is not None or 1 <= found.answered <= len(able & asked)
     shown = [record for owner in able & asked if (record := held[owner]) is not None]
     if shown:
-        assert region.having(reduce(merge, shown)) >= region.owners(Fate.ANSWERS) & asked
+        # A replica that responds during a write-back may know more. Anti-entropy spreads that.
+        wrote_back = failed is None and quorum > 1 and found.record is not None
+        spread = found.record if wrote_back else reduce(merge, shown)
+        assert region.having(spread) >= region.owners(Fate.ANSWERS) & asked
 
 
 @heres
@@ -717,17 +719,17 @@ async def test_a_request_asks_and_hurries_as_many_as_it_needs(here, quorum):
 
 @virtually
 async def test_what_goes_as_usual_takes_the_short_way(monkeypatch):
-    """This node answers alone if one replica is enough, and for a deletion at any level."""
+    """This node answers alone if one replica is enough."""
     monkeypatch.setattr(coordinator, "Read", None)
     monkeypatch.setattr(write, "CarefulWrite", None)
     region = Region(A1)
     for quorum in (1, 2, 3):
         region.begin()
         await region.create(quorum, sloppy=True)
-        for held, level in ((LIVE, 1), (DELETED, 1), (DELETED, quorum)):
+        for held in (LIVE, DELETED):
             await region.hold(held, None, None)
-            found, _, _ = await region.read(level, sloppy=True)
-            assert found == Fetched(held, 1, level, 3)
+            found, _, _ = await region.read(1, sloppy=True)
+            assert found == Fetched(held, 1, 1, 3)
     region.placement.all_own_all = lambda _: True
     keys = [(bytes([number] * 16), LIVE) for number in range(3)]
     for options in (WriteOptions(1, True, keyed=True), WriteOptions(2, True)):
@@ -818,14 +820,14 @@ async def test_a_stale_replica_is_repaired_once():
 @pytest.mark.parametrize("quorum", [1, 2])
 @virtually
 async def test_what_a_quorum_read_shows_is_stored_for_readers_to_come(quorum, held):
-    """While a partition moves. A deletion is final, wherever it is."""
+    """While a partition moves."""
     region = Region(A4)
     moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: Move(OWNERS, ())})
     region.placement.adopt(moving, dict.fromkeys(NODES, "z"))
     await region.hold(held, held, held)
     await region.read(quorum, sloppy=True)
     stored = {node for node, op in region.wire.sent if op is Op.MERGE}
-    assert stored == ({*OWNERS} if held is LIVE and quorum > 1 else set())
+    assert stored == ({*OWNERS} if held and quorum > 1 else set())
 
 
 @heres

@@ -26,7 +26,7 @@ NODES = [NodeId(f"n{i}") for i in range(4)]
 write_replies = st.lists(
     st.tuples(st.sampled_from(NODES), st.sampled_from(["copy", "hint", "lost"])), max_size=7
 )
-read_replies = st.lists(st.sampled_from(["live", "tombstone", "absent", "unknown"]), max_size=6)
+read_replies = st.lists(st.sampled_from(["found", "absent", "unknown"]), max_size=6)
 
 
 def write_verdict(required, asked, replies):
@@ -40,12 +40,12 @@ def write_verdict(required, asked, replies):
 
 
 def read_verdict(required, copies, askable, replies, had_time):
-    """Rules 4 and 5, by recounting."""
-    found = [reply for reply in replies if reply in ("live", "tombstone")]
+    """Rule 4, by recounting."""
+    found = [reply for reply in replies if reply == "found"]
     absent = replies.count("absent")
     answered = len(found) + absent
     still_open = askable - len(replies)
-    if "tombstone" in found or (found and answered >= required):
+    if found and answered >= required:
         return Verdict.REACHED
     if not found and absent >= required and absent > copies / 2 and (had_time or not still_open):
         return Verdict.REACHED
@@ -85,7 +85,7 @@ def test_a_write_is_judged_as_by_recounting(required, replies):
 
 
 @given(st.integers(1, 3), st.integers(1, 5), read_replies, st.integers(0, 7))
-@example(2, 3, ["unknown", "unknown", "tombstone"], 7)
+@example(2, 3, ["unknown", "unknown", "found"], 7)
 def test_a_read_is_judged_as_by_recounting(required, copies, replies, patience):
     askable = max(len(replies), required)
     tally = ReadTally(required, copies, askable)
@@ -93,8 +93,8 @@ def test_a_read_is_judged_as_by_recounting(required, copies, replies, patience):
     assert tally.verdict is references[0]
     for count, reply in enumerate(replies, start=1):
         had_time = tally.had_time = count >= patience
-        if reply in ("live", "tombstone"):
-            tally.find(tombstone=reply == "tombstone")
+        if reply == "found":
+            tally.find()
         elif reply == "absent":
             tally.miss()
         else:

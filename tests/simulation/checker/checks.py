@@ -9,6 +9,7 @@ Rules
 I1   An acknowledged create is never absent for a read with w + r > N, and never deleted by itself.
 I2   A majority of the owners, and R of them, are absent for a 404; none of those had it on disk.
 I3   An acknowledged delete is never undone for a strict read with w + r > N.
+I33  A deletion that a strict read with R has reported is not undone for one with R + r > N.
 I8   All reads of an id give the same bytes.
 I4   A document that has begun to be purged is never read again, anywhere.
 I9   Of a key's bodies at most one is ever acknowledged, in the strong mode (W > N / 2).
@@ -113,6 +114,7 @@ def _document(operations, origins, evidence):
     found = [op for op in operations if isinstance(op.answer, Found)]
     yield from _absences(creates, deletes, operations, evidence)
     yield from _deletes(deletes, creates, found, evidence)
+    yield from _reported_deletions(operations, found, evidence)
     yield from _bodies(creates, found, evidence)
     for op in found:
         assert isinstance(op.answer, Found)
@@ -210,6 +212,23 @@ def _deletes(deletes, creates, found, evidence):
             left = _left(delete, evidence, op)
             if _after(op, delete) and left + op.counted > copies:
                 yield "I10", f"created again: {op}, after {delete}"
+
+
+def _reported_deletions(operations, found, evidence):
+    for gone in operations:
+        if gone.kind is not Kind.READ or not isinstance(gone.answer, DocumentDeleted):
+            continue
+        # A session or a clock may report it without any replica.
+        is_of_replicas = gone.session is None and gone.document_id not in evidence.expires_ms
+        if gone.options.sloppy or gone.options.each_region or not is_of_replicas:
+            continue
+        purged_s = evidence.purged_s.get(gone.document_id, inf)
+        left = gone.options.quorum - evidence.atlas.destroyed_since(gone.document_id, 0)
+        for op in _that_meet(found, gone, evidence):
+            overlaps = left + op.heard(op.answer.fetched.answered) > evidence.bounds.copies
+            is_same_life = not created_after(op.answer.create, purged_s, evidence.bounds)
+            if overlaps and is_same_life and not op.options.sloppy and _after(op, gone):
+                yield "I33", f"back again: {op}, after {gone}"
 
 
 def _bodies(creates, found, evidence):

@@ -441,16 +441,16 @@ class DocumentService:
     async def _is_made_up(self, document_id: DocumentId, now_ms: int, deadline_s: float) -> bool:
         """Return whether an id names a time that has not come, and all owners say that it is free.
 
-        Once such an id was stored, every create would look for its own on the disk
-        (``kvnode.replica.presence``). Only a node with a wrong clock makes any.
+        A stored id from the future slows down creates after each restart, until all ids have been
+        scanned (``kvnode.replica.presence``). Only wrong clocks mint any. Raises the store's error
+        if no replica has the document and some owner can't be asked.
         """
         if minted_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
-        everybody = ReadOptions(self.copies, sloppy=False)
-        try:
-            return (await self._store.read(document_id, everybody, deadline_s)).record is None
-        except StoreError:
-            return False
+        for options in (ReadOptions(1, sloppy=True), ReadOptions(self.copies, sloppy=False)):
+            if (await self._store.read(document_id, options, deadline_s)).record is not None:
+                return False
+        return True
 
     async def _require(
         self,

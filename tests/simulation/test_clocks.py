@@ -379,9 +379,16 @@ async def test_watermarks_return_from_the_future(cluster):
 
 @simulated(brief())
 async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
-    future = uuid7((1 << 48) - 1, bytes(10))
+    await settled(cluster)
+    jump(cluster, YEAR_S)
+    await asyncio.sleep(NOTICED_S)
+    future = (await cluster.create("a1", "from the future", write=3)).document_id
+    jump(cluster, -YEAR_S)
+    await asyncio.sleep(NOTICED_S)
     await cluster.lose("a3")
     await cluster.delete("a1", future, write=2)
+    with pytest.raises(Unavailable):
+        await cluster.delete("a1", uuid7((1 << 48) - 1, bytes(10)))
     cluster.kill("a1")
     await cluster.restart("a1", "a3")
     await asyncio.sleep(NOTICED_S)

@@ -133,6 +133,8 @@ class Kind(NamedTuple):
     setup: Setup = Setup.ONE_REGION
     #: The load balancer that requests go through; empty if they go directly to the nodes.
     balancer: str = ""
+    #: For each node; 0 for the default. With 1, a node wakes up for every request.
+    connections: int = 0
 
     @property
     def is_create(self) -> bool:
@@ -140,6 +142,7 @@ class Kind(NamedTuple):
 
 
 _read = partial(Kind, baseline="read")
+_unbatched_read = partial(Kind, requests=_reads, baseline="read-few", connections=1)
 _create = partial(Kind, baseline="create")
 
 KINDS: Final = (
@@ -149,6 +152,9 @@ KINDS: Final = (
     _read("read-proxy", "read, headers of a proxy", partial(_reads, headers=_proxy_headers)),
     _read("read-envoy", "read through Envoy", _reads, balancer=ENVOY),
     _read("read-haproxy", "read through HAProxy", _reads, balancer=HAPROXY),
+    Kind("read-few", "plain read, 3 connections", _reads, connections=1),
+    _unbatched_read("read-few-envoy", "read through Envoy, 3 connections", balancer=ENVOY),
+    _unbatched_read("read-few-haproxy", "read through HAProxy, 3 connections", balancer=HAPROXY),
     _read("read-key", "read by key", _reads_by_key),
     _read("read-trace", "read, new traceparent", partial(_reads, headers=_unsampled_trace)),
     _read("read-cors", "read, CORS", _reads_with(f"Origin: {ORIGIN}"), setup=Setup.CORS),

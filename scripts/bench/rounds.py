@@ -70,7 +70,7 @@ class Lane:
         if self._load is None or time.monotonic() > self._last_used_s + _IDLE_S_MAX:
             await self.disconnect()
             work = self._work
-            each = CONNECTIONS if work.documents == 1 else _BULK_CONNECTIONS
+            each = work.connections or (CONNECTIONS if work.documents == 1 else _BULK_CONNECTIONS)
             self._load = await self._links.enter_async_context(connected(work.endpoints, each))
             await self._servers.burst(self._load, islice(work.requests, each * len(work.endpoints)))
         return self._load

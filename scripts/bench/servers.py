@@ -87,6 +87,8 @@ class Work(NamedTuple):
     documents: int = 1
     #: The load balancer that listens at the endpoints, if any.
     balancer: Servers | None = None
+    #: To each endpoint; 0 for the default.
+    connections: int = 0
 
 
 class Side(NamedTuple):

@@ -64,9 +64,14 @@ class _Target(NamedTuple):
         # Each kind has its own seed, or it would read what another has just brought into a cache.
         requests = kind.requests(self.material, Random(kind.name))
         if not kind.balancer:
-            return Work(self.endpoints, requests)
+            return Work(self.endpoints, requests, connections=kind.connections)
         servers, endpoint = self.balancers[kind.balancer]
-        return Work([endpoint] * len(self.endpoints), requests, balancer=servers)
+        return Work(
+            [endpoint] * len(self.endpoints),
+            requests,
+            balancer=servers,
+            connections=kind.connections,
+        )
 
 
 #: By setup, and then by version.

@@ -54,6 +54,7 @@ HEADER_NAMES: Final = (
 )
 
 _JSON: Final = "application/json"
+_ACCEPTS_USUAL: Final = ("*/*", _JSON)
 #: Media ranges that include JSON. A larger number means a more specific range.
 _JSON_RANGES: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
 
@@ -173,7 +174,7 @@ def _single(headers: Headers, name: str) -> str:
 def require_json_accepted(headers: Headers) -> None:
     """Reject a request whose Accept excludes JSON."""
     value = headers.get(ACCEPT)
-    if value is None:
+    if value is None or value in _ACCEPTS_USUAL:
         return
     accepts = _accepts_json if len(value) <= _ACCEPT_CACHED_MAX else _accepts_json.__wrapped__
     if not accepts(value):

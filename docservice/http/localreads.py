@@ -19,7 +19,7 @@ from collections.abc import Callable
 
 from docservice.consistency import Quorums
 from docservice.http.conditions import CONDITIONS
-from docservice.http.headers import SESSION, require_json_accepted, take_key, timeout_ms
+from docservice.http.headers import SESSION, TIMEOUT_MS, require_json_accepted, take_key, timeout_ms
 from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, ReplyWriter
 from docservice.http.server.messages import Request, RequestRefused
 from docservice.http.traces import RequestTraces
@@ -80,7 +80,8 @@ class LocalReads:
                 if not CONDITIONS.isdisjoint(headers):
                     return None
                 require_json_accepted(headers)
-                timeout_ms(headers, 1)
+                if TIMEOUT_MS in headers:
+                    timeout_ms(headers, 1)
                 session = headers.get(SESSION)
         except (RequestRefused, StoreError):
             return None

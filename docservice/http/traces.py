@@ -5,7 +5,7 @@ Rules
 1. If a request has a traceparent, that says whether the client records the trace, and this server
    does the same. Of the other requests a small share is traced (``[trace] sample_ratio``). In both
    cases the number per second is bounded, so that tracing can't be used to slow a node down.
-2. A request that is not traced costs only a search in its headers and a count: 0.4 us.
+2. A request that is not traced costs only a search in its headers and a count.
 3. A traced request is answered as a part of its span (``kvnode.tracing.CURRENT``). A problem and
    lines in the log name its trace.
 4. If a request that was not traced took long or failed with 5xx, one span is recorded afterwards.

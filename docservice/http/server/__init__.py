@@ -5,6 +5,6 @@
     connection.py   one connection                  flow.py   its flow control
     parser.py       bytes to requests               body.py   a body that is still arriving
 
-The rule: nothing here imports from the rest of ``docservice``, and no response depends on an
-earlier request. A request is parsed once, and nothing of it is kept after its response.
+The rule: nothing here imports from the rest of ``docservice``. A request is parsed once, and no
+part of it is reused for another request.
 """

@@ -6,9 +6,9 @@ closes its side early, and it quotes what it could not parse.
 Rules
 -----
 1. Requests are answered in order, one at a time, as soon as they are there. They take no tasks
-   (``kvnode.work``). At most PIPELINED_MAX parsed requests wait. If there are more,
-   the socket is not read. Waiting requests, unread bodies and unread answers count towards the
-   memory that all clients share (``kvnode.capacity.capacity``).
+   (``kvnode.work``). At most PIPELINED_MAX parsed requests wait. If there are more, the socket is
+   not read. Waiting requests, unread bodies and unread answers count towards the memory that all
+   clients share (``kvnode.capacity.capacity``).
 2. A request has no timer of its own. Each step records the time on the listener's coarse clock, and
    the listener regularly compares that time with the deadline (``check``).
 3. A request that can't be parsed or arrives too slowly is answered when its turn comes, and then

@@ -174,7 +174,7 @@ _BACK = test_partings.test_a_lost_region_that_is_back_is_rebuilt_and_owed_everyt
 _WHATEVER = test_partings.test_whatever_befalls_a_region_that_is_given_up_nothing_comes_to_life
 
 
-@ablation("I22.*know nothing", partial(_CALM, 1))
+@ablation("I22.*know nothing", partial(_CALM, 0))
 def purged_before_all_know(patch):
     """A purge goes on without a region that was given up, though some nodes don't know that yet."""
     patch.setattr(RegionLinks, "_tell", lambda self, only=None: None)

@@ -236,7 +236,7 @@ def same_as_you_sent_taken_for_all_that_is_known(patch):
     original = Read._take
 
     def take(self, target, record, encoded):
-        original(self, target, self._joined if record is self._first else record, encoded)
+        original(self, target, self._merged if record is self._first else record, encoded)
 
     patch.setattr(Read, "_take", take)
 

@@ -55,7 +55,8 @@ class DocumentApplication:
         tracer: Tracer,
         metrics: HttpMetrics,
     ) -> None:
-        self._service, self._anonymous = service, service.anonymous
+        self._service = service
+        self._anonymous: Admission = service.anonymous
         self._replies = replies
         self._proxies = Proxies(http.trusted_proxies)
         self._api = DocumentApi(service, replies, http, tracer.clock)
@@ -73,17 +74,17 @@ class DocumentApplication:
         if route is UNMATCHED and not path.startswith("/"):
             path = _path_of_absolute_form(path)
             route = route_of(path)
-        caller: Admission = None
-        if route in _OF_DOCUMENTS and (
-            request.method != "OPTIONS" or not self._is_preflight(request)
-        ):
-            caller = self._anonymous or self._admit(exchange, route)
+        method, caller = request.method, self._anonymous
+        if route not in _OF_DOCUMENTS or (method == "OPTIONS" and self._is_preflight(request)):
+            caller = None
+        elif caller is None:
+            caller = self._admit(exchange, route)
         if (TRACEPARENT in request.headers or self._tracer.is_next()) and (
             span := self._traces.begin(request.headers)
         ):
             serve = partial(self._api.respond, exchange, route, path, query, caller)
             return self._traces.trace(span, request, serve)
-        if end and request.method == "GET" and self._local and isinstance(caller, Caller):
+        if method == "GET" and end and self._local is not None and isinstance(caller, Caller):
             response = self._local.respond(request, caller, route, path, query, end)
             if response is not None:
                 return response

@@ -67,7 +67,8 @@ class LocalReads:
         Args:
             end: The header lines that the server adds, and the empty line.
         """
-        started_s, headers, options = self._now_s(), request.headers, self._default
+        started_s = self._now_s()
+        headers, options = request.headers, self._default
         name: str | bytes = path
         session = None
         try:

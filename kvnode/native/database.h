@@ -8,6 +8,8 @@
 #include <leveldb/filter_policy.h>
 #include <leveldb/write_batch.h>
 
+#include <array>
+#include <atomic>
 #include <cstdint>
 #include <memory>
 #include <mutex>
@@ -24,7 +26,7 @@ class Database : public std::enable_shared_from_this<Database> {
  public:
   ~Database() { env.Closing(); }
 
-  // Reads the record under a key. Those that were read lately are in memory, because LevelDB looks
+  // Reads the record under a key. Those that are read repeatedly are cached, because LevelDB looks
   // for a key in its buffers and in a table of each level, which takes as long as all else that the
   // core does for a read.
   leveldb::Status GetRecord(const std::string& key, std::string* record);
@@ -45,6 +47,12 @@ class Database : public std::enable_shared_from_this<Database> {
   std::unique_ptr<leveldb::DB> leveldb;
 
  private:
+  // Returns whether a key was probably read recently, and notes that it was now.
+  bool IsRepeated(const std::string& key);
+
+  // Fingerprints of recent keys. A record that is read once bypasses the cache, where it would only
+  // cost time and evict others.
+  std::array<std::atomic<uint16_t>, 8192> fingerprints_{};
   const std::unique_ptr<leveldb::Cache> recent_{leveldb::NewLRUCache(4 << 20)};
   // Held to add and remove records there, and to count writes. What was read while one was under
   // way may be old, and is not kept.

@@ -84,7 +84,8 @@ async def test_reads_that_need_other_replicas_go_to_the_coordinator(served):
 
 async def test_a_deleted_document_is_gone_whatever_was_read_before(served):
     path = await create(served)
-    assert await is_read_natively(served, path)
+    for _ in range(3):
+        assert await is_read_natively(served, path)
     assert (await served.call("DELETE", path)).status == 204
     assert not await is_read_natively(served, path, 410)
 

@@ -173,7 +173,8 @@ def test_deleted_and_corrupt_records_are_left_to_python(database, record, at):
     create = Create(b"text", 1, NEVER_MS, sha256(b"text").digest())
     intact = encode(document_id, Record(create))
     write(database, {record_key(document_id): intact})
-    assert read_live(database, document_id)[1] == create
+    # The second read caches the record, and the third finds it there.
+    assert [read_live(database, document_id)[1] for _ in range(3)] == [create] * 3
     corrupt = bytearray(intact)
     corrupt[at % len(intact)] ^= 1 + at % 255
     deleted = encode(document_id, Record(create, Tombstone(2, 3)))

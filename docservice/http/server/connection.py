@@ -123,7 +123,7 @@ class Connection(Flow):
             parsed = self._parse_head(data, 0)
             if parsed is not None and not parsed[1] and not parsed[2]:
                 # Nearly all input is one complete request on an idle connection. It needs no queue.
-                self._start(parsed[0])
+                self._start(parsed[0], False)
                 return
         self._enqueue(data, parsed)
 
@@ -241,7 +241,7 @@ class Connection(Flow):
             return
         shared = self._shared
         if self._messages:
-            self._start(self._messages.popleft(), is_queued=True)
+            self._start(self._messages.popleft(), True)
         elif self._queue_is_full:
             # The parser has kept the input that came after PIPELINED_MAX requests.
             self.release_queue()
@@ -254,18 +254,23 @@ class Connection(Flow):
         elif self._closing or shared.draining:
             self._end()
 
-    def _start(self, request: Request, *, is_queued: bool = False) -> None:
+    def _start(self, request: Request, is_queued: bool) -> None:
         """Pass a request to the application."""
-        shared, self.request = self._shared, request
+        self.request = request
+        shared = self._shared
+        outcome: bytes | Coroutine[Any, Any, Response | None]
         if shared.sends_away:
             shared.send_away(self.address())
-        if shared.in_flight >= shared.requests_max:
-            outcome: bytes | Coroutine[Any, Any, Response | None] = self._reject_as_excess(request)
+            end = b""
+        elif is_queued or request.should_close or request.version != "1.1":
+            end = b""
         else:
-            # A response in bytes is possible only if the connection simply stays idle afterwards.
-            is_last = request.should_close or shared.sends_away
-            is_special = is_queued or is_last or request.version != "1.1"
-            outcome = shared.respond(self, b"" if is_special else shared.end_keep_alive)
+            # The connection simply stays idle afterwards, so the response may come as bytes.
+            end = shared.end_keep_alive
+        if shared.in_flight < shared.requests_max:
+            outcome = shared.app.respond(self, end)
+        else:
+            outcome = self._reject_as_excess(request)
         if isinstance(outcome, bytes):
             assert self.transport is not None, "the request has just arrived"
             self.transport.write(outcome)

@@ -124,7 +124,7 @@ class Listener:
     def __init__(
         self, app: Application[Any], http: HttpSettings, capacity: Capacity, clock: Clock, log: Log
     ) -> None:
-        self.app, self.respond = app, app.respond
+        self.app = app
         self.grammar = Grammar(app.header_names)
         self.http, self.requests_max = http, http.requests_max
         self.clock, self.monotonic_s = clock, clock.monotonic_s

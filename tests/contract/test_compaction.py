@@ -56,6 +56,8 @@ def documents(clock, ttl_ms):
 def test_the_space_of_expired_documents_is_given_back(tmp_path):
     """Half of the documents expire, and with them goes half of the directory."""
     bench, clock = LevelDBBench(tmp_path), StoppedWallClock()
+    # Time really passes. A jump of the wall clock alone would delay the removal.
+    clock.elapsed_s = lambda: clock.now_ms / 1000
     lifecycle = LifecycleSettings(purge_bucket_s=BUCKET_S, clock_skew_max_s=0.0)
     replica = new_replica(bench.engine, clock, partitions=PARTITIONS, lifecycle=lifecycle)
     for ttl_ms in (0, 1000):

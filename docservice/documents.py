@@ -22,7 +22,7 @@ Rules
 8. Every acknowledged create and delete is an event (``docservice.events``), except a replay.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from typing import Any, Final
@@ -41,6 +41,7 @@ from kvnode.ports import Clock, Entropy
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Status, Tombstone, region_tag
 from kvnode.store import (
     DocumentStore,
+    Done,
     EncodedRecords,
     Fetched,
     OwnDisk,
@@ -223,9 +224,10 @@ class DocumentService:
         options: WriteOptions,
         deadline_s: float,
         session: Session,
-        origin: Origin = dict,
-    ) -> Awaitable[Created | StoreError]:
-        """Create a document. The store may batch it with those of other clients.
+        origin: Origin,
+        done: Done[Created | StoreError],
+    ) -> None:
+        """Create a document, and pass the result to ``done``. The store may batch it with others.
 
         ContentTooLarge, KeyReused and KeyDeleted mean that nothing was written, and WriteTimeout
         that the outcome is unknown. The store's other errors are results too.
@@ -236,7 +238,7 @@ class DocumentService:
         if new.key is not None:
             options = _keyed(options)
         creation = new, session, origin
-        return self._store.batch(self._create_batch, creation, new.key, options, deadline_s)
+        self._store.batch(self._create_batch, creation, new.key, options, deadline_s, done)
 
     async def create_all(
         self,

@@ -6,7 +6,7 @@ thread of its own, so any test may use it, blocking or not, and many can run sid
 
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Hashable, Iterator, Sequence
+from collections.abc import AsyncIterator, Hashable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final, TypeVar
 
@@ -26,6 +26,7 @@ from kvnode.log import Log
 from kvnode.record import Record, merge
 from kvnode.replica.access import AccessBook
 from kvnode.store import (
+    Done,
     Fetched,
     ReadOptions,
     Result,
@@ -34,7 +35,7 @@ from kvnode.store import (
     WriteBatch,
     WriteOptions,
     first_create,
-    write_alone,
+    write_now,
 )
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.settings import ClusterSettings
@@ -94,10 +95,11 @@ class MemoryStore:
         name: Hashable,
         options: WriteOptions,
         deadline_s: float,
-    ) -> Awaitable[R]:
+        done: Done[R],
+    ) -> None:
         """Write at once, because a batch saves nothing in memory."""
         del name
-        return write_alone(write, item, options, deadline_s)
+        write_now(write, [item], options, deadline_s, [done])
 
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float

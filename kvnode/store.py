@@ -17,6 +17,7 @@ import msgspec
 from kvnode.codec import decode_verified, encode
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
 from kvnode.record import Create, Record, SeenCreate, Status
+from kvnode.work import start
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -134,13 +135,30 @@ Result = Stored | StoreError
 ReadDocument = Callable[[bytes, ReadOptions, float], Awaitable[Fetched]]
 #: Writes items with the same options and deadline, and returns the result of each.
 WriteBatch = Callable[[list[T], WriteOptions, float], Awaitable[Sequence[R]]]
+#: Gets the result of one item, or the exception that its batch has raised. It must not raise.
+Done = Callable[[R | Exception], None]
 
 
-async def write_alone(
-    write: WriteBatch[T, R], item: T, options: WriteOptions, deadline_s: float
-) -> R:
-    """Write one item at once, as a batch of its own."""
-    return (await write([item], options, deadline_s))[0]
+def write_now(
+    write: WriteBatch[T, R],
+    items: list[T],
+    options: WriteOptions,
+    deadline_s: float,
+    callbacks: Sequence[Done[R]],
+) -> None:
+    """Start to write a batch, and pass each result to the callback of its item."""
+
+    async def run() -> None:
+        try:
+            results = await write(items, options, deadline_s)
+        except Exception as error:  # noqa: BLE001 (every callback gets it)
+            for done in callbacks:
+                done(error)
+        else:
+            for done, result in zip(callbacks, results, strict=True):
+                done(result)
+
+    start(run(), lambda _: None)
 
 
 def stored_in(results: Sequence[Result]) -> Stored:
@@ -230,10 +248,12 @@ class DocumentStore(Protocol):
         name: Hashable,
         options: WriteOptions,
         deadline_s: float,
-    ) -> Awaitable[R]:
+        done: Done[R],
+    ) -> None:
         """Have ``write`` called for an item, together with concurrent items if that saves work.
 
-        The caller then builds all their records at once, and passes them to one ``create``.
+        The caller then builds all their records at once, and passes them to one ``create``. The
+        result goes to ``done``, because a future for each item would slow down every create.
 
         Args:
             name: The item's key, if it has one. No batch has the same name twice.

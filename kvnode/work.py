@@ -64,6 +64,17 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -
     return None
 
 
+async def called_back(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
+    """Call ``begin`` with a callback, and return what that gets. An exception is raised."""
+    future: asyncio.Future[T | Exception] = asyncio.get_running_loop().create_future()
+    # The waiting caller may have been cancelled.
+    begin(lambda result: None if future.done() else future.set_result(result))
+    result = await future
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
 async def all_of(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
     """Run coroutines concurrently, and return their results in order.
 

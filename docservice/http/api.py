@@ -13,16 +13,20 @@ Rules
    then on, the request sees only the documents of the token's tenant.
 """
 
+from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final
 
+import msgspec
+
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
-from docservice.documents import DocumentService
+from docservice.documents import Created, DocumentService
 from docservice.http.bodies import BULK_BYTES_MAX, CREATE_BYTES_MAX, BodyReader
 from docservice.http.bulk import BulkRequest, BulkRunner, cost_of_bulk, require_document_id
 from docservice.http.conditions import CONDITIONS, condition_of_delete, is_not_modified
 from docservice.http.headers import (
+    ACCEPT,
     IDEMPOTENCY_KEY,
     PREFER,
     SESSION,
@@ -43,10 +47,11 @@ from docservice.http.replies import BULK, DOCUMENTS, Reply, ReplyWriter
 from docservice.http.server.messages import ClientGone, Exchange, Headers, Request, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
-from kvnode.errors import StoreError
 from kvnode.ports import Clock
+from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
+from kvnode.work import called_back
 
 _ID_AT: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
@@ -56,6 +61,20 @@ _QUERIES_MAX: Final = 256
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
 Admission = Caller | Exception | None
+#: Gets the response, or None if the client has disconnected.
+_OnReply = Callable[[Reply | None], None]
+
+
+class _CreateCall(msgspec.Struct):
+    """A create whose head has been checked."""
+
+    request: Request
+    caller: Caller
+    session: Session
+    key: str | None
+    options: WriteOptions
+    within_ms: int
+    done: _OnReply
 
 
 class DocumentApi:
@@ -80,13 +99,13 @@ class DocumentApi:
         """Serve any request. Returns None if the client has disconnected."""
         request, replies = exchange.request, self.replies
         method, headers, session, cors = request.method, request.headers, None, replies.cors
+        if route is DOCUMENTS and method == "POST" and isinstance(caller, Caller):
+            return await called_back(partial(self.create, exchange, caller, query))
         try:
             if isinstance(caller, Caller):
                 sessions = self._service.sessions
                 session = session_of(headers, sessions) if SESSION in headers else Session()
-                if route is DOCUMENTS and method == "POST":
-                    reply = await self._create(exchange, caller, session, query)
-                elif route is BULK:
+                if route is BULK:
                     reply = await self._bulk(exchange, caller, session, query)
                 else:
                     reply = await self._document(request, caller.documents, session, path, query)
@@ -100,10 +119,14 @@ class DocumentApi:
             return None
         except Exception as error:  # noqa: BLE001 (see rule 2)
             reply = replies.refused(error, headers, session)
-        reply.route = route
+        return self._complete(reply, route, request, caller)
+
+    def _complete(self, reply: Reply, route: str, request: Request, caller: Admission) -> Reply:
+        """Label a response, add its CORS headers, and charge its body to the caller."""
+        reply.route, cors = route, self.replies.cors
         if cors is not None and not reply.code:
-            reply.head += cors.lines(headers).encode()
-        if isinstance(caller, Caller) and caller.account is not None and method != "HEAD":
+            reply.head += cors.lines(request.headers).encode()
+        if isinstance(caller, Caller) and caller.account is not None and request.method != "HEAD":
             caller.account.charge(len(reply.body))
         return reply
 
@@ -157,41 +180,67 @@ class DocumentApi:
         )
         return self.replies.deleted(stored, session, request_id)
 
-    async def _create(
-        self, exchange: Exchange, caller: Caller, session: Session, query: str
-    ) -> Reply:
-        request, replies = exchange.request, self.replies
-        headers, body = request.headers, request.body
-        require_json_body(headers)
-        require_json_accepted(headers)
-        key = idempotency_key(headers) if IDEMPOTENCY_KEY in headers else None
-        options = self.quorums(query).write
-        within_ms = self._timeout_ms_max
-        if TIMEOUT_MS in headers:
-            within_ms = timeout_ms(headers, within_ms)
-        if not isinstance(body, bytes) or len(body) > CREATE_BYTES_MAX:
-            body = await exchange.read_body(CREATE_BYTES_MAX)
+    def create(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
+        """Serve a create. Its steps are callbacks, which cost less CPU than a coroutine."""
+        request, session = exchange.request, None
+        headers, body, within_ms = request.headers, request.body, self._timeout_ms_max
+        try:
+            sessions = self._service.sessions
+            session = session_of(headers, sessions) if SESSION in headers else Session()
+            require_json_body(headers)
+            if ACCEPT in headers:
+                require_json_accepted(headers)
+            key = idempotency_key(headers) if IDEMPOTENCY_KEY in headers else None
+            options = self.quorums(query).write
+            if TIMEOUT_MS in headers:
+                within_ms = timeout_ms(headers, within_ms)
+        except Exception as error:  # noqa: BLE001 (see rule 2)
+            refusal = self.replies.refused(error, headers, session)
+            done(self._complete(refusal, DOCUMENTS, request, caller))
+            return
+        call = _CreateCall(request, caller, session, key, options, within_ms, done)
+        if isinstance(body, bytes) and len(body) <= CREATE_BYTES_MAX:
+            self._on_body(call, body)
+        else:
+            exchange.read_body(CREATE_BYTES_MAX, partial(self._on_body, call))
+
+    def _on_body(self, call: _CreateCall, body: bytes | Exception) -> None:
+        if not isinstance(body, bytes):
+            self._on_created(call, "", body)
+            return
+        caller, key = call.caller, call.key
         if caller.account is not None:
             caller.account.charge(len(body))
-        fields, request_id = self._bodies.create(body), replies.new_create_id()
-        if fields.idempotency_key:
-            if key not in (None, fields.idempotency_key):
-                raise RequestRefused(
-                    "invalid-header",
-                    "Idempotency-Key differs from idempotency_key in the body; send only one",
-                )
-            key = fields.idempotency_key
-        created = await caller.documents.create(
+        try:
+            fields, request_id = self._bodies.create(body), self.replies.new_create_id()
+            if fields.idempotency_key:
+                key = _only_key(key, fields.idempotency_key)
+        except Exception as error:  # noqa: BLE001 (see rule 2)
+            self._on_created(call, "", error)
+            return
+        caller.documents.create(
             NewDocument(fields.content, fields.ttl_seconds or None, key),
-            options,
-            self._now_s() + within_ms / 1000,
-            session,
-            partial(_origin, headers, request_id),
+            call.options,
+            self._now_s() + call.within_ms / 1000,
+            call.session,
+            partial(_origin, call.request.headers, request_id),
+            partial(self._on_created, call, request_id),
         )
-        if isinstance(created, StoreError):
-            return replies.refused(created, headers, session)
-        representation = PREFER in headers and wants_representation(headers)
-        return replies.created(created, session, request_id, representation=representation)
+
+    def _on_created(self, call: _CreateCall, request_id: str, result: Created | Exception) -> None:
+        headers, replies = call.request.headers, self.replies
+        if isinstance(result, Created):
+            try:
+                representation = PREFER in headers and wants_representation(headers)
+                reply = replies.created(result, call.session, request_id, representation)
+            except Exception as error:  # noqa: BLE001 (see rule 2)
+                reply = replies.refused(error, headers, call.session)
+        elif isinstance(result, ClientGone):
+            call.done(None)
+            return
+        else:
+            reply = replies.refused(result, headers, call.session)
+        call.done(self._complete(reply, DOCUMENTS, call.request, call.caller))
 
     async def _bulk(
         self, exchange: Exchange, caller: Caller, session: Session, query: str
@@ -207,7 +256,9 @@ class DocumentApi:
             )
         quorums = self.quorums(query)
         within_ms = timeout_ms(headers, self._timeout_ms_max)
-        body = await exchange.read_body(BULK_BYTES_MAX, cost_of_bulk)
+        body: bytes = await called_back(
+            partial(exchange.read_body, BULK_BYTES_MAX, cost=cost_of_bulk)
+        )
         operations = self._bodies.bulk(body)
         if caller.account is not None:
             caller.account.charge(len(body), requests=max(0, len(operations) - 1))
@@ -221,6 +272,15 @@ class DocumentApi:
 
     def _parse_query(self, query: str) -> Quorums:
         return self._service.documents.quorums(**consistency_in(query) if query else {})
+
+
+def _only_key(in_header: str | None, in_body: str) -> str:
+    if in_header not in (None, in_body):
+        raise RequestRefused(
+            "invalid-header",
+            "Idempotency-Key differs from idempotency_key in the body; send only one",
+        )
+    return in_body
 
 
 def _origin(headers: Headers, request_id: str | None) -> dict[str, str | None]:

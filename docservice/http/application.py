@@ -4,9 +4,9 @@ It is routed, admitted by the service, and possibly traced. A read is then tried
 database (``LocalReads``). All else goes to ``DocumentApi``. Finally the request is counted.
 """
 
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from docservice.http.api import Admission, DocumentApi
 from docservice.http.credentials import Proxies, bearer_token
@@ -23,7 +23,7 @@ from docservice.http.replies import (
     ReplyWriter,
     route_of,
 )
-from docservice.http.server.messages import Exchange, Headers, Request, RequestRefused
+from docservice.http.server.messages import Exchange, Headers, Outcome, Request, RequestRefused
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
@@ -67,7 +67,7 @@ class DocumentApplication:
         if native.core is not None:
             self._local = LocalReads(service, replies, self._api.quorums, self._traces, metrics)
 
-    def respond(self, exchange: Exchange, end: bytes) -> bytes | Coroutine[Any, Any, Reply | None]:
+    def respond(self, exchange: Exchange, end: bytes) -> Outcome[Reply]:
         request = exchange.request
         path, _, query = request.target.partition("?")
         route = route_of(path)
@@ -88,6 +88,8 @@ class DocumentApplication:
             response = self._local.respond(request, caller, route, path, query, end)
             if response is not None:
                 return response
+        elif method == "POST" and route is DOCUMENTS and isinstance(caller, Caller):
+            return partial(self._api.create, exchange, caller, query)
         return self._api.respond(exchange, route, path, query, caller)
 
     def _is_preflight(self, request: Request) -> bool:

@@ -152,7 +152,7 @@ class ReplyWriter:
         return Reply(304, head.encode())
 
     def created(
-        self, created: Created, session: Session, request_id: str, *, representation: bool
+        self, created: Created, session: Session, request_id: str, representation: bool
     ) -> Reply:
         """Build the response 201. A replay gets the same body, and a header that marks it."""
         create, stored = created.create, created.stored

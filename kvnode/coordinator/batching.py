@@ -11,7 +11,6 @@ Rules
 3. A batch starts in the next iteration of the event loop. It waits PAUSE_S only under recent
    concurrent load, because clients that got their responses together return together. That time is
    regained later: the commit of a batch need not wait for more (``kvnode.storage.commit``).
-4. Each caller has its own future, so one that is cancelled does not affect the others.
 """
 
 import asyncio
@@ -19,8 +18,7 @@ from collections.abc import Hashable
 from typing import Any, Final, TypeVar
 
 from kvnode.ports import Clock
-from kvnode.store import TOGETHER_MAX, WriteBatch, WriteOptions
-from kvnode.work import start
+from kvnode.store import TOGETHER_MAX, Done, WriteBatch, WriteOptions, write_now
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -39,13 +37,22 @@ _QUEUES_MAX: Final = 256
 class _Queue:
     """The items that wait for the next batch of one kind."""
 
-    __slots__ = ("busy_until_s", "deadline_s", "items", "options", "results", "timer", "write")
+    __slots__ = (
+        "busy_until_s",
+        "callbacks",
+        "deadline_s",
+        "items",
+        "names",
+        "options",
+        "timer",
+        "write",
+    )
 
     def __init__(self, write: WriteBatch[Any, Any], options: WriteOptions) -> None:
         self.write, self.options = write, options
         self.items: list[Any] = []
-        #: The future of each item, by its name, or by the future itself if the item has none.
-        self.results: dict[Hashable, asyncio.Future[Any]] = {}
+        self.callbacks: list[Done[Any]] = []
+        self.names: set[Hashable] = set()
         self.deadline_s = 0.0
         self.busy_until_s = 0.0
         self.timer: asyncio.Handle | None = None
@@ -66,7 +73,8 @@ class Batcher:
         name: Hashable,
         options: WriteOptions,
         deadline_s: float,
-    ) -> asyncio.Future[R]:
+        done: Done[R],
+    ) -> None:
         """Queue an item, as ``kvnode.store.DocumentStore.batch`` describes."""
         now_s = self._now_s()
         kind = write, options, round((deadline_s - now_s) * _STEPS_PER_S)
@@ -75,18 +83,19 @@ class Batcher:
             if len(self._queues) >= _QUEUES_MAX:
                 self._queues.clear()
             queue = self._queues[kind] = _Queue(write, options)
-        if not 0 < len(queue.items) < TOGETHER_MAX or name in queue.results:
+        if not 0 < len(queue.items) < TOGETHER_MAX or name in queue.names:
             self._open(queue, now_s, deadline_s)
         elif deadline_s < queue.deadline_s:
             queue.deadline_s = deadline_s
-        result: asyncio.Future[R] = self._loop.create_future()
         queue.items.append(item)
-        queue.results[name or result] = result
-        return result
+        queue.callbacks.append(done)
+        if name is not None:
+            queue.names.add(name)
 
     def _open(self, queue: _Queue, now_s: float, deadline_s: float) -> None:
         """Schedule the next batch of a queue. If items are waiting, they are written now."""
-        if queue.items:
+        # A callback that is called at once may add another item.
+        while queue.items:
             self._flush(queue)
         queue.deadline_s = deadline_s
         if now_s < queue.busy_until_s:
@@ -97,25 +106,9 @@ class Batcher:
     def _flush(self, queue: _Queue) -> None:
         assert queue.timer is not None, "an item is waiting"
         queue.timer.cancel()
-        items, results = queue.items, list(queue.results.values())
-        queue.items, queue.results = [], {}
+        items, callbacks = queue.items, queue.callbacks
+        queue.items, queue.callbacks = [], []
+        queue.names.clear()
         if len(items) >= _CONCURRENT:
             queue.busy_until_s = self._now_s() + _RECENT_S
-        start(_write(queue, items, results), lambda _: None)
-
-
-async def _write(queue: _Queue, items: list[Any], futures: list[asyncio.Future[Any]]) -> None:
-    """Write a batch, and give each caller its result, unless it was cancelled."""
-    try:
-        results = await queue.write(items, queue.options, queue.deadline_s)
-        for future, result in zip(futures, results, strict=True):
-            if not future.done():
-                future.set_result(result)
-    except asyncio.CancelledError:
-        for future in futures:
-            future.cancel()
-        raise
-    except Exception as error:  # noqa: BLE001 (it is raised in every caller)
-        for future in futures:
-            if not future.done():
-                future.set_exception(error)
+        write_now(queue.write, items, queue.options, queue.deadline_s, callbacks)

@@ -7,7 +7,7 @@ a future or a network hop.
 """
 
 import asyncio
-from collections.abc import Awaitable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
@@ -32,6 +32,7 @@ from kvnode.errors import (
 from kvnode.ports import Entropy
 from kvnode.record import Record
 from kvnode.store import (
+    Done,
     EncodedRecords,
     Fetched,
     ReadOptions,
@@ -42,10 +43,11 @@ from kvnode.store import (
     WriteOptions,
     first_create,
     stored_in,
-    write_alone,
+    write_now,
 )
 from kvnode.topology.ids import partition_of
 from kvnode.tracing import CURRENT
+from kvnode.work import called_back
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -99,7 +101,8 @@ class Coordinator:
         name: Hashable,
         options: WriteOptions,
         deadline_s: float,
-    ) -> Awaitable[R]:
+        done: Done[R],
+    ) -> None:
         """Combine concurrent writes, as ``kvnode.store.DocumentStore`` describes.
 
         An item does not wait if it could not share a write: if it is traced, or needs a quorum in
@@ -112,8 +115,9 @@ class Coordinator:
             or (options.keyed and options.quorum > self.copies // 2)
             or (name is not None and not self.context.placement.all_own_all(self.copies))
         ):
-            return write_alone(write, item, options, deadline_s)
-        return self._batcher.add(write, item, name, options, deadline_s)
+            write_now(write, [item], options, deadline_s, [done])
+        else:
+            self._batcher.add(write, item, name, options, deadline_s, done)
 
     # Creating -----------------------------------------------------------------------------------
 
@@ -310,8 +314,11 @@ class Coordinator:
         if options.each_region:
             return await self._put(document_id, record, options, deadline_s)
         deletion = document_id, record
-        result = await self.batch(self._delete_all, deletion, document_id, options, deadline_s)
-        return stored_in([result])
+        # An error of the store is an exception, and so it is raised.
+        stored: Stored = await called_back(
+            partial(self.batch, self._delete_all, deletion, document_id, options, deadline_s)
+        )
+        return stored
 
     async def _delete_all(
         self, deletions: list[tuple[bytes, Record]], options: WriteOptions, deadline_s: float

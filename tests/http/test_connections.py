@@ -441,3 +441,17 @@ async def test_a_client_that_leaves_before_its_answer_is_no_fault(served):
         client.sendall(request("GET", "/openapi.json", Connection="close"))
     await until_answered(served, 1)
     await until_no_connection(served)
+
+
+async def test_a_create_that_is_cut_off_ignores_its_late_result():
+    async with serving() as served, await served.connect() as wire:
+        served.store.gate = asyncio.Event()
+        wire.send(request("POST", "/documents", BODY))
+        await until_arrived(served, 1)
+        await served.listener.stop(grace_s=0.0)
+        assert (served.listener.connections, served.listener.in_flight) == ({}, 0)
+        served.store.gate.set()
+        for _ in range(3):
+            await asyncio.sleep(0)
+        assert len(served.store.records) == 1
+        assert (served.listener.in_flight, served.metrics.observed) == (0, [])

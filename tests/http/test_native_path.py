@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -13,6 +14,7 @@ from kvnode.coordinator.batching import Batcher
 from kvnode.replica.access import AccessBook
 from kvnode.topology.settings import HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
+from kvnode.work import called_back
 from tests.native.building import needs_core
 from tests.support.http import (
     NEVER_SLOW_MS,
@@ -178,9 +180,12 @@ async def test_concurrent_creates_share_a_write_only_within_a_tenant():
         deadline_s = 5.0
         results = await asyncio.gather(
             *(
-                tenant.create(NewDocument(content), options, deadline_s, session)
-                for (tenant, content), session in zip(clients, sessions, strict=True)
-            )
+                called_back(
+                    partial(tenant.create, NewDocument(text), options, deadline_s, session, dict)
+                )
+                for (tenant, text), session in zip(clients, sessions, strict=True)
+            ),
+            return_exceptions=True,
         )
     assert sizes == [2, 1]
     assert (results.pop(2).code, sessions.pop(2).rows) == ("content-too-large", b"")

@@ -5,6 +5,7 @@ client waits in the test's own process, so the result is known even if the machi
 """
 
 import asyncio
+from functools import partial
 
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
@@ -13,6 +14,7 @@ from docservice.session import Session, Tokens
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import uuid8_of_key
+from kvnode.work import called_back
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
 from tests.simulation.machine import SECRET
 
@@ -67,10 +69,9 @@ class Clients:
         new = NewDocument(content, ttl_s, key)
 
         async def call(documents, options, deadline_s, seen):
-            created = await documents.create(new, options, deadline_s, seen)
-            if isinstance(created, StoreError):
-                raise created
-            return created
+            return await called_back(
+                partial(documents.create, new, options, deadline_s, seen, dict)
+            )
 
         return await self._request(call, Kind.CREATE, via, document_id, write, new, **how)
 

@@ -30,7 +30,9 @@ class Writes:
 
     def add(self, item, options=ONE, timeout_s=5.0, write=None, named=False):
         name, deadline_s = item if named else None, self.loop.time() + timeout_s
-        return self._batcher.add(write or self.write, item, name, options, deadline_s)
+        result = self.loop.create_future()
+        self._batcher.add(write or self.write, item, name, options, deadline_s, result.set_result)
+        return result
 
     async def write(self, items, options, deadline_s):
         self.batches.append((items, deadline_s))
@@ -88,15 +90,6 @@ async def test_a_repeated_name_starts_the_next_batch():
     writes = Writes()
     await asyncio.gather(*[writes.add(item, named=True) for item in ["a1", "a2", "a1", "a3"]])
     assert [ids for ids, _ in writes.batches] == [["a1", "a2"], ["a1", "a3"]]
-
-
-@virtually
-async def test_each_caller_gets_its_own_result_even_if_another_is_cancelled():
-    writes = Writes()
-    cancelled, *futures = map(writes.add, ["a1", "a2", "a3"])
-    cancelled.cancel()
-    assert await asyncio.gather(*futures) == ["A2", "A3"]
-    assert writes.sizes == [3]
 
 
 @virtually

@@ -6,7 +6,7 @@ about one request is exact: who has to have what, who is asked, and how long tha
 
 import asyncio
 import gc
-from functools import reduce
+from functools import partial, reduce
 from itertools import product
 from math import inf
 from random import Random
@@ -51,7 +51,7 @@ from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.ring import Move, Ring
 from kvnode.topology.settings import HintSettings
-from kvnode.work import all_of, start
+from kvnode.work import all_of, called_back, start
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
 
@@ -1074,6 +1074,6 @@ async def test_creates_wait_for_a_batch_only_if_they_can_share_a_write(
         return items
 
     batch, until_s = region.coordinator.batch, region._deadline_s
-    results = [batch(write, item, name and name + item, options, until_s) for item in "ab"]
-    assert [await result for result in results] == ["a", "b"]
+    begins = [partial(batch, write, item, name and name + item, options, until_s) for item in "ab"]
+    assert await all_of(map(called_back, begins)) == ["a", "b"]
     assert written == sizes

@@ -1,10 +1,10 @@
 """``Body`` buffers the body of a request while it arrives."""
 
-import asyncio
+from contextvars import Context, copy_context
 from typing import Final
 
 from docservice.http.server.flow import Flow
-from docservice.http.server.messages import RequestRefused
+from docservice.http.server.messages import OnBody, RequestRefused
 
 #: Reading from the socket pauses when this many bytes are buffered before the application asks.
 _UNREAD_BYTES: Final = 128 * 1024
@@ -32,24 +32,19 @@ class Body:
         self._buffer = bytearray()
         self._room = _UNREAD_BYTES
         self._failure: Exception | None = None
-        self._waiting: asyncio.Future[None] | None = None
+        self._waiting: tuple[OnBody, Context] | None = None
 
-    async def read(self, bytes_max: int) -> bytes:
-        """Return the complete body. Raises RequestRefused or ClientGone.
+    def read(self, bytes_max: int, done: OnBody) -> None:
+        """Pass the complete body to ``done``, or RequestRefused or ClientGone.
 
         A body is rejected as soon as it exceeds ``bytes_max``, without waiting for the rest.
         """
-        if not self.is_complete and len(self._buffer) <= bytes_max:
-            self._room = bytes_max
+        self._room = bytes_max
+        if self.is_complete or self._failure is not None or len(self._buffer) > bytes_max:
+            self._deliver(done)
+        else:
+            self._waiting = done, copy_context()
             self._flow.release_body()
-            if self._failure is None:
-                self._waiting = self._flow.loop.create_future()
-                await self._waiting
-        if self._failure is not None:
-            raise self._failure
-        if len(self._buffer) > bytes_max:
-            raise RequestRefused("body-too-large")
-        return bytes(self._buffer)
 
     def add(self, data: bytes) -> None:
         self._buffer += data
@@ -60,13 +55,28 @@ class Body:
     def finish(self) -> None:
         self.is_complete = True
         self._flow.release_body()
-        self._wake()
+
+    def hand_over(self) -> None:
+        """Pass a complete body to a waiting reader. To be called once the parser has returned."""
+        if self._waiting is not None:
+            (done, context), self._waiting = self._waiting, None
+            context.run(self._deliver, done)
 
     def fail(self, failure: Exception) -> None:
-        """Make ``read`` raise an exception, because the rest of the body won't arrive."""
+        """Give ``read`` an exception, because the rest of the body won't arrive."""
         self._failure = failure
         self._wake()
 
     def _wake(self) -> None:
-        if self._waiting is not None and not self._waiting.done():
-            self._waiting.set_result(None)
+        if self._waiting is not None:
+            (done, context), self._waiting = self._waiting, None
+            # Not at once, because the connection is in the middle of a change of state.
+            self._flow.loop.call_soon(self._deliver, done, context=context)
+
+    def _deliver(self, done: OnBody) -> None:
+        if self._failure is not None:
+            done(self._failure)
+        elif len(self._buffer) > self._room:
+            done(RequestRefused("body-too-large"))
+        else:
+            done(bytes(self._buffer))

@@ -27,14 +27,21 @@ Rules
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Final
 
 from docservice.http.server.body import Body
 from docservice.http.server.flow import Flow
 from docservice.http.server.listener import IDLE_S, MADE_WAY, Admission, Listener
-from docservice.http.server.messages import ClientGone, Request, RequestRefused, Response
+from docservice.http.server.messages import (
+    ClientGone,
+    OnBody,
+    Outcome,
+    Request,
+    RequestRefused,
+    Response,
+)
 from docservice.http.server.parser import HEADER_BYTES_MAX, Parsed, Parser
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.work import Work, start
@@ -94,7 +101,7 @@ class Connection(Flow):
         self._unread = MemoryReservation(shared.capacity)
         self._working = MemoryReservation(shared.capacity)
         self._started_s = 0.0
-        #: The application's work on the present request, while that waits for something.
+        #: The application's coroutine for the present request, while that waits for something.
         self._work: Work[Response | None] | None = None
         #: The request being served.
         self.request: Request
@@ -129,7 +136,7 @@ class Connection(Flow):
 
     def _enqueue(self, data: bytes, first: Parsed | None) -> None:
         parser, queue = self._parser, self._messages
-        waiting, refusal = len(queue), None
+        waiting, arriving, refusal = len(queue), self._arriving, None
         try:
             parser.feed(data, first)
         except RequestRefused as refused:
@@ -144,6 +151,8 @@ class Connection(Flow):
             self._refuse(refusal)
         elif self._body_is_full or len(queue) > 1:
             self._count_unread()
+        if arriving is not None and arriving.is_complete:
+            arriving.hand_over()
         self._serve()
 
     def eof_received(self) -> bool:
@@ -217,18 +226,21 @@ class Connection(Flow):
         peer = self.transport.get_extra_info("peername") if self.transport is not None else None
         return str(peer[0]) if peer else ""
 
-    async def read_body(self, bytes_max: int, cost: Callable[[int], int] | None = None) -> bytes:
+    def read_body(
+        self, bytes_max: int, done: OnBody, cost: Callable[[int], int] | None = None
+    ) -> None:
         body = self.request.body
         length = len(body) if isinstance(body, bytes) else body.length
         if length is not None and length > bytes_max:
-            raise RequestRefused("body-too-large")
-        if cost and not self._working.hold(cost(bytes_max if length is None else length)):
-            raise RequestRefused("short-of-memory")
-        if isinstance(body, bytes):
-            return body
-        if body.awaits_continue and not body.is_complete and self.transport is not None:
-            self.transport.write(_CONTINUE)
-        return await body.read(bytes_max)
+            done(RequestRefused("body-too-large"))
+        elif cost and not self._working.hold(cost(bytes_max if length is None else length)):
+            done(RequestRefused("short-of-memory"))
+        elif isinstance(body, bytes):
+            done(body)
+        else:
+            if body.awaits_continue and not body.is_complete and self.transport is not None:
+                self.transport.write(_CONTINUE)
+            body.read(bytes_max, done)
 
     def take_room(self, size: int) -> bool:
         return self.transport is not None and self._working.hold(self._working.size + size)
@@ -258,7 +270,7 @@ class Connection(Flow):
         """Pass a request to the application."""
         self.request = request
         shared = self._shared
-        outcome: bytes | Coroutine[Any, Any, Response | None]
+        outcome: Outcome[Response]
         if shared.sends_away:
             shared.send_away(self.address())
             end = b""
@@ -280,7 +292,9 @@ class Connection(Flow):
         else:
             self._phase, self._started_s = _SERVING, shared.monotonic_s()
             shared.in_flight += 1
-            if work := start(outcome, self._on_response):
+            if callable(outcome):
+                outcome(self._on_response)
+            elif work := start(outcome, self._on_response):
                 self._work = work
 
     async def _reject_as_excess(self, request: Request) -> Response | None:
@@ -296,6 +310,9 @@ class Connection(Flow):
 
     def _on_response(self, response: Response | None) -> None:
         """Send the response, and continue with the next request."""
+        if self._phase is not _SERVING:
+            # The connection was cut off, and has not waited for this callback.
+            return
         shared, request = self._shared, self.request
         shared.in_flight -= 1
         self._work = None
@@ -360,7 +377,7 @@ class Connection(Flow):
 
     def _forget(self) -> None:
         """Leave the listener, once the connection is closed and nothing more is done for it."""
-        if self.transport is None and self._work is None:
+        if self.transport is None and self._phase is not _SERVING:
             self._parser.close()
             self._unread.hold(0)
             self._working.hold(0)
@@ -370,6 +387,8 @@ class Connection(Flow):
         if self._work is not None:
             self._work.cancel()
         self._abort()
+        if self._work is None:
+            self._on_response(None)
 
     # Changes of state.
 

@@ -29,6 +29,10 @@ class ClientGone(Exception):
     """The client disconnected before its request was complete."""
 
 
+#: Gets a complete body, or the reason why there is none.
+OnBody = Callable[[bytes | Exception], None]
+
+
 class ArrivingBody(Protocol):
     """A body that had not arrived together with its head (``docservice.http.server.body``)."""
 
@@ -38,7 +42,7 @@ class ArrivingBody(Protocol):
     awaits_continue: bool
     is_complete: bool
 
-    async def read(self, bytes_max: int) -> bytes: ...
+    def read(self, bytes_max: int, done: OnBody) -> None: ...
 
 
 class Request(msgspec.Struct):
@@ -73,17 +77,17 @@ class Exchange(Protocol):
     def address(self) -> str:
         """Return the peer's IP address, or an empty string if it has disconnected."""
 
-    async def read_body(self, bytes_max: int, cost: Callable[[int], int] | None = None) -> bytes:
-        """Return the complete body.
+    def read_body(
+        self, bytes_max: int, done: OnBody, cost: Callable[[int], int] | None = None
+    ) -> None:
+        """Pass the complete body to ``done``, at once or later in the caller's context.
+
+        ``done`` gets RequestRefused if the body is longer than ``bytes_max``, malformed or too
+        slow, or if there is too little memory for it. It gets ClientGone after a disconnect.
 
         Args:
             cost: Estimates the memory needed to serve a body of a given length. That much is
                 reserved before the body is read.
-
-        Raises:
-            RequestRefused: The body is longer than ``bytes_max``, malformed or too slow, or there
-                is too little memory for it.
-            ClientGone: The client disconnected before the body was complete.
         """
 
     def take_room(self, size: int) -> bool:
@@ -91,6 +95,9 @@ class Exchange(Protocol):
 
 
 R = TypeVar("R", bound=Response)
+#: The bytes of a complete response; or a function that takes a callback for the response; or a
+#: coroutine. Each costs more than the last. The response is None if the client has disconnected.
+Outcome = bytes | Callable[[Callable[[R | None], None]], None] | Coroutine[Any, Any, R | None]
 
 
 class Application(Protocol[R]):
@@ -99,13 +106,12 @@ class Application(Protocol[R]):
     #: The lower-case names of all header fields that the application reads.
     header_names: tuple[str, ...]
 
-    def respond(self, exchange: Exchange, end: bytes) -> bytes | Coroutine[Any, Any, R | None]:
-        """Serve a request. The coroutine's result is None if the client has disconnected.
+    def respond(self, exchange: Exchange, end: bytes) -> Outcome[R]:
+        """Serve a request.
 
         Args:
-            end: The server's header lines and the empty line, or empty. If it is given, the
-                application may return the bytes of a complete response instead of a coroutine. The
-                server then does not call ``observe``.
+            end: The server's header lines and the empty line, or empty. Only if it is given may the
+                outcome be bytes. The server then does not call ``observe``.
         """
 
     def tick(self) -> None:

@@ -1,8 +1,8 @@
-"""Runs a coroutine in callbacks of the event loop, without a task.
+"""Runs coroutines in callbacks of the event loop, without tasks, and lets them await a callback.
 
-Most reads finish at once, and most creates wait for one future. A task for each would cost as much
-as a read, and one more iteration of the loop. The coroutine may create tasks of its own. Code that
-needs the current task, such as ``asyncio.timeout``, must run in one of those.
+Most requests finish at once or wait for one future. A task for each would cost as much as a read,
+and one more iteration of the loop. A coroutine may create tasks of its own. Code that needs the
+current task, such as ``asyncio.timeout``, must run in one of those.
 """
 
 import asyncio

@@ -20,7 +20,8 @@ def clocks(
     """Show each node's clock, or confirm that a jump of all clocks is right.
 
     Nothing is removed early because of a jump until it has lasted for up to a day, or is confirmed
-    here. Check the date first: documents whose TTL has passed by the new time are removed for good.
+    here. Check the date first: documents whose TTL has passed by the new time are removed
+    permanently.
     """
     nodes = call.chosen(names=None)
     answers = Answers(nodes, admin.get("/admin/clock", ClockView))

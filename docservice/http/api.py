@@ -100,6 +100,7 @@ class DocumentApi:
         request, replies = exchange.request, self.replies
         method, headers, session, cors = request.method, request.headers, None, replies.cors
         if route is DOCUMENTS and method == "POST" and isinstance(caller, Caller):
+            # Only a traced create comes this way, because its span needs a coroutine.
             return await called_back(partial(self.create, exchange, caller, query))
         try:
             if isinstance(caller, Caller):

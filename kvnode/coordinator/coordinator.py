@@ -314,7 +314,7 @@ class Coordinator:
         if options.each_region:
             return await self._put(document_id, record, options, deadline_s)
         deletion = document_id, record
-        # An error of the store is an exception, and so it is raised.
+        # ``called_back`` raises a result that is a StoreError.
         stored: Stored = await called_back(
             partial(self.batch, self._delete_all, deletion, document_id, options, deadline_s)
         )

@@ -38,7 +38,7 @@ class Env final : public leveldb::EnvWrapper {
   // Begins to hold LevelDB back. `database` is what was opened with this Env.
   void Opened(leveldb::DB* database) { database_ = database; }
 
-  // Ends the throttle for good. To be called before the database is deleted, or any time earlier.
+  // Ends the throttle permanently. Must be called before the database is deleted.
   void Closing() {
     is_closing_ = true;
     database_ = nullptr;

@@ -18,7 +18,7 @@ Rules
    when the process started.
 5. An id from beyond the *horizon*, minted by a wrong clock or made up by a client, goes into the
    Bloom filter too. If it raised the time of rule 2, every create would be looked up until then.
-6. The time of rule 2 may be beyond the horizon all the same, as after a restart. It is lowered to
+6. The time of rule 2 may still be beyond the horizon, as after a restart. It is lowered to
    the horizon once all stored ids have been shown to ``add_stored`` again.
 
 Source: Bloom, "Space/time trade-offs in hash coding with allowable errors", CACM 13(7), 1970;

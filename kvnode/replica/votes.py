@@ -50,7 +50,7 @@ class Votes:
             row = self._engine.latest(vote_time_key(document_id))
             (counted_ms,) = _TIME.unpack(row) if row is not None else (0,)
         except CorruptRecord:
-            # Keeping a vote is always safe, and the document must be removed all the same.
+            # Keeping a vote is always safe, and the document must still be removed.
             return
         if counted_ms <= until_ms or self._guard.is_future(counted_ms):
             self._engine.delete(vote_key(document_id))

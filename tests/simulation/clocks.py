@@ -1,4 +1,4 @@
-"""Wall clocks that are wrong by seconds to years, and the promises that must hold all the same.
+"""Wall clocks that are wrong by seconds to years, and the promises that must still hold.
 
 Rules
 -----

@@ -219,7 +219,7 @@ class DiskWatch:
         if old.tombstone is not None and (new.create is None or another_life):
             # It was deleted once more, or created anew, in the same batch.
             self._purged(disk, document_id)
-        # Otherwise it had expired, and was then deleted or created anew.
+        # Otherwise it had expired, and was then deleted or created again.
         elif not self._expired(disk, old):
             self._violated("I5", f"{disk.name} forgot {describe(old)}", document_id)
 

@@ -11,7 +11,7 @@ from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 
 
 def fill_disk(cluster, name):
-    """Hold the node's next commit back for good, as the engine does until there is space."""
+    """Hold the node's next commit back indefinitely, as the engine does until there is space."""
     engine, cluster.nodes[name].space.low = cluster.nodes[name].engine, True
     engine.out_of_space, engine._begin = True, lambda _: None
     # The real engine writes the note to a file.

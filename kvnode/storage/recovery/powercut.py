@@ -13,7 +13,7 @@ Rules
    off, because LevelDB would otherwise call the whole database corrupt. This batch was acknowledged
    to nobody, for its sync never ended. Nor was a later one written, for that waits for the sync.
 2. If batches are not synced one by one (``storage.fsync`` is "interval" or "os"), several may have
-   been under way, in two logs. The first one that is torn or lacks a sector is cut off, with all
+   been in flight, in two logs. The first one that is torn or lacks a sector is cut off, with all
    that follow. So no later write stays without an earlier one. For the same reason the newer log is
    emptied if the older one is whole but ends too early: LevelDB numbers all changes.
 3. The last change of the list of tables may be torn. It is cut off if all files are there that the

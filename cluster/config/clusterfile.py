@@ -38,9 +38,22 @@ _INSECURE: Final = """
 insecure = true
 """
 
-#: Nodes of the release before this one refuse these keys. While a key has its default, it is only a
-#: comment, so that a cluster may be upgraded node by node, and back.
-_YOUNG: Final = frozenset({"http.cors_origins", "http.trusted_proxies"})
+#: Nodes of earlier releases reject these keys. While a key has its default it is written as a
+#: comment, and so is a table with no other keys, which allows a rolling upgrade and a rollback.
+_NEW_KEYS: Final = frozenset(
+    {
+        "documents.content_bytes_max",
+        "documents.object_ttl_s",
+        "http.cors_origins",
+        "http.trusted_proxies",
+        "lifecycle.erasure_deadline_s",
+        "lifecycle.recovery_window_s",
+        "redis.enabled",
+        "redis.port_offset",
+    }
+)
+#: Example values for the keys that are unset by default.
+_EXAMPLES: Final = {"lifecycle.recovery_window_s": 86_400}
 #: These tables count in a secure cluster only.
 _OF_SECURE: Final = frozenset({"tls", "auth"})
 
@@ -57,6 +70,14 @@ WHY: Final = {
     "replication.partitions": (
         "Pieces of the id space, a power of two. Fixed for the life of the cluster."
     ),
+    "documents.content_bytes_max": (
+        "Size limit of a document's content, from 2048 to 1000000. Lowering it leaves larger "
+        "documents readable."
+    ),
+    "documents.object_ttl_s": (
+        "TTL of a document that is stored with PUT /objects/KEY and no Stele-TTL header "
+        "(0 = no expiry)."
+    ),
     "storage.fsync": (
         '"always": a write is acknowledged after fsync. "interval": fsync each second, which a '
         'power cut may cost. "os": never; a killed process loses nothing, a power cut may.'
@@ -72,6 +93,15 @@ WHY: Final = {
     "lifecycle.tombstone_retention_s": (
         "How long a deletion is remembered. Longer than any outage a node may come back from, and "
         "not less than clocks may differ."
+    ),
+    "lifecycle.recovery_window_s": (
+        "How long `stele recover` can restore a deleted document. Its content is erased after that "
+        "(0 = at once). Lowering it also applies to earlier deletes. Default: as long as "
+        "tombstone_retention_s."
+    ),
+    "lifecycle.erasure_deadline_s": (
+        "Erased and expired content leaves all files of a running node within this time. A shorter "
+        "deadline costs more compaction."
     ),
     "lifecycle.purge_bucket_s": (
         "What has ended leaves the disk in whole buckets of this length. Fixed for the life of the "
@@ -115,6 +145,8 @@ WHY: Final = {
         "Addresses or networks of load balancers, whose X-Forwarded-For is believed, so that logs "
         "and bounds are about the client itself."
     ),
+    "redis.enabled": "Whether each node serves a write-once subset of the Redis protocol.",
+    "redis.port_offset": "A node listens for the Redis protocol on its HTTP port plus this number.",
     "trace.sample_ratio": (
         "Share of requests that leave a trace, of those whose traceparent does not say so itself. "
         "0: none, 1: all."
@@ -187,15 +219,23 @@ def render_cluster_file(settings: ClusterSettings) -> str:
     for table, values in msgspec.to_builtins(settings).items():
         if not isinstance(values, dict) or (table in _OF_SECURE and not settings.secure):
             continue
-        # Such as ``[replication]``: copies and quorums.
-        about = (type(getattr(settings, table)).__doc__ or "").partition(": ")[2]
-        parts.append(f"\n[{table}]  # {about.rstrip('.')}\n")
+        unset = {
+            key
+            for key, value in values.items()
+            if f"{table}.{key}" in _NEW_KEYS and value == defaults[table][key]
+        }
+        if unset == values.keys():
+            parts.append(f"\n# [{table}]  # Uncomment this line too, to set a key below.\n")
+        else:
+            parts.append(f"\n[{table}]\n")
         for key, value in values.items():
-            default = defaults[table][key]
-            why = f"{WHY[f'{table}.{key}']} Default {_toml(default)}{_in_words(key, default)}."
+            default, why = defaults[table][key], WHY[f"{table}.{key}"]
+            if default is not None:
+                why += f" Default {_toml(default)}{_in_words(key, default)}."
             parts += (f"# {line}\n" for line in textwrap.wrap(why, _WIDTH))
-            unset = "# " if f"{table}.{key}" in _YOUNG and value == default else ""
-            parts.append(f"{unset}{key} = {_toml(value)}\n")
+            # TOML has no null, so the comment shows an example.
+            shown = _EXAMPLES[f"{table}.{key}"] if value is None else value
+            parts.append(f"{'# ' if key in unset else ''}{key} = {_toml(shown)}\n")
     parts.append(_NODES)
     parts += (_node(node) for node in settings.node)
     return "".join(parts)

@@ -164,7 +164,9 @@ def _allowed(wanted: inspect.Type) -> str:
         case inspect.LiteralType(values=values):
             words = " or ".join(json.dumps(value) for value in values)
         case inspect.UnionType(types=types):
-            words = " or ".join(map(_allowed, types))
+            # None stands for a key that is left out.
+            given = (kind for kind in types if not isinstance(kind, inspect.NoneType))
+            words = " or ".join(map(_allowed, given))
         case inspect.VarTupleType(item_type=inspect.StructType()):
             words = "a list of tables, which are written [[...]]"
         case inspect.VarTupleType(item_type=item):

@@ -50,6 +50,12 @@ class ReplicationSettings(_Table, frozen=True, kw_only=True):
     partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)] = 256
 
 
+class DocumentSettings(_Table, frozen=True, kw_only=True):
+    #: The limits are V1_CONTENT_BYTES_MAX and CONTENT_BYTES_MAX of ``kvnode.record``.
+    content_bytes_max: Annotated[int, Meta(ge=2048, le=1_000_000)] = 2048
+    object_ttl_s: Annotated[int, Meta(ge=0, le=100 * 366 * 24 * 3600)] = 0
+
+
 class StorageSettings(_Table, frozen=True, kw_only=True):
     fsync: Literal["always", "interval", "os"] = "always"
     #: It must hold two write buffers (64 MiB each): LevelDB writes one as a table when the
@@ -67,6 +73,9 @@ class HintSettings(_Table, frozen=True, kw_only=True):
 
 class LifecycleSettings(_Table, frozen=True, kw_only=True):
     tombstone_retention_s: _PositiveSeconds = 2_592_000.0
+    #: None: as long as the tombstone is retained.
+    recovery_window_s: Annotated[float, Meta(ge=0)] | None = None
+    erasure_deadline_s: _PositiveSeconds = 86_400.0
     purge_bucket_s: Annotated[float, Meta(ge=0.001)] = 3_600.0
     sweep_interval_s: _PositiveSeconds = 60.0
     clock_skew_max_s: Annotated[float, Meta(ge=0)] = 5.0
@@ -104,6 +113,11 @@ class HttpSettings(_Table, frozen=True, kw_only=True):
     memory_bytes_max: Annotated[int, Meta(ge=32 * 1024 * 1024)] = 256 * 1024 * 1024
     cors_origins: tuple[_Origin, ...] = ()
     trusted_proxies: tuple[str, ...] = ()
+
+
+class RedisSettings(_Table, frozen=True, kw_only=True):
+    enabled: bool = False
+    port_offset: Annotated[int, Meta(ge=-65534, le=65534)] = 3000
 
 
 class TraceSettings(_Table, frozen=True, kw_only=True):
@@ -181,6 +195,7 @@ class ClusterSettings(_Table, frozen=True, kw_only=True):
     #: Whether nodes that are not secure may listen beyond loopback.
     insecure: bool = False
     replication: ReplicationSettings = ReplicationSettings()
+    documents: DocumentSettings = DocumentSettings()
     storage: StorageSettings = StorageSettings()
     hints: HintSettings = HintSettings()
     antientropy: AntiEntropySettings = AntiEntropySettings()
@@ -188,6 +203,7 @@ class ClusterSettings(_Table, frozen=True, kw_only=True):
     regions: RegionSettings = RegionSettings()
     gossip: GossipSettings = GossipSettings()
     http: HttpSettings = HttpSettings()
+    redis: RedisSettings = RedisSettings()
     trace: TraceSettings = TraceSettings()
     log: LogSettings = LogSettings()
     edge: EdgeSettings = EdgeSettings()

@@ -115,9 +115,9 @@ def test_a_written_cluster_file_reads_back_as_the_same_settings(tmp_path_factory
 
 def test_every_setting_stands_in_the_file_with_its_reason_and_default():
     text = render_cluster_file(msgspec.structs.replace(plan(), secure=True))
-    parsed = tomllib.loads(re.sub(r"^# (?=[a-z_]+ = )", "", text, flags=re.MULTILINE))
-    assert {f"{table}.{key}" for table in TABLES for key in parsed[table]} == set(WHY)
-    assert len(re.findall(r"\bDefault\s", text)) == len(WHY)
+    parsed = tomllib.loads(re.sub(r"^# (?=[a-z_]+ = |\[[a-z]+\])", "", text, flags=re.MULTILINE))
+    assert {f"{table}.{key}" for table in plan().tables for key in parsed[table]} == set(WHY)
+    assert len(re.findall(r"\bDefault\b", text)) == len(WHY)
     assert max(map(len, text.splitlines())) <= 100
 
 
@@ -125,7 +125,8 @@ def test_nodes_of_the_release_before_can_read_a_file_in_which_nothing_new_is_set
     """They refuse keys that they don't know, and a cluster is upgraded node by node, and back."""
     secure = msgspec.structs.replace(plan(), secure=True)
     written = tomllib.loads(render_cluster_file(secure))
-    assert {table: " ".join(written[table]) for table in TABLES} == KNOWN_BEFORE
+    tables = {name: " ".join(table) for name, table in written.items() if isinstance(table, dict)}
+    assert tables == KNOWN_BEFORE
     origins = HttpSettings(cors_origins=("https://app.example.com",))
     text = render_cluster_file(msgspec.structs.replace(secure, http=origins))
     assert '\ncors_origins = ["https://app.example.com"]\n' in text

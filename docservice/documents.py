@@ -38,7 +38,7 @@ from kvnode import native
 from kvnode.admin.metrics import Calls
 from kvnode.errors import KeyDeleted, ReadTimeout, StoreError, Unavailable
 from kvnode.ports import Clock, Entropy
-from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Status, Tombstone, region_tag
+from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, Status, Tombstone, region_tag
 from kvnode.store import (
     DocumentStore,
     Done,
@@ -287,9 +287,9 @@ class DocumentService:
     def _refusal(self, new: NewDocument, session: Session) -> StoreError | None:
         """Return why a document can't be created, whatever the store has."""
         size = len(new.content) if new.content.isascii() else len(new.content.encode())
-        if size > CONTENT_BYTES_MAX:
+        if size > V1_CONTENT_BYTES_MAX:
             return ContentTooLarge(
-                f"content is {size:,} bytes in UTF-8, and at most {CONTENT_BYTES_MAX:,}"
+                f"content is {size:,} bytes in UTF-8, and at most {V1_CONTENT_BYTES_MAX:,}"
             )
         if new.key is not None and session.rows:
             known = session.known(self.id_of_key(new.key))

@@ -6,6 +6,7 @@ replicas of a document. Read the folders in this order:
     topology/             names, settings, members, and who owns what
     trust/                who may talk to a secure cluster
     record.py, codec.py   what a replica knows of a document; ``merge`` is the only way it changes
+    attributes.py         what is stored beside the content, such as its media type
     work.py               runs a coroutine without a task
     ports.py              clock, entropy and disk: what touches the outside world
     storage/              bytes on disk                  rpc/   messages between nodes

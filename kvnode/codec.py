@@ -8,8 +8,8 @@ Rules
 -----
 1. The encoding is canonical: equal records have equal bytes, so bytes can be compared.
 2. The CRC covers the document's id too, so bytes that a fault moved under another key don't decode.
-3. The header holds everything but the content, and it includes the content's SHA-256. Two records
-   with equal headers are therefore equal, and ``header_of`` is a short and exact digest.
+3. The header includes the content's SHA-256, and a fingerprint that covers the attributes. Two
+   records with equal headers are therefore equal, and ``header_of`` is a short and exact digest.
 4. The times at which EXPIRING and DELETED records end are counted in buckets. Buckets are removed
    from disk, and left out of comparisons, as a whole. So replicas that remove the same records at
    different moments don't repair one another.
@@ -17,6 +17,9 @@ Rules
    itself, so no other node has to be asked.
 6. A DELETED bucket is over only when the partition is purged up to a later one
    (``kvnode.replica.lifecycle``).
+7. A record has version 1 if it fits that version. Version 2 adds attributes, larger content and
+   erasure. Every version starts with the CRC and the version number, so a record of a later release
+   can be told from a corrupt one.
 
 kvnode/storage/FORMAT.md documents the layout (big-endian), with an example.
 """
@@ -28,19 +31,24 @@ from typing import Final
 import crc32c
 import msgspec
 
-from kvnode.errors import CorruptRecord
+from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.record import (
+    ATTRIBUTES_BYTES_MAX,
     CHECKSUM_BYTES,
     CONTENT_BYTES_MAX,
     FINGERPRINT_BYTES,
+    V1_CONTENT_BYTES_MAX,
     Create,
     Record,
     Tombstone,
 )
 
-VERSION: Final = 1
+#: The newest record version that this release reads.
+VERSION: Final = 2
 _HAS_CREATE: Final = 1
 _HAS_TOMBSTONE: Final = 2
+_ERASED: Final = 4
+_V2_FLAGS: Final = frozenset({_HAS_CREATE, _HAS_CREATE | _HAS_TOMBSTONE, _HAS_TOMBSTONE | _ERASED})
 
 _CRC: Final = struct.Struct(">I")
 #: crc, version, flags
@@ -48,7 +56,11 @@ _START: Final = struct.Struct(">IBB")
 #: version, flags, created_at_ms, expires_at_ms, checksum, fingerprint, deleted_at_ms, delete_at_ms
 _BODY: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
 HEADER_BYTES: Final = _CRC.size + _BODY.size
-RECORD_BYTES_MAX: Final = HEADER_BYTES + CONTENT_BYTES_MAX
+#: In version 2, the length of the attributes follows the header.
+_LENGTH: Final = struct.Struct(">H")
+_ATTRIBUTES_AT: Final = HEADER_BYTES + _LENGTH.size
+V1_RECORD_BYTES_MAX: Final = HEADER_BYTES + V1_CONTENT_BYTES_MAX
+RECORD_BYTES_MAX: Final = _ATTRIBUTES_AT + ATTRIBUTES_BYTES_MAX + CONTENT_BYTES_MAX
 _NO_CREATE: Final = Create(b"", 0, 0, bytes(CHECKSUM_BYTES))
 _NO_TOMBSTONE: Final = Tombstone(0, 0)
 
@@ -62,9 +74,14 @@ def encode(document_id: bytes, record: Record) -> bytes:
     flags = (_HAS_CREATE if record.create is not None else 0) | (
         _HAS_TOMBSTONE if record.tombstone is not None else 0
     )
+    version, rest = 1, create.content
+    if create.attributes or tombstone.erased or len(rest) > V1_CONTENT_BYTES_MAX:
+        assert record.create is None or not tombstone.erased, "an erased record has no create"
+        version, rest = 2, _LENGTH.pack(len(create.attributes)) + create.attributes + rest
+        flags |= _ERASED if tombstone.erased else 0
     body = (
         _BODY.pack(
-            VERSION,
+            version,
             flags,
             create.created_at_ms,
             create.expires_at_ms,
@@ -73,33 +90,71 @@ def encode(document_id: bytes, record: Record) -> bytes:
             tombstone.deleted_at_ms,
             tombstone.delete_at_ms,
         )
-        + create.content
+        + rest
     )
     return _CRC.pack(_crc32c(body, _crc32c(document_id))) + body
 
 
 def verify(document_id: bytes, encoded: bytes) -> None:
-    """Check length, CRC, version and flags without building the record.
+    """Check CRC, version, length and flags without building the record.
 
     Raises:
         CorruptRecord: the bytes are not a record of this document.
+        UnsupportedFormat: they are an intact record of a later release.
     """
     size = len(encoded)
-    if not HEADER_BYTES <= size <= RECORD_BYTES_MAX:
-        msg = f"record of {size} bytes, expected {HEADER_BYTES}..{RECORD_BYTES_MAX}"
+    if size < _START.size:
+        msg = f"record of {size} bytes, expected at least {HEADER_BYTES}"
         raise CorruptRecord(msg)
     crc, version, flags = _START.unpack_from(encoded)
-    # A copy of the body costs a third of a view of it.
+    # A copy of a small body costs a third of a view of it.
     found = _crc32c(encoded[_CRC.size :], _crc32c(document_id))
     if found != crc:
         msg = f"record's CRC is {crc:08x}, its bytes give {found:08x}"
         raise CorruptRecord(msg)
-    if version != VERSION:
-        msg = f"record has format version {version}, this build reads {VERSION}"
+    if version != 1:
+        _verify_later(version, flags, encoded)
+    elif not HEADER_BYTES <= size <= V1_RECORD_BYTES_MAX:
+        msg = f"record of {size} bytes, expected {HEADER_BYTES}..{V1_RECORD_BYTES_MAX}"
         raise CorruptRecord(msg)
-    if not _HAS_CREATE <= flags <= _HAS_CREATE | _HAS_TOMBSTONE:
+    elif not _HAS_CREATE <= flags <= _HAS_CREATE | _HAS_TOMBSTONE:
         msg = f"record has flags {flags:#x}: neither a create nor a tombstone"
         raise CorruptRecord(msg)
+
+
+def _verify_later(version: int, flags: int, encoded: bytes) -> None:
+    """Check a record with a valid CRC whose version is not 1."""
+    if version > VERSION:
+        msg = (
+            f"record has version {version}, and this release reads up to {VERSION}: "
+            "upgrade this node"
+        )
+        raise UnsupportedFormat(msg)
+    size = len(encoded)
+    if version == 0 or flags not in _V2_FLAGS or size < _ATTRIBUTES_AT:
+        msg = f"no record has version {version}, flags {flags:#x} and {size} bytes"
+        raise CorruptRecord(msg)
+    (attributes,) = _LENGTH.unpack_from(encoded, HEADER_BYTES)
+    content = size - _ATTRIBUTES_AT - attributes
+    if flags & _ERASED:
+        valid = attributes == content == 0
+    else:
+        fits_version_1 = attributes == 0 and content <= V1_CONTENT_BYTES_MAX
+        in_limits = attributes <= ATTRIBUTES_BYTES_MAX and 0 <= content <= CONTENT_BYTES_MAX
+        valid = in_limits and not fits_version_1
+    if not valid:
+        msg = f"no record has flags {flags:#x}, {attributes} bytes of attributes and {size} in all"
+        raise CorruptRecord(msg)
+
+
+def version_of(encoded: bytes) -> int:
+    """Return the version of a record whose CRC is valid."""
+    return encoded[_CRC.size]
+
+
+def is_erased(encoded: bytes) -> bool:
+    """Return whether a record, or its header, is that of an erased document."""
+    return encoded[_TIMES_AT] & _ERASED > 0
 
 
 def has_tombstone(encoded: bytes) -> bool:
@@ -112,6 +167,7 @@ def decode(document_id: bytes, encoded: bytes) -> Record:
 
     Raises:
         CorruptRecord: the bytes are not a record of this document.
+        UnsupportedFormat: they are an intact record of a later release.
     """
     verify(document_id, encoded)
     return decode_verified(encoded)
@@ -120,7 +176,7 @@ def decode(document_id: bytes, encoded: bytes) -> Record:
 def decode_verified(encoded: bytes) -> Record:
     """Return the record that ``encode`` made these bytes from, which have passed ``verify``."""
     (
-        _,
+        version,
         flags,
         created_at_ms,
         expires_at_ms,
@@ -131,15 +187,19 @@ def decode_verified(encoded: bytes) -> Record:
     ) = _BODY.unpack_from(encoded, _CRC.size)
     create = tombstone = None
     if flags & _HAS_CREATE:
-        content = encoded[HEADER_BYTES:]
-        create = Create(content, created_at_ms, expires_at_ms, checksum, fingerprint)
+        if version == 1:
+            attributes, content = b"", encoded[HEADER_BYTES:]
+        else:
+            content_at = _ATTRIBUTES_AT + _LENGTH.unpack_from(encoded, HEADER_BYTES)[0]
+            attributes, content = encoded[_ATTRIBUTES_AT:content_at], encoded[content_at:]
+        create = Create(content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes)
     if flags & _HAS_TOMBSTONE:
-        tombstone = Tombstone(deleted_at_ms, delete_at_ms)
+        tombstone = Tombstone(deleted_at_ms, delete_at_ms, flags & _ERASED > 0)
     return Record(create, tombstone)
 
 
 def header_of(encoded: bytes) -> bytes:
-    """Return all but the content. Equal headers mean equal records."""
+    """Return all but the attributes and the content. Equal headers mean equal records."""
     return encoded[:HEADER_BYTES]
 
 

@@ -32,6 +32,21 @@ class DamagedBlock(CorruptRecord):
     """A part of the database's files can't be read. It is not known which keys are in it."""
 
 
+class UnsupportedFormat(StoreError):
+    """A record is intact, but has a version that only a later release reads.
+
+    Unlike a corrupt record, it is never replaced or dropped.
+    """
+
+    code = "unsupported-format"
+
+
+class UpgradeNotFinalized(StoreError):
+    """A write needs a format that the cluster uses only after ``stele upgrade finalize``."""
+
+    code = "upgrade-not-finalized"
+
+
 class Unavailable(StoreError):
     """Too few replicas can take part. A write that raises this has stored nothing."""
 

@@ -12,6 +12,8 @@ Rules
 3. The tombstone with the larger delete_at_ms wins. Any tombstone hides any create.
 4. Both orders are total: all other fields are compared after those named above. If the order of
    arrival decided, replicas could stay different for ever.
+5. An erasing tombstone drops the create: its content, checksum, fingerprint and attributes. Erasure
+   is a flag of its own, so the winning tombstone inherits it from the losing one.
 
 Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section 2.2.
 """
@@ -22,7 +24,11 @@ from typing import ClassVar, Final
 
 import msgspec
 
-CONTENT_BYTES_MAX: Final = 2048
+#: The most that ``documents.content_bytes_max`` may be set to.
+CONTENT_BYTES_MAX: Final = 1_000_000
+#: The most content that record version 1 holds, and the default of that setting.
+V1_CONTENT_BYTES_MAX: Final = 2048
+ATTRIBUTES_BYTES_MAX: Final = 4096
 CHECKSUM_BYTES: Final = 32
 FINGERPRINT_BYTES: Final = 16
 REGION_TAG_BYTES: Final = 2
@@ -38,16 +44,20 @@ class Status(Enum):
 
 
 class Create(msgspec.Struct, frozen=True, gc=False):
-    """The document as it was created. ``content`` is UTF-8; ``checksum`` is its SHA-256."""
+    """The document as it was created. ``checksum`` is the SHA-256 of ``content``."""
 
     content: bytes
     created_at_ms: int
     expires_at_ms: int
     checksum: bytes
-    #: BLAKE2b of the body that came with an idempotency key; all zero without a key.
+    #: BLAKE2b of the checksum, the TTL and the attributes. All zero if the document has neither a
+    #: key nor attributes.
     fingerprint: bytes = bytes(FINGERPRINT_BYTES)
+    #: Encoded ``kvnode.attributes.Attributes``, which replication never interprets. Without any,
+    #: the content is UTF-8.
+    attributes: bytes = b""
 
-    def order(self) -> tuple[int, bytes, int, bytes, bytes]:
+    def order(self) -> tuple[int, bytes, int, bytes, bytes, bytes]:
         """Return the key by which creates are compared. The smaller one wins."""
         return (
             self.created_at_ms,
@@ -55,6 +65,7 @@ class Create(msgspec.Struct, frozen=True, gc=False):
             self.expires_at_ms,
             self.fingerprint,
             self.content,
+            self.attributes,
         )
 
 
@@ -63,6 +74,8 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
 
     deleted_at_ms: int
     delete_at_ms: int
+    #: Whether the content is dropped at once. A record with such a tombstone has no create.
+    erased: bool = False
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -121,14 +134,18 @@ def merge(a: Record, b: Record) -> Record:
     if b.create is not None and (create is None or b.create.order() < create.order()):
         create = b.create
     tombstone = a.tombstone
-    if b.tombstone is not None and (
-        tombstone is None or _tombstone_order(b.tombstone) > _tombstone_order(tombstone)
-    ):
-        tombstone = b.tombstone
+    if b.tombstone is not None:
+        tombstone = b.tombstone if tombstone is None else _merge_tombstones(tombstone, b.tombstone)
+    if tombstone is not None and tombstone.erased:
+        create = None
     if create is a.create and tombstone is a.tombstone:
         return a
     return Record(create, tombstone)
 
 
-def _tombstone_order(tombstone: Tombstone) -> tuple[int, int]:
-    return tombstone.delete_at_ms, tombstone.deleted_at_ms
+def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
+    if (b.delete_at_ms, b.deleted_at_ms) > (a.delete_at_ms, a.deleted_at_ms):
+        a, b = b, a
+    if b.erased and not a.erased:
+        return Tombstone(a.deleted_at_ms, a.delete_at_ms, erased=True)
+    return a

@@ -32,7 +32,7 @@ from docservice.http import diagnostics
 from docservice.http.problems import Problem, explained, quoted
 from docservice.http.server.messages import RequestRefused
 from kvnode import native
-from kvnode.record import CONTENT_BYTES_MAX, NEVER_MS, Create
+from kvnode.record import NEVER_MS, V1_CONTENT_BYTES_MAX, Create
 from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")
@@ -51,9 +51,9 @@ _TAG_STRINGS: Final = 2
 _Content = Annotated[
     str,
     Meta(
-        description=f"At most {CONTENT_BYTES_MAX} bytes in UTF-8; kept byte for byte.",
+        description=f"At most {V1_CONTENT_BYTES_MAX} bytes in UTF-8; kept byte for byte.",
         # The bound is in bytes, which JSON Schema can't say: it is enforced with its own code.
-        extra_json_schema={"maxLength": CONTENT_BYTES_MAX},
+        extra_json_schema={"maxLength": V1_CONTENT_BYTES_MAX},
     ),
 ]
 _TtlSeconds = Annotated[

@@ -10,7 +10,7 @@ Rules
 """
 
 from kvnode.clocks.guard import ClockGuard
-from kvnode.codec import DELETED, EXPIRING, encode, lifetime_of
+from kvnode.codec import DELETED, EXPIRING, encode, is_erased, lifetime_of
 from kvnode.errors import ClockWrong, Unavailable
 from kvnode.record import NEVER_MS, Record, Tombstone
 from kvnode.store import EncodedRecords, Fetched, ReadOptions
@@ -44,7 +44,7 @@ def vetted(records: EncodedRecords, guard: ClockGuard, late_before_ms: int) -> E
         lifetime = lifetime_of(flat[2 * at + 1])
         if lifetime.family is DELETED:
             retention_ms = lifetime.ends_at_ms - lifetime.deleted_at_ms
-            tombstone = Tombstone(now_ms, now_ms + retention_ms)
+            tombstone = Tombstone(now_ms, now_ms + retention_ms, is_erased(flat[2 * at + 1]))
             flat[2 * at + 1] = encode(document_id, Record(tombstone=tombstone))
         elif lifetime.family is EXPIRING or lifetime.created_at_ms <= late_before_ms:
             raise Unavailable(

@@ -186,7 +186,8 @@ class Lifecycle:
         if self._guard.is_wrong:
             now_ms = max(now_ms, promised * self.bucket_ms)
         delete_at_ms = now_ms + self.retention_ms
-        return Record(merged.create, Tombstone(tombstone.deleted_at_ms, delete_at_ms))
+        renewed = Tombstone(tombstone.deleted_at_ms, delete_at_ms, tombstone.erased)
+        return Record(merged.create, renewed)
 
     def first_compared_expiring(self) -> int:
         """Return the first bucket of EXPIRING records that counts in a comparison that starts."""

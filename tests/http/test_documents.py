@@ -19,7 +19,7 @@ from kvnode.errors import (
     Unavailable,
     WriteTimeout,
 )
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.record import V1_CONTENT_BYTES_MAX
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import parse_document_id, uuid8_of_key
 from kvnode.topology.settings import HttpSettings, ReplicationSettings
@@ -30,7 +30,7 @@ ETAG = f'"{hashlib.sha256(b"hello").hexdigest()}"'
 
 #: Astral, combining, control, private and unassigned characters alike; only surrogates are none.
 contents = st.text(st.characters(exclude_categories=["Cs"]), max_size=600).filter(
-    lambda text: len(text.encode()) <= CONTENT_BYTES_MAX
+    lambda text: len(text.encode()) <= V1_CONTENT_BYTES_MAX
 )
 
 

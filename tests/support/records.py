@@ -1,6 +1,7 @@
 """Hypothesis strategies for records. Their ranges are narrow, because merges go wrong at ties."""
 
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from kvnode.record import CHECKSUM_BYTES, FINGERPRINT_BYTES, Create, Record, Tombstone
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
@@ -23,6 +24,23 @@ records = (
     st.builds(Record, create=creates)
     | st.builds(Record, tombstone=tombstones)
     | st.builds(Record, create=creates, tombstone=tombstones)
+)
+
+#: Records of both versions. As in real ones, the fingerprint covers the attributes.
+records_of_both_versions = (
+    records
+    | st.builds(Record, tombstone=st.builds(Tombstone, _few_ms, _few_ms, st.just(True)))
+    | st.builds(
+        Record,
+        create=st.builds(
+            lambda create, attributes: replace(
+                create, attributes=attributes, fingerprint=attributes * FINGERPRINT_BYTES
+            ),
+            creates,
+            st.sampled_from([b"a", b"b"]),
+        ),
+        tombstone=st.none() | tombstones,
+    )
 )
 
 _any_ms = st.integers(0, U64_MAX)

@@ -13,8 +13,18 @@ from hypothesis import strategies as st
 
 from kvnode import codec, storage
 from kvnode.codec import HEADER_BYTES, RECORD_BYTES_MAX, VERSION, decode, encode, header_of, verify
-from kvnode.errors import CorruptRecord
-from kvnode.record import CONTENT_BYTES_MAX, NEVER_MS, Create, Record, Status, Tombstone, merge
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.record import (
+    ATTRIBUTES_BYTES_MAX,
+    CONTENT_BYTES_MAX,
+    NEVER_MS,
+    V1_CONTENT_BYTES_MAX,
+    Create,
+    Record,
+    Status,
+    Tombstone,
+    merge,
+)
 from kvnode.replica.hints import encode_hint
 from kvnode.storage.keys import (
     document_id_of,
@@ -29,12 +39,13 @@ from kvnode.storage.keys import (
 from kvnode.topology.ids import NodeId, parse_document_id, partition_of
 from tests.support.pages import example_bytes
 from tests.support.records import any_records, creates, document_ids, records, tombstones
+from tests.support.records import records_of_both_versions as both
 
 CREATE = Create(b"content", 5, 9, b"c" * 32, b"f" * 16)
 TOMBSTONE = Tombstone(5, 9)
 
 
-@given(records, records, records)
+@given(both, both, both)
 def test_merge_is_a_join(a, b, c):
     """Commutative, associative, idempotent: order and repetition of delivery cannot matter."""
     assert merge(a, b) == merge(b, a)
@@ -42,7 +53,7 @@ def test_merge_is_a_join(a, b, c):
     assert merge(a, a) == a
 
 
-@given(records, records)
+@given(both, both)
 def test_merge_returns_its_first_argument_itself_when_the_second_adds_nothing(a, b):
     """A replica writes only what changed, and it sees that by identity."""
     joined = merge(a, b)
@@ -58,6 +69,18 @@ def test_merge_invents_nothing(a, b):
     assert joined.tombstone in (a.tombstone, b.tombstone)
     assert (joined.create is None) == (a.create is None and b.create is None)
     assert (joined.tombstone is None) == (a.tombstone is None and b.tombstone is None)
+
+
+@given(both, tombstones)
+def test_an_erasing_tombstone_drops_the_create_even_if_another_tombstone_wins(record, tombstone):
+    erasing = msgspec.structs.replace(tombstone, erased=True)
+    merged = merge(record, Record(tombstone=erasing))
+    ordinary = merge(record, Record(tombstone=tombstone)).tombstone
+    assert merged == Record(tombstone=msgspec.structs.replace(ordinary, erased=True))
+    encoded = encode(ID, merged)
+    assert codec.is_erased(header_of(encoded))
+    # A short secret could be guessed from its checksum or its fingerprint.
+    assert encoded[6:70] + encoded[HEADER_BYTES:] == bytes(66)
 
 
 @given(creates, creates)
@@ -83,7 +106,8 @@ def test_the_tombstone_with_the_larger_delete_at_wins(a, b):
 def test_parts_that_differ_in_one_field_only_still_have_one_winner(one, field):
     """Rule 4: a field that takes no part in the order would leave replicas different for ever."""
     value = getattr(one, field)
-    more = 10 if isinstance(value, int) else b"z" * len(value)
+    more = 10 if isinstance(value, int) else b"z" * max(1, len(value))
+    more = True if value is False else more
     other = msgspec.structs.replace(one, **{field: more})
     part = type(one).__name__.lower()
     this, that = Record(**{part: one}), Record(**{part: other})
@@ -103,7 +127,10 @@ def test_a_document_is_gone_at_the_very_moment_it_expires():
 
 
 ID = bytes(range(16))
-FULL = Record(Create(b"x" * CONTENT_BYTES_MAX, 1, 2, b"c" * 32, b"f" * 16), Tombstone(3, 1 << 62))
+FULL = Record(
+    Create(b"x" * CONTENT_BYTES_MAX, 1, 2, b"c" * 32, b"f" * 16, b"a" * ATTRIBUTES_BYTES_MAX),
+    Tombstone(3, 1 << 62),
+)
 nodes = st.text(
     st.characters(categories=["L", "N"], max_codepoint=0x17F), min_size=1, max_size=32
 ).map(NodeId)
@@ -114,7 +141,7 @@ def refused(document_id, encoded):
     for read in (verify, decode):
         try:
             read(document_id, encoded)
-        except CorruptRecord:
+        except (CorruptRecord, UnsupportedFormat):
             refusals += 1
     assert refusals in (0, 2), "what verify takes, decode must take"
     return refusals == 2
@@ -124,7 +151,7 @@ def with_crc(document_id, body):
     return struct.pack(">I", crc32c.crc32c(body, crc32c.crc32c(document_id))) + body
 
 
-@given(document_ids, any_records | records)
+@given(document_ids, any_records | both)
 @example(ID, FULL)
 def test_a_record_comes_back_as_it_went(document_id, record):
     encoded = encode(document_id, record)
@@ -142,7 +169,7 @@ def test_a_record_comes_back_as_it_went(document_id, record):
     assert codec.has_tombstone(encoded) == (tombstone is not None)
 
 
-@given(records, records)
+@given(both, both)
 def test_equal_records_have_equal_bytes_and_headers_and_different_ones_have_not(a, b):
     """Replicas compare both, and don't decode or send what the other side holds already."""
     one, other = encode(ID, a), encode(ID, b)
@@ -180,21 +207,49 @@ def test_bytes_under_another_document_are_noticed(a, b, record):
 def test_arbitrary_bytes_are_refused_without_any_other_error(stored):
     """What lies on a broken disk is anything."""
     assert refused(ID, stored)
-    assert refused(ID, with_crc(ID, stored)) or stored[0] == VERSION
+    assert refused(ID, with_crc(ID, stored)) or 1 <= stored[0] <= VERSION
 
 
-def test_what_this_build_can_not_read_is_refused_before_it_is_stored():
-    """A replica stores what ``verify`` lets through, and the largest record bounds every buffer.
+@pytest.mark.parametrize(
+    ("size", "attributes", "version"),
+    [(0, b"", 1), (V1_CONTENT_BYTES_MAX, b"", 1), (V1_CONTENT_BYTES_MAX + 1, b"", 2), (0, b"a", 2)],
+)
+def test_a_record_has_version_1_if_it_fits(size, attributes, version):
+    create = msgspec.structs.replace(CREATE, content=bytes(size), attributes=attributes)
+    for tombstone in (None, TOMBSTONE):
+        assert codec.version_of(encode(ID, Record(create, tombstone))) == version
 
-    An operator who went back to an old build must read why nothing works.
-    """
-    encoded = encode(ID, FULL)
-    assert len(encoded) == RECORD_BYTES_MAX
-    assert refused(ID, with_crc(ID, encoded[4:] + b"x"))
-    for flags in (0, 4, 5, 0x80, 0xFF):
-        assert refused(ID, with_crc(ID, encoded[4:5] + bytes([flags]) + encoded[6:]))
-    with pytest.raises(CorruptRecord, match=f"version {VERSION + 1}, this build reads {VERSION}"):
-        verify(ID, with_crc(ID, bytes([VERSION + 1]) + encoded[5:]))
+
+def test_rejects_records_that_are_too_long_or_not_canonical():
+    """A replica stores what ``verify`` accepts, and compares records by their bytes."""
+    full, small = encode(ID, FULL), encode(ID, Record(CREATE))
+    erased = encode(ID, Record(tombstone=Tombstone(1, 2, erased=True)))
+    assert len(full) == RECORD_BYTES_MAX
+    bodies = [
+        full[4:] + b"x",
+        small[4:] + bytes(V1_CONTENT_BYTES_MAX),
+        erased[4:] + b"x",
+        erased[4:-2],
+        b"\0" + small[5:],
+        # Version 2 for a record that fits version 1, and attributes that are cut off or too long.
+        b"\2" + small[5:HEADER_BYTES] + b"\0\0content",
+        b"\2" + small[5:HEADER_BYTES] + b"\0\x09content",
+        b"\2" + small[5:HEADER_BYTES] + b"\x10\x01" + bytes(5000),
+        *(small[4:5] + bytes([flags]) + small[6:] for flags in (0, 4, 6, 0x80)),
+        *(full[4:5] + bytes([flags]) + full[6:] for flags in (0, 2, 4, 5, 6, 7, 0xFF)),
+    ]
+    for body in bodies:
+        with pytest.raises(CorruptRecord):
+            verify(ID, with_crc(ID, body))
+
+
+@given(st.integers(VERSION + 1, 255), st.sampled_from([1, HEADER_BYTES, RECORD_BYTES_MAX + 1]))
+def test_a_record_of_a_later_version_is_not_corrupt_whatever_its_size(version, size):
+    encoded = with_crc(ID, bytes([version]) + bytes(size))
+    with pytest.raises(UnsupportedFormat, match=f"version {version}, .* up to {VERSION}: upgrade"):
+        verify(ID, encoded)
+    with pytest.raises(CorruptRecord):
+        verify(ID, encoded[:-1] + b"x")
 
 
 @given(document_ids, nodes, nodes)

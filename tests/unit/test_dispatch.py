@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvnode.codec import encode
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.errors import KeyReused, Overloaded, StoreError, Unavailable
-from kvnode.record import CONTENT_BYTES_MAX, Create, Record, SeenCreate, Tombstone
+from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, SeenCreate, Tombstone
 from kvnode.replica.access import AccessBook
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
 from kvnode.replica.handlers import Inspection, ReplicaHandlers, from_wire
@@ -405,7 +405,7 @@ def test_of_a_batch_with_a_broken_field_nothing_is_stored():
 
 def test_the_answer_to_the_greatest_merge_fits_in_a_frame():
     """Regression: a thousand deletes in one tick were answered with a thousand whole documents."""
-    whole = Record(Create(bytes(CONTENT_BYTES_MAX), 1, 0, b"c" * 32))
+    whole = Record(Create(bytes(V1_CONTENT_BYTES_MAX), 1, 0, b"c" * 32))
     ids = [number.to_bytes(16, "big") for number in range(MERGE_RECORDS_MAX + 1)]
     creates = [merge(1, None, one, encode(one, whole)) for one in ids]
     deletes = [field for one in ids for field in (one, encode(one, DELETED))]

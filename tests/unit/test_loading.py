@@ -24,7 +24,7 @@ from cluster.loading.forms import Asked, Form
 from cluster.local.launch import say
 from cluster.zstd import zstd
 from docservice.client.arguments import TTL_SECONDS_MAX
-from kvnode.record import CONTENT_BYTES_MAX
+from kvnode.record import V1_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX
 
 characters = st.characters(exclude_categories=["Cs"])
 contents = st.text(characters, max_size=40)

@@ -1,0 +1,80 @@
+"""The attributes of a document: what is stored beside its content.
+
+A record holds them as one MessagePack map, which replication and the native core never interpret.
+The API, the clients, export and load pass ``Attributes`` on as one JSON object, so a new attribute
+is one more field of that class.
+
+Rules
+-----
+1. The encoding is canonical, because the fingerprint covers it: fields are in the order of the
+   class, defaults are left out, and no attributes are no bytes. Add new fields at the end.
+2. Decoding ignores unknown fields, so this release can serve the documents of a later one.
+"""
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from kvnode.errors import CorruptRecord
+
+_TOKEN: Final = r"[!#$%&'*+.^_`|~0-9A-Za-z-]+"  # noqa: S105 (the grammar of RFC 9110)
+MediaType = Annotated[
+    str,
+    Meta(
+        pattern=rf"^{_TOKEN}/{_TOKEN}( *;[ -~]*)?$(?!\n)",
+        max_length=255,
+        description="Returned as Content-Type by GET /objects/KEY.",
+        examples=["image/png"],
+    ),
+]
+
+
+class Attributes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The attributes that clients set and read."""
+
+    media_type: MediaType | None = None
+
+
+class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
+    """The attributes in a record: those of the client, and those that the service adds."""
+
+    #: Whether the content is not valid UTF-8.
+    binary: bool = False
+    #: The document's key, for export. Only documents that need record version 2 anyway have it.
+    key: str | None = None
+    #: Random bytes that tell two creates with the same content apart, so that only one succeeds.
+    nonce: bytes = b""
+
+    @classmethod
+    def of(
+        cls, given: Attributes, *, binary: bool, key: str | None, nonce: bytes
+    ) -> "StoredAttributes":
+        """Combine a client's attributes with those of the service."""
+        return cls(**msgspec.structs.asdict(given), binary=binary, key=key, nonce=nonce)
+
+    @property
+    def public(self) -> Attributes:
+        """The attributes that clients see."""
+        return Attributes(*msgspec.structs.astuple(self)[: len(Attributes.__struct_fields__)])
+
+
+NO_ATTRIBUTES: Final = Attributes()
+_NONE_STORED: Final = StoredAttributes()
+_decode: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
+
+
+def encode_attributes(attributes: StoredAttributes) -> bytes:
+    """Return the value of ``Create.attributes``."""
+    return b"" if attributes == _NONE_STORED else msgspec.msgpack.encode(attributes)
+
+
+def decode_attributes(encoded: bytes) -> StoredAttributes:
+    """Decode ``Create.attributes``. Raises CorruptRecord."""
+    if not encoded:
+        return _NONE_STORED
+    try:
+        return _decode(encoded)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        msg = f"the record's attributes are invalid: {error}"
+        raise CorruptRecord(msg) from error

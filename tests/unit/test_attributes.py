@@ -1,0 +1,45 @@
+"""The attributes of a document have one encoding, which later releases can extend."""
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvnode.attributes import Attributes, StoredAttributes, decode_attributes, encode_attributes
+from kvnode.errors import CorruptRecord
+
+
+@given(
+    st.sampled_from([None, "image/png", "text/html; charset=utf-8"]),
+    st.booleans(),
+    st.none() | st.text(max_size=255),
+    st.binary(max_size=8),
+)
+def test_attributes_round_trip_and_clients_see_only_their_own(media_type, binary, key, nonce):
+    given = Attributes(media_type)
+    stored = StoredAttributes.of(given, binary=binary, key=key, nonce=nonce)
+    decoded = decode_attributes(encode_attributes(stored))
+    assert (decoded, decoded.public) == (stored, given)
+
+
+def test_the_encoding_is_stable_because_fingerprints_cover_it():
+    assert encode_attributes(StoredAttributes()) == b""
+    encoded = encode_attributes(StoredAttributes("a/b", binary=True, key="k"))
+    assert encoded == b"\x83\xaamedia_type\xa3a/b\xa6binary\xc3\xa3key\xa1k"
+
+
+def test_ignores_the_fields_of_a_later_release():
+    later = msgspec.msgpack.encode({"media_type": "a/b", "language": "en"})
+    assert decode_attributes(later).public == Attributes("a/b")
+
+
+@pytest.mark.parametrize("encoded", [b"\xc1", b"\x01", b"\x81\xa3key\xa1\xff"])
+def test_invalid_attributes_are_corruption(encoded):
+    with pytest.raises(CorruptRecord):
+        decode_attributes(encoded)
+
+
+@pytest.mark.parametrize("value", ["", "png", "a/b\n", "a/b;\r\nX: y", "a/é", "a/" + "b" * 254])
+def test_rejects_a_media_type_that_is_not_safe_in_a_header(value):
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert({"media_type": value}, Attributes)

@@ -79,6 +79,20 @@ class Fetched(msgspec.Struct, frozen=True, gc=False):
     copies: int
 
 
+class Taken(msgspec.Struct, frozen=True, gc=False):
+    """The result of a take that was decided, whether this caller won or not."""
+
+    #: The document. It is set for the one winner only.
+    create: Create | None
+    #: What is known of the document afterwards: it is deleted or expired. None means that the
+    #: document is absent, and that nothing was written.
+    record: Record | None
+    #: Distinct replicas whose responses decided the result.
+    acked: int
+    required: int
+    copies: int
+
+
 class EncodedRecords(Sequence[tuple[bytes, Record]]):
     """Records with their ids, of which each is decoded when it is asked for.
 

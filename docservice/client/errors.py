@@ -25,9 +25,10 @@ __all__ = [
     "InvalidSession", "KeyReused", "MalformedJson", "MalformedRequest", "MethodNotAllowed",
     "MethodNotImplemented", "NoAnswer", "NoSuchPage", "NodeLost", "NotAcceptable", "NotFound",
     "NotStele", "Overloaded", "PreconditionFailed", "ProblemError", "QuotaExceeded",
-    "ReadTimeout", "RequestTimeout", "ScopeMissing", "SessionUnreachable", "ShortOfMemory",
-    "SteleError", "TargetTooLong", "TooManyConnections", "TooManyRequests", "TooManyTokens",
-    "Unauthorized", "Unavailable", "UnsupportedMediaType", "Untrusted", "WriteTimeout",
+    "ReadTimeout", "RequestTimeout", "ResponseFull", "ScopeMissing", "SessionUnreachable",
+    "ShortOfMemory", "SteleError", "TakeOutcomeUnknown", "TargetTooLong", "TooManyConnections",
+    "TooManyRequests", "TooManyTokens", "Unauthorized", "Unavailable", "UnsupportedFormat",
+    "UnsupportedMediaType", "Untrusted", "UpgradeNotFinalized", "WriteTimeout",
 ]  # fmt: skip
 
 Outcome = Literal["not_applied", "unknown", "applied"]
@@ -95,6 +96,9 @@ _TABLE: Final = """
 408 request-timeout (retryable): The request did not arrive in time
     The header or the body took longer than this server waits. Nothing was done; the same request
     may be sent again.
+409 upgrade-not-finalized: The cluster upgrade is not finalized
+    Erasure, read-once, binary content, attributes and content over 2,048 bytes need the new storage
+    format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
 410 deleted: The document is deleted
     It was deleted, or its time to live has passed. It never comes back. Its idempotency key, if it
     had one, gives this answer to reads and creates as long as the cluster remembers the end of the
@@ -105,7 +109,8 @@ _TABLE: Final = """
     If-Match, If-Unmodified-Since or, on a delete, If-None-Match does not hold: the document has
     another ETag, or there is none. Nothing was done.
 413 content-too-large: The content is too long
-    The content of a document is at most 2,048 bytes in UTF-8 (bytes, not characters).
+    The content exceeds the cluster's documents.content_bytes_max, which is 2,048 bytes by default
+    and at most 1,000,000. Text is counted in bytes of UTF-8, not in characters.
 413 body-too-large: The request body is too long
     A body is at most 16 KiB, and 4 MiB for /documents/_bulk with at most 1,000 operations. The
     connection was closed instead of reading the rest. A 413 without this code comes from a proxy
@@ -158,6 +163,11 @@ _TABLE: Final = """
 503 short-of-memory (retryable): Too little memory is left
     What clients have sent, and what they have yet to read, takes all the memory that it may.
     Nothing was done. Send the request again after a moment, or fewer operations at a time.
+503 response-full (retryable): The bulk response reached its size limit
+    Earlier documents filled the response, so this operation has no result. Send the remaining
+    operations again at once.
+503 unsupported-format: The document has a newer storage format
+    A later release wrote this document, and this node cannot read it. Upgrade the node.
 503 corrupt-record: No sound copy could be read
     The copies that could be reached fail their checksum. They are never served; they are repaired
     from sound ones.
@@ -202,7 +212,7 @@ class SteleError(Exception):
 
     @property
     def is_transient(self) -> bool:
-        """Whether the request may succeed if it is repeated. All requests can be repeated."""
+        """Whether the request may succeed if it is retried, and retrying it is safe."""
         return self.retryable or self.outcome == "unknown"
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -230,6 +240,26 @@ class NoAnswer(SteleError):
 
 class Untrusted(NoAnswer):
     """The server's certificate has expired, is for another host, or is not signed by ``ca``."""
+
+
+class TakeOutcomeUnknown(SteleError):
+    """A take got no usable response, so the document may have been erased without being returned.
+
+    The client never retries such a take. ``__cause__`` is the error that ended it.
+    """
+
+    is_judged = False
+
+    def __init__(self, cause: SteleError) -> None:
+        super().__init__(
+            "The take may have erased the document without returning it, so it was not retried: "
+            f"{cause}"
+        )
+
+    @property
+    def is_transient(self) -> bool:
+        """Always False: after a retry, a lost document would look as if another caller had it."""
+        return False
 
 
 class NotStele(SteleError):
@@ -297,6 +327,9 @@ class ReadTimeout(ProblemError, code="read-timeout"): ...
 class AnswerTimeout(ProblemError, code="no-answer"): ...
 class HttpVersionNotSupported(ProblemError, code="http-version-not-supported"): ...
 class DiskLow(ProblemError, code="disk-low"): ...
+class UpgradeNotFinalized(ProblemError, code="upgrade-not-finalized"): ...
+class ResponseFull(ProblemError, code="response-full"): ...
+class UnsupportedFormat(ProblemError, code="unsupported-format"): ...
 # fmt: on
 
 

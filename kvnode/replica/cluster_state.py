@@ -1,4 +1,4 @@
-"""What a node's disk remembers of the cluster: incarnations, regions that are gone, and layouts.
+"""What a node's disk remembers of the cluster: incarnations, gone regions, layouts, the format.
 
 Each start of a node is an *incarnation*. Its peers remember them, so they notice a disk that was
 wiped, or restored from an old copy. Each region has a *declared state*, which is a number that only
@@ -24,13 +24,17 @@ Rules
    all, and no operator undoes by accident what another one has said since. It is 0 at first.
 7. A state is stored in the same batch as everything that this node does because of it
    (``kvnode.services.regions.links``).
+8. The format number only grows. It is stored in the same batch as the first record that needs it,
+   or an earlier one, so a release that opens a database can read every record in it.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvnode.errors import DamagedBlock
+from kvnode.codec import version_of
+from kvnode.errors import DamagedBlock, UpgradeNotFinalized
 from kvnode.storage.commit import Engine
+from kvnode.storage.identity import store_format, stored_format
 from kvnode.storage.keys import (
     INCARNATION_PREFIX,
     LAYOUT_PREFIX,
@@ -44,6 +48,7 @@ from kvnode.storage.keys import (
 )
 from kvnode.storage.notes import Note
 from kvnode.storage.rows import Row
+from kvnode.topology.formats import RECORD_V2_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
@@ -234,6 +239,37 @@ class RegionStates:
     def restore(self) -> None:
         for key, value in all_with(self._engine, REGION_STATE_PREFIX):
             (self.declared[name_of(key)],) = _DECLARED_ROW.unpack(value)
+
+
+class ClusterFormat:
+    """The cluster's format number, as far as this node knows it (``kvnode.topology.formats``)."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.number = stored_format(engine)
+        #: Whether records of version 2 may be written, and TAKE may be sent.
+        self.allows_v2 = self.number >= RECORD_V2_FORMAT
+
+    def require_v2(self, feature: str) -> None:
+        """Raise UpgradeNotFinalized unless the cluster may use a feature, such as "erasure"."""
+        if not self.allows_v2:
+            raise UpgradeNotFinalized(
+                f"{feature} needs cluster format {RECORD_V2_FORMAT}, and this cluster has format "
+                f"{self.number}: upgrade every node, then run `stele upgrade finalize`"
+            )
+
+    def admit(self, encoded: bytes) -> None:
+        """Raise UpgradeNotFinalized if this database must not hold a verified record (rule 8)."""
+        if not self.allows_v2 and version_of(encoded) > 1:
+            self.require_v2("an erased, binary or large document, or one with attributes,")
+
+    def raise_to(self, number: int) -> bool:
+        """Put a higher number in the current batch. Returns whether it is higher."""
+        if number <= self.number:
+            return False
+        store_format(self._engine, number)
+        self.number, self.allows_v2 = number, number >= RECORD_V2_FORMAT
+        return True
 
 
 def restore_layouts(engine: Engine, rings: Rings) -> None:

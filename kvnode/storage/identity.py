@@ -5,6 +5,9 @@ It is checked at every start, so a disk in the wrong place is noticed.
 The incarnation is increased, durably, before a node sends anything to its peers. It is the node's
 incarnation in ``kvnode.topology.membership``. Each incarnation also has a random id, and the disk
 keeps the ids of all incarnations (``kvnode.replica.cluster_state``).
+
+The row starts with the cluster's format number as far as this node knows it
+(``kvnode.topology.formats``). So raising the number also locks out releases that can't read it.
 """
 
 from collections.abc import Callable
@@ -16,8 +19,8 @@ from kvnode.errors import CannotStart, DamagedBlock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY, own_incarnation_key
 from kvnode.storage.notes import Note
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 
-FORMAT_VERSION: Final = 4
 #: The kind of note that holds a start on a full disk: number(8) id(8).
 _START: Final = "start"
 
@@ -29,9 +32,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     node: str
     partitions: int
     incarnation: int = 0
+    format: int = NEWEST_FORMAT
 
     def encode(self) -> bytes:
-        return msgspec.msgpack.encode([FORMAT_VERSION, *msgspec.structs.astuple(self)])
+        fields = [self.cluster_id, self.node, self.partitions, self.incarnation]
+        return msgspec.msgpack.encode([self.format, *fields])
 
     def check(self, expected: "Identity") -> None:
         """Raise CannotStart if this is the identity of another cluster's or node's database."""
@@ -76,12 +81,15 @@ def decode_identity(encoded: bytes | None) -> Identity:
         raise CannotStart(msg)
     try:
         version, *fields = msgspec.msgpack.decode(encoded)
-        if version == FORMAT_VERSION:
-            return msgspec.convert(fields, Identity)
+        if version in range(OLDEST_FORMAT, NEWEST_FORMAT + 1):
+            return msgspec.structs.replace(msgspec.convert(fields, Identity), format=version)
     except (ValueError, TypeError) as error:
         msg = f"the database's identity is unreadable: {error}"
         raise CannotStart(msg) from error
-    msg = f"the database has format version {version}, this build reads {FORMAT_VERSION}"
+    msg = (
+        f"the database has format version {version}, this build reads {OLDEST_FORMAT} to "
+        f"{NEWEST_FORMAT}: run the release that last used it"
+    )
     raise CannotStart(msg)
 
 
@@ -123,7 +131,21 @@ def raise_incarnation(
     engine: Engine, identity: Identity, incarnation_id: bytes, count: int
 ) -> None:
     """Store a higher incarnation, because peers remember one that this database lacks."""
-    _put(engine, msgspec.structs.replace(identity, incarnation=count), incarnation_id)
+    # The format may have been raised since ``identity`` was read.
+    raised = msgspec.structs.replace(identity, incarnation=count, format=stored_format(engine))
+    _put(engine, raised, incarnation_id)
+
+
+def stored_format(engine: Engine) -> int:
+    """Return the database's format number. An engine without an identity is new."""
+    encoded = engine.latest(IDENTITY_KEY)
+    return NEWEST_FORMAT if encoded is None else decode_identity(encoded).format
+
+
+def store_format(engine: Engine, number: int) -> None:
+    """Put a new format number in the current batch."""
+    identity = decode_identity(engine.latest(IDENTITY_KEY))
+    engine.put(IDENTITY_KEY, msgspec.structs.replace(identity, format=number).encode())
 
 
 def _put(engine: Engine, identity: Identity, incarnation_id: bytes) -> None:

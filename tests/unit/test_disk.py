@@ -17,8 +17,9 @@ from hypothesis import strategies as st
 from kvnode.errors import CannotStart
 from kvnode.storage.database import create_database
 from kvnode.storage.disk import BALLAST_NAME, DiskGuard, place_of
-from kvnode.storage.identity import FORMAT_VERSION, Identity, begin_incarnation, decode_identity
+from kvnode.storage.identity import Identity, begin_incarnation, decode_identity
 from kvnode.storage.keys import IDENTITY_KEY, own_incarnation_key
+from kvnode.topology.formats import NEWEST_FORMAT
 
 UNIT = 4096
 
@@ -219,10 +220,8 @@ def test_a_database_without_an_identity_is_refused():
 
 def test_a_later_format_is_refused_by_name_whatever_its_fields_are():
     """An old build on a new disk must say so, not fail on the first unknown field."""
-    stored = msgpack.packb([FORMAT_VERSION + 1, {"more": True}])
-    with pytest.raises(
-        CannotStart, match=f"version {FORMAT_VERSION + 1}, this build reads {FORMAT_VERSION}"
-    ):
+    stored = msgpack.packb([NEWEST_FORMAT + 1, {"more": True}])
+    with pytest.raises(CannotStart, match=f"version {NEWEST_FORMAT + 1}, this build reads 4 to"):
         decode_identity(stored)
 
 

@@ -4,24 +4,36 @@
 //     const stele = new Stele("http://127.0.0.1:8080", { token: process.env.TOKEN });
 //     const { id } = await stele.create("text", { key: "order 17", ttlSeconds: 3600 });
 //     const { content } = await stele.get({ key: "order 17" }); // or { id }
-//     await stele.delete({ id }, { ifMatch: "*" });
+//     await stele.delete({ id }, { ifMatch: "*" }); // erase: true drops the content too
+//     await stele.create(bytes, { key: "logo", mediaType: "image/png" }); // a Uint8Array
+//     const { data } = await stele.take({ key: "logo" }); // at most one caller gets it
 //
 // It follows the rules of the Python client. A wrong type or an unknown option is a TypeError, and
 // nothing is sent. Every other failure is a SteleError. Retries are safe, because every create has
-// an idempotency key, and they end by the deadline.
+// an idempotency key, and they end by the deadline. A take is retried only if nothing was taken.
 //
 // In a secure cluster, Node needs NODE_EXTRA_CA_CERTS=ca.crt, the certificate of its authority.
 // A page of another origin needs the setting http.cors_origins.
 
-const CONTENT_BYTES_MAX = 2048;
+// The most that any cluster accepts. A cluster's own limit is documents.content_bytes_max.
+const CONTENT_BYTES_MAX = 1_000_000;
+// Older nodes accept only text, and only up to this size.
+const OLD_CONTENT_BYTES_MAX = 2048;
+// JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
+const ESCAPED_BYTES_MAX = Math.floor((CONTENT_BYTES_MAX * 4) / 3) + 4;
+// Below nginx's default limit of 1 MiB. A larger operation is sent alone.
+const BULK_BYTES_MAX = 1_000_000;
 const KEY_BYTES_MAX = 255;
 const TTL_SECONDS_MAX = 100 * 366 * 24 * 3600;
 const CONSISTENCIES = ["one", "two", "quorum", "all", "local_quorum", "each_quorum"];
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 const PRINTABLE_ASCII = /^[ -~]+$/;
 const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
-// A document that a call has returned may be passed to get and delete as it is.
-const DOCUMENT_FIELDS = ["content", "status", "created_at", "delete_at", "checksum", "replayed"];
+// A document that a call has returned may be passed to get, delete and take as it is.
+const DOCUMENT_FIELDS = [
+  ...["content", "content_base64", "attributes", "status"],
+  ...["created_at", "delete_at", "checksum", "replayed"],
+];
 
 const BACKOFF_MS_MIN = 50;
 const BACKOFF_MS_MAX = 2000;
@@ -38,7 +50,8 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
 
 /**
  * A failed request. `code` is the server's problem code ("not-found", "deleted", ...), or
- * "no-response", "untrusted" (a bad certificate) or "not-stele" (something else responded).
+ * "no-response", "untrusted" (a bad certificate), "not-stele" (something else responded) or
+ * "take-outcome-unknown" (the document may have been erased without being returned).
  * `outcome` says whether the request took effect: "not_applied", "unknown" or "applied".
  */
 export class SteleError extends Error {
@@ -82,20 +95,20 @@ export class Stele {
   }
 
   /**
-   * Create a document. The same `key` gives the same document, however often it is created.
-   * Every method also takes the options `consistency`, `sloppy` and `signal` (an AbortSignal).
+   * Create a document from a string, a Uint8Array or an ArrayBuffer. The same `key` gives the same
+   * document, however often it is created. `mediaType` is short for `attributes: { media_type }`.
+   * Every method takes `signal` (an AbortSignal), and all but take `consistency` and `sloppy`.
    */
   async create(content, options = {}) {
-    const { key, ttlSeconds } = checkFields(options, "options", [
-      "key",
-      "ttlSeconds",
+    const { key, ttlSeconds, mediaType, attributes } = checkFields(options, "options", [
+      ...["key", "ttlSeconds", "mediaType", "attributes"],
       ...CALL_OPTIONS,
     ]);
     const call = this.#newCall(options);
-    const operation = createOperation(content, key, ttlSeconds, "invalid-header");
-    const { idempotency_key, ttl_seconds } = operation;
+    const checked = checkAttributes(attributes, mediaType);
+    const operation = createOperation(content, key, ttlSeconds, checked, "invalid-header");
+    const { op, idempotency_key, ...body } = operation;
     const headers = {};
-    const body = { content, ttl_seconds };
     // Load balancers retry a create only with the header, and older nodes know no other way.
     if (PRINTABLE_ASCII.test(idempotency_key)) {
       headers["Idempotency-Key"] = `"${idempotency_key.replace(/["\\]/g, "\\$&")}"`;
@@ -108,24 +121,46 @@ export class Stele {
     return { ...response.value, replayed: response.headers.get("Idempotency-Replayed") === "true" };
   }
 
-  /** Read a document: `{ id }` or `{ key }`. */
+  /**
+   * Read a document: `{ id }` or `{ key }`. The result has the fields of the HTTP API, so `content`
+   * is missing if the bytes are not valid UTF-8. It also has `data` (a Uint8Array) and `mediaType`.
+   */
   async get(name, options = {}) {
     const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
     const operation = namedOperation("get", name, "invalid-query");
     const response = await this.#request(call, { ...requestFor(operation), accepts: isDocument });
     this.#session.record([[operation, response.value.id]], response);
-    return response.value;
+    return withAccessors(response.value);
+  }
+
+  /**
+   * Read a document and erase it. At most one caller gets it; the others get "deleted". Aborting a
+   * take may lose the document, as "take-outcome-unknown" may.
+   */
+  async take(name, options = {}) {
+    const call = this.#newCall(checkFields(options, "options", ["signal"]));
+    // Giving up on a take that was sent loses the document, so it gets all the remaining time.
+    call.tryTimeoutMs = Infinity;
+    const operation = namedOperation("take", name, "invalid-query");
+    const { path, ...request } = requestFor(operation);
+    // A server requires this type from browsers, so that other origins need a preflight.
+    const headers = { "Content-Type": "application/json" };
+    const take = { method: "POST", path: `${path}/take`, headers, accepts: isDocument };
+    const response = await this.#request(call, { ...request, ...take, isTake: true });
+    this.#session.record([[operation, response.value.id]], response);
+    return withAccessors(response.value);
   }
 
   /**
    * Delete a document for good. Deleting a key that was never used succeeds too, and blocks that
    * key for 30 days. With `ifMatch`, a checksum or "*", only an existing document is deleted.
+   * With `erase`, the content is dropped too, so that it cannot be recovered.
    */
   async delete(name, options = {}) {
-    const { ifMatch } = checkFields(options, "options", ["ifMatch", ...CALL_OPTIONS]);
+    const { ifMatch, erase } = checkFields(options, "options", ["ifMatch", "erase", ...CALL_OPTIONS]);
     const call = this.#newCall(options);
     const headers = ifMatch == null ? {} : { "If-Match": entityTag(ifMatch) };
-    const operation = namedOperation("delete", name, "invalid-query");
+    const operation = { ...checkErase(erase), ...namedOperation("delete", name, "invalid-query") };
     const accepts = (_, reply) => reply.status === 204 || reply.headers.has("Stele-Acks");
     const response = await this.#request(call, { ...requestFor(operation), headers, accepts });
     const id = response.headers.get("Content-Location")?.split("/").pop();
@@ -135,33 +170,39 @@ export class Stele {
   /**
    * Run up to 1,000 operations like `{ op: "get", id }`, with the fields of the HTTP API. Each
    * result has its own `status`, and a `problem` if it failed. Transient failures are retried.
+   * The `content` of a create may be bytes too. Large operations are split over several requests.
    */
   async bulk(operations, options = {}) {
     if (!Array.isArray(operations)) throw wrongType(operations, "operations", "an array");
     const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
     call.tryTimeoutMs *= Math.max(1, Math.ceil(operations.length / OPERATIONS_PER_TRY));
-    return this.#runBulk(call, Array.from(operations, bulkOperation));
+    const batches = splitByBytes(Array.from(operations, bulkOperation));
+    const results = [];
+    for (const batch of batches) {
+      results.push(...(await this.#runBulk(call, batch, batches.length === 1)));
+    }
+    return results;
   }
 
   async #runBulk(call, checked, isWhole = true) {
     const results = checked.map((item) => (item instanceof SteleError ? failedResult(item) : null));
     let pending = [...results.keys()].filter((index) => !results[index]);
     const maybeApplied = new Set();
-    for (let retry = 0; pending.length; retry++) {
+    for (let retry = 0, isFirst = true; pending.length; isFirst = false) {
       const sent = pending.map((index) => checked[index]);
       let response;
       try {
         response = await this.#request(call, bulkRequest(sent));
       } catch (error) {
         if (!(error instanceof SteleError)) throw error;
-        if (error.code === "body-too-large" && !retry && sent.length > 1) {
+        if (error.code === "body-too-large" && isFirst && sent.length > 1) {
           // A proxy has a lower limit than the server.
           const half = checked.length >> 1;
           const first = await this.#runBulk(call, checked.slice(0, half), false);
           return [...first, ...(await this.#runBulk(call, checked.slice(half), false))];
         }
         // Once some operations have results, the caller must get them.
-        if (!retry && isWhole) throw error;
+        if (isFirst && isWhole) throw error;
         for (const index of pending) results[index] = failedResult(error);
         break;
       }
@@ -172,6 +213,7 @@ export class Stele {
           : [],
       );
       this.#session.record(known, response);
+      for (const { document } of received) if (document) withAccessors(document);
       pending.forEach((index, at) => (results[index] = received[at]));
       pending = pending.filter(
         (index) => results[index].problem && isTransient(results[index].problem),
@@ -180,7 +222,10 @@ export class Stele {
         if (response.maybeApplied || results[index].problem.outcome === "unknown")
           maybeApplied.add(index);
       }
-      if (pending.length && !(await this.#pause(call, retry, 0))) break;
+      // The rest of a full response has not failed, so it needs neither a pause nor a retry.
+      const isFull = pending.every((index) => results[index].problem.code === "response-full");
+      if (isFull && pending.length < sent.length) continue;
+      if (!(await this.#pause(call, retry++, 0))) break;
     }
     for (const index of maybeApplied) {
       const { problem } = results[index];
@@ -223,6 +268,7 @@ export class Stele {
         return { ...(await this.#try(server, call, request)), maybeApplied };
       } catch (failure) {
         if (!(failure instanceof SteleError)) throw failure;
+        if (request.isTake && mayHaveTaken(failure)) throw takeOutcomeUnknown(failure);
         maybeApplied ||= failure.outcome === "unknown";
         if (failure.code === "untrusted") untrusted.add(server);
         const isFinal = !isTransient(failure) || untrusted.size === this.#servers.length;
@@ -302,7 +348,11 @@ export class Stele {
     }
     const result = { value: parseJson(text), headers: response.headers, sessionTokens };
     if (response.ok && request.accepts(result.value, response)) return result;
-    const error = responseError(server, response, result.value);
+    let error = responseError(server, response, result.value);
+    if (result.value?.code === "body-too-large" && request.accepts === isCreated) {
+      // The server stops reading a create that is far beyond its content limit.
+      error = rejection("content-too-large", "it exceeds documents.content_bytes_max");
+    }
     if (error.code === "deleted") {
       this.#session.record(
         (request.operations ?? []).map((operation) => [operation]),
@@ -418,8 +468,9 @@ class Token {
 // Arguments. No value is converted: JSON would turn NaN into null, and a Date into a string.
 
 function checkFields(value, name, allowed) {
-  const isPlain = Object.prototype.toString.call(value) === "[object Object]";
-  if (!isPlain) throw wrongType(value, name, `an object with any of ${allowed.join(", ")}`);
+  if (!isPlainObject(value)) {
+    throw wrongType(value, name, `an object with any of ${allowed.join(", ")}`);
+  }
   const unknown = Object.keys(value).find((field) => !allowed.includes(field));
   if (unknown === undefined) return value;
   throw new TypeError(
@@ -432,6 +483,41 @@ function checkText(value, name) {
   if (/\p{Surrogate}/u.test(value))
     throw new TypeError(`${name} has a lone surrogate, which UTF-8 can't encode`);
   return value;
+}
+
+/** Combine attributes and a media type into one JSON object. The server checks its fields. */
+function checkAttributes(attributes, mediaType) {
+  if (attributes != null && !isPlainObject(attributes)) {
+    throw wrongType(attributes, "attributes", "an object");
+  }
+  const combined = checkJson(attributes ?? {}, "attributes");
+  if (mediaType != null) {
+    combined.media_type ??= checkText(mediaType, "mediaType");
+    if (combined.media_type !== mediaType) {
+      throw new TypeError("mediaType differs from attributes.media_type; pass one of them");
+    }
+  }
+  return Object.keys(combined).length ? combined : undefined;
+}
+
+/** Copy a value that consists of JSON types only. */
+function checkJson(value, name) {
+  if (typeof value === "string") return checkText(value, name);
+  if (value == null || typeof value === "boolean" || Number.isFinite(value)) return value;
+  if (Array.isArray(value)) return value.map((item) => checkJson(item, `an item of ${name}`));
+  if (!isPlainObject(value)) throw wrongType(value, name, "a JSON value");
+  const entries = Object.entries(value);
+  return Object.fromEntries(entries.map(([key, item]) => [key, checkJson(item, `${name}.${key}`)]));
+}
+
+function isPlainObject(value) {
+  return Object.prototype.toString.call(value) === "[object Object]";
+}
+
+/** Older nodes reject the field, so it is sent only when it is true. */
+function checkErase(erase = false) {
+  if (typeof erase !== "boolean") throw wrongType(erase, "erase", "a boolean");
+  return erase ? { erase } : {};
 }
 
 function checkDuration(value, name) {
@@ -486,16 +572,16 @@ function parseServer(given) {
 
 // Operations, as bulk requests have them. `keyCode` is the server's code for an invalid key.
 
-function createOperation(content, key, ttlSeconds, keyCode) {
-  const bytes = new TextEncoder().encode(checkText(content, "content")).length;
+function createOperation(content, key, ttlSeconds, attributes, keyCode) {
+  const bytes = bytesOf(content);
   if (ttlSeconds != null && !Number.isInteger(ttlSeconds)) {
     throw wrongType(ttlSeconds, "the TTL", "a whole number of seconds");
   }
   const idempotency_key = key == null || key === "" ? randomKey() : checkKey(key, keyCode);
-  if (bytes > CONTENT_BYTES_MAX) {
+  if (bytes.length > CONTENT_BYTES_MAX) {
     throw rejection(
       "content-too-large",
-      `content is ${bytes} bytes in UTF-8; the limit is ${CONTENT_BYTES_MAX}`,
+      `content is ${bytes.length} bytes; no cluster accepts more than ${CONTENT_BYTES_MAX}`,
     );
   }
   if (ttlSeconds != null && (ttlSeconds < 1 || ttlSeconds > TTL_SECONDS_MAX)) {
@@ -504,7 +590,66 @@ function createOperation(content, key, ttlSeconds, keyCode) {
       `the TTL is ${ttlSeconds}; it must be from 1 to ${TTL_SECONDS_MAX} seconds`,
     );
   }
-  return { op: "create", content, idempotency_key, ttl_seconds: ttlSeconds ?? undefined };
+  const fields = { idempotency_key, ttl_seconds: ttlSeconds ?? undefined, attributes };
+  return { op: "create", ...contentField(content, bytes), ...fields };
+}
+
+function bytesOf(content) {
+  if (typeof content === "string") return new TextEncoder().encode(checkText(content, "content"));
+  // Unlike instanceof, the tag also recognises values of another realm, such as a test sandbox.
+  const kind = content?.[Symbol.toStringTag];
+  if (kind === "Uint8Array") return content;
+  if (kind === "ArrayBuffer") return new Uint8Array(content);
+  throw wrongType(content, "content", "a string, a Uint8Array or an ArrayBuffer");
+}
+
+function contentField(content, bytes) {
+  if (typeof content === "string") {
+    const isShort = bytes.length * 6 < ESCAPED_BYTES_MAX;
+    if (isShort || jsonBytes(content) <= ESCAPED_BYTES_MAX) return { content };
+  } else if (bytes.length <= OLD_CONTENT_BYTES_MAX) {
+    try {
+      return { content: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes) };
+    } catch (error) {
+      if (error.name !== "TypeError") throw error; // A TypeError means that it is not text.
+    }
+  }
+  return { content_base64: toBase64(bytes) };
+}
+
+function jsonBytes(value) {
+  return new TextEncoder().encode(JSON.stringify(value)).length;
+}
+
+function toBase64(bytes) {
+  let binary = "";
+  // The number of arguments of a call is limited.
+  for (let at = 0; at < bytes.length; at += 8192) {
+    binary += String.fromCharCode.apply(null, bytes.subarray(at, at + 8192));
+  }
+  return btoa(binary);
+}
+
+function fromBase64(text) {
+  const binary = atob(text);
+  const bytes = new Uint8Array(binary.length);
+  for (let at = 0; at < bytes.length; at++) bytes[at] = binary.charCodeAt(at);
+  return bytes;
+}
+
+function splitByBytes(operations) {
+  const batches = [[]];
+  let batchBytes = 0;
+  for (const operation of operations) {
+    const size = operation instanceof SteleError ? 0 : jsonBytes(operation) + 1;
+    if (batchBytes && batchBytes + size > BULK_BYTES_MAX) {
+      batches.push([]);
+      batchBytes = 0;
+    }
+    batches.at(-1).push(operation);
+    batchBytes += size;
+  }
+  return batches;
 }
 
 function namedOperation(op, name, keyCode) {
@@ -521,18 +666,26 @@ function namedOperation(op, name, keyCode) {
 function bulkOperation(given, index) {
   try {
     if (given?.op === "create") {
-      checkFields(given, "a create", ["op", "content", "idempotency_key", "ttl_seconds"]);
+      const fields = ["content", "content_base64", "idempotency_key", "ttl_seconds", "attributes"];
+      checkFields(given, "a create", ["op", ...fields]);
+      if (given.content != null && given.content_base64 != null) {
+        throw new TypeError("give content or content_base64, not both");
+      }
       return createOperation(
-        given.content,
+        given.content_base64 == null
+          ? given.content
+          : fromBase64(checkText(given.content_base64, "content_base64")),
         given.idempotency_key,
         given.ttl_seconds,
+        checkAttributes(given.attributes),
         "invalid-document",
       );
     }
     if (given?.op !== "get" && given?.op !== "delete")
       throw new TypeError('op must be "create", "get" or "delete"');
-    const { op, ...name } = checkFields(given, `a ${given.op}`, ["op", "id", "key"]);
-    return namedOperation(op, name, "invalid-document");
+    const fields = ["op", "id", "key", ...(given.op === "delete" ? ["erase"] : [])];
+    const { op, erase, ...name } = checkFields(given, `a ${given.op}`, fields);
+    return { ...checkErase(erase), ...namedOperation(op, name, "invalid-document") };
   } catch (error) {
     if (error instanceof SteleError) return error;
     throw new TypeError(`operations[${index}]: ${error.message}`);
@@ -547,8 +700,9 @@ function randomKey() {
 // Requests and responses. `accepts` tells the API's response from that of anything else.
 
 function requestFor(operation) {
-  const { op, id, key } = operation;
+  const { op, id, key, erase } = operation;
   const query = id ? [] : [`key=${encodeURIComponent(key)}`];
+  if (erase) query.push("erase=true");
   return { method: op.toUpperCase(), path: id ? `/${id}` : "", query, operations: [operation] };
 }
 
@@ -565,7 +719,18 @@ function isCreated(value) {
 }
 
 function isDocument(value) {
-  return isCreated(value) && typeof value.content === "string";
+  return isCreated(value) && typeof (value.content ?? value.content_base64) === "string";
+}
+
+/** Add `data` and `mediaType`. They are not enumerable, so the document's JSON stays the API's. */
+function withAccessors(document) {
+  let data;
+  const decode = () =>
+    document.content == null ? fromBase64(document.content_base64) : bytesOf(document.content);
+  return Object.defineProperties(document, {
+    data: { get: () => (data ??= decode()) },
+    mediaType: { value: document.attributes?.media_type ?? null },
+  });
 }
 
 function parseJson(text) {
@@ -633,6 +798,16 @@ function responseError(server, { ok, status, headers, type }, value) {
     detail,
     outcome: "not_applied",
   });
+}
+
+/** A success that cannot be decoded counts too: a proxy may have mangled the response. */
+function mayHaveTaken({ outcome, status }) {
+  return outcome !== "not_applied" || (status >= 200 && status < 300);
+}
+
+function takeOutcomeUnknown(cause) {
+  const title = "The take may have erased the document without returning it, so it was not retried";
+  return new SteleError({ code: "take-outcome-unknown", title, detail: cause.message }, { cause });
 }
 
 function failedResult(error) {

@@ -35,8 +35,10 @@ from docservice.client.errors import (
     InvalidSession,
     NoAnswer,
     NotFound,
+    ResponseFull,
     SessionUnreachable,
     SteleError,
+    TakeOutcomeUnknown,
     Unauthorized,
     Untrusted,
 )
@@ -203,28 +205,33 @@ class AsyncClient:
 
     async def create(
         self,
-        content: str,
+        content: str | bytes,
         *,
         ttl_seconds: int | None = None,
         key: str | None = None,
+        media_type: str | None = None,
+        attributes: Mapping[str, Any] | None = None,
         how: How | None = None,
     ) -> CreatedDocument:
         """Create a document.
 
         Args:
-            content: At most 2,048 bytes in UTF-8.
+            content: Text or bytes, up to the cluster's limit (2,048 bytes by default).
             ttl_seconds: The time after which the document expires.
             key: The idempotency key: any text of up to 255 bytes in UTF-8. Every create with the
                 same key gives the same document, and ``get`` and ``delete`` find it by the key.
                 With None, or an empty text, a new key is made, so that the retries of this call
                 make no second document.
+            media_type: For example ``image/png``. Short for ``attributes={"media_type": ...}``.
+            attributes: A JSON object that is stored beside the content.
             how: The consistency of the request.
 
         Raises:
             KeyReused, Deleted: The key belongs to another document, or to a deleted one.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        operation = wire.creating(NewDocument(content, ttl_seconds, key), InvalidHeader)
+        document = NewDocument(content, ttl_seconds, key, media_type, attributes)
+        operation = wire.creating(document, InvalidHeader)
         return cast("CreatedDocument", await self._one(operation, how))
 
     async def get(
@@ -249,6 +256,7 @@ class AsyncClient:
         key: str | None = None,
         how: How | None = None,
         if_match: str | None = None,
+        erase: bool = False,
     ) -> None:
         """Delete a document. This succeeds even if it is unknown or deleted already.
 
@@ -261,12 +269,30 @@ class AsyncClient:
             how: The consistency of the request.
             if_match: Delete the document only if it has this checksum, or, with ``"*"``, if it
                 exists. Then a majority of its owners is read first.
+            erase: Drop the content too, so that it cannot be recovered. This also works on a
+                document that is already deleted.
 
         Raises:
             PreconditionFailed: ``if_match`` does not hold, and nothing was deleted.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        await self._one(wire.about("delete", document_id, key), how, wire.etag_in(if_match))
+        operation = wire.erasing(wire.about("delete", document_id, key), erase)
+        await self._one(operation, how, wire.etag_in(if_match))
+
+    async def take(
+        self, document_id: str | UUID | None = None, *, key: str | None = None
+    ) -> Document:
+        """Read a document and erase it. At most one caller ever gets it.
+
+        A take is retried only when it is certain that nothing was taken.
+
+        Raises:
+            Deleted: Another caller took the document, or it was deleted or has expired.
+            NotFound: The document does not exist. Its key is not blocked.
+            TakeOutcomeUnknown: The document may have been erased without being returned.
+            SteleError: Any other error; nothing was taken.
+        """
+        return cast("Document", await self._one(wire.about("take", document_id, key), None))
 
     async def _one(
         self, operation: Operation, how: How | None, if_match: str | None = None
@@ -274,16 +300,18 @@ class AsyncClient:
         answer = await self._call(wire.single_request(operation, _how(how, self._how), if_match))
         found = wire.result_in(answer, operation)
         self._note_results([operation], [found], answer)
-        if isinstance(believed := self._believed(*found), SteleError):
-            raise believed
-        return believed
+        # A taken document exists nowhere else, so it is returned whatever the session recalls.
+        result = found[0] if operation["op"] == "take" else self._believed(*found)
+        if isinstance(result, SteleError):
+            raise result
+        return result
 
     # The next methods put as many operations as possible into one request, and have up to
     # ``concurrency`` requests under way.
 
     async def create_many(
         self,
-        documents: Iterable[str | NewDocument],
+        documents: Iterable[str | bytes | NewDocument],
         *,
         progress: Progress | None = None,
         concurrency: int = 4,
@@ -319,9 +347,10 @@ class AsyncClient:
         progress: Progress | None = None,
         concurrency: int = 4,
         how: How | None = None,
+        erase: bool = False,
     ) -> list[SteleError | None]:
         """Delete documents, as ``get_many`` reads them. Returns None or an error for each."""
-        deletes = wire.on_documents("delete", document_ids, keys)
+        deletes = wire.on_documents("delete", document_ids, keys, erase)
         return await self._many(deletes, progress, concurrency, how)
 
     async def _many(
@@ -401,6 +430,10 @@ class AsyncClient:
                     del left[index]
                 elif answer.maybe_applied or result.outcome == "unknown":
                     unsure[index] = None
+            if 0 < len(left) < len(sent) and all(type(results[i]) is ResponseFull for i in left):
+                # Nothing failed: the rest of a full response is a new request, not a retry.
+                deadline_s = asyncio.get_running_loop().time() + self._deadline_s
+                continue
             if not left or not await self._pause(retries, deadline_s, f"{len(left)} failed"):
                 break
             retries += 1
@@ -436,6 +469,8 @@ class AsyncClient:
                 answer = await self._try(endpoint, request, headers, deadline_s)
                 return msgspec.structs.replace(answer, maybe_applied=maybe_applied)
             except SteleError as said:
+                if not request.is_idempotent and said.outcome != "not_applied":
+                    raise TakeOutcomeUnknown(said) from said
                 maybe_applied = maybe_applied or said.outcome == "unknown"
                 untrusted += isinstance(said, Untrusted)
                 if not said.is_transient or untrusted == len(self._endpoints):
@@ -504,7 +539,11 @@ class AsyncClient:
         """Send a request to one server once. Raises SteleError."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        timeout_s = max(min(self._retrying.try_timeout_s, deadline_s - began_s), 0.001)
+        connect_s = max(min(self._retrying.try_timeout_s, deadline_s - began_s), 0.001)
+        # Giving up on a take that was sent loses the document, so it gets all the remaining time.
+        timeout_s = connect_s if request.is_idempotent else max(deadline_s - began_s, 0.001)
+        if not request.is_idempotent:
+            request = msgspec.structs.replace(request, connect_timeout_s=connect_s)
         if self._region is not None:
             headers["Stele-Region"] = endpoint.region
         headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _TOLD_SHARE * 1000), 1))
@@ -520,7 +559,7 @@ class AsyncClient:
         )
         if answer.status < 300:
             return answer
-        error = wire.error_in(answer)
+        error = wire.error_in(answer, request)
         if isinstance(error, NotFound) and len(request.document_ids) == 1:
             error = self._believed(error, *request.document_ids)
         if wire.shows(error):

@@ -17,9 +17,9 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import date, time, timedelta
 from enum import Enum
-from math import isnan
+from math import isfinite, isnan
 from numbers import Real
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 from urllib.parse import urlsplit
 
 T = TypeVar("T")
@@ -30,6 +30,8 @@ KEY_LENGTH_MAX: Final = 255
 KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} bytes in UTF-8"
 #: A hundred years. With a longer time to live, the year of expiry could have more than four digits.
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
+#: The most that any cluster accepts. A cluster's own limit is documents.content_bytes_max.
+CONTENT_BYTES_MAX: Final = 1_000_000
 _EXAMPLE: Final = "http://127.0.0.1:8101"
 #: The tokens of RFC 6750, section 2.1.
 _TOKEN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
@@ -55,6 +57,41 @@ def text(value: object, name: str) -> str:
     if not value.isascii():
         value.encode()
     return value
+
+
+def content(value: object) -> str | bytes:
+    """Check the content of a document. Mutable bytes are copied, so that retries send the same."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    if not isinstance(value, str):
+        raise wrong(value, "content", "str or bytes", _text_conversion(value, "content"))
+    return text(value, "content")
+
+
+def attributes(given: object, media_type: object) -> dict[str, Any]:
+    """Combine attributes and a media type into one JSON object. The server checks its fields."""
+    if given is not None and not isinstance(given, Mapping):
+        raise wrong(given, "attributes", "a mapping")
+    combined: dict[str, Any] = _json_value(given or {}, "attributes")
+    if media_type is not None:
+        checked = text(media_type, "media_type")
+        if combined.setdefault("media_type", checked) != checked:
+            raise ValueError("media_type differs from attributes['media_type']; pass one of them")
+    return combined
+
+
+def _json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON value)
+    """Copy a value that consists of JSON types only."""
+    if isinstance(value, str):
+        return text(value, name)
+    if isinstance(value, Mapping):
+        fields = ((text(field, f"a key of {name}"), item) for field, item in value.items())
+        return {field: _json_value(item, f"{name}[{field!r}]") for field, item in fields}
+    if isinstance(value, list | tuple):
+        return [_json_value(item, f"an item of {name}") for item in value]
+    if value is None or type(value) in (bool, int) or (type(value) is float and isfinite(value)):
+        return value
+    raise wrong(value, name, "a JSON value")
 
 
 def one_given(other: object, name: str, given: str) -> None:

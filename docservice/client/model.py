@@ -3,9 +3,10 @@
 Documents that it returns are dataclasses too, so that web frameworks turn them into JSON.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -41,17 +42,58 @@ class How(msgspec.Struct, frozen=True):
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
 class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored document, as ``get`` and ``take`` return it."""
+
     id: str
+    #: The text. If the stored bytes are not valid UTF-8, it is those bytes; see ``data``.
     content: str
     created_at: datetime
     #: When the document expires, or None if it never does.
     delete_at: datetime | None
-    #: The SHA-256 of the content in UTF-8, as hexadecimal digits.
+    #: The SHA-256 of ``data``, as hexadecimal digits.
     checksum: str
+
+    @property
+    def data(self) -> bytes:
+        """The content as bytes, whether it was created from text or from bytes."""
+        return self.content.encode()
+
+    @property
+    def attributes(self) -> Mapping[str, Any]:
+        """The attributes that the document was created with; empty if it has none."""
+        return {}
+
+    @property
+    def media_type(self) -> str | None:
+        """The media type that the document was created with, or None."""
+        return self.attributes.get("media_type")
+
+
+@dataclass(init=False, repr=False, eq=False, match_args=False)
+class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
+    """A document with attributes or binary content.
+
+    It is a subclass so that a text document has the same five fields in ``dataclasses.asdict``, in
+    JSON and in generated schemas, whichever release of the client returns it.
+    """
+
+    content: str | bytes  # type: ignore[assignment]
+    attributes: Mapping[str, Any] = {}
+
+    @property
+    def data(self) -> bytes:
+        """The content as bytes."""
+        return self.content.encode() if isinstance(self.content, str) else self.content
+
+    def __hash__(self) -> int:
+        """Leave out the attributes, which are not hashable."""
+        return hash((self.id, self.checksum))
 
 
 @dataclass(init=False, repr=False, eq=False, match_args=False)
 class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a create: the document's metadata, without its content."""
+
     id: str
     created_at: datetime
     delete_at: datetime | None
@@ -70,15 +112,23 @@ class NewDocument(msgspec.Struct, frozen=True):
         UnicodeEncodeError: The content can't be encoded in UTF-8.
     """
 
-    content: str
+    content: str | bytes
     ttl_seconds: int | None = None
     #: The idempotency key, which identifies the create however often and wherever it is repeated.
     #: With None, or an empty text, a new one is made.
     key: str | None = None
+    #: For example ``image/png``. It is short for ``attributes={"media_type": ...}``.
+    media_type: str | None = None
+    #: A JSON object, which the client passes on unchanged.
+    attributes: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
         # They differ if a subclass of str or int was passed, for example.
-        _set(self, "content", arguments.text(self.content, "content"))
+        _set(self, "content", arguments.content(self.content))
+        if self.attributes is not None:
+            _set(self, "attributes", arguments.attributes(self.attributes, self.media_type))
+        elif self.media_type is not None:
+            _set(self, "media_type", arguments.text(self.media_type, "media_type"))
         if self.key is not None:
             _set(self, "key", arguments.text(self.key, "key") or None)
         if self.ttl_seconds is not None:

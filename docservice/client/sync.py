@@ -139,6 +139,7 @@ class Client:
     create = _blocking(AsyncClient.create)
     get = _blocking(AsyncClient.get)
     delete = _blocking(AsyncClient.delete)
+    take = _blocking(AsyncClient.take)
     create_many = _blocking(AsyncClient.create_many)
     get_many = _blocking(AsyncClient.get_many)
     delete_many = _blocking(AsyncClient.delete_many)

@@ -9,6 +9,7 @@ import socket
 import ssl
 from collections.abc import Mapping
 from inspect import signature
+from io import BytesIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -22,6 +23,8 @@ from docservice.client.wire import Answer, Request
 #: Probes begin after a second and are sent each second; after two without an answer it is closed.
 #: Systems have these options by different names, or lack them.
 _PROBES: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
+#: aiohttp warns about a longer body unless it is a stream.
+_RAW_BYTES_MAX: Final = 2**20
 
 
 class HttpTransport:
@@ -43,14 +46,14 @@ class HttpTransport:
     ) -> Answer:
         """Send a request to the server at ``url``. Raises NoAnswer."""
         sent: list[bool] = []
-        server = without_password(url)
+        server, data = without_password(url), request.body
         try:
             async with self._session.request(
                 request.method,
                 url + request.target,
-                data=request.body,
+                data=BytesIO(data) if data and len(data) > _RAW_BYTES_MAX else data,
                 headers=headers,
-                timeout=aiohttp.ClientTimeout(total=timeout_s),
+                timeout=aiohttp.ClientTimeout(total=timeout_s, connect=request.connect_timeout_s),
                 allow_redirects=False,
                 trace_request_ctx=sent,
             ) as response:
@@ -72,6 +75,7 @@ class HttpTransport:
         except TimeoutError as error:
             late = f"within {timeout_s:.3g} s"
             if not sent:
+                late = f"within {request.connect_timeout_s or timeout_s:.3g} s"
                 # There was no connection, for example because the machine is off.
                 detail = f"{server} can't be reached: no connection {late}"
                 raise NoAnswer(detail, "not_applied") from error

@@ -5,8 +5,10 @@ completely before anything is sent, other iterables while they are sent.
 """
 
 import re
+from base64 import b64encode
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from math import isfinite
 from secrets import token_hex
@@ -18,6 +20,7 @@ import msgspec
 
 from docservice.client import arguments
 from docservice.client.errors import (
+    CATALOGUE,
     BodyTooLarge,
     ContentTooLarge,
     Deleted,
@@ -33,11 +36,12 @@ from docservice.client.errors import (
     ScopeMissing,
     SessionUnreachable,
     SteleError,
+    TakeOutcomeUnknown,
     Unauthorized,
     error_of,
     refusal,
 )
-from docservice.client.model import CreatedDocument, Document, How, NewDocument
+from docservice.client.model import CreatedDocument, Document, ExtendedDocument, How, NewDocument
 from docservice.client.session import Session, name_of
 
 T = TypeVar("T")
@@ -48,11 +52,14 @@ Result = CreatedDocument | Document | None | SteleError
 #: An operation of a bulk request, as the API takes it.
 Operation = dict[str, Any]
 
-#: Most bytes of a document's content in UTF-8.
+#: The default limit of a cluster, and the only limit of older releases.
 CONTENT_BYTES_MAX: Final = 2048
-#: Most operations of one bulk request. Even if escaping makes each content six times as long, the
-#: request stays below the server's limit.
+#: The limits of one bulk request. The size is below nginx's default limit of 1 MiB; a larger
+#: operation is sent alone.
 BULK_OPERATIONS: Final = 200
+BULK_BYTES: Final = 1_000_000
+#: JSON escapes can make text six times as long. Beyond this size, base64 is always shorter.
+_ESCAPED_BYTES_MAX: Final = arguments.CONTENT_BYTES_MAX * 4 // 3 + 4
 _KEY_BYTES: Final = 16
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _PROBLEM: Final = "application/problem+json"
@@ -80,6 +87,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     document_ids: tuple[str, ...] = ()
     #: Those that not every request has.
     headers: dict[str, str] = {}
+    #: False for a take, which must not be sent again once it may have taken effect.
+    is_idempotent: bool = True
+    #: Limits the wait for a connection, if that is to be shorter than the whole try.
+    connect_timeout_s: float | None = None
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -96,6 +107,38 @@ class Answer(msgspec.Struct, frozen=True):
     maybe_applied: bool = False
 
 
+class _DocumentBody(msgspec.Struct, frozen=True):
+    id: str
+    created_at: datetime
+    delete_at: datetime | None
+    checksum: str
+    content: str | None = None
+    content_base64: bytes | None = None
+    attributes: dict[str, Any] | None = None
+
+    def __post_init__(self) -> None:
+        if self.content is None and self.content_base64 is None:
+            raise ValueError("the document has neither content nor content_base64")
+
+    def document(self) -> Document:
+        if self.content is not None and not self.attributes:
+            return Document(
+                id=self.id,
+                content=self.content,
+                created_at=self.created_at,
+                delete_at=self.delete_at,
+                checksum=self.checksum,
+            )
+        return ExtendedDocument(
+            id=self.id,
+            content=self.content if self.content is not None else self.content_base64 or b"",
+            created_at=self.created_at,
+            delete_at=self.delete_at,
+            checksum=self.checksum,
+            attributes=self.attributes or {},
+        )
+
+
 class _BulkResult(msgspec.Struct, frozen=True):
     status: int
     id: str = ""
@@ -103,7 +146,7 @@ class _BulkResult(msgspec.Struct, frozen=True):
     delete_at: datetime | None = None
     checksum: str = ""
     replayed: bool = False
-    document: Document | None = None
+    document: _DocumentBody | None = None
     problem: Problem | None = None
 
 
@@ -114,19 +157,17 @@ class _BulkAnswer(msgspec.Struct, frozen=True):
 def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocument) -> Operation:
     """Make the operation that creates a document, under a new key if it has none.
 
-    The length of the content is checked here, because a very long text would not fit into any
-    request. ``refused`` is what a server answers to a key that it does not take. Raises
-    ProblemError.
+    ``refused`` is the server's error for an invalid key. Raises ProblemError.
     """
-    content, ttl_seconds = document.content, document.ttl_seconds
-    if len(content) * 4 > CONTENT_BYTES_MAX:
-        byte_count = len(content.encode())
-        if byte_count > CONTENT_BYTES_MAX:
-            detail = f"content is {byte_count:,} bytes in UTF-8, and at most {CONTENT_BYTES_MAX:,}"
-            raise refusal(ContentTooLarge, detail)
+    ttl_seconds = document.ttl_seconds
+    field, content = _content_field(document.content)
     key = document.key or token_hex(_KEY_BYTES)
     _check_key(key, refused)
-    operation: Operation = {"op": "create", "content": content, "idempotency_key": key}
+    operation: Operation = {"op": "create", field: content, "idempotency_key": key}
+    if document.attributes:
+        operation["attributes"] = document.attributes
+    elif document.media_type is not None:
+        operation["attributes"] = {"media_type": document.media_type}
     if ttl_seconds is not None:
         if not 1 <= ttl_seconds <= arguments.TTL_SECONDS_MAX:
             longest = f"{arguments.TTL_SECONDS_MAX:,}"
@@ -136,8 +177,31 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     return operation
 
 
+def _content_field(content: str | bytes) -> tuple[str, str]:
+    """Return the JSON field for some content, and its value. Raises ContentTooLarge."""
+    if isinstance(content, str) and len(content) <= CONTENT_BYTES_MAX:
+        return "content", content
+    data = content.encode() if isinstance(content, str) else content
+    if len(data) > arguments.CONTENT_BYTES_MAX:
+        limit = f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}"
+        raise refusal(ContentTooLarge, f"content is {len(data):,} bytes; {limit}")
+    if isinstance(content, str):
+        if len(msgspec.json.encode(content)) <= _ESCAPED_BYTES_MAX:
+            return "content", content
+    elif len(data) <= CONTENT_BYTES_MAX:
+        # Older nodes accept only text.
+        with suppress(UnicodeDecodeError):
+            return "content", data.decode()
+    return "content_base64", b64encode(data).decode()
+
+
+def erasing(operation: Operation, erase: object) -> Operation:
+    """Make a delete erase the content if ``erase`` is true. Older nodes reject the field."""
+    return operation | {"erase": True} if arguments.instance(erase, "erase", bool) else operation
+
+
 def about(name: str, document_id: object, key: object = None) -> Operation:
-    """Make the operation ``get`` or ``delete`` for the document with this id, or with this key.
+    """Make the operation ``get``, ``delete`` or ``take`` for the document with this id or key.
 
     What is no UUID would become a part of the URL, where dots and slashes could lead to another
     path. Raises ProblemError, TypeError, ValueError.
@@ -163,27 +227,31 @@ def _check_key(key: str, refused: type[ProblemError]) -> None:
         raise refusal(refused, detail, "The key is not valid")
 
 
-def creates(documents: Iterable[str | NewDocument]) -> Iterator[Operation | SteleError]:
+def creates(documents: Iterable[str | bytes | NewDocument]) -> Iterator[Operation | SteleError]:
     """Make the operations of ``create_many``. Raises TypeError, ValueError."""
     arguments.many(documents, "documents", "create")
     # Others were checked when they were made.
     return _each(
         lambda one: creating(one if isinstance(one, NewDocument) else NewDocument(one)),
         documents,
-        lambda one: isinstance(one, NewDocument) or arguments.text(one, "content"),
+        lambda one: isinstance(one, NewDocument) or arguments.content(one),
     )
 
 
 def on_documents(
-    name: str, document_ids: Iterable[str | UUID] | None, keys: Iterable[str] | None
+    name: str,
+    document_ids: Iterable[str | UUID] | None,
+    keys: Iterable[str] | None,
+    erase: bool = False,
 ) -> Iterator[Operation | SteleError]:
     """Make the operations of ``get_many`` or ``delete_many``. Raises TypeError, ValueError."""
+    arguments.instance(erase, "erase", bool)
     if keys is None:
         arguments.many(document_ids, "document_ids", name)
-        return _each(lambda one: about(name, one), document_ids or ())
+        return _each(lambda one: erasing(about(name, one), erase), document_ids or ())
     arguments.one_given(document_ids, "document_ids", "keys")
     arguments.many(keys, "keys", name)
-    return _each(lambda one: about(name, None, one), keys)
+    return _each(lambda one: erasing(about(name, None, one), erase), keys)
 
 
 def _each(
@@ -211,17 +279,19 @@ def _applied(function: Callable[[T], R], given: Iterable[T]) -> Iterator[R | Ste
 def batched(
     operations: Iterable[Operation | SteleError], session: Session, count_max: int
 ) -> Iterator[list[Operation | SteleError]]:
-    """Divide operations into requests, bounded by their number and by the session's tokens."""
+    """Split operations into requests, limited by count, by bytes and by the session's tokens."""
     batch: list[Operation | SteleError] = []
-    header = session.empty_header()
+    header, batch_bytes = session.empty_header(), 0
     for operation in operations:
         known = [token for name in ids_of([operation]) for token in session.known(name)]
-        has_room = header.add(known) and len(batch) < count_max
+        size = 0 if isinstance(operation, SteleError) else len(msgspec.json.encode(operation)) + 1
+        has_room = header.add(known) and len(batch) < count_max and batch_bytes + size <= BULK_BYTES
         if batch and not has_room:
             yield batch
-            batch, header = [], session.empty_header()
+            batch, header, batch_bytes = [], session.empty_header(), 0
             header.add(known)
         batch.append(operation)
+        batch_bytes += size
     if batch:
         yield batch
 
@@ -259,12 +329,19 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
             headers = {**_JSON, "Idempotency-Key": f'"{escaped}"'}
         body = msgspec.json.encode(fields)
         return Request(method="POST", target=f"/documents{_query(how)}", body=body, headers=headers)
-    if "id" in fields:
-        target = f"/documents/{fields['id']}{_query(how)}"
-    else:
-        target = f"/documents{_query(how, 'key=' + quote(fields['key'], safe=''))}"
-    headers = {"If-Match": if_match} if if_match is not None else {}
+    path = f"/documents/{fields['id']}" if "id" in fields else "/documents"
+    parameters = [] if "id" in fields else ["key=" + quote(fields["key"], safe="")]
     ids = (_name(operation),)
+    if name == "take":
+        # A take has no consistency level: it always needs a majority.
+        target = f"{path}/take{_query(How(), *parameters)}"
+        return Request(
+            method="POST", target=target, document_ids=ids, headers=_JSON, is_idempotent=False
+        )
+    if fields.get("erase"):
+        parameters.append("erase=true")
+    headers = {"If-Match": if_match} if if_match is not None else {}
+    target = path + _query(how, *parameters)
     return Request(method=name.upper(), target=target, document_ids=ids, headers=headers)
 
 
@@ -301,8 +378,14 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
         return None, located or _name(operation)
-    if operation["op"] == "get":
-        found = _decoded(answer, Document)
+    if operation["op"] != "create":
+        try:
+            found = _decoded(answer, _DocumentBody).document()
+        except NotStele as error:
+            if operation["op"] == "take":
+                # A proxy may have mangled the response to a successful take.
+                raise TakeOutcomeUnknown(error) from error
+            raise
         return found, found.id
     created = _decoded(answer, CreatedDocument)
     if answer.headers.get("idempotency-replayed") == "true":
@@ -330,10 +413,14 @@ def shows(result: Result) -> bool:
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 
 
-def error_in(answer: Answer) -> SteleError:
+def error_in(answer: Answer, request: Request) -> SteleError:
+    """Return the error that a response with a status of 300 or more stands for."""
     error: SteleError
     if (problem := _problem_in(answer)) is not None:
         error = error_of(problem)
+        if isinstance(error, BodyTooLarge) and request.target.partition("?")[0] == "/documents":
+            # The server stops reading a create that is far beyond its content limit.
+            error = refusal(ContentTooLarge, CATALOGUE[ContentTooLarge.code].detail)
     elif answer.status >= 500 or answer.status in {408, 429}:
         # This comes from a load balancer in front of the server.
         error = NoAnswer(f"status {answer.status}, by whoever is in between", "unknown")
@@ -364,7 +451,7 @@ def _result(result: _BulkResult) -> Result:
     if result.problem is not None:
         return error_of(result.problem)
     if result.created_at is None:
-        return result.document
+        return None if result.document is None else result.document.document()
     return CreatedDocument(
         id=result.id,
         created_at=result.created_at,

@@ -6,12 +6,18 @@ import { Stele, SteleError } from "../../deploy/javascript/stele.mjs";
 const SPECIAL = {
   nan: () => NaN,
   inf: () => Infinity,
-  bytes: () => new Uint8Array([120]),
+  bytes: (hex) => Buffer.from(hex, "hex"),
   date: () => new Date(0),
   signal: (ms) => AbortSignal.timeout(ms),
   tokens: (tokens) => async () => tokens.shift() ?? new Promise(() => {}),
 };
 const revive = (_, value) => (value?.$ ? SPECIAL[value.$](value.value) : value);
+
+// The accessors of a document are not enumerable, so JSON would leave them out.
+const showAccessors = (_, value) =>
+  value?.data instanceof Uint8Array
+    ? { ...value, data: Buffer.from(value.data).toString("hex"), media_type: value.mediaType }
+    : value;
 
 let client;
 async function run([method, ...args]) {
@@ -29,5 +35,6 @@ async function run([method, ...args]) {
 }
 
 for await (const line of createInterface({ input: process.stdin })) {
-  console.log(JSON.stringify(await Promise.all(JSON.parse(line, revive).map(run))));
+  const results = await Promise.all(JSON.parse(line, revive).map(run));
+  console.log(JSON.stringify(results, showAccessors));
 }

@@ -50,8 +50,17 @@ class Driver:
     def delete(self, name, **options):
         return self.concurrently(("delete", name, options))[0]
 
+    def take(self, name, **options):
+        return self.concurrently(("take", name, options))[0]
+
     def create_many(self, documents):
         return self.concurrently(("create_many", documents, {}))[0]
+
+    def get_many(self, ids):
+        return self.concurrently(("get_many", ids, {}))[0]
+
+    def delete_many(self, ids, **options):
+        return self.concurrently(("delete_many", ids, options))[0]
 
     def concurrently(self, *calls):
         """Run calls of the form (method, argument, options), and return their results."""
@@ -94,6 +103,8 @@ class PythonDriver(Driver):
             return self._client.create(argument, **options)
         if method == "create_many":
             return self._client.create_many([stele.NewDocument(**fields) for fields in argument])
+        if method.endswith("_many"):
+            return getattr(self._client, method)(argument, **options)
         name = {"document_id" if field == "id" else field: v for field, v in argument.items()}
         return getattr(self._client, method)(**name, **options)
 
@@ -110,12 +121,15 @@ def _token_function(tokens):
 def _plain(result):
     if isinstance(result, list):
         return [_plain(item) for item in result]
+    if isinstance(result, stele.Document):
+        return msgspec.to_builtins(result) | {"data": result.data, "media_type": result.media_type}
     if not isinstance(result, stele.SteleError):
         return msgspec.to_builtins(result)
     codes = {
         stele.NoAnswer: "no-response",
         stele.Untrusted: "untrusted",
         stele.NotStele: "not-stele",
+        stele.TakeOutcomeUnknown: "take-outcome-unknown",
     }
     return Failure(codes.get(type(result)) or result.problem.code, result.outcome, str(result))
 
@@ -152,6 +166,7 @@ class JavaScriptDriver(Driver):
 _JAVASCRIPT_NAMES = {
     "ttl_seconds": "ttlSeconds",
     "if_match": "ifMatch",
+    "media_type": "mediaType",
     "deadline_s": "deadlineMs",
     "try_timeout_s": "tryTimeoutMs",
 }
@@ -164,6 +179,8 @@ def _javascript_call(method, argument, options):
     for name, value in options.items():
         is_duration = name.endswith("_s") and type(value) in (int, float)
         renamed[_JAVASCRIPT_NAMES.get(name, name)] = 1000 * value if is_duration else value
+    if method in ("get_many", "delete_many"):
+        return ["bulk", [{"op": method[:-5], "id": id_, **options} for id_ in argument]]
     if method != "create_many":
         return [method, argument, renamed]
     operations = [
@@ -177,8 +194,10 @@ def _encoded(value):
     match value:
         case float() if not math.isfinite(value):
             return {"$": str(value)}
-        case bytes() | date():
-            return {"$": type(value).__name__}
+        case bytes():
+            return {"$": "bytes", "value": value.hex()}
+        case date():
+            return {"$": "date"}
         case TokenFunction():
             return {"$": "tokens", "value": value.tokens}
         case list():
@@ -192,10 +211,17 @@ def _decoded(result):
     if "error" in result:
         return Failure(**result["error"])
     if not isinstance(result["value"], list):
-        return result["value"]
-    return [
-        Failure(problem["code"], problem["outcome"], problem["detail"])
-        if (problem := item.get("problem"))
-        else {"replayed": False} | item
-        for item in result["value"]
-    ]
+        return _with_bytes(result["value"])
+    return [_bulk_result(item) for item in result["value"]]
+
+
+def _bulk_result(item):
+    if problem := item.get("problem"):
+        return Failure(problem["code"], problem["outcome"], problem["detail"])
+    if item["status"] == 204:
+        return None
+    return _with_bytes(item["document"]) if "document" in item else {"replayed": False} | item
+
+
+def _with_bytes(value):
+    return value | {"data": bytes.fromhex(value["data"])} if "data" in (value or ()) else value

@@ -131,9 +131,10 @@ def test_creates_without_a_key_are_distinct_documents(client, missing):
 
 
 WRONG_DOCUMENTS = [
-    *({"content": value} for value in (None, 5, b"x", date(2026, 1, 1), {"a": 1}, "\ud800")),
+    *({"content": value} for value in (None, 5, date(2026, 1, 1), {"a": 1}, "\ud800")),
     *({"content": "a", "ttl_seconds": value} for value in (nan, inf, 1.5, "60", True)),
     *({"content": "a", "key": value} for value in (17, b"x", "\ud800")),
+    *({"content": "a", "attributes": value} for value in ("a/b", [], {"a": nan}, {"a": b"x"})),
     *({"content": "a", name: 60} for name in ("ttl", "ttlSeconds", "expires")),
 ]
 
@@ -146,14 +147,14 @@ def test_a_wrong_type_or_unknown_option_sends_no_create(client, proxy, fields):
     assert proxy.requests == []
 
 
-@pytest.mark.parametrize("method", ["get", "delete"])
+@pytest.mark.parametrize("method", ["get", "delete", "take"])
 def test_a_wrong_name_or_option_sends_nothing(client, proxy, method):
     """Regression: stele.mjs deleted the key "null" for ``{key: null}``."""
     call = getattr(client, method)
     names = [{}, {"key": None}, {"id": None}, {"key": 17}, {"id": 17}, {"id": ID, "key": "k"}]
     for name in (*names, {"key": "\ud800"}, {"id": ID, "consistancy": "all"}):
         assert failure(call(name)) == ("argument", None), name
-    for options in ({"consistency": "most"}, {"sloppy": "no"}, {"if_match": "x"}, {"w": 3}):
+    for options in ({"consistency": "most"}, {"sloppy": "no"}, {"if_match": "x"}, {"erase": 1}):
         assert failure(call({"id": ID}, **options)) == ("argument", None), options
     for document_id in ("", "..", "_bulk", f"{ID}\n", f"{ID}?w=all"):
         assert failure(call({"id": document_id})) == ("invalid-id", "not_applied")
@@ -165,7 +166,7 @@ def test_a_wrong_name_or_option_sends_nothing(client, proxy, method):
 
 def test_values_out_of_range_get_the_servers_error_without_a_request(client, proxy):
     rejected = {
-        "content-too-large": {"content": "é" * 1024 + "x"},
+        "content-too-large": {"content": "é" * 500_000 + "x"},
         "invalid-document": {"content": "a", "ttl_seconds": 0},
         "invalid-header": {"content": "a", "key": "é" * 128},
     }
@@ -302,7 +303,9 @@ def test_each_problem_is_retried_if_and_only_if_that_can_help(driver, proxy):
         if listed.retryable or listed.outcome == "unknown":
             assert not isinstance(result, Failure), code
         else:
-            assert failure(result) == (code, listed.outcome)
+            # The body of a single create is too large only because of its content.
+            expected = "content-too-large" if code == "body-too-large" else code
+            assert failure(result) == (expected, listed.outcome)
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,7 @@ class Colour(Enum):
     RED = "red"
 
 
-@pytest.mark.parametrize("value", [b"hello", dt.date(2026, 1, 1), Colour.RED, 5, None, ["hello"]])
+@pytest.mark.parametrize("value", [dt.date(2026, 1, 1), Colour.RED, 5, None, ["hello"]])
 @pytest.mark.parametrize(
     ("name", "call"),
     [
@@ -90,8 +90,8 @@ class Colour(Enum):
     ],
 )
 def test_what_is_no_text_is_not_made_one(transport, name, call, value):
-    """An encoder would, and store bytes as base64."""
-    with pytest.raises(TypeError, match=f"{name} must be str, not "):
+    """An encoder would, and store a date as a string."""
+    with pytest.raises(TypeError, match=f"{name} must be str( or bytes)?, not "):
         transport.run(lambda client: call(client, value))
     assert transport.sent == []
 
@@ -175,7 +175,10 @@ def test_what_strangers_have_sent_may_be_passed_on(transport):
         (lambda c: c.create_many("text"), TypeError, "for one there is create"),
         (lambda c: c.create_many({"content": "a"}), TypeError, "for one there is create"),
         (lambda c: c.delete_many(keys={"key": "a"}), TypeError, "for one there is delete"),
-        (lambda c: c.create(b"a"), TypeError, "not bytes; write content.decode()"),
+        (lambda c: c.create("a", key=b"k"), TypeError, "not bytes; write key.decode()"),
+        (lambda c: c.create("a", media_type=5), TypeError, "media_type must be str"),
+        (lambda c: c.create("a", attributes=[]), TypeError, "attributes must be a mapping"),
+        (lambda c: c.delete_many([], erase="no"), TypeError, "erase must be bool"),
         (lambda c: c.create({"a": 1}), TypeError, "not dict; write json.dumps(content)"),
         (lambda c: c.create(Colour.RED), TypeError, "write content.value"),
         (lambda c: c.create("a", key=17), TypeError, "not int; write str(key)"),
@@ -212,7 +215,7 @@ def test_a_wrong_argument_is_told_at_once(transport, call, error, said):
     assert transport.sent == []
 
 
-@pytest.mark.parametrize("wrong", [b"text", None, "a\ud800"])
+@pytest.mark.parametrize("wrong", [5, None, "a\ud800"])
 def test_a_list_is_checked_before_any_of_it_is_sent(transport, wrong):
     many = [*["a"] * 500, wrong]
     for documents, sent in ((many, 0), (iter(many), 2)):
@@ -227,11 +230,11 @@ def test_what_a_server_would_refuse_is_refused_alike(transport):
         with pytest.raises(InvalidId):
             transport.run(lambda client, one=document_id: client.delete(one))
     with pytest.raises(ContentTooLarge) as caught:
-        transport.run(lambda client: client.create("\u20ac" * 683))
+        transport.run(lambda client: client.create("\u20ac" * 333_334))
     assert (caught.value.outcome, caught.value.retryable) == ("not_applied", False)
     assert transport.sent == []
-    longest = NewDocument("x" * 2048, ttl_seconds=TTL_SECONDS_MAX, key="k" * 255)
-    odd = [NewDocument("a", ttl_seconds=0), NewDocument("a", key="k" * 256), "x" * 2049]
+    longest = NewDocument("x" * 1_000_000, ttl_seconds=TTL_SECONDS_MAX, key="k" * 255)
+    odd = [NewDocument("a", ttl_seconds=0), NewDocument("a", key="k" * 256), "x" * 1_000_001]
     results = transport.run(
         lambda client: client.create_many([*odd, longest, NewDocument("", ttl_seconds=1)])
     )

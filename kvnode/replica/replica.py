@@ -45,7 +45,7 @@ from kvnode.errors import (
 )
 from kvnode.ports import Clock
 from kvnode.record import Create, Record, merge
-from kvnode.replica.cluster_state import Incarnations, RegionStates
+from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
 from kvnode.replica.conflicts import Conflict, Conflicts
 from kvnode.replica.hints import Hints
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState, decode_purge_state
@@ -114,6 +114,7 @@ class Replica:
         self.quarantine = Quarantine(engine, clock)
         self.conflicts = Conflicts(engine, clock)
         self._on_conflict = on_conflict
+        self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
         self.region_states = RegionStates(engine, region, regions)
         self.outbox = Outbox(engine, clock, regions, partitions, settings.regions.outbox_bytes_max)
@@ -278,7 +279,9 @@ class Replica:
             Untrusted: the partition is untrusted, and nothing was changed.
             DiskLow: there is no space for another document. Deletes and repairs are accepted.
             StaleCopy: the record was put into quarantine.
+            UpgradeNotFinalized: the record needs a later format than this database has.
         """
+        self.format.admit(encoded)
         partition = partition_of(document_id, self._partitions)
         if not self._owned(partition):
             raise NotOwner("this node is no owner of the partition")

@@ -5,7 +5,11 @@ A node gets one adapter for each port. The simulation has its own adapters, and 
 own ``create_server`` and ``create_connection``. So the RPC code runs there unmodified.
 """
 
-from typing import NamedTuple, Protocol
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Protocol
+
+#: A page of a scan over records ends with the value that takes it to this size.
+PAGE_BYTES: Final = 2 * 1024 * 1024
 
 
 class Clock(Protocol):
@@ -46,6 +50,11 @@ class Salvage(NamedTuple):
     pairs: list[tuple[bytes, bytes]]
     #: Ranges (start, stop) in which keys may be missing from ``pairs``.
     gaps: list[tuple[bytes, bytes]]
+
+
+def is_last_page(page: Sequence[tuple[bytes, bytes]], limit: int) -> bool:
+    """Return whether a scan reached the end of its range, not ``limit`` pairs or PAGE_BYTES."""
+    return len(page) < limit and sum(len(value) for _, value in page) < PAGE_BYTES
 
 
 class Disk(Protocol):

@@ -8,6 +8,7 @@ reaches the disk.
 
 from bisect import bisect_left, insort
 from itertools import islice
+from math import inf
 
 from kvnode.errors import DamagedBlock
 from kvnode.ports import Salvage
@@ -48,16 +49,17 @@ class MemoryEngine(Engine):
             raise DamagedBlock(f"the value of {key.hex()} is damaged")
         return self._disk.values.get(key)
 
-    def salvage(self, start, stop, limit):
+    def salvage(self, start, stop, limit, bytes_max=inf):
         pairs: list[tuple[bytes, bytes]] = []
         gaps: list[tuple[bytes, bytes]] = []
         for key in self._keys(start, stop):
-            if len(pairs) == limit:
+            if len(pairs) == limit or bytes_max <= 0:
                 break
             if key in self._disk.damaged:
                 gaps.append((key, key + b"\x00"))
             else:
                 pairs.append((key, self._disk.values[key]))
+                bytes_max -= len(pairs[-1][1])
         return Salvage(pairs, gaps)
 
     def _keys(self, start, stop):

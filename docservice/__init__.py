@@ -2,7 +2,8 @@
 
     service.py         the entry point of every protocol: admits a client to its tenant's documents
     authentication.py  checks tokens                   quotas.py   what a tenant may use
-    documents.py       creates, reads and deletes documents
+    documents.py       creates, reads, deletes and takes documents
+    objects.py         write-once puts, for protocols that know only keys and bytes
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs
     session.py         tokens that record what a client has seen

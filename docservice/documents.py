@@ -1,4 +1,4 @@
-"""The document service creates, reads and deletes documents, without any HTTP.
+"""The document service creates, reads, deletes and takes documents, without any HTTP.
 
 Rules
 -----
@@ -20,17 +20,28 @@ Rules
    is about to lose to another one under the same key. A document that met the condition and is
    deleted already is deleted again, so that a client may repeat a request whose answer it lost.
 8. Every acknowledged create and delete is an event (``docservice.events``), except a replay.
+9. A take returns a document to at most one caller, and erases it. It ignores the consistency of
+   requests, because only a majority of the owners can choose that caller.
 """
 
 from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
 from docservice.consistency import Quorums, quorums_of
-from docservice.creation import Built, NewDocument, builder
+from docservice.creation import (
+    Built,
+    NewDocument,
+    batches_of,
+    builder,
+    is_plain,
+    new_documents,
+    normalised,
+)
 from docservice.events import DocumentEvents, Origin
 from docservice.session import Session, SessionEntry, gone, shown
 from docservice.tenants import TenantStore
@@ -38,7 +49,15 @@ from kvnode import native
 from kvnode.admin.metrics import Calls
 from kvnode.errors import KeyDeleted, ReadTimeout, StoreError, Unavailable
 from kvnode.ports import Clock, Entropy
-from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, Status, Tombstone, region_tag
+from kvnode.record import (
+    CONTENT_BYTES_MAX,
+    V1_CONTENT_BYTES_MAX,
+    Create,
+    Record,
+    Status,
+    Tombstone,
+    region_tag,
+)
 from kvnode.store import (
     DocumentStore,
     Done,
@@ -51,18 +70,22 @@ from kvnode.store import (
     StoredAlike,
     WriteOptions,
     reason_gone,
+    stored_in,
+    write_now,
 )
 from kvnode.topology.ids import (
     DOCUMENT_ID_BYTES,
     UUID7_RANDOM_BYTES,
     DocumentId,
     mask_of_tenant,
+    masked,
     minted_ms,
     partition_of_tail,
     uuid8_of_key,
 )
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
 from kvnode.tracing import CURRENT
+from kvnode.work import all_of
 
 #: Reads a live document (``kvnode/native/reads.h``), given the database, the tenant's mask, the
 #: time and further arguments. The result starts with the document's partition.
@@ -100,12 +123,15 @@ class DocumentDeleted(StoreError):
         *,
         acked: int | None = None,
         required: int | None = None,
-        create: Create | None = None,
+        record: Record | None = None,
     ) -> None:
         super().__init__(reason)
         self.acked, self.required = acked, required
         #: The document before it was deleted, if it is known. It is never shown to clients.
-        self.create = create
+        self.create = record.create if record is not None else None
+        self.erased = (
+            record is not None and record.tombstone is not None and record.tombstone.erased
+        )
 
 
 class ConditionFailed(StoreError):
@@ -121,7 +147,15 @@ class SessionUnreachable(Unavailable):
 
 
 class ContentTooLarge(StoreError):
+    """The content exceeds ``documents.content_bytes_max``."""
+
     code = "content-too-large"
+
+    def __init__(self, size: int | None, limit: int) -> None:
+        """``size`` is None if the content was not read to its end."""
+        found = "too large" if size is None else f"{size:,} bytes"
+        remedy = "; documents.content_bytes_max raises it" if limit < CONTENT_BYTES_MAX else ""
+        super().__init__(f"content is {found}, and the limit is {limit:,} bytes{remedy}")
 
 
 class Created(msgspec.Struct, frozen=True, gc=False):
@@ -172,6 +206,7 @@ class DocumentService:
         self._cluster_id = bytes.fromhex(settings.cluster_id)
         replication, lifecycle = settings.replication, settings.lifecycle
         self.partitions = replication.partitions
+        self.content_bytes_max = settings.documents.content_bytes_max
         self._retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
         #: How long a document is kept at least, unless it expires.
@@ -237,8 +272,16 @@ class DocumentService:
         """
         if new.key is not None:
             options = _keyed(options)
+        if not is_plain(new):
+            new = normalised(new)
         creation = new, session, origin
-        self._store.batch(self._create_batch, creation, new.key, options, deadline_s, done)
+        if isinstance(new.content, str):
+            self._store.batch(self._create_batch, creation, new.key, options, deadline_s, done)
+        elif len(new.content) <= V1_CONTENT_BYTES_MAX:
+            self._store.batch(self._create_version_2, creation, new.key, options, deadline_s, done)
+        else:
+            # Batching saves little here, and the store limits batches only by their count.
+            write_now(self._create_version_2, [creation], options, deadline_s, [done])
 
     async def create_all(
         self,
@@ -255,12 +298,28 @@ class DocumentService:
         """
         if wanted and wanted[0].key is not None:
             options = _keyed(options)
-        creations = [(new, session, origin) for new in wanted]
+        wanted = [new if is_plain(new) else normalised(new) for new in wanted]
+        batches = batches_of(wanted)
+        writes = (
+            self._create_batch([(wanted[at], session, origin) for at in batch], options, deadline_s)
+            for batch in batches
+        )
+        if len(batches) == 1:
+            return await next(writes)
+        results = chain.from_iterable(await all_of(writes))
+        by_index = dict(zip(chain.from_iterable(batches), results, strict=True))
+        return [by_index[at] for at in range(len(wanted))]
+
+    async def _create_version_2(
+        self, creations: list[_Creation], options: WriteOptions, deadline_s: float
+    ) -> Sequence[Created | StoreError]:
+        """The store batches by writer, so this one keeps its documents apart from plain ones."""
         return await self._create_batch(creations, options, deadline_s)
 
     async def _create_batch(
         self, creations: list[_Creation], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
+        """Create normalised documents, of which either all or none are plain."""
         wanted, clients, refusals = [], [], []
         for at, creation in enumerate(creations):
             refusal = self._refusal(creation[0], creation[1])
@@ -286,11 +345,8 @@ class DocumentService:
 
     def _refusal(self, new: NewDocument, session: Session) -> StoreError | None:
         """Return why a document can't be created, whatever the store has."""
-        size = len(new.content) if new.content.isascii() else len(new.content.encode())
-        if size > V1_CONTENT_BYTES_MAX:
-            return ContentTooLarge(
-                f"content is {size:,} bytes in UTF-8, and at most {V1_CONTENT_BYTES_MAX:,}"
-            )
+        if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
+            return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.key is not None and session.rows:
             known = session.known(self.id_of_key(new.key))
             if known is not None and known.deleted and not self._is_over(known):
@@ -298,14 +354,16 @@ class DocumentService:
         return None
 
     def _new_documents(self, wanted: list[NewDocument]) -> Built:
-        partition, random = 0, b""
-        if wanted[0].key is None:
+        partition, random, is_text = 0, b"", isinstance(wanted[0].content, str)
+        if wanted[0].key is None or not is_text:
             random = self._entropy.random_bytes(UUID7_RANDOM_BYTES * len(wanted))
+        if wanted[0].key is None:
             owned = self._store.mint_partition()
             if owned is None:
                 owned = partition_of_tail(int.from_bytes(random[-2:], "big"), self.partitions)
             partition = owned
-        return self._build(
+        build = self._build if is_text else new_documents
+        return build(
             wanted,
             self._wall_ms(),
             random,
@@ -338,6 +396,17 @@ class DocumentService:
         if events is not None and not replayed:
             events.created(self.tenant, document_id, result, origin)
         return Created(document_id, create, result, replayed)
+
+    async def store_again(
+        self, document_id: DocumentId, create: Create, options: WriteOptions, deadline_s: float
+    ) -> None:
+        """Make sure that a keyed document which was just read is on as many replicas as asked.
+
+        Its create may have timed out, and reached only one. Raises an error of the store.
+        """
+        stored_id = masked(document_id, int.from_bytes(self.mask, "big"))
+        records = EncodedRecords.of([(stored_id, Record(create))])
+        stored_in(await self._store.create(records, _keyed(options), deadline_s))
 
     def read_local(
         self, document_id: DocumentId, options: ReadOptions, session: Session
@@ -409,7 +478,7 @@ class DocumentService:
             seen = self._gone(record)
             session.note(document_id, seen)
             reason = self._reason(document_id, seen.until_ms)
-            raise DocumentDeleted(reason, acked=acked, required=required, create=create)
+            raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         self._note_shown(session, document_id, create, self._wall_ms())
         return Found(create, fetched)
 
@@ -421,24 +490,60 @@ class DocumentService:
         session: Session,
         condition: Callable[[Create | None], bool] | None = None,
         origin: Origin = dict,
+        *,
+        erase: bool = False,
     ) -> Stored:
         """Delete a document, whether or not it is known, if ``condition`` holds for it.
 
         That is called with None if there is none. Only a condition needs the quorum of reads.
         Raises ConditionFailed, or an error of the store; after WriteTimeout the outcome is unknown.
+
+        Args:
+            erase: Drop the content at once, also if the document is already deleted.
         """
         if condition is not None:
             await self._require(condition, document_id, quorums.read, deadline_s, session)
         now_ms = self._clock.wall_ms()
-        record = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms))
+        record = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms, erase))
         if await self._is_made_up(document_id, now_ms, deadline_s):
             stored = Stored(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
             session.note(document_id, self._gone(stored.record))
         if self._events is not None:
-            self._events.deleted(self.tenant, document_id, stored, origin)
+            self._events.deleted(self.tenant, document_id, stored, origin, erased=erase)
         return stored
+
+    async def take(
+        self, document_id: DocumentId, deadline_s: float, session: Session, origin: Origin = dict
+    ) -> Found:
+        """Return a document and erase it, by rule 9. If it is absent, nothing is written.
+
+        Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
+        After WriteTimeout the document may be erased although nobody got it.
+        """
+        known = session.known(document_id)
+        if known is not None and self._is_over(known):
+            known = None
+        if known is not None and known.deleted:
+            raise DocumentDeleted(self._reason(document_id, known.until_ms))
+        now_ms = self._wall_ms()
+        erasure = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms, erased=True))
+        taken = await self._store.take(document_id, erasure, deadline_s)
+        record, acked, required = taken.record, taken.acked, taken.required
+        if record is None:
+            if known is not None:
+                raise SessionUnreachable("no owner has it yet", acked=acked, required=required)
+            raise DocumentNotFound(acked=acked, required=required)
+        seen = self._gone(record)
+        session.note(document_id, seen)
+        if taken.create is None:
+            reason = self._reason(document_id, seen.until_ms)
+            raise DocumentDeleted(reason, acked=acked, required=required, record=record)
+        if self._events is not None:
+            stored = Stored(record, acked, required, taken.copies, 0)
+            self._events.deleted(self.tenant, document_id, stored, origin, erased=True, taken=True)
+        return Found(taken.create, Fetched(record, acked, required, taken.copies))
 
     async def _is_made_up(self, document_id: DocumentId, now_ms: int, deadline_s: float) -> bool:
         """Return whether an id names a time that has not come, and all owners say that it is free.
@@ -476,7 +581,8 @@ class DocumentService:
             if not condition(None):
                 raise ConditionFailed("there is no such document") from None
         except DocumentDeleted as gone:
-            if not condition(None) and not condition(gone.create):
+            # Nothing is left of an erased document to compare, and nothing to protect.
+            if not gone.erased and not condition(None) and not condition(gone.create):
                 raise ConditionFailed("the document is deleted, and was another one") from None
         else:
             if not condition(found.create):

@@ -41,11 +41,21 @@ class DocumentEvents:
             fields = _fields(tenant, document_id, stored, origin, unlogged)
             self._log.info("document.created", **fields, **_sizes(stored.record.create))
 
-    def deleted(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
-        """Log an acknowledged delete, even if there was no such document."""
+    def deleted(
+        self,
+        tenant: str,
+        document_id: bytes,
+        stored: Stored,
+        origin: Origin,
+        *,
+        erased: bool = False,
+        taken: bool = False,
+    ) -> None:
+        """Log an acknowledged delete, even if there was no such document, or a successful take."""
         unlogged = self._deletes.admit(self._now_s())
         if unlogged is not None:
             fields = _fields(tenant, document_id, stored, origin, unlogged)
+            fields |= {name: True for name, on in (("erased", erased), ("taken", taken)) if on}
             self._log.info("document.deleted", **fields)
 
 

@@ -64,6 +64,7 @@ class Service:
         own: OwnDisk | None = None,
     ) -> None:
         self.region = region
+        self.settings = settings
         #: Reads and writes session tokens.
         self.sessions = Tokens(secret)
         self.authenticator = authenticator

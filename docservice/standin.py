@@ -4,10 +4,15 @@ It is the real service and the real HTTP server, over a store in memory. It has 
 thread of its own, so any test may use it, blocking or not, and many can run side by side.
 """
 
+import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Hashable, Iterator, Sequence
+import os
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from threading import Thread
 from typing import Final, TypeVar
 
 import structlog
@@ -15,7 +20,6 @@ from prometheus_client import CollectorRegistry
 
 from docservice.authentication import Authenticator
 from docservice.client import arguments
-from docservice.client.sync import Worker
 from docservice.http.serving import serve_documents
 from docservice.service import Service
 from kvnode.admin.metrics import HttpMetrics
@@ -23,7 +27,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, lifetime_of
 from kvnode.errors import StoreError
 from kvnode.log import Log
-from kvnode.record import Record, merge
+from kvnode.record import CONTENT_BYTES_MAX, V1_CONTENT_BYTES_MAX, Record, Status, merge
 from kvnode.replica.access import AccessBook
 from kvnode.store import (
     Done,
@@ -32,13 +36,14 @@ from kvnode.store import (
     Result,
     Stored,
     StoredAlike,
+    Taken,
     WriteBatch,
     WriteOptions,
     first_create,
     write_now,
 )
 from kvnode.system import SystemClock, SystemEntropy
-from kvnode.topology.settings import ClusterSettings
+from kvnode.topology.settings import ClusterSettings, DocumentSettings
 from kvnode.tracing import Tracer
 from kvnode.trust.tokens import TOKEN_LIFE_S, Grant, Scope, Signer, Verifier
 
@@ -136,6 +141,15 @@ class MemoryStore:
         del deadline_s
         return self._merge(document_id, record, options)
 
+    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
+        del deadline_s
+        assert record.tombstone is not None
+        held, won, majority = self._held(document_id), None, self.copies // 2 + 1
+        if held is not None and held.status(record.tombstone.deleted_at_ms) is Status.ACTIVE:
+            won, held = held.create, merge(held, record)
+            self.records[document_id] = held
+        return Taken(won, held, majority, majority, self.copies)
+
     def _merge(self, document_id: bytes, record: Record, options: WriteOptions) -> Stored:
         held = self._held(document_id)
         joined = self.records[document_id] = record if held is None else merge(held, record)
@@ -165,7 +179,7 @@ class _PurgingStore(MemoryStore):
 
 
 @contextmanager
-def server(*, secure: bool = False) -> Iterator[Url]:
+def server(*, secure: bool = False, content_bytes_max: int = V1_CONTENT_BYTES_MAX) -> Iterator[Url]:
     """Serve the document API until the block is left, and give its URL.
 
     It begins without documents, and forgets all at the end. What goes wrong in it is logged as
@@ -173,20 +187,50 @@ def server(*, secure: bool = False) -> Iterator[Url]:
 
     Args:
         secure: Refuse requests without a token. ``url.token`` is one.
+        content_bytes_max: The size limit of a document, as ``documents.content_bytes_max``.
     """
-    worker = Worker(_serving(secure), "stele-testing")
+    if not V1_CONTENT_BYTES_MAX <= content_bytes_max <= CONTENT_BYTES_MAX:
+        raise ValueError(
+            f"content_bytes_max is {content_bytes_max}; it must be from {V1_CONTENT_BYTES_MAX} to "
+            f"{CONTENT_BYTES_MAX}"
+        )
+    documents = DocumentSettings(content_bytes_max=content_bytes_max)
+    started: Future[tuple[Url, Callable[[], object]]] = Future()
+    serving = _serve_until_stopped(secure, documents, started)
+    thread = Thread(target=asyncio.run, args=(serving,), name="stele-testing", daemon=True)
+    thread.start()
+    url, stop = started.result()
+    process = os.getpid()
     try:
-        yield worker.opened
+        yield url
     finally:
-        worker.stop()
-        worker.join()
+        # A forked child has no such thread, and shares the event loop's sockets with its parent.
+        if os.getpid() == process:
+            stop()
+            thread.join()
+
+
+async def _serve_until_stopped(
+    secure: bool, documents: DocumentSettings, started: Future[tuple[Url, Callable[[], object]]]
+) -> None:
+    """Run the server. ``started`` gets its URL and a function that stops it from any thread."""
+    stopped = asyncio.Event()
+    stop = partial(asyncio.get_running_loop().call_soon_threadsafe, stopped.set)
+    try:
+        async with _serving(secure, documents) as url:
+            started.set_result((url, stop))
+            await stopped.wait()
+    except Exception as error:
+        if started.done():
+            raise
+        started.set_exception(error)
 
 
 @asynccontextmanager
-async def _serving(secure: bool) -> AsyncIterator[Url]:
+async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[Url]:
     clock, entropy, log = _AdvancingClock(), SystemEntropy(), _log()
     secret, cluster_id = entropy.random_bytes(32), entropy.random_bytes(16).hex()
-    settings = ClusterSettings(cluster_id=cluster_id, node=())
+    settings = ClusterSettings(cluster_id=cluster_id, documents=documents, node=())
     verifier = Verifier(secret, cluster_id)
     # Tokens follow the real time, so that they outlive ``advance``.
     authenticator = Authenticator(verifier, AccessBook(), clock=SystemClock(), log=log)

@@ -1,6 +1,6 @@
 """``TenantStore``: the way from the document service to the store, for the documents of one tenant.
 
-Reads and deletes bring the tenant's ids, and it makes those of the store from them
+Reads, deletes and takes bring the tenant's ids, and it makes those of the store from them
 (``kvnode.topology.ids``, rule 4). New documents have them already. It counts each call by its
 duration and outcome, and leaves a span of each document if the request is traced.
 """
@@ -21,13 +21,15 @@ from kvnode.store import (
     Result,
     Stored,
     StoredAlike,
+    Taken,
     WriteOptions,
 )
 from kvnode.topology.ids import format_document_id, masked
 from kvnode.tracing import CURRENT, OpenSpan, working_for
 
 T = TypeVar("T")
-_Options = ReadOptions | WriteOptions
+#: None for a take, which has no options.
+_Options = ReadOptions | WriteOptions | None
 
 
 class TenantStore:
@@ -88,6 +90,13 @@ class TenantStore:
         deleting = self._store.delete(stored_id, record, options, deadline_s)
         return self._observed("delete", document_id, options, deleting)
 
+    def take(
+        self, document_id: bytes, record: Record, deadline_s: float
+    ) -> Coroutine[Any, Any, Taken]:
+        stored_id = masked(document_id, self._mask)
+        taking = self._store.take(stored_id, record, deadline_s)  # type: ignore[attr-defined, unused-ignore]
+        return self._observed("take", document_id, None, taking)
+
     async def _observed(
         self, name: str, document_id: bytes, options: _Options, call: Awaitable[T]
     ) -> T:
@@ -109,7 +118,7 @@ class TenantStore:
     def _count_of(self, name: str, options: _Options) -> Count:
         counts = self._counts
         assert counts is not None
-        if options.each_region:
+        if options is None or options.each_region:
             return counts.each_region[name]
         return counts.own_region[name][options.quorum]
 
@@ -137,6 +146,8 @@ class TenantStore:
         span = request.child(f"coordinator.{name}", document=format_document_id(document_id))
         if self._tenant:
             span.note(tenant=self._tenant)
+        if options is None:
+            return span
         if isinstance(options, ReadOptions):
             span.note(read_quorum=options.quorum, session=options.seen is not None)
         else:
@@ -164,6 +175,9 @@ def _end(span: OpenSpan, result: object) -> None:
         case Fetched():
             span.note(answered=result.answered, required=result.required)
             span.note(copies=result.copies, found=result.record is not None)
+        case Taken():
+            span.note(acked=result.acked, required=result.required)
+            span.note(copies=result.copies, won=result.create is not None)
         case StoreError():
             span.note(code=result.code, outcome=result.outcome)
             if isinstance(result, Unavailable):

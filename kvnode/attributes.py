@@ -30,7 +30,9 @@ MediaType = Annotated[
 ]
 
 
-class Attributes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+class Attributes(
+    msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
+):
     """The attributes that clients set and read."""
 
     media_type: MediaType | None = None

@@ -25,7 +25,9 @@ def header_matcher(name: str, value: str | None) -> Value:
 def _cases() -> Iterator[tuple[Value, policy.Problem]]:
     """Yield a filter for each kind of failure, and the problem that reports it."""
     unreachable = _flags("UH", "UF", "URX")
-    repeated = _any_of(_header(":method", "DELETE"), _header(policy.KEY_HEADER))
+    repeated = _any_of(
+        _header(":method", "DELETE"), _header(":method", "PUT"), _header(policy.KEY_HEADER)
+    )
     yield _flags("UO"), policy.OVERLOADED
     yield _flags("UT"), policy.NO_ANSWER
     yield _flags("UC", "UR", "UPE"), policy.NODE_LOST

@@ -144,7 +144,7 @@ def _frontend(settings: ClusterSettings, listener: Listener, secure: SecureEdge 
         # The outcome in the answer 503, which `http-error status 503` below reads.
         f"http-request set-var({_OUTCOME}) str({policy.UNAVAILABLE['outcome']})",
         f"http-request set-var({_OUTCOME}) str({policy.UNAVAILABLE_AT_LAST['outcome']})"
-        f" if {{ method DELETE }} or {_KEYED}",
+        f" if {{ method DELETE PUT }} or {_KEYED}",
         *(
             f"use_backend {backend} if {{ req.hdr({policy.REGION_HEADER}) {region} }}{unless}"
             for region in settings.region_names

@@ -11,10 +11,10 @@ Rules
    Answers never count against a node. A 503 tells about the cluster, and a node that is cut off
    from the others says so on ``/readyz``. While no node at all is ready, requests go to those that
    serve nevertheless, for one node alone may still take creates and answer reads.
-3. Nothing is done twice unless twice is as good as once. A create without an idempotency key is
-   retried only if no byte of it can have reached a node. Reads, deletes and creates with a key are
-   retried on another node: when the connection broke, when the node answered 503, and when it has
-   been silent for a while.
+3. Nothing is done twice unless twice is as good as once. A take, or a create without an
+   idempotency key, is retried only if no byte of it can have reached a node. Reads, deletes, puts
+   and creates with a key are retried on another node: when the connection broke, when the node
+   returned 503, and when it has not responded for a while.
 4. Retries are a limited share of the traffic, so that they don't add much load to a cluster in
    trouble.
 5. Nodes enforce deadlines: the edge gives up later than any node does.
@@ -83,7 +83,7 @@ PREFLIGHT_STATUS: Final = 204
 #: The headers with which the edge grants a preflight. The wildcard never covers Authorization.
 #: Browsers must not cache the permission, so that nodes decide again as soon as they are back.
 PREFLIGHT_GRANTED: Final = {
-    "access-control-allow-methods": "GET, HEAD, POST, DELETE",
+    "access-control-allow-methods": "GET, HEAD, POST, PUT, DELETE",
     "access-control-allow-headers": "Authorization, *",
     "access-control-max-age": "0",
 }

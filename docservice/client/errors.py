@@ -19,16 +19,57 @@ import msgspec
 
 #: Those that ``docservice.client`` offers.
 __all__ = [
-    "AnswerTimeout", "BodyTooLarge", "ContentTooLarge", "CorruptRecord", "Deleted", "DiskLow",
-    "ExpectationFailed", "HeadersTooLarge", "HttpVersionNotSupported", "Internal",
-    "InvalidConsistency", "InvalidDocument", "InvalidHeader", "InvalidId", "InvalidQuery",
-    "InvalidSession", "KeyReused", "MalformedJson", "MalformedRequest", "MethodNotAllowed",
-    "MethodNotImplemented", "NoAnswer", "NoSuchPage", "NodeLost", "NotAcceptable", "NotFound",
-    "NotStele", "Overloaded", "PreconditionFailed", "ProblemError", "QuotaExceeded",
-    "ReadTimeout", "RequestTimeout", "ResponseFull", "ScopeMissing", "SessionUnreachable",
-    "ShortOfMemory", "SteleError", "TakeOutcomeUnknown", "TargetTooLong", "TooManyConnections",
-    "TooManyRequests", "TooManyTokens", "Unauthorized", "Unavailable", "UnsupportedFormat",
-    "UnsupportedMediaType", "Untrusted", "UpgradeNotFinalized", "WriteTimeout",
+    "AnswerTimeout",
+    "BodyTooLarge",
+    "ContentTooLarge",
+    "CorruptRecord",
+    "Deleted",
+    "DiskLow",
+    "ExpectationFailed",
+    "HeadersTooLarge",
+    "HttpVersionNotSupported",
+    "Internal",
+    "InvalidConsistency",
+    "InvalidDocument",
+    "InvalidHeader",
+    "InvalidId",
+    "InvalidQuery",
+    "InvalidSession",
+    "KeyReused",
+    "MalformedJson",
+    "MalformedRequest",
+    "MethodNotAllowed",
+    "MethodNotImplemented",
+    "NoAnswer",
+    "NoSuchPage",
+    "NodeLost",
+    "NotAcceptable",
+    "NotFound",
+    "NotStele",
+    "ObjectConflict",
+    "Overloaded",
+    "PreconditionFailed",
+    "ProblemError",
+    "QuotaExceeded",
+    "ReadTimeout",
+    "RequestTimeout",
+    "ResponseFull",
+    "ScopeMissing",
+    "SessionUnreachable",
+    "ShortOfMemory",
+    "SteleError",
+    "TakeOutcomeUnknown",
+    "TargetTooLong",
+    "TooManyConnections",
+    "TooManyRequests",
+    "TooManyTokens",
+    "Unauthorized",
+    "Unavailable",
+    "UnsupportedFormat",
+    "UnsupportedMediaType",
+    "Untrusted",
+    "UpgradeNotFinalized",
+    "WriteTimeout",
 ]  # fmt: skip
 
 Outcome = Literal["not_applied", "unknown", "applied"]
@@ -66,12 +107,13 @@ _TABLE: Final = """
     as percent-encoded UTF-8, once. Other parameters are consistency (one, two, quorum, all,
     local_quorum, each_quorum), or r and w (one, quorum, all or a count), and sloppy (true, false).
     Each at most once, consistency not together with r or w, and each_quorum not with sloppy=true.
+    DELETE also accepts erase (true, false). A take accepts only key.
 400 invalid-consistency: More replicas were asked for than there are
     r and w lie between 1 and the number of copies that the cluster keeps of a document.
 400 invalid-header: A request header is not understood
     Idempotency-Key is 1 to 255 printable ASCII characters, quoted or not; send any other key as
     idempotency_key in the body. Stele-Timeout-Ms is a whole number of milliseconds, at least 1.
-    Neither header is repeated.
+    Stele-TTL is a whole number of seconds. None of them may be repeated.
 400 invalid-session: The session token is not one of this cluster's
     Stele-Session brings back, unchanged, what an earlier answer of this cluster held; up to 32 of
     these, separated by commas. Leave it out to begin a new session, which is promised nothing of
@@ -99,6 +141,9 @@ _TABLE: Final = """
 409 upgrade-not-finalized: The cluster upgrade is not finalized
     Erasure, read-once, binary content, attributes and content over 2,048 bytes need the new storage
     format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
+409 object-conflict: The key has other content
+    Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, or had a
+    document that was deleted or expired recently. Use another key.
 410 deleted: The document is deleted
     It was deleted, or its time to live has passed. It never comes back. Its idempotency key, if it
     had one, gives this answer to reads and creates as long as the cluster remembers the end of the
@@ -112,7 +157,8 @@ _TABLE: Final = """
     The content exceeds the cluster's documents.content_bytes_max, which is 2,048 bytes by default
     and at most 1,000,000. Text is counted in bytes of UTF-8, not in characters.
 413 body-too-large: The request body is too long
-    A body is at most 16 KiB, and 4 MiB for /documents/_bulk with at most 1,000 operations. The
+    The body of a create is at most 16 KiB, plus six bytes for each byte by which the cluster has
+    raised documents.content_bytes_max. A bulk request has at most 4 MiB and 1,000 operations. The
     connection was closed instead of reading the rest. A 413 without this code comes from a proxy
     with a lower limit, such as client_max_body_size of nginx, which is 1 MB.
 414 target-too-long: The request target is too long
@@ -148,8 +194,8 @@ _TABLE: Final = """
     The request uses a method or a transfer coding that this server does not implement.
 502 node-lost (retryable, unknown): The connection to the node was lost
     The load balancer had sent the request to a node, and the connection broke before the answer.
-    Whether anything was written is not known. Repeat it: a create with the same idempotency key, a
-    delete just so.
+    The outcome is unknown.
+    Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
 503 unavailable (retryable): Too few replicas can take part
     Fewer nodes than the request asks for can be reached. Nothing was written. Send it again after a
     moment, or ask for fewer replicas.
@@ -172,13 +218,13 @@ _TABLE: Final = """
     The copies that could be reached fail their checksum. They are never served; they are repaired
     from sound ones.
 504 write-timeout (retryable, unknown): Too few replicas confirmed the write in time
-    Some replicas may hold the write, so its outcome is unknown. Repeat it: a create with the same
-    idempotency key, a delete just so.
+    Some replicas may hold the write, so its outcome is unknown.
+    Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
 504 read-timeout (retryable): Too few replicas answered in time
     Not enough replicas answered before the deadline to say what the document is.
 504 no-answer (retryable, unknown): No node answered in time
-    The load balancer waited for longer than any node should take. Whether anything was written is
-    not known. Repeat it: a create with the same idempotency key, a delete just so.
+    The load balancer waited longer than any node should take. The outcome is unknown.
+    Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
 505 http-version-not-supported: Only HTTP/1.1 and HTTP/1.0 are spoken here
     Send the request as HTTP/1.1.
 507 disk-low (retryable): The disk is nearly full
@@ -328,6 +374,7 @@ class AnswerTimeout(ProblemError, code="no-answer"): ...
 class HttpVersionNotSupported(ProblemError, code="http-version-not-supported"): ...
 class DiskLow(ProblemError, code="disk-low"): ...
 class UpgradeNotFinalized(ProblemError, code="upgrade-not-finalized"): ...
+class ObjectConflict(ProblemError, code="object-conflict"): ...
 class ResponseFull(ProblemError, code="response-full"): ...
 class UnsupportedFormat(ProblemError, code="unsupported-format"): ...
 # fmt: on

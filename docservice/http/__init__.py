@@ -4,6 +4,7 @@
     serving.py         composes and starts everything  application.py    what the server calls
     traces.py          which requests are traced       cors.py           web pages of other origins
     api.py             routes a request                bulk.py           many operations at once
+    objects.py         raw content at /objects/KEY
     headers.py         headers and the query string    conditions.py     preconditions
     credentials.py     bearer tokens, client addresses providerkeys.py   keys of other issuers
     bodies.py          request and response bodies     diagnostics.py    why a body was rejected

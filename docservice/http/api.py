@@ -20,30 +20,47 @@ from typing import Final
 import msgspec
 
 from docservice.consistency import Quorums
-from docservice.creation import NewDocument
 from docservice.documents import Created, DocumentService
-from docservice.http.bodies import BULK_BYTES_MAX, CREATE_BYTES_MAX, BodyReader
+from docservice.http.bodies import (
+    BULK_BYTES_MAX,
+    CREATE_BYTES_MAX,
+    BodyReader,
+    create_bytes_max,
+    new_document,
+)
 from docservice.http.bulk import BulkRequest, BulkRunner, cost_of_bulk, require_document_id
 from docservice.http.conditions import CONDITIONS, condition_of_delete, is_not_modified
 from docservice.http.headers import (
     ACCEPT,
     IDEMPOTENCY_KEY,
+    ORIGIN,
     PREFER,
     SESSION,
     TIMEOUT_MS,
     consistency_in,
     idempotency_key,
+    origin_of,
     require_json_accepted,
     require_json_body,
     session_of,
+    take_erase,
     take_key,
     timeout_ms,
-    trace_id,
     wants_representation,
 )
+from docservice.http.objects import CONTENT_COPIES, ObjectApi
 from docservice.http.pages import Pages
-from docservice.http.problems import method_not_allowed
-from docservice.http.replies import BULK, DOCUMENTS, Reply, ReplyWriter
+from docservice.http.problems import explained, method_not_allowed
+from docservice.http.replies import (
+    BULK,
+    DOCUMENT,
+    DOCUMENTS,
+    OBJECT,
+    TAKE_BY_KEY,
+    TAKE_SUFFIX,
+    Reply,
+    ReplyWriter,
+)
 from docservice.http.server.messages import ClientGone, Exchange, Headers, Request, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
@@ -51,6 +68,7 @@ from kvnode.ports import Clock
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
+from kvnode.trust.tokens import Scope
 from kvnode.work import called_back
 
 _ID_AT: Final = len("/documents/")
@@ -89,9 +107,14 @@ class DocumentApi:
         self._timeout_ms_max = http.request_timeout_ms
         self._bodies = BodyReader()
         self._bulks = BulkRunner(service, replies)
-        self._pages = Pages(replies, secure=service.anonymous is None)
+        content_bytes_max = service.documents.content_bytes_max
+        self._pages = Pages(
+            replies, secure=service.anonymous is None, content_bytes_max=content_bytes_max
+        )
         #: Parses a query string.
         self.quorums = lru_cache(_QUERIES_MAX)(self._parse_query)
+        self._objects = ObjectApi(service, replies, self.quorums, clock)
+        self._create_bytes_max = create_bytes_max(content_bytes_max)
 
     async def respond(
         self, exchange: Exchange, route: str, path: str, query: str, caller: Admission
@@ -106,10 +129,14 @@ class DocumentApi:
             if isinstance(caller, Caller):
                 sessions = self._service.sessions
                 session = session_of(headers, sessions) if SESSION in headers else Session()
-                if route is BULK:
-                    reply = await self._bulk(exchange, caller, session, query)
-                else:
+                if route is DOCUMENT or route is DOCUMENTS:
                     reply = await self._document(request, caller.documents, session, path, query)
+                elif route is BULK:
+                    reply = await self._bulk(exchange, caller, session, query)
+                elif route is OBJECT:
+                    reply = await self._objects.respond(exchange, caller, session, path, query)
+                else:
+                    reply = await self._take(request, caller, session, path, query)
             elif caller is not None:
                 reply = replies.refused(caller, headers)
             elif cors is not None and (lines := cors.preflight(method, headers)):
@@ -145,13 +172,13 @@ class DocumentApi:
             document_id = documents.id_of_key(key)
         else:
             document_id = require_document_id(path[_ID_AT:])
+        if method == "DELETE":
+            reply = await self._delete(documents, document_id, query, session, headers)
+            return replies.located(reply, document_id) if by_key else reply
         quorums = self.quorums(query)
         within_ms = self._timeout_ms_max
         if TIMEOUT_MS in headers:
             within_ms = timeout_ms(headers, within_ms)
-        if method == "DELETE":
-            reply = await self._delete(documents, document_id, quorums, within_ms, session, headers)
-            return replies.located(reply, document_id) if by_key else reply
         require_json_accepted(headers)
         found = documents.read_local(document_id, quorums.read, session)
         is_local = found is not None
@@ -169,17 +196,52 @@ class DocumentApi:
         self,
         documents: DocumentService,
         document_id: DocumentId,
-        quorums: Quorums,
-        within_ms: int,
+        query: str,
         session: Session,
         headers: Headers,
     ) -> Reply:
+        erase, query = take_erase(query) if query else (False, "")
+        quorums, within_ms = self.quorums(query), timeout_ms(headers, self._timeout_ms_max)
         condition, request_id = condition_of_delete(headers), self.replies.new_request_id()
-        deadline_s, origin = self._now_s() + within_ms / 1000, partial(_origin, headers, request_id)
+        deadline_s, origin = (
+            self._now_s() + within_ms / 1000,
+            partial(origin_of, headers, request_id),
+        )
         stored = await documents.delete(
-            document_id, quorums, deadline_s, session, condition, origin
+            document_id, quorums, deadline_s, session, condition, origin, erase=erase
         )
         return self.replies.deleted(stored, session, request_id)
+
+    async def _take(
+        self, request: Request, caller: Caller, session: Session, path: str, query: str
+    ) -> Reply:
+        """Return a document and erase it. Every check comes first, since a take can't be undone."""
+        headers, documents, replies = request.headers, caller.documents, self.replies
+        if request.method != "POST":
+            raise method_not_allowed(request.method, "POST")
+        self._service.require(caller, Scope.READ)
+        self._service.require(caller, Scope.DELETE)
+        if path == TAKE_BY_KEY:
+            key, query = take_key(query)
+            document_id = documents.id_of_key(key)
+        else:
+            document_id = require_document_id(path[_ID_AT : -len(TAKE_SUFFIX)])
+        if query:
+            raise explained("invalid-query", "A take has no parameters except key")
+        if IDEMPOTENCY_KEY in headers or not CONDITIONS.isdisjoint(headers):
+            # Load balancers would repeat a request that has an idempotency key.
+            detail = "A take can't be repeated or conditional; remove Idempotency-Key and If-*"
+            raise RequestRefused("invalid-header", detail)
+        if ORIGIN in headers:
+            # Without this, any web page could send a take with no CORS preflight.
+            require_json_body(headers)
+        require_json_accepted(headers)
+        deadline_s = self._now_s() + timeout_ms(headers, self._timeout_ms_max) / 1000
+        origin = partial(origin_of, headers, None)
+        found = await documents.take(document_id, deadline_s, session, origin)
+        # As after a read by key, no cache may store the response.
+        reply = replies.document(document_id, found, session, by_key=True)
+        return replies.located(reply, document_id) if path == TAKE_BY_KEY else reply
 
     def create(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
         """Serve a create. Its steps are callbacks, which cost less CPU than a coroutine."""
@@ -203,7 +265,9 @@ class DocumentApi:
         if isinstance(body, bytes) and len(body) <= CREATE_BYTES_MAX:
             self._on_body(call, body)
         else:
-            exchange.read_body(CREATE_BYTES_MAX, partial(self._on_body, call))
+            exchange.read_body(
+                self._create_bytes_max, partial(self._on_body, call), _cost_of_create
+            )
 
     def _on_body(self, call: _CreateCall, body: bytes | Exception) -> None:
         if not isinstance(body, bytes):
@@ -216,15 +280,16 @@ class DocumentApi:
             fields, request_id = self._bodies.create(body), self.replies.new_create_id()
             if fields.idempotency_key:
                 key = _only_key(key, fields.idempotency_key)
+            new = new_document(fields, key)
         except Exception as error:  # noqa: BLE001 (see rule 2)
             self._on_created(call, "", error)
             return
         caller.documents.create(
-            NewDocument(fields.content, fields.ttl_seconds or None, key),
+            new,
             call.options,
             self._now_s() + call.within_ms / 1000,
             call.session,
-            partial(_origin, call.request.headers, request_id),
+            partial(origin_of, call.request.headers, request_id),
             partial(self._on_created, call, request_id),
         )
 
@@ -263,7 +328,7 @@ class DocumentApi:
         operations = self._bodies.bulk(body)
         if caller.account is not None:
             caller.account.charge(len(body), requests=max(0, len(operations) - 1))
-        deadline_s, origin = self._now_s() + within_ms / 1000, partial(_origin, headers, None)
+        deadline_s, origin = self._now_s() + within_ms / 1000, partial(origin_of, headers, None)
         bulk = BulkRequest(
             caller, session, quorums, deadline_s, headers, origin, exchange.take_room
         )
@@ -284,6 +349,6 @@ def _only_key(in_header: str | None, in_body: str) -> str:
     return in_body
 
 
-def _origin(headers: Headers, request_id: str | None) -> dict[str, str | None]:
-    """Return the log fields of a request; see ``docservice.events.Origin``."""
-    return {"request_id": request_id, "trace_id": trace_id(headers)}
+def _cost_of_create(length: int) -> int:
+    """Estimate the memory of a create: the body, its content, the record and the messages."""
+    return CONTENT_COPIES * length if length > CREATE_BYTES_MAX else 0

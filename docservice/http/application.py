@@ -17,7 +17,10 @@ from docservice.http.replies import (
     DOCUMENT,
     DOCUMENTS,
     METHODS,
+    OBJECT,
     OTHER_METHOD,
+    TAKE,
+    TAKE_BY_KEY,
     UNMATCHED,
     Reply,
     ReplyWriter,
@@ -36,10 +39,13 @@ _SCOPES: Final[Mapping[str, Scope]] = {
     "GET": Scope.READ,
     "HEAD": Scope.READ,
     "POST": Scope.CREATE,
+    "PUT": Scope.CREATE,
     "DELETE": Scope.DELETE,
 }
 #: All other routes are pages.
-_OF_DOCUMENTS: Final = (DOCUMENT, DOCUMENTS, BULK)
+_OF_DOCUMENTS: Final = (DOCUMENT, DOCUMENTS, BULK, OBJECT, TAKE, TAKE_BY_KEY)
+#: ``DocumentApi`` checks the scopes of these routes: each operation has its own, or needs two.
+_SEVERAL_SCOPES: Final = (BULK, TAKE, TAKE_BY_KEY)
 
 
 class DocumentApplication:
@@ -98,8 +104,7 @@ class DocumentApplication:
 
     def _admit(self, exchange: Exchange, route: str) -> Admission:
         request = exchange.request
-        # Each operation of a bulk request needs its own scope.
-        scope = None if route is BULK else _SCOPES.get(request.method)
+        scope = None if route in _SEVERAL_SCOPES else _SCOPES.get(request.method)
         address = partial(self._proxies.client_address, exchange)
         try:
             return self._service.admit(bearer_token(request.headers), scope, address)

@@ -16,9 +16,12 @@ Rules
    the whole request. If an element is valid JSON but no valid operation, only that one fails. So
    each is decoded by itself.
 5. An optional field that is null counts as left out.
+6. A response has content in base64 only if its bytes are not valid UTF-8, and then says so in
+   ``encoding``. A request may use base64 for any content.
 """
 
 import json
+from binascii import a2b_base64, b2a_base64
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -28,17 +31,22 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
+from docservice.creation import NewDocument
 from docservice.http import diagnostics
 from docservice.http.problems import Problem, explained, quoted
 from docservice.http.server.messages import RequestRefused
 from kvnode import native
-from kvnode.record import NEVER_MS, V1_CONTENT_BYTES_MAX, Create
+from kvnode.attributes import NO_ATTRIBUTES, Attributes, decode_attributes
+from kvnode.record import CONTENT_BYTES_MAX, NEVER_MS, V1_CONTENT_BYTES_MAX, Create
 from kvnode.topology.ids import format_document_id
 
 T = TypeVar("T")
 _Encode = Callable[[bytes, Create], bytes]
 
+#: The size limit of a create with the default ``documents.content_bytes_max``.
 CREATE_BYTES_MAX: Final = 16 * 1024
+#: The longest that one byte of content can be in JSON, as in ``\u0000``.
+_ESCAPE_BYTES: Final = 6
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
 OPERATIONS_MAX: Final = 1000
 #: How many objects and arrays may be within each other.
@@ -48,13 +56,17 @@ _COMPLAINT_MAX: Final = 160
 #: The strings of ``"op": "get"``.
 _TAG_STRINGS: Final = 2
 
+_LIMIT: Final = f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
 _Content = Annotated[
     str,
     Meta(
-        description=f"At most {V1_CONTENT_BYTES_MAX} bytes in UTF-8; kept byte for byte.",
-        # The bound is in bytes, which JSON Schema can't say: it is enforced with its own code.
-        extra_json_schema={"maxLength": V1_CONTENT_BYTES_MAX},
+        description=f"Kept byte for byte. In UTF-8, or after decoding, at most {_LIMIT}.",
+        # The limit is in bytes, which JSON Schema can't express. The service enforces it.
+        extra_json_schema={"maxLength": 4 * -(-CONTENT_BYTES_MAX // 3)},
     ),
+]
+_Encoding = Annotated[
+    Literal["base64"], Meta(description="Content is any bytes, in base64. Left out for text.")
 ]
 _TtlSeconds = Annotated[
     int,
@@ -69,6 +81,7 @@ _Key = Annotated[
         extra_json_schema=_KEY,
     ),
 ]
+_Erase = Annotated[bool, Meta(description="Drop the content at once, so it cannot be recovered.")]
 _Id = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _KeyOfCreate = Annotated[
     str,
@@ -85,19 +98,19 @@ class CreateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     content: _Content
     ttl_seconds: _TtlSeconds | UnsetType | None = UNSET
     idempotency_key: _Key | UnsetType | None = UNSET
+    encoding: _Encoding | UnsetType | None = UNSET
+    attributes: Attributes | UnsetType | None = UNSET
 
 
-class CreateOperation(
-    msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op", tag="create"
-):
+class CreateOperation(CreateRequest, frozen=True, tag_field="op", tag="create"):
     """Create a document."""
-
-    content: _Content
-    ttl_seconds: _TtlSeconds | UnsetType | None = UNSET
-    idempotency_key: _Key | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_key(self.idempotency_key)
+
+
+class _RawAttributes(msgspec.Struct):
+    attributes: msgspec.Raw
 
 
 class _Existing(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op"):
@@ -116,6 +129,8 @@ class GetOperation(_Existing, frozen=True, tag="get"):
 
 class DeleteOperation(_Existing, frozen=True, tag="delete"):
     """Delete a document, by its id or by the key that it was created with."""
+
+    erase: _Erase | UnsetType | None = UNSET
 
 
 Operation = CreateOperation | GetOperation | DeleteOperation
@@ -154,6 +169,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
     id: _Id
     content: str
+    encoding: _Encoding | UnsetType = UNSET
+    attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
     created_at: _Time
     delete_at: _DeleteAt
@@ -165,6 +182,8 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     id: _Id
     content: str | UnsetType = UNSET
+    encoding: _Encoding | UnsetType = UNSET
+    attributes: Attributes | UnsetType = UNSET
     status: Literal["ACTIVE"]
     created_at: _Time
     delete_at: _DeleteAt
@@ -204,8 +223,17 @@ encoded: Final = msgspec.json.Encoder().encode
 
 def document_json(document_id: bytes, create: Create) -> bytes:
     """Encode a ``Document``."""
-    fields = fields_of(document_id, create)
-    return encoded(Document(content=create.content.decode(), status="ACTIVE", **fields))
+    fields, stored = fields_of(document_id, create), decode_attributes(create.attributes)
+    if stored.binary:
+        fields |= {
+            "content": b2a_base64(create.content, newline=False).decode(),
+            "encoding": "base64",
+        }
+    else:
+        fields["content"] = create.content.decode()
+    if create.attributes and (attributes := stored.public) != NO_ATTRIBUTES:
+        fields["attributes"] = attributes
+    return encoded(Document(status="ACTIVE", **fields))
 
 
 def created_json(document_id: bytes, create: Create) -> bytes:
@@ -224,8 +252,37 @@ class BodyWriter:
     def __init__(self) -> None:
         core = native.core
         self.is_native = core is not None
-        self.document: _Encode = core.document_json if core else document_json
+        self._text_document: _Encode = core.document_json if core else document_json
         self.create_result: _Encode = core.create_result_json if core else create_result_json
+
+    def document(self, document_id: bytes, create: Create) -> bytes:
+        """Encode a ``Document``. The core never interprets attributes."""
+        return (document_json if create.attributes else self._text_document)(document_id, create)
+
+
+def create_bytes_max(content_bytes_max: int) -> int:
+    """Return the size limit of a create's body, which any valid content fits in any spelling."""
+    return CREATE_BYTES_MAX + _ESCAPE_BYTES * (content_bytes_max - V1_CONTENT_BYTES_MAX)
+
+
+def new_document(create: CreateRequest, key: str | None) -> NewDocument:
+    """Convert a create for the service. Raises RequestRefused."""
+    return NewDocument(
+        _decode_base64(create.content) if create.encoding else create.content,
+        create.ttl_seconds or None,
+        key,
+        create.attributes or NO_ATTRIBUTES,
+    )
+
+
+def _decode_base64(content: str) -> bytes:
+    try:
+        return a2b_base64(content, strict_mode=True)
+    except ValueError:
+        raise RequestRefused(
+            "invalid-document",
+            "content is not base64; use the standard alphabet, with padding and no line breaks.",
+        ) from None
 
 
 def fields_of(document_id: bytes, create: Create) -> dict[str, Any]:
@@ -261,8 +318,9 @@ class BodyReader:
     def create(self, body: bytes) -> CreateRequest:
         """Decode the body of POST /documents. Raises RequestRefused."""
         request = _decoded(self._create, body, len(body), diagnostics.explain_create)
-        if self._strings_in(body) != (2 if request.ttl_seconds is UNSET else 3):
-            _check_keyed_create(request, body)
+        strings = self._strings_in(body)
+        if strings != (2 if request.ttl_seconds is UNSET else 3):
+            _check_create(request, body, strings)
         return request
 
     def bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
@@ -287,19 +345,20 @@ class BodyReader:
                 strings += self._strings_in(bytes(raw))
             else:
                 operations.append(operation)
-                strings += _strings_of(operation)
+                strings += _strings_of(operation, raw)
         if strings != self._strings_in(body):
             named = (diagnostics.explain_repetition(bytes(raw)) for raw in given)
             raise explained("malformed-json", next(filter(None, named), _REPEATED))
         return operations
 
 
-def _check_keyed_create(request: CreateRequest, body: bytes) -> None:
-    """Check a create that has more strings than its content and TTL. Raises RequestRefused."""
-    if strings_in(body) != _strings_of(request) - _TAG_STRINGS:
+def _check_create(request: CreateRequest, body: bytes, strings: int) -> None:
+    """Check a create that has other fields than content and TTL. Raises RequestRefused."""
+    if strings != _strings_of(request, body) - _TAG_STRINGS:
         raise explained("malformed-json", diagnostics.explain_repetition(body) or _REPEATED)
-    if request.idempotency_key is not None and not is_key(request.idempotency_key):
-        raise RequestRefused("invalid-document", diagnostics.explain_create(body))
+    if isinstance(request.idempotency_key, str) and not is_key(request.idempotency_key):
+        detail = diagnostics.explain_create(body) or f"idempotency_key must be {KEY_RULE}."
+        raise RequestRefused("invalid-document", detail)
 
 
 def _decoded(
@@ -362,10 +421,15 @@ def _require_key(key: object) -> None:
         raise ValueError(f"Expected a key of {KEY_RULE}")
 
 
-def _strings_of(operation: Operation | CreateRequest) -> int:
-    """Count the strings that an operation has in JSON: its name and fields, and their texts."""
+def _strings_of(operation: Operation | CreateRequest, raw: bytes | msgspec.Raw) -> int:
+    """Count the strings that an operation has in JSON if no field is repeated."""
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
-    return _TAG_STRINGS + len(given) + sum(isinstance(value, str) for value in given)
+    count = _TAG_STRINGS + len(given) + sum(isinstance(value, str) for value in given)
+    if isinstance(operation, CreateRequest) and operation.attributes:
+        # The struct does not tell an attribute that is null from one that was left out.
+        attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes
+        count += strings_in(encoded(msgspec.json.decode(attributes)))
+    return count
 
 
 def strings_in(body: bytes) -> int:

@@ -9,6 +9,8 @@ Rules
    and the session keeps the latest of their results.
 4. The number of operations under way is bounded. Creates that stand together are one call to the
    service, and have one task. Consecutive gets share a task too.
+5. Memory is limited in bytes. The larger documents may be, the fewer operations are in flight. A
+   response has at most RESPONSE_BYTES_MAX of documents, and further gets fail as ``response-full``.
 """
 
 import asyncio
@@ -21,7 +23,6 @@ import msgspec
 from msgspec import UNSET
 
 from docservice.consistency import Quorums
-from docservice.creation import NewDocument
 from docservice.documents import DocumentService, Found
 from docservice.events import Origin
 from docservice.http.bodies import (
@@ -33,6 +34,7 @@ from docservice.http.bodies import (
     Operation,
     encoded,
     fields_of,
+    new_document,
 )
 from docservice.http.problems import explained, quoted
 from docservice.http.replies import ReplyWriter
@@ -48,6 +50,10 @@ from kvnode.work import all_of
 #: Most operations under way at once. All bulk requests share this number. Otherwise several large
 #: ones could keep the event loop busy for seconds, while other clients wait.
 CONCURRENT_MAX: Final = 256
+#: The most content that operations in flight may be fetching, at ``documents.content_bytes_max``.
+IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
+#: Holds OPERATIONS_MAX documents of the default size, whatever their content.
+RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Results up to this size are covered by the memory reserved for the request. Only the content of
 #: documents makes them larger.
 RESULT_BYTES_SMALL: Final = 512
@@ -78,6 +84,8 @@ class BulkRequest(msgspec.Struct):
     #: Reserves memory. If there is none for a document, its result is a refusal.
     take_room: Callable[[int], bool]
     has_errors: bool = False
+    #: The size of the documents in the results so far.
+    document_bytes: int = 0
     #: Whether any operation was more than a create, or a read from this node's database.
     needed_python: bool = False
 
@@ -88,6 +96,8 @@ class BulkRunner:
         self._replies = replies
         #: How many requests are being carried out.
         self._running = 0
+        by_size = IN_FLIGHT_BYTES_MAX // service.documents.content_bytes_max
+        self._concurrent_max = min(CONCURRENT_MAX, by_size)
 
     async def run(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
@@ -103,7 +113,7 @@ class BulkRunner:
         self._running += 1
         try:
             while under_way or at < len(operations):
-                room = max(1, CONCURRENT_MAX // self._running) - count
+                room = max(1, self._concurrent_max // self._running) - count
                 # If the client has left, the rest is not begun.
                 if room > 0 and at < len(operations) and request.take_room(0):
                     together = _together(operations[at : at + min(room, TOGETHER_MAX)])
@@ -150,7 +160,12 @@ class BulkRunner:
         documents = request.caller.documents
         document_id = _id_of(first, documents)
         await documents.delete(
-            document_id, request.quorums, request.deadline_s, request.session, origin=request.origin
+            document_id,
+            request.quorums,
+            request.deadline_s,
+            request.session,
+            origin=request.origin,
+            erase=first.erase is True,
         )
         return [BulkResult(status=204, id=format_document_id(document_id) if first.key else UNSET)]
 
@@ -163,7 +178,10 @@ class BulkRunner:
         encode = self._replies.bodies.document
 
         def result_of(document_id: DocumentId, found: Found) -> bytes:
-            return b'{"status":200,"document":%b}' % encode(document_id, found.create)
+            result = b'{"status":200,"document":%b}' % encode(document_id, found.create)
+            request.document_bytes += len(result)
+            _require_room(request)
+            return result
 
         async def read(document_id: DocumentId) -> _Result:
             try:
@@ -183,6 +201,7 @@ class BulkRunner:
             for operation in operations:
                 try:
                     document_id = _id_of(operation, documents)
+                    _require_room(request)
                     found = documents.read_local(document_id, options, session)
                     results.append(_PENDING if found is None else result_of(document_id, found))
                 except Exception as error:  # noqa: BLE001 (see rule 2)
@@ -196,10 +215,12 @@ class BulkRunner:
         return [next(awaited) if result is _PENDING else result for result in results]
 
     async def _create(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:
-        wanted = [
-            NewDocument(one.content, one.ttl_seconds or None, one.idempotency_key or None)
-            for one in operations
-        ]
+        wanted, invalid = [], []
+        for at, operation in enumerate(operations):
+            try:
+                wanted.append(new_document(operation, operation.idempotency_key or None))
+            except RequestRefused as refused:
+                invalid.append((at, refused))
         encode = self._replies.bodies.create_result
         results: list[_Result] = []
         for created in await request.caller.documents.create_all(
@@ -212,6 +233,8 @@ class BulkRunner:
                 results.append(BulkResult(status=201, replayed=True, **fields))
             else:
                 results.append(encode(created.document_id, created.create))
+        for at, error in invalid:
+            results.insert(at, error)
         return results
 
     def _written(self, result: _Result, request: BulkRequest) -> bytes:
@@ -224,6 +247,11 @@ class BulkRunner:
         request.has_errors = request.needed_python = True
         problem = self._replies.problem(result, request.headers)
         return encoded(BulkResult(status=problem.status, problem=problem))
+
+
+def _require_room(request: BulkRequest) -> None:
+    if request.document_bytes > RESPONSE_BYTES_MAX:
+        raise RequestRefused("response-full")
 
 
 def _together(

@@ -26,7 +26,7 @@ _EXPOSED: Final = (
 #: ``*`` stands for the headers that libraries add, but never for Authorization. Chromium remembers
 #: the answer for two hours at most, and for five seconds if it isn't told how long.
 _PREFLIGHT: Final = (
-    "Access-Control-Allow-Methods: GET, HEAD, POST, DELETE\r\n"
+    "Access-Control-Allow-Methods: GET, HEAD, POST, PUT, DELETE\r\n"
     "Access-Control-Allow-Headers: Authorization, Content-Type, Idempotency-Key, If-Match, "
     "If-None-Match, Prefer, Stele-Session, Stele-Timeout-Ms, traceparent, *\r\n"
     "Access-Control-Max-Age: 7200\r\n"

@@ -18,6 +18,7 @@ import msgspec
 
 from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
 from docservice.http.problems import quoted
+from kvnode.attributes import Attributes
 
 #: Takes a field's value as JSON. Returns what is wrong with it, or an empty string.
 _Check = Callable[[bytes], str]
@@ -37,7 +38,7 @@ _TYPES: Final = {
 _TTL: Final = re.compile(rb"[1-9][0-9]{0,11}")
 #: Within a string, the quotation mark after the name would have a backslash before it.
 _FIELD_NAME: Final = re.compile(
-    rb'"(operations|op|content|ttl_seconds|idempotency_key|id|key)"\s*:'
+    rb'"(operations|op|content|encoding|attributes|ttl_seconds|idempotency_key|id|key|erase)"\s*:'
 )
 
 
@@ -119,6 +120,25 @@ def _check_string(value: bytes) -> str:
     return "" if value.startswith(b'"') else f"is {_type_of(value)}; it must be a string"
 
 
+def _check_encoding(value: bytes) -> str:
+    if _text_of(value) == "base64":
+        return ""
+    return f'is {_shown(value)}; it must be "base64", or left out for text'
+
+
+def _check_attributes(value: bytes) -> str:
+    try:
+        msgspec.json.decode(value, type=Attributes)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        names = ", ".join(Attributes.__struct_fields__)
+        return f"is invalid; it must be an object with any of: {names} (see /docs for their values)"
+    return ""
+
+
+def _check_boolean(value: bytes) -> str:
+    return "" if value in {b"true", b"false"} else f"is {_shown(value)}; it must be true or false"
+
+
 def _check_array(value: bytes) -> str:
     return "" if value.startswith(b"[") else f"is {_type_of(value)}; it must be an array"
 
@@ -165,6 +185,12 @@ _CREATE: Final[Mapping[str, _Check]] = {
     "content": _check_string,
     "ttl_seconds": _check_ttl,
     "idempotency_key": _check_key,
+    "encoding": _check_encoding,
+    "attributes": _check_attributes,
 }
 _EXISTING: Final[Mapping[str, _Check]] = {"id": _check_string, "key": _check_key}
-_OPERATIONS: Final = {"create": _CREATE, "get": _EXISTING, "delete": _EXISTING}
+_OPERATIONS: Final = {
+    "create": _CREATE,
+    "get": _EXISTING,
+    "delete": {**_EXISTING, "erase": _check_boolean},
+}

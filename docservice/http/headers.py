@@ -8,7 +8,8 @@ Rules
 2. A header that changes the effect of a request, like a key or a deadline, is refused if it is
    invalid or repeated. A traceparent only adds to the answer, and is ignored then.
 3. A parameter of the query string that is unknown, empty or repeated is refused. Otherwise a client
-   that misspelled ``w=all`` would believe that it got what it asked for.
+   that misspelled ``w=all`` would believe that it got what it asked for. Only /objects ignores
+   unknown ones, because build tools add their own.
 4. Only an idempotency key is percent-decoded. All other valid values are plain ASCII, and each has
    only one spelling.
 
@@ -22,7 +23,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, get_args
 from urllib.parse import unquote_to_bytes
 
-from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, is_header, is_key
+from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
 from docservice.http.problems import explained, quoted
 from docservice.http.server.messages import REPEATED, Headers, RequestRefused
@@ -32,6 +33,7 @@ from kvnode.tracing import CURRENT, TRACE_ID_BYTES
 ACCEPT: Final = "accept"
 AUTHORIZATION: Final = "authorization"
 CONTENT_ENCODING: Final = "content-encoding"
+CONTENT_RANGE: Final = "content-range"
 CONTENT_TYPE: Final = "content-type"
 FORWARDED_FOR: Final = "x-forwarded-for"
 IDEMPOTENCY_KEY: Final = "idempotency-key"
@@ -45,12 +47,13 @@ REQUEST_METHOD: Final = "access-control-request-method"
 SESSION: Final = "stele-session"
 TIMEOUT_MS: Final = "stele-timeout-ms"
 TRACEPARENT: Final = "traceparent"
+TTL: Final = "stele-ttl"
 #: All fields that the API reads. The parser drops every other one, so a new field must be added
 #: here.
 HEADER_NAMES: Final = (
     *(ACCEPT, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, FORWARDED_FOR, IDEMPOTENCY_KEY),
     *(IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, ORIGIN, PREFER),
-    *(REQUEST_METHOD, SESSION, TIMEOUT_MS, TRACEPARENT),
+    *(REQUEST_METHOD, SESSION, TIMEOUT_MS, TRACEPARENT, CONTENT_RANGE, TTL),
 )
 
 _JSON: Final = "application/json"
@@ -137,6 +140,20 @@ def timeout_ms(headers: Headers, ms_max: int) -> int:
             "at least 1",
         )
     return min(int(digits), ms_max) if len(digits) <= _DIGITS_MAX else ms_max
+
+
+def ttl_s(headers: Headers, default_s: int) -> int | None:
+    """Return the TTL in Stele-TTL, or else the default. None, like 0, means no expiry."""
+    if TTL not in headers:
+        return default_s or None
+    value = _single(headers, TTL)
+    if not _DIGITS.fullmatch(value) or len(value) > _DIGITS_MAX or int(value) > TTL_SECONDS_MAX:
+        raise RequestRefused(
+            "invalid-header",
+            f"Stele-TTL is {quoted(value)}; it must be a whole number of seconds up to "
+            f"{TTL_SECONDS_MAX}, or 0 for no expiry",
+        )
+    return int(value) or None
 
 
 def session_of(headers: Headers, tokens: Tokens) -> Session:
@@ -230,6 +247,11 @@ def trace_parent(headers: Headers) -> TraceParent | None:
     return TraceParent(bytes.fromhex(found[2] + found[3]), bool(int(found[4], 16) & _SAMPLED))
 
 
+def origin_of(headers: Headers, request_id: str | None) -> dict[str, str | None]:
+    """Return the log fields of a request; see ``docservice.events.Origin``."""
+    return {"request_id": request_id, "trace_id": trace_id(headers)}
+
+
 def trace_id(headers: Headers) -> str | None:
     """Return the id of the request's trace, or of that of its client, in hexadecimal digits."""
     span = CURRENT.get()
@@ -250,12 +272,31 @@ def take_key(query: str) -> tuple[str, str]:
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
     if len(values) != 1:
         raise explained("invalid-query", "The parameter key is missing, or there twice")
-    encoded = values[0].replace("+", " ").encode(errors="surrogateescape")
-    # Invalid bytes become surrogates, which no key has. U+FFFD would name another key.
-    key = unquote_to_bytes(encoded).decode(errors="surrogateescape")
-    if _LONE_PERCENT.search(values[0]) or not is_key(key):
+    key = decode_key(values[0].replace("+", " "))
+    if key is None:
         raise explained("invalid-query", f"The parameter key is not {KEY_RULE}, percent-encoded")
     return key, "&".join(item for item in items if item.partition("=")[0] != "key")
+
+
+def decode_key(text: str) -> str | None:
+    """Percent-decode a key. Returns None if it is not valid."""
+    # Invalid bytes become surrogates, which no key has. U+FFFD would name another key.
+    key = unquote_to_bytes(text.encode(errors="surrogateescape")).decode(errors="surrogateescape")
+    return key if is_key(key) and not _LONE_PERCENT.search(text) else None
+
+
+def take_erase(query: str) -> tuple[bool, str]:
+    """Take ``erase`` out of the query string of a delete, and return the rest as well."""
+    items = query.split("&")
+    given = [item for item in items if item.partition("=")[0] == "erase"]
+    if given not in ([], ["erase=true"], ["erase=false"]):
+        raise explained("invalid-query", "The parameter erase must be true or false, once")
+    return given == ["erase=true"], "&".join(item for item in items if item not in given)
+
+
+def known_parameters(query: str) -> str:
+    """Drop the parameters of a query string that ``consistency_in`` does not know."""
+    return "&".join(item for item in query.split("&") if item.partition("=")[0] in _PARAMETERS)
 
 
 def consistency_in(query: str) -> dict[str, Any]:

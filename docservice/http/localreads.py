@@ -67,6 +67,8 @@ class LocalReads:
         Args:
             end: The header lines that the server adds, and the empty line.
         """
+        if route not in self._durations_s:
+            return None
         started_s = self._now_s()
         headers, options = request.headers, self._default
         name: str | bytes = path

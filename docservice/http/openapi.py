@@ -24,6 +24,7 @@ from docservice.http.bodies import (
 from docservice.http.problems import MEDIA_TYPE, WITH_TOKENS, Problem
 
 _JSON: Final = "application/json"
+_BYTES: Final = "application/octet-stream"
 _NULL: Final = {"type": "null"}
 _Object = dict[str, Any]
 
@@ -32,7 +33,7 @@ _ANY_CALL: Final = (
     *("malformed-request", "invalid-session", "invalid-query", "invalid-consistency"),
     *("invalid-header", "method-not-allowed", "request-timeout", "target-too-long"),
     *("expectation-failed", "too-many-requests", "overloaded", "headers-too-large", "internal"),
-    *("unavailable", "too-many-connections"),
+    *("unavailable", "too-many-connections", "unsupported-format"),
 )
 _ANY_BODY: Final = (
     *("malformed-json", "body-too-large", "unsupported-media-type"),
@@ -55,7 +56,7 @@ def openapi_json(*, secure: bool) -> bytes:
         "info": {
             "title": "Stele",
             "version": "1",
-            "summary": "Small documents, written once, read anywhere, deleted for good.",
+            "summary": "A distributed key-value store for small, immutable documents.",
             "description": "Documents are created, read and deleted; they are never updated. "
             "Errors are application/problem+json (RFC 9457); `outcome` decides retries.",
         },
@@ -90,7 +91,8 @@ def _plain(schema: _Object) -> _Object:
         plain["type"] = "string"
     if _NULL in plain.get("anyOf", ()):
         (value,) = (one for one in plain.pop("anyOf") if one != _NULL)
-        plain |= value | {"type": [value["type"], "null"]}
+        # A reference has no type of its own to add null to. Clients leave such a field out.
+        plain |= value | ({"type": [value["type"], "null"]} if "type" in value else {})
     if "discriminator" in plain:
         plain["oneOf"] = plain.pop("anyOf")
     return plain
@@ -111,6 +113,7 @@ def _paths(any_call: Sequence[str]) -> _Object:
         [
             *(*any_call, *_ANY_BODY, "write-timeout"),
             *("content-too-large", "key-reused", "deleted", "disk-low"),
+            *("upgrade-not-finalized", "short-of-memory"),
         ],
         body=CreateRequest,
     )
@@ -132,15 +135,7 @@ def _paths(any_call: Sequence[str]) -> _Object:
         },
         [*any_call, *_ANY_READ, "not-acceptable", "not-found", "deleted"],
     )
-    # A generated client would try to read the bodies.
-    head = read | {
-        "operationId": "headDocument",
-        "summary": "Read a document's headers",
-        "responses": {
-            status: {name: value for name, value in answer.items() if name != "content"}
-            for status, answer in read["responses"].items()
-        },
-    }
+    head = _head_of(read, "headDocument")
     delete = _operation(
         "deleteDocument",
         "Delete a document",
@@ -148,9 +143,10 @@ def _paths(any_call: Sequence[str]) -> _Object:
             _header_of("If-Match", "ETags of which the document must have one, or `*` for any."),
             _header_of("If-Unmodified-Since", _UNMODIFIED),
             _header_of("If-None-Match", "ETags of which the document must have none."),
+            _ERASE,
         ],
         {"204": _answer("Deleted.", _ANY_DOCUMENT)},
-        [*any_call, *_ANY_READ, "write-timeout", "disk-low"],
+        [*any_call, *_ANY_READ, "write-timeout", "disk-low", "upgrade-not-finalized"],
         description="Also when it is unknown or deleted already. Repeat freely. Under a condition "
         "a majority of the document's owners is read first; if it does not hold, nothing is "
         "deleted. Without a condition, deleting a key that was never used blocks that key for the "
@@ -164,7 +160,8 @@ def _paths(any_call: Sequence[str]) -> _Object:
         [*any_call, *_ANY_BODY, "short-of-memory"],
         body=BulkRequest,
         description="Operations run side by side and succeed or fail alone; results are in the "
-        "order of the operations.",
+        "order of the operations. A response holds up to 16 MiB of documents; further gets fail "
+        "with `response-full`, and can be sent again.",
     )
     known = {"get": read, "head": head, "delete": delete}
     by_key = {method: _by_key(operation) for method, operation in known.items()}
@@ -172,6 +169,90 @@ def _paths(any_call: Sequence[str]) -> _Object:
         "/documents": {"post": create, **by_key},
         "/documents/{id}": {"parameters": [_ID], **known},
         "/documents/_bulk": {"post": bulk},
+        **_take_paths(any_call),
+        "/objects/{key}": {"parameters": [_KEY | {"in": "path"}], **_object_operations(any_call)},
+    }
+
+
+def _take_paths(any_call: Sequence[str]) -> _Object:
+    take = _operation(
+        "takeDocument",
+        "Read a document once and erase it",
+        [],
+        {"200": _answer("The document. No other take gets it.", _ANY_DOCUMENT, Document)},
+        [
+            *(*any_call, "invalid-id", "read-timeout", "session-unreachable", "not-acceptable"),
+            *("not-found", "deleted", "write-timeout", "disk-low", "upgrade-not-finalized"),
+        ],
+        description="At most one caller gets the document. Needs the scopes read and delete. "
+        "Repeat it only if `outcome` is `not_applied`. Web pages must send Content-Type: "
+        "application/json.",
+    )
+    take["parameters"] = [
+        _ref("parameters", name) for name in ("timeout", "traceparent", "session")
+    ]
+    return {
+        "/documents/{id}/take": {"parameters": [_ID], "post": take},
+        "/documents/take": {"post": _by_key(take)},
+    }
+
+
+def _object_operations(any_call: Sequence[str]) -> _Object:
+    content = {"content": {"*/*": {"schema": {"type": "string", "format": "binary"}}}}
+    put = _operation(
+        "putObject",
+        "Store the body under a key, once",
+        [
+            _header_of("Stele-TTL", "TTL in seconds (0 = no expiry).", type="integer", minimum=0),
+            _header_of("If-None-Match", "`*`: fail if the key has a document, even the same."),
+        ],
+        {
+            "201": _answer("Created.", ("Location", "ETag", *_ANY_DOCUMENT), CreatedDocument),
+            "200": _answer(
+                "The key has the same bytes.", ("ETag", *_EVERY_ANSWER), CreatedDocument
+            ),
+        },
+        [
+            *(*any_call, "invalid-id", "content-too-large", "unsupported-media-type"),
+            *("object-conflict", "precondition-failed", "upgrade-not-finalized"),
+            *("write-timeout", "disk-low", "short-of-memory"),
+        ],
+        description="Content-Type is stored as the media type. Unless the query sets a "
+        "consistency, a majority of replicas must acknowledge.",
+    )
+    put["requestBody"] = {"required": True, "content": {_BYTES: content["content"]["*/*"]}}
+    headers, missing = ("ETag", *_ANY_DOCUMENT), [*any_call, *_ANY_READ, "not-found"]
+    get = _operation(
+        "getObject",
+        "Read the content under a key",
+        [_header_of("If-None-Match", "ETags that the client has already.")],
+        {
+            "200": _answer("The content.", headers) | content,
+            "304": _answer("If-None-Match names its ETag.", headers),
+        },
+        missing,
+        description="Absent, expired and deleted documents are all 404.",
+    )
+    delete = _operation(
+        "deleteObject",
+        "Delete the document under a key",
+        [_ERASE],
+        {"204": _answer("Deleted.", _ANY_DOCUMENT)},
+        [*missing, "write-timeout", "disk-low", "upgrade-not-finalized"],
+        description="An absent key is 404, and is not blocked.",
+    )
+    return {"put": put, "get": get, "head": _head_of(get, "headObject"), "delete": delete}
+
+
+def _head_of(read: _Object, operation_id: str) -> _Object:
+    """Describe the HEAD of a GET. It has no bodies, which a generated client would try to read."""
+    return read | {
+        "operationId": operation_id,
+        "summary": "Read a document's headers",
+        "responses": {
+            status: {name: value for name, value in answer.items() if name != "content"}
+            for status, answer in read["responses"].items()
+        },
     }
 
 
@@ -322,6 +403,11 @@ _KEY: Final = _query(
     "The idempotency key of the create: up to 255 bytes in UTF-8, without quotation marks.",
     {"type": "string", "minLength": 1, "maxLength": KEY_LENGTH_MAX},
 ) | {"required": True}
+_ERASE: Final = _query(
+    "erase",
+    "Drop the content at once, even if the document is already deleted.",
+    {"type": "boolean"},
+)
 _PREFER: Final = _header_of("Prefer", "return=representation puts the content into the answer.")
 _TOKEN: Final = {
     "type": "http",

@@ -35,11 +35,12 @@ _INLINE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
 class Pages:
-    def __init__(self, replies: ReplyWriter, *, secure: bool) -> None:
+    def __init__(self, replies: ReplyWriter, *, secure: bool, content_bytes_max: int) -> None:
         self._replies = replies
         problem = _template("problem.html")
         docs = _template("docs.html").replace("<!-- problems -->", _problem_rows(secure=secure))
         docs = (_SECURE_MARK if secure else _SECURE_PART).sub("", docs)
+        docs = docs.replace("<!-- limit -->", f"{content_bytes_max:,}")
         self._docs = docs.encode()
         self._docs_headers = _html_headers(docs)
         self._problem = Template(problem)

@@ -3,7 +3,7 @@
 Rules
 -----
 1. Headers stand in a fixed order. Of the request they have only what was checked before, such as an
-   id or an origin, so no client can add a line.
+   id, an origin or a media type, so no client can add a line.
 2. The connection that sends the answer adds Connection and Date. It also leaves out the body after
    a HEAD request.
 3. Every answer has an X-Request-Id of its own, never one from the client. The ``instance`` of a
@@ -25,8 +25,10 @@ from docservice.http.server.messages import Headers, RequestRefused, Response
 from docservice.quotas import QuotaExceeded
 from docservice.session import Session, Tokens
 from kvnode import native
+from kvnode.attributes import decode_attributes
 from kvnode.log import Log
 from kvnode.ports import Entropy
+from kvnode.record import Create
 from kvnode.store import Stored
 from kvnode.topology.ids import format_document_id
 
@@ -34,6 +36,9 @@ from kvnode.topology.ids import format_document_id
 DOCUMENTS: Final = "/documents"
 DOCUMENT: Final = "/documents/{id}"
 BULK: Final = "/documents/_bulk"
+TAKE: Final = "/documents/{id}/take"
+TAKE_BY_KEY: Final = "/documents/take"
+OBJECT: Final = "/objects/{key}"
 ROOT: Final = "/"
 DOCS: Final = "/docs"
 OPENAPI: Final = "/openapi.json"
@@ -43,6 +48,8 @@ UNMATCHED: Final = "unmatched"
 #: Stands for all other methods, because clients can send any word as a method.
 OTHER_METHOD: Final = "_OTHER"
 METHODS: Final = ("GET", "HEAD", "POST", "DELETE", "PUT", "PATCH", "OPTIONS", "TRACE", OTHER_METHOD)
+OBJECTS_PREFIX: Final = "/objects/"
+TAKE_SUFFIX: Final = "/take"
 _INSTANCE: Final = "urn:stele:request:"
 _JSON: Final = "Content-Type: application/json\r\n"
 _REVALIDATED: Final = "Cache-Control: private, no-cache\r\n"
@@ -57,6 +64,12 @@ _REPRESENTATION: Final = "Preference-Applied: return=representation\r\n"
 _PROBLEM: Final = (
     f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
 )
+#: Stored HTML or SVG must never run in a browser: it would share an origin with the API.
+_INERT: Final = (
+    "X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox; default-src 'none'\r\n"
+)
+_ANY_BYTES: Final = "application/octet-stream"
+_ANY_TEXT: Final = "text/plain; charset=utf-8"
 _RETRY_AFTER: Final = {429: "Retry-After: 1\r\n", 503: "Retry-After: 1\r\n"}
 #: Refusals that many clients get at the same time. Successive ones get different values of
 #: Retry-After, up to _SPREAD_S seconds, so that the clients don't all return at the same time.
@@ -132,6 +145,22 @@ class ReplyWriter:
             f"Stele-Session: {self._tokens.write(session)}\r\nContent-Length: {len(body)}\r\n"
         )
         return Reply(200, head.encode(), body)
+
+    def content(self, found: Found, session: Session) -> Reply:
+        """Build the response 200 whose body is a document's content."""
+        create, fetched = found.create, found.fetched
+        stored = decode_attributes(create.attributes)
+        media_type = stored.media_type or (_ANY_BYTES if stored.binary else _ANY_TEXT)
+        lines = (
+            f'{_NOT_CACHED}{_INERT}ETag: "{create.checksum.hex()}"\r\n'
+            f"{acks(fetched.answered, fetched.required, fetched.copies)}{self._session(session)}"
+        )
+        return self.ok(create.content, media_type, lines)
+
+    def unchanged(self, document_id: bytes, create: Create, session: Session) -> Reply:
+        """Build the response 200 to a PUT of the content that its key already has."""
+        lines = f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED}{self._session(session)}'
+        return self.ok(created_json(document_id, create), "application/json", lines)
 
     def parts_of_local_read(self, copies: int) -> tuple[str, ...]:
         """Return the constant parts of ``document``, for the native core's version of it.
@@ -265,9 +294,13 @@ class ReplyWriter:
 def route_of(path: str) -> str:
     """Return the pattern of a path. For documents it is one of the constants above itself."""
     if path.startswith("/documents/"):
+        if path.endswith(TAKE_SUFFIX):
+            return TAKE_BY_KEY if path == TAKE_BY_KEY else TAKE
         return BULK if path == BULK else DOCUMENT
     if path == DOCUMENTS:
         return DOCUMENTS
+    if path.startswith(OBJECTS_PREFIX):
+        return OBJECT
     if path in _PAGES:
         return path
     return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED

@@ -52,7 +52,7 @@ _OK: Final = "ok"
 _PENDING_MAX: Final = 256
 _EACH: Final = "each_quorum"
 #: How the routes of the document API begin.
-_DOCUMENTS: Final = "/documents"
+_DOCUMENTS: Final = ("/documents", "/objects")
 #: How the status codes of errors begin: refused for lack of capacity, or failed.
 _ERRORS: Final = ("429", "5")
 PEERS_MAX: Final = 30
@@ -484,13 +484,17 @@ class HttpMetrics(Collector):
             return Traffic()
         count = {key: sum(one.counts) for key, one in its.items()}
 
-        def of(method: str) -> int:
-            return sum(number for key, number in count.items() if key[0] == method)
+        def of(*methods: str) -> int:
+            return sum(
+                number
+                for (method, route, _), number in count.items()
+                if ("DELETE" if route.endswith("/take") else method) in methods
+            )
 
         refused = (key for key in count if str(key[2]).startswith(_ERRORS))
         return Traffic(
             requests=sum(count.values()),
-            creates=of("POST"),
+            creates=of("POST", "PUT"),
             reads=of("GET"),
             deletes=of("DELETE"),
             errors=sum(count[key] for key in refused),
@@ -522,7 +526,8 @@ class Calls(Figures):
             name: {number: of[level] for number, level in named.items()}
             for name, of in self.counts.items()
         }
-        #: By operation: calls that need a quorum in each region.
+        self.counts["take"] = {_EACH: Count()}
+        #: By operation: calls that need a quorum in each region, as every take does.
         self.each_region = {name: of[_EACH] for name, of in self.counts.items()}
 
     def _figures(self) -> Mapping[str, Value]:

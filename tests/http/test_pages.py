@@ -8,7 +8,7 @@ import pytest
 
 from docservice.http.openapi import openapi_json
 from docservice.http.problems import CATALOGUE, WITH_TOKENS
-from docservice.http.replies import BULK, DOCUMENT, DOCUMENTS
+from docservice.http.replies import BULK, DOCUMENT, DOCUMENTS, OBJECT, TAKE, TAKE_BY_KEY
 from kvnode import errors
 from kvnode.errors import StoreError
 from kvnode.replica.access import AccessBook
@@ -60,8 +60,15 @@ def test_every_reference_in_the_openapi_document_leads_somewhere():
 def test_every_operation_is_named_once_and_says_how_it_fails():
     """Names become functions of generated clients."""
     names = [operation["operationId"] for _, _, operation in operations()]
-    assert len(set(names)) == len(names) == 8
-    assert {path for _, path, _ in operations()} == {DOCUMENTS, DOCUMENT, BULK}
+    assert len(set(names)) == len(names) == 14
+    assert {path for _, path, _ in operations()} == {
+        DOCUMENTS,
+        DOCUMENT,
+        BULK,
+        TAKE,
+        TAKE_BY_KEY,
+        OBJECT,
+    }
     for _, _, operation in operations():
         assert {"400", "405", "429", "503"} <= set(operation["responses"])
         assert all(response["description"] for response in operation["responses"].values())

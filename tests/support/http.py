@@ -28,6 +28,7 @@ from kvnode.storage.keys import record_key
 from kvnode.system import SystemEntropy
 from kvnode.topology.settings import (
     ClusterSettings,
+    DocumentSettings,
     HttpSettings,
     LifecycleSettings,
     ReplicationSettings,
@@ -352,7 +353,9 @@ class OwnDisk:
 
 
 @asynccontextmanager
-async def serving(*, http=None, replication=None, trace=None, book=None, tls=None, entropy=None):
+async def serving(
+    *, http=None, replication=None, trace=None, book=None, tls=None, entropy=None, documents=None
+):
     """A listener on a free port, which is stopped when the block is left.
 
     With a book it is the listener of a secure cluster, and asks for tokens.
@@ -364,6 +367,7 @@ async def serving(*, http=None, replication=None, trace=None, book=None, tls=Non
     settings = ClusterSettings(
         cluster_id=CLUSTER_ID.hex(),
         http=http or HttpSettings(),
+        documents=documents or DocumentSettings(),
         replication=replication or ReplicationSettings(),
         lifecycle=LifecycleSettings(tombstone_retention_s=RETENTION_S),
         node=(),

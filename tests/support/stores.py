@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from docservice import standin
 from kvnode.errors import StoreError
+from kvnode.store import WriteOptions
 
 
 class MemoryStore(standin.MemoryStore):
@@ -53,6 +54,11 @@ class MemoryStore(standin.MemoryStore):
         self.writes.append(("delete", document_id, deadline_s))
         await self._reached(options)
         return await super().delete(document_id, record, options, deadline_s)
+
+    async def take(self, document_id, record, deadline_s):
+        self.writes.append(("take", document_id, deadline_s))
+        await self._reached(WriteOptions(self.copies // 2 + 1, sloppy=False, each_region=True))
+        return await super().take(document_id, record, deadline_s)
 
     def _merge(self, document_id, record, options):
         stored = super()._merge(document_id, record, options)

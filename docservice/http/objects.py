@@ -1,0 +1,223 @@
+"""Serves ``/objects/KEY``: the documents of ``/documents?key=KEY``, with the content as the body.
+
+Its clients are curl and build tools, which send no session and know nothing of Stele.
+
+Rules
+-----
+1. The key is the rest of the path, percent-decoded. Slashes, dots and plus signs are part of it.
+2. Absent, expired and deleted documents are all 404. Deleting an absent key does not block it.
+3. Writes need a majority, unless the query asks for another consistency. Unknown parameters are
+   ignored.
+4. A PUT never overwrites: it returns 201, 200 for the same bytes, and otherwise 409.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from docservice.client.arguments import KEY_RULE
+from docservice.consistency import Quorums
+from docservice.creation import NewDocument
+from docservice.documents import ContentTooLarge, Created, DocumentDeleted, DocumentService
+from docservice.http.conditions import CONDITIONS, condition_of_delete, is_not_modified
+from docservice.http.headers import (
+    CONTENT_ENCODING,
+    CONTENT_RANGE,
+    CONTENT_TYPE,
+    IF_NONE_MATCH,
+    decode_key,
+    first,
+    known_parameters,
+    origin_of,
+    take_erase,
+    timeout_ms,
+    ttl_s,
+)
+from docservice.http.problems import method_not_allowed, quoted
+from docservice.http.replies import OBJECTS_PREFIX, Reply, ReplyWriter
+from docservice.http.server.messages import Exchange, Headers, Request, RequestRefused
+from docservice.objects import Unchanged, put, with_majority
+from docservice.service import Caller, Service
+from docservice.session import Session
+from kvnode.attributes import NO_ATTRIBUTES, Attributes
+from kvnode.errors import KeyDeleted, KeyReused
+from kvnode.ports import Clock
+from kvnode.store import ReadOptions
+from kvnode.topology.ids import DocumentId
+from kvnode.work import called_back
+
+#: How many copies of its content a create holds at once: the buffer, the body, the record, and the
+#: messages to two other replicas.
+CONTENT_COPIES: Final = 5
+_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE")
+
+
+class ObjectApi:
+    """The part of the HTTP adapter that serves ``/objects``.
+
+    Args:
+        quorums: Parses a query string.
+    """
+
+    def __init__(
+        self,
+        service: Service,
+        replies: ReplyWriter,
+        quorums: Callable[[str], Quorums],
+        clock: Clock,
+    ) -> None:
+        self._replies = replies
+        self._parse_query = quorums
+        self._now_s = clock.monotonic_s
+        self._timeout_ms_max = service.settings.http.request_timeout_ms
+        self._ttl_s = service.settings.documents.object_ttl_s
+        self._default = with_majority(quorums(""), service.documents.copies)
+
+    async def respond(
+        self, exchange: Exchange, caller: Caller, session: Session, path: str, query: str
+    ) -> Reply:
+        """Serve a request. Raises RequestRefused, ClientGone or an error of the service."""
+        request, documents = exchange.request, caller.documents
+        if request.method not in _METHODS:
+            raise method_not_allowed(request.method, ", ".join(_METHODS))
+        key = decode_key(path[len(OBJECTS_PREFIX) :])
+        if key is None:
+            detail = f"The path after {OBJECTS_PREFIX} must be a key of {KEY_RULE}, percent-encoded"
+            raise RequestRefused("invalid-id", detail)
+        known = known_parameters(query) if query else ""
+        quorums = self._parse_query(known) if known else self._default
+        if request.method == "PUT":
+            return await self._put(exchange, caller, session, key, quorums)
+        document_id = documents.id_of_key(key)
+        try:
+            if request.method == "DELETE":
+                erase, _ = take_erase(query)
+                reply = await self._delete(request, documents, session, document_id, quorums, erase)
+            else:
+                reply = await self._get(request, documents, session, document_id, quorums.read)
+        except DocumentDeleted as deleted:
+            raise RequestRefused("not-found", str(deleted)) from None
+        return self._replies.located(reply, document_id)
+
+    async def _get(
+        self,
+        request: Request,
+        documents: DocumentService,
+        session: Session,
+        document_id: DocumentId,
+        options: ReadOptions,
+    ) -> Reply:
+        headers = request.headers
+        deadline_s = self._now_s() + self._timeout_s(headers)
+        local = documents.read_local(document_id, options, session)
+        found = local or await documents.read(document_id, options, deadline_s, session)
+        if not CONDITIONS.isdisjoint(headers) and is_not_modified(headers, found.create):
+            reply = self._replies.not_modified(found, session, by_key=True)
+        else:
+            reply = self._replies.content(found, session)
+        reply.native = local is not None
+        return reply
+
+    async def _put(
+        self, exchange: Exchange, caller: Caller, session: Session, key: str, quorums: Quorums
+    ) -> Reply:
+        headers, documents, replies = exchange.request.headers, caller.documents, self._replies
+        attributes, exclusive = _attributes_of(headers), _is_exclusive(headers)
+        life_s, timeout_s = ttl_s(headers, self._ttl_s), self._timeout_s(headers)
+        content = await _read_content(exchange, documents.content_bytes_max)
+        if caller.account is not None:
+            caller.account.charge(len(content))
+        new, request_id = (
+            NewDocument(content, life_s, key, attributes, exclusive),
+            replies.new_create_id(),
+        )
+        deadline_s, origin = self._now_s() + timeout_s, partial(origin_of, headers, request_id)
+        try:
+            result: Created | Unchanged = await called_back(
+                partial(put, documents, new, quorums, deadline_s, session, origin)
+            )
+        except KeyReused:
+            if exclusive:
+                raise RequestRefused("precondition-failed", "The key has a document") from None
+            detail = "The key has other content, and documents never change; use another key"
+            raise RequestRefused("object-conflict", detail) from None
+        except KeyDeleted as deleted:
+            raise RequestRefused("object-conflict", str(deleted)) from None
+        if isinstance(result, Unchanged):
+            return replies.unchanged(result.document_id, result.create, session)
+        return replies.created(result, session, request_id, False)
+
+    async def _delete(
+        self,
+        request: Request,
+        documents: DocumentService,
+        session: Session,
+        document_id: DocumentId,
+        quorums: Quorums,
+        erase: bool,
+    ) -> Reply:
+        headers, request_id = request.headers, self._replies.new_request_id()
+        condition = condition_of_delete(headers)
+        deadline_s = self._now_s() + self._timeout_s(headers)
+        try:
+            # The tombstone of an absent key would block that key.
+            await documents.read(document_id, quorums.read, deadline_s, session)
+        except DocumentDeleted:
+            # The content of a deleted document is still recoverable, so it can be erased.
+            if not erase:
+                raise
+        origin = partial(origin_of, headers, request_id)
+        stored = await documents.delete(
+            document_id, quorums, deadline_s, session, condition, origin, erase=erase
+        )
+        return self._replies.deleted(stored, session, request_id)
+
+    def _timeout_s(self, headers: Headers) -> float:
+        return timeout_ms(headers, self._timeout_ms_max) / 1000
+
+
+async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
+    try:
+        content: bytes = await called_back(
+            partial(exchange.read_body, bytes_max, cost=lambda length: CONTENT_COPIES * length)
+        )
+    except RequestRefused as refused:
+        if refused.code != "body-too-large":
+            raise
+        body = exchange.request.body
+        size = len(body) if isinstance(body, bytes) else body.length
+        raise ContentTooLarge(size, bytes_max) from None
+    return content
+
+
+def _attributes_of(headers: Headers) -> Attributes:
+    """Check the headers that describe the body of a PUT. Raises RequestRefused."""
+    if CONTENT_ENCODING in headers:
+        coding = quoted(first(headers[CONTENT_ENCODING]))
+        detail = f"Content-Encoding is {coding}; leave it out to store the bytes as they are"
+        raise RequestRefused("unsupported-media-type", detail)
+    if CONTENT_RANGE in headers:
+        # RFC 9110, section 14.5: a part must not be mistaken for the complete content.
+        raise RequestRefused("invalid-header", "Content-Range is not supported; send all content")
+    media_type = headers.get(CONTENT_TYPE)
+    if not media_type:
+        return NO_ATTRIBUTES
+    try:
+        return msgspec.convert({"media_type": media_type}, Attributes)
+    except (msgspec.ValidationError, UnicodeError):
+        raise RequestRefused(
+            "invalid-header",
+            f"Content-Type is {quoted(media_type)}; it must be a media type such as image/png, "
+            "in at most 255 ASCII characters",
+        ) from None
+
+
+def _is_exclusive(headers: Headers) -> bool:
+    """Whether a PUT has ``If-None-Match: *``. Raises RequestRefused for any other precondition."""
+    given = CONDITIONS & headers.keys()
+    if given and (given != {IF_NONE_MATCH} or headers[IF_NONE_MATCH] != "*"):
+        detail = "The only precondition of a PUT is If-None-Match: *, as documents never change"
+        raise RequestRefused("invalid-header", detail)
+    return bool(given)

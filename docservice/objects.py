@@ -1,0 +1,102 @@
+"""Write-once puts, for protocols whose clients know only keys and bytes.
+
+An ordinary create repeated with another TTL or media type is an error. Such clients expect it to
+succeed if the bytes are the same, so a put compares only those. The first put's TTL and attributes
+stay.
+"""
+
+import hashlib
+from functools import partial
+
+import msgspec
+
+from docservice.consistency import Quorums
+from docservice.creation import NewDocument, bytes_of
+from docservice.documents import Created, DocumentDeleted, DocumentNotFound, DocumentService
+from docservice.events import Origin
+from docservice.session import Session
+from kvnode.errors import KeyDeleted, KeyReused, StoreError
+from kvnode.record import Create
+from kvnode.store import Done, ReadOptions
+from kvnode.topology.ids import DocumentId
+from kvnode.work import start
+
+
+class Unchanged(msgspec.Struct, frozen=True, gc=False):
+    """The result of a put whose key already had the same bytes. They are now on a quorum."""
+
+    document_id: DocumentId
+    create: Create
+
+
+def with_majority(quorums: Quorums, copies: int) -> Quorums:
+    """Raise the write quorum to a majority, so that racing puts have one winner.
+
+    A read finds nothing only if a majority has nothing. So clients without a session also read
+    their own writes, on every node of the region.
+    """
+    quorum = max(quorums.write.quorum, copies // 2 + 1)
+    return Quorums(quorums.read, msgspec.structs.replace(quorums.write, quorum=quorum))
+
+
+def put(
+    documents: DocumentService,
+    new: NewDocument,
+    quorums: Quorums,
+    deadline_s: float,
+    session: Session,
+    origin: Origin,
+    done: Done[Created | Unchanged | StoreError],
+) -> None:
+    """Store a document under its key, and pass the result to ``done``.
+
+    KeyReused means that the key has other bytes, or any bytes if ``new.exclusive`` is set. The
+    other errors are those of ``DocumentService.create``.
+    """
+
+    def on_created(result: Created | Exception) -> None:
+        if new.exclusive:
+            # A replay has the same nonce, so it is this put, which the store has sent twice.
+            done(result)
+        elif isinstance(result, Created) and result.replayed:
+            done(Unchanged(result.document_id, result.create))
+        elif isinstance(result, KeyReused):
+            comparing = _compare(documents, new, quorums, deadline_s, session, result)
+            start(comparing, partial(_finish, done, result))
+        else:
+            done(result)
+
+    documents.create(new, quorums.write, deadline_s, session, origin, on_created)
+
+
+def _finish(
+    done: Done[Unchanged], conflict: KeyReused, result: Unchanged | Exception | None
+) -> None:
+    done(result or conflict)
+
+
+async def _compare(
+    documents: DocumentService,
+    new: NewDocument,
+    quorums: Quorums,
+    deadline_s: float,
+    session: Session,
+    conflict: KeyReused,
+) -> Unchanged | Exception:
+    """Read the key's document from as many replicas as the write needed, and compare its bytes."""
+    assert new.key is not None
+    document_id, write = documents.id_of_key(new.key), quorums.write
+    options = ReadOptions(write.quorum, write.sloppy, write.each_region)
+    try:
+        create = (await documents.read(document_id, options, deadline_s, session)).create
+        if create.checksum != hashlib.sha256(bytes_of(new.content)).digest():
+            return conflict
+        await documents.store_again(document_id, create, write, deadline_s)
+    except DocumentNotFound:
+        # Another put has won the vote, and is not stored yet.
+        return conflict
+    except DocumentDeleted as deleted:
+        return KeyDeleted(str(deleted))
+    except Exception as error:  # noqa: BLE001 (``done`` gets it)
+        return error
+    return Unchanged(document_id, create)

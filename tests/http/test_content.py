@@ -1,0 +1,160 @@
+"""Binary content, attributes and a configurable size, through the JSON API."""
+
+import hashlib
+import json
+from base64 import b64decode, b64encode
+from random import Random
+
+import pytest
+
+from docservice.creation import BATCH_BYTES_MAX
+from docservice.http import bulk as bulks
+from kvnode.codec import encode, version_of
+from kvnode.errors import UpgradeNotFinalized
+from kvnode.topology.settings import DocumentSettings, HttpSettings
+from tests.support.http import request, serving
+
+LARGE = DocumentSettings(content_bytes_max=1_000_000)
+PNG = {"media_type": "image/png"}
+
+
+def binary(content, **more):
+    return {"content": b64encode(content).decode(), "encoding": "base64", **more}
+
+
+def content_of(document):
+    content = document["content"]
+    return b64decode(content) if document.get("encoding") == "base64" else content.encode()
+
+
+async def create(served, fields, **headers):
+    return await served.call("POST", "/documents", json.dumps(fields).encode(), **headers)
+
+
+async def bulk(served, operations):
+    body = json.dumps({"operations": operations}).encode()
+    return json.loads((await served.call("POST", "/documents/_bulk", body)).body)["results"]
+
+
+@pytest.mark.parametrize(
+    ("content", "attributes", "version", "is_text"),
+    [
+        (b"", None, 1, True),
+        ("é".encode() * 1024, None, 1, True),
+        (b"x", {}, 1, True),
+        (b"x", {"media_type": None}, 1, True),
+        (b"x", PNG, 2, True),
+        (b"x" * 2049, None, 2, True),
+        (b"\xff", None, 2, False),
+        (b"\xed\xa0\x80", PNG, 2, False),
+        (Random(1).randbytes(1_000_000), None, 2, False),
+    ],
+    ids=range(9),
+)
+async def test_bytes_round_trip_and_use_version_1_if_they_fit(
+    content, attributes, version, is_text
+):
+    async with serving(documents=LARGE) as served:
+        created = await create(served, binary(content, attributes=attributes))
+        document = json.loads((await served.call("GET", created.headers["location"])).body)
+        assert content_of(document) == content
+        assert document["checksum"] == hashlib.sha256(content).hexdigest()
+        assert ("encoding" not in document) == is_text
+        assert document.get("attributes") == (PNG if attributes == PNG else None)
+        assert [version_of(encode(*held)) for held in served.store.records.items()] == [version]
+
+
+async def test_the_longest_spelling_of_the_largest_text_fits_the_body_limit():
+    async with serving(documents=DocumentSettings(content_bytes_max=50_000)) as served:
+        assert (await create(served, {"content": "\0" * 50_000})).status == 201
+        problem = (await create(served, {"content": "é" * 25_001})).problem
+        assert problem.code == "content-too-large"
+        assert "50,002 bytes, and the limit is 50,000 bytes; documents.content" in problem.detail
+        head = request("POST", "/documents", b"", Content_Length="400000")
+        assert (await served.ask(head)).problem.code == "body-too-large"
+
+
+async def test_large_creates_count_towards_the_memory_limit():
+    http = HttpSettings(memory_bytes_max=32 * 1024 * 1024)
+    async with serving(documents=LARGE, http=http) as served:
+        assert served.capacity.take(30 * 1024 * 1024)
+        head = request("POST", "/documents", b"", Content_Length="1000000")
+        assert (await served.ask(head)).problem.code == "short-of-memory"
+        assert (await create(served, {"content": "small"})).status == 201
+        served.capacity.give_back(30 * 1024 * 1024)
+
+
+async def test_text_and_its_bytes_are_one_document_but_attributes_make_another(served):
+    key = {"Idempotency_Key": "k"}
+    await create(served, {"content": "é"}, **key)
+    served.clock.now_ms += 1
+    assert (await create(served, binary("é".encode()), **key)).headers["idempotency-replayed"]
+    other = await create(served, {"content": "é", "attributes": PNG}, **key)
+    assert other.problem.code == "key-reused"
+
+
+@pytest.mark.parametrize(
+    ("fields", "code", "said"),
+    [
+        ('"encoding": "hex"', "invalid-document", "encoding is the string 'hex'"),
+        ('"encoding": "base64"', "invalid-document", "content is not base64"),
+        ('"attributes": 1', "invalid-document", "attributes is invalid"),
+        ('"attributes": {"binary": true}', "invalid-document", "any of: media_type"),
+        ('"attributes": {"media_type": "a/b\\r\\nX: y"}', "invalid-document", "attributes is"),
+        ('"attributes": {}, "attributes": {}', "malformed-json", "attributes appears twice"),
+        ('"attributes": {"media_type": null, "media_type": "a/b"}', "malformed-json", "twice"),
+    ],
+)
+async def test_rejects_invalid_fields_alone_and_in_bulk(served, fields, code, said):
+    problem = (
+        await served.call("POST", "/documents", b'{"content": "?", %b}' % fields.encode())
+    ).problem
+    assert (problem.code, said in problem.detail) == (code, True)
+    valid = b'{"op": "create", "content": "x", "attributes": {"media_type": null}}'
+    body = b'{"operations": [%b, {"op": "create", "content": "?", %b}, %b]}'
+    response = await served.call("POST", "/documents/_bulk", body % (valid, fields.encode(), valid))
+    if code == "malformed-json":
+        assert (response.problem.code, served.store.records) == (code, {})
+    else:
+        results = json.loads(response.body)["results"]
+        assert [result["status"] for result in results] == [201, 422, 201]
+
+
+async def test_batches_are_limited_in_bytes_and_keep_plain_documents_apart():
+    random, batches = Random(2), []
+    sizes = [random.choice([1, 2048, 2049, 65_536, 200_000]) for _ in range(30)]
+    contents = [random.choice([b"x", b"\xff"]) * size for size in sizes]
+    async with serving(documents=LARGE) as served:
+        store = served.store.create
+
+        async def before_finalizing(records, options, deadline_s):
+            batches.append(records.flat[1::2])
+            if any(version_of(encoded) > 1 for encoded in batches[-1]):
+                return [UpgradeNotFinalized("not yet")] * len(records)
+            return await store(records, options, deadline_s)
+
+        served.store.create = before_finalizing
+        results = await bulk(served, [binary(content, op="create") for content in contents])
+    for content, result in zip(contents, results, strict=True):
+        if content in (b"x", b"x" * 2048):
+            assert result["checksum"] == hashlib.sha256(content).hexdigest()
+        else:
+            assert result["problem"]["code"] == "upgrade-not-finalized"
+    assert sum(map(len, batches)) == len(contents)
+    for batch in batches:
+        assert len(batch) == 1 or sum(map(len, batch)) <= BATCH_BYTES_MAX + 200 * len(batch)
+
+
+async def test_a_bulk_read_stops_at_the_response_limit_and_fetches_little_more():
+    async with serving(documents=LARGE) as served:
+        created = await create(served, {"content": "x" * 1_000_000})
+        get, before = {"op": "get", "id": json.loads(created.body)["id"]}, served.store.arrived
+        results = await bulk(served, [get] * 1000)
+        read = [result for result in results if result["status"] == 200]
+        assert len(read) == bulks.RESPONSE_BYTES_MAX // 1_000_000
+        assert {result["problem"]["code"] for result in results[len(read) :]} == {"response-full"}
+        assert served.store.arrived - before <= len(read) + bulks.IN_FLIGHT_BYTES_MAX // 1_000_000
+
+
+def test_documents_of_the_default_size_never_fill_a_response():
+    assert bulks.OPERATIONS_MAX * (6 * 2048 + 2048) < bulks.RESPONSE_BYTES_MAX

@@ -1,0 +1,149 @@
+"""Raw content at /objects/KEY."""
+
+import json
+from random import Random
+from urllib.parse import quote
+
+import pytest
+
+from kvnode.replica.access import AccessBook
+from kvnode.topology.settings import DocumentSettings
+from kvnode.trust.tokens import Scope
+from tests.support.http import NOW_MS, bearer, request, serving
+
+
+def put_request(target, content, **headers):
+    return request("PUT", target, Content_Length=len(content), **headers) + content
+
+
+async def put(served, target, content, **headers):
+    return await served.ask(put_request(target, content, **headers))
+
+
+@pytest.mark.parametrize(
+    ("content", "sent", "returned"),
+    [
+        (b"", None, "text/plain; charset=utf-8"),
+        (Random(1).randbytes(1_000_000), None, "application/octet-stream"),
+        (b"<script>alert(1)</script>", "text/html; charset=utf-8", "text/html; charset=utf-8"),
+    ],
+    ids=["empty", "large", "html"],
+)
+async def test_content_and_media_type_round_trip_and_never_run(content, sent, returned):
+    async with serving(documents=DocumentSettings(content_bytes_max=1_000_000)) as served:
+        created = await put(served, "/objects/k", content, **{"Content_Type": sent} if sent else {})
+        read, head = [await served.call(method, "/objects/k") for method in ("GET", "HEAD")]
+        assert (created.status, read.body, read.headers["content-type"]) == (201, content, returned)
+        assert (head.body, head.headers["content-length"]) == (b"", str(len(content)))
+        assert read.headers["x-content-type-options"] == "nosniff"
+        assert read.headers["content-security-policy"].startswith("sandbox;")
+        cached = await served.call("GET", "/objects/k", If_None_Match=created.headers["etag"])
+        assert cached.status == 304
+
+
+@pytest.mark.parametrize("key", ["a/b+c", "../x//y", "café ?#%", "v1/cache/take"])
+async def test_objects_are_the_documents_with_that_key(served, key):
+    await put(served, f"/objects/{quote(key, safe='/+')}?teamId=7&slug", b"text")
+    by_key = await served.call("GET", f"/documents?key={quote(key, safe='')}")
+    assert json.loads(by_key.body)["content"] == "text"
+    served.clock.now_ms += 1
+    body = json.dumps({"content": "text", "idempotency_key": key}).encode()
+    assert (await served.call("POST", "/documents", body)).headers["idempotency-replayed"]
+
+
+async def test_a_path_that_ends_like_an_id_is_a_key(served):
+    created = await served.call("POST", "/documents", b'{"content": "x"}')
+    target = f"/objects/ab{json.loads(created.body)['id']}"
+    assert (await served.call("GET", target)).status == 404
+
+
+async def test_the_same_bytes_succeed_again_whatever_the_ttl_and_others_conflict(served):
+    assert (await put(served, "/objects/k", b"\xff", Stele_TTL=60)).status == 201
+    before = dict(served.store.records)
+    served.clock.now_ms += 1
+    for headers in ({"Stele_TTL": 60}, {}, {"Content_Type": "a/b"}):
+        served.store.writes.clear()
+        assert (await put(served, "/objects/k", b"\xff", **headers)).status == 200
+    # The first put may have reached one replica only, so the document is written again.
+    assert [write[0] for write in served.store.writes] == ["create", "create"]
+    assert (await put(served, "/objects/k", b"\xfe")).problem.code == "object-conflict"
+    assert served.store.records == before
+
+
+async def test_exclusive_puts_have_one_winner_even_with_equal_bytes_at_one_instant(served):
+    statuses = [(await put(served, "/objects/k", b"1", If_None_Match="*")).status for _ in range(2)]
+    assert statuses == [201, 412]
+    assert (await put(served, "/objects/k", b"1")).status == 200
+
+
+@pytest.mark.parametrize(
+    ("header", "life_s"), [({}, 90), ({"Stele_TTL": 5}, 5), ({"Stele_TTL": 0}, 0)]
+)
+async def test_the_ttl_comes_from_the_header_or_the_setting(header, life_s):
+    async with serving(documents=DocumentSettings(object_ttl_s=90)) as served:
+        await put(served, "/objects/k", b"x", **header)
+        (record,) = served.store.records.values()
+        assert record.create.expires_at_ms == (life_s and NOW_MS + 1000 * life_s)
+
+
+async def test_absent_expired_and_deleted_are_404_and_deleting_an_absent_key_blocks_nothing(served):
+    assert (await served.call("DELETE", "/objects/deleted")).status == 404
+    await put(served, "/objects/expired", b"x", Stele_TTL=1)
+    assert (await put(served, "/objects/deleted", b"x")).status == 201
+    assert (await served.call("DELETE", "/objects/deleted")).status == 204
+    served.clock.now_ms += 1000
+    for key in ("absent", "expired", "deleted"):
+        for method in ("GET", "HEAD", "DELETE"):
+            assert (await served.call(method, f"/objects/{key}")).status == 404
+    assert (await put(served, "/objects/deleted", b"x")).problem.code == "object-conflict"
+    for key in ("expired", "deleted"):
+        assert (await served.call("DELETE", f"/objects/{key}?erase=true")).status == 204
+    assert [record.create for record in served.store.records.values()] == [None, None]
+
+
+async def test_writes_need_a_majority_unless_the_query_says_otherwise(served):
+    for target, quorum in (("/objects/a?x=1", 2), ("/objects/b?x=1&w=1", 1)):
+        await put(served, target, b"x")
+        assert served.store.asked.quorum == quorum
+
+
+@pytest.mark.parametrize(
+    ("target", "headers", "code"),
+    [
+        ("/objects/", {}, "invalid-id"),
+        ("/objects/%ff", {}, "invalid-id"),
+        ("/objects/" + "k" * 256, {}, "invalid-id"),
+        ("/objects/k?w=many", {}, "invalid-query"),
+        ("/objects/k", {"Stele_TTL": "-1"}, "invalid-header"),
+        ("/objects/k", {"Stele_TTL": "9" * 5000}, "invalid-header"),
+        ("/objects/k", {"Content_Type": "png"}, "invalid-header"),
+        ("/objects/k", {"Content_Type": "a/\xff"}, "invalid-header"),
+        ("/objects/k", {"Content_Range": "bytes 0-0/2"}, "invalid-header"),
+        ("/objects/k", {"If_Match": "*"}, "invalid-header"),
+        ("/objects/k", {"Content_Encoding": "gzip"}, "unsupported-media-type"),
+    ],
+    ids=range(11),
+)
+async def test_an_invalid_put_stores_nothing(served, target, headers, code):
+    assert (await put(served, target, b"x", **headers)).problem.code == code
+    assert served.store.records == {}
+
+
+async def test_too_large_content_is_rejected_before_it_is_sent(served):
+    head = request("PUT", "/objects/k", Content_Length=2049, Expect="100-continue")
+    detail = (await served.ask(head)).problem.detail
+    assert "2,049 bytes, and the limit is 2,048 bytes; documents.content_bytes_max" in detail
+    chunked = request("PUT", "/objects/k", Transfer_Encoding="chunked") + b"801\r\n" + bytes(2049)
+    assert (await served.ask(chunked)).problem.code == "content-too-large"
+
+
+async def test_objects_need_scopes_and_stay_within_their_tenant():
+    async with serving(book=AccessBook()) as served:
+        shop = bearer(tenant="shop")
+        assert (await put(served, "/objects/k", b"x")).status == 401
+        assert (await put(served, "/objects/k", b"x", **bearer(Scope.READ))).status == 403
+        assert (await put(served, "/objects/k", b"\xff", **shop)).status == 201
+        assert (await put(served, "/objects/k", b"\xff", Stele_TTL=9, **shop)).status == 200
+        assert len(served.store.records) == 1
+        assert (await served.call("GET", "/objects/k", **bearer(tenant="other"))).status == 404
+        assert (await served.call("GET", "/objects/k", **shop)).body == b"\xff"

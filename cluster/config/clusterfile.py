@@ -37,6 +37,11 @@ _INSECURE: Final = """
 # Whoever reaches the nodes may read and delete everything.
 insecure = true
 """
+_INITIAL_FORMAT: Final = """
+# The format that this cluster was created with. Do not edit: `stele upgrade finalize` raises the
+# format that is in use.
+initial_format = {}
+"""
 
 #: Nodes of earlier releases reject these keys. While a key has its default it is written as a
 #: comment, and so is a table with no other keys, which allows a rolling upgrade and a rollback.
@@ -216,6 +221,9 @@ def render_cluster_file(settings: ClusterSettings) -> str:
         parts.append(_SECURE)
     if settings.insecure:
         parts.append(_INSECURE)
+    # Earlier releases reject the key.
+    if settings.initial_format != defaults["initial_format"]:
+        parts.append(_INITIAL_FORMAT.format(settings.initial_format))
     for table, values in msgspec.to_builtins(settings).items():
         if not isinstance(values, dict) or (table in _OF_SECURE and not settings.secure):
             continue

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 
 #: Of all regions together; one region may have them all.
@@ -194,6 +195,9 @@ class ClusterSettings(_Table, frozen=True, kw_only=True):
     secure: bool = False
     #: Whether nodes that are not secure may listen beyond loopback.
     insecure: bool = False
+    #: The format of a newly created database, until its peers report a later one. Cluster files of
+    #: earlier releases lack the key, so an empty disk can't finalize their upgrade.
+    initial_format: Annotated[int, Meta(ge=OLDEST_FORMAT, le=NEWEST_FORMAT)] = OLDEST_FORMAT
     replication: ReplicationSettings = ReplicationSettings()
     documents: DocumentSettings = DocumentSettings()
     storage: StorageSettings = StorageSettings()

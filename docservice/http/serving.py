@@ -18,6 +18,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.log import Log
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer
+from kvnode.trust.listener import NEEDS_TLS
 
 
 async def serve_documents(
@@ -43,5 +44,6 @@ async def serve_documents(
     )
     app = DocumentApplication(service, replies, http, tracer, metrics)
     listener = Listener(app, http, capacity, tracer.clock, log)
-    await listener.start(partial(Connection, asyncio.get_running_loop(), listener), host, port, tls)
+    new_connection = partial(Connection, asyncio.get_running_loop(), listener)
+    await listener.listen(new_connection, host, port, tls, NEEDS_TLS)
     return listener

@@ -8,8 +8,8 @@ from typing import cast
 import pytest
 
 from docservice.http import bulk as bulks
-from docservice.http.server import listener
 from docservice.http.server.connection import PIPELINED_MAX, Connection
+from kvnode.capacity import listener
 from kvnode.topology.settings import HttpSettings
 from tests.http.test_connections import (
     BODY,

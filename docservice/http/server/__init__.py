@@ -1,7 +1,7 @@
 """An HTTP/1.1 server with deadlines and memory limits. It knows nothing about documents.
 
     messages.py     requests, responses, and the interface to the application
-    listener.py     the listening socket, and what its connections share
+    listener.py     what HTTP connections share; ``kvnode.capacity.listener`` has the sockets
     connection.py   one connection                  flow.py   its flow control
     parser.py       bytes to requests               body.py   a body that is still arriving
 

@@ -33,7 +33,7 @@ from typing import Final
 
 from docservice.http.server.body import Body
 from docservice.http.server.flow import Flow
-from docservice.http.server.listener import IDLE_S, MADE_WAY, Admission, Listener
+from docservice.http.server.listener import MADE_WAY, Listener
 from docservice.http.server.messages import (
     ClientGone,
     OnBody,
@@ -44,6 +44,7 @@ from docservice.http.server.messages import (
 )
 from docservice.http.server.parser import HEADER_BYTES_MAX, Parsed, Parser
 from kvnode.capacity.capacity import MemoryReservation
+from kvnode.capacity.listener import IDLE_S, Admission
 from kvnode.work import Work, start
 
 PIPELINED_MAX: Final = 32

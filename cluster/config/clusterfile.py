@@ -55,6 +55,8 @@ _NEW_KEYS: Final = frozenset(
         "lifecycle.recovery_window_s",
         "redis.enabled",
         "redis.port_offset",
+        "redis.read_consistency",
+        "redis.write_consistency",
     }
 )
 #: Example values for the keys that are unset by default.
@@ -152,6 +154,15 @@ WHY: Final = {
     ),
     "redis.enabled": "Whether each node serves a write-once subset of the Redis protocol.",
     "redis.port_offset": "A node listens for the Redis protocol on its HTTP port plus this number.",
+    "redis.read_consistency": (
+        '"quorum": a GET reflects every SET and DEL that has completed, on any node. "one": '
+        "faster, but a replica that has missed a DEL returns the value until it is repaired."
+    ),
+    "redis.write_consistency": (
+        '"each_quorum": SET waits for a majority of the replicas in every region. "quorum": only '
+        "in its own region, so two regions may both accept a value for one key, and the later "
+        "value is lost. SET NX, GETDEL and DEL always need every region."
+    ),
     "trace.sample_ratio": (
         "Share of requests that leave a trace, of those whose traceparent does not say so itself. "
         "0: none, 1: all."

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 #: Upper bounds of the histogram's buckets, in seconds.
 BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-_HTTP_BOUNDS_S: Final = (*BOUNDS_S, 10.0)
+REQUEST_BOUNDS_S: Final = (*BOUNDS_S, 10.0)
 _HTTP_NAME: Final = "http_server_request_duration_seconds"
 _OK: Final = "ok"
 _PENDING_MAX: Final = 256
@@ -179,6 +179,11 @@ counter stele_unauthorized_requests{reason}: Requests without a valid token, or 
 counter stele_tenant_requests{tenant}: Requests, and operations of bulk requests.
 counter stele_tenant_bytes{tenant}: Bytes of bodies, in both directions.
 counter stele_tenant_throttled{tenant}: Requests beyond the tenant's quota.
+counter stele_redis_commands{command,outcome}: Commands of the Redis protocol, by their error code
+    or ok.
+histogram stele_redis_command_duration_seconds{command}: Time from the start of a Redis command to
+    its reply.
+gauge stele_redis_connections: Client connections to the Redis port.
 summary stele_replica_rpc_duration_seconds{op,peer}: Time until a peer answered; requests without an
     answer are not counted.
 counter stele_coordinator_requests{op,consistency,outcome}: Calls to the coordinator.
@@ -466,7 +471,7 @@ class HttpMetrics(Collector):
         self._native_count += len(durations_s)
 
     def _new_count(self, labels: tuple[str, str, int]) -> tuple[Count, int]:
-        found = self._counts[labels] = Count(_HTTP_BOUNDS_S), self._wall_ms()
+        found = self._counts[labels] = Count(REQUEST_BOUNDS_S), self._wall_ms()
         return found
 
     def _paths(self) -> Mapping[str, Value]:

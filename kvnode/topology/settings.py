@@ -119,6 +119,12 @@ class HttpSettings(_Table, frozen=True, kw_only=True):
 class RedisSettings(_Table, frozen=True, kw_only=True):
     enabled: bool = False
     port_offset: Annotated[int, Meta(ge=-65534, le=65534)] = 3000
+    read_consistency: Literal["one", "quorum"] = "quorum"
+    write_consistency: Literal["quorum", "each_quorum"] = "each_quorum"
+
+    def port(self, http_port: int) -> int | None:
+        """Return the Redis port of the process with this HTTP port, or None if it has none."""
+        return http_port + self.port_offset if self.enabled else None
 
 
 class TraceSettings(_Table, frozen=True, kw_only=True):

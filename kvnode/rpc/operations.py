@@ -19,7 +19,8 @@ from typing import Any, Final
 import msgspec
 
 from kvnode.codec import decode, encode
-from kvnode.store import Fetched, Stored
+from kvnode.record import Record
+from kvnode.store import Fetched, Stored, Taken
 
 
 @unique
@@ -37,6 +38,11 @@ class Op(IntEnum):
     MERGE = 16
     FETCH = 17
     VOTE = 20
+
+    # Read-once (kvnode.replica.reservations). Only in cluster format 5, as is TAKE.
+    RESERVE = 60
+    CONSUME = 61
+    RELEASE = 62
 
     # Who is up (kvnode.services.membership.gossip).
     GOSSIP = 18
@@ -88,6 +94,7 @@ class Op(IntEnum):
     CREATE = 32
     READ = 33
     DELETE = 34
+    TAKE = 63
 
     # For operators (kvnode.replica.handlers and kvnode.admin.traces).
     INSPECT = 48
@@ -103,6 +110,17 @@ class FetchResult(IntEnum):
     ABSENT = 2
     #: It is not an owner, or is not sure.
     UNKNOWN = 3
+
+
+@unique
+class Reserved(IntEnum):
+    """The response to RESERVE."""
+
+    GRANTED = 0
+    #: Try again: another take has the reservation, or the request names an outdated layout.
+    BUSY = 1
+    #: The replica has a tombstone, or has no vote.
+    REFUSED = 2
 
 
 #: How many requests a node may have open on one connection.
@@ -132,6 +150,8 @@ _READ: Final = _fields(record=bytes | None, answered=int, required=int, copies=i
 ANSWERS: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.FETCH: _fields(result=int, record=bytes | None),
     Op.VOTE: _fields(fingerprint=bytes, record=bytes | None),
+    Op.RESERVE: _fields(state=int, record=bytes | None),
+    Op.CONSUME: _fields(vote=bool),
     Op.PROMISE: _fields(veto=str | None, absent=list[str]),
     Op.CHECKIN: _fields(
         remembered=list[tuple[int, bytes]],
@@ -150,6 +170,7 @@ ANSWERS: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.CREATE: _STORED,
     Op.DELETE: _STORED,
     Op.WRITE_HERE: _STORED,
+    Op.TAKE: _fields(won=bytes | None, record=bytes | None, acked=int, required=int, copies=int),
     Op.READ: _READ,
     Op.READ_HERE: _READ,
 }
@@ -195,3 +216,18 @@ def fetched_from_wire(document_id: bytes, fields: Fields) -> Fetched:
     encoded, answered, required, copies = fields
     record = decode(document_id, encoded) if encoded is not None else None
     return Fetched(record, answered, required, copies)
+
+
+def taken_to_wire(document_id: bytes, taken: Taken) -> tuple[Fields, int]:
+    """Return the fields of a response to TAKE, and their size."""
+    won = encode(document_id, Record(taken.create)) if taken.create is not None else None
+    encoded = encode(document_id, taken.record) if taken.record is not None else None
+    fields = [won, encoded, taken.acked, taken.required, taken.copies]
+    return fields, len(won or b"") + len(encoded or b"")
+
+
+def taken_from_wire(document_id: bytes, fields: Fields) -> Taken:
+    won, encoded, acked, required, copies = fields
+    create = decode(document_id, won).create if won is not None else None
+    record = decode(document_id, encoded) if encoded is not None else None
+    return Taken(create, record, acked, required, copies)

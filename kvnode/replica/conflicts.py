@@ -6,14 +6,18 @@ Rules
    one stays. The replica keeps a row about the lost one, in the same batch, without content or key.
 2. Hints, repairs and comparisons bring the same two bodies again and again. They count as one
    conflict as long as its row is kept. The newest ROWS_MAX rows are.
+3. A fingerprint would confirm a guess of a short body, so fingerprints are never logged, and are
+   erased from the rows like dropped content. The rest of the row stays.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from kvnode.ports import Clock
 from kvnode.record import Create
+from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import CONFLICT_PREFIX, conflict_key, number_of, readable_with
 from kvnode.storage.rows import Row
@@ -25,7 +29,7 @@ _ROW: Final = Row(">16sQQ8sQ8s")
 
 
 class Conflict(msgspec.Struct, frozen=True):
-    """One row. A few bytes of the fingerprints tell the bodies apart, but not what is in them."""
+    """One row. The fingerprints are their first bytes, and empty once they are erased."""
 
     document_id: DocumentId
     met_at_ms: int
@@ -35,8 +39,8 @@ class Conflict(msgspec.Struct, frozen=True):
     lost_fingerprint: bytes
 
     @property
-    def bodies(self) -> tuple[bytes, bytes, bytes]:
-        return self.document_id, self.kept_fingerprint, self.lost_fingerprint
+    def bodies(self) -> tuple[bytes, int, int]:
+        return self.document_id, self.kept_created_at_ms, self.lost_created_at_ms
 
 
 def conflict_words(conflict: Conflict) -> dict[str, str | int]:
@@ -46,21 +50,29 @@ def conflict_words(conflict: Conflict) -> dict[str, str | int]:
     return {"document": document} | words
 
 
+def without_fingerprints(conflict: Conflict) -> Conflict:
+    return msgspec.structs.replace(conflict, kept_fingerprint=b"", lost_fingerprint=b"")
+
+
 class Conflicts:
-    def __init__(self, engine: Engine, clock: Clock, rows_max: int = ROWS_MAX) -> None:
+    def __init__(
+        self, engine: Engine, residue: Residue, clock: Clock, rows_max: int = ROWS_MAX
+    ) -> None:
         self._engine = engine
+        self._residue = residue
         self._clock = clock
         self._rows_max = rows_max
         #: By number, oldest first.
         self._rows: dict[int, Conflict] = {}
-        self._known: dict[tuple[bytes, bytes, bytes], None] = {}
+        self._known: dict[tuple[bytes, int, int], None] = {}
         self._next = 0
         self.count = 0
 
     def restore(self) -> None:
         for key, value in readable_with(self._engine, CONFLICT_PREFIX):
-            number = number_of(key)
-            self._take(number, Conflict(*_ROW.unpack(value)))
+            number, conflict = number_of(key), Conflict(*_ROW.unpack(value))
+            is_erased = value == _encode(number, without_fingerprints(conflict))
+            self._take(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next = number + 1
 
     def meet(self, document_id: bytes, kept: Create, lost: Create) -> Conflict | None:
@@ -76,14 +88,28 @@ class Conflicts:
         if conflict.bodies in self._known:
             return None
         self._take(self._next, conflict)
-        self._engine.put(conflict_key(self._next), _ROW.pack(*msgspec.structs.astuple(conflict)))
+        self._engine.put(conflict_key(self._next), _encode(self._next, conflict))
         self._next += 1
         self.count += 1
         while len(self._rows) > self._rows_max:
             oldest = next(iter(self._rows))
-            del self._known[self._rows.pop(oldest).bodies]
+            self._known.pop(self._rows.pop(oldest).bodies, None)
             self._engine.delete(conflict_key(oldest))
+            self._residue.mark(CONFLICT_PREFIX)
         return conflict
+
+    def erase_fingerprints(self, is_due: Callable[[Conflict], bool]) -> int:
+        """Erase the fingerprints of the conflicts that are due. Returns of how many."""
+        due = {
+            number: without_fingerprints(conflict)
+            for number, conflict in self._rows.items()
+            if conflict.kept_fingerprint and is_due(conflict)
+        }
+        for number, conflict in due.items():
+            self._rows[number] = conflict
+            self._engine.put(conflict_key(number), _encode(number, conflict))
+            self._residue.mark(CONFLICT_PREFIX, conflict.met_at_ms)
+        return len(due)
 
     def newest(self, limit: int) -> list[Conflict]:
         return list(self._rows.values())[: -limit - 1 : -1]
@@ -94,3 +120,10 @@ class Conflicts:
     def _take(self, number: int, conflict: Conflict) -> None:
         self._rows[number] = conflict
         self._known[conflict.bodies] = None
+
+
+def _encode(number: int, conflict: Conflict) -> bytes:
+    # Earlier releases need the rows of one document to differ in their fingerprints.
+    lost = conflict.lost_fingerprint or number.to_bytes(_PREFIX_BYTES, "big")
+    stored = msgspec.structs.replace(conflict, lost_fingerprint=lost)
+    return _ROW.pack(*msgspec.structs.astuple(stored))

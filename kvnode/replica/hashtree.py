@@ -19,7 +19,7 @@ Rules
 4. Leaves are summed for a whole batch at once, or when somebody asks for them. Changed leaves and
    buckets are handed out once, to be stored in the same batch as the records.
 5. Batches that change leaves are numbered. The leaves of batch n go to slot n modulo SLOTS, behind
-   the number n. Slots are overwritten, never deleted.
+   the number n. Slots are overwritten, and deleted only to erase the digests in them.
 6. A batch writes all leaves, in chunks, if it would overwrite a slot that is still needed, or if
    there have been as many changes as there are leaves. Each chunk has the number of that batch.
 7. To restore the leaves, read the chunks and then apply the changes of later batches, in order.
@@ -290,6 +290,9 @@ class LeafLog:
         #: The number of the last batch that wrote all leaves.
         self._written_out = 0
         self._changes_since = 0
+        self._used_slots: dict[int, None] = {}
+        #: Whether the next batch is to write all leaves and delete all slots.
+        self.drops_history = False
 
     def restore(
         self, forest: HashForest, chunks: Iterable[bytes], changes: Iterable[bytes]
@@ -311,12 +314,10 @@ class LeafLog:
                 if digest:
                     forest.restore_leaf(first, digest)
                 first += 1
-        later = sorted(
-            (number, change)
-            for change in changes
-            if (number := _NUMBER.unpack_from(change)[0]) > self._written_out
-        )
-        for number, change in later:
+        for number, change in sorted((_NUMBER.unpack_from(one)[0], one) for one in changes):
+            self._used_slots[number % SLOTS] = None
+            if number <= self._written_out:
+                continue
             for tail, digest in _CHANGE.iter_unpack(change[_NUMBER.size :]):
                 forest.restore_leaf(tail, digest)
                 self._changes_since += 1
@@ -326,10 +327,17 @@ class LeafLog:
         """Store the leaves that a batch changed, in the same batch."""
         self._number += 1
         self._changes_since += len(changed)
+        if self.drops_history:
+            self._write_out(forest)
+            for slot in self._used_slots:
+                self._engine.delete(change_key(slot))
+            self._used_slots, self.drops_history = {}, False
+            return
         if self._number - self._written_out >= SLOTS or self._changes_since >= LEAVES:
             self._write_out(forest)
             return
         packed = struct.pack(f">{'HQ' * len(changed)}", *chain.from_iterable(changed))
+        self._used_slots[self._number % SLOTS] = None
         self._engine.put(change_key(self._number % SLOTS), _NUMBER.pack(self._number) + packed)
 
     def _write_out(self, forest: HashForest) -> None:

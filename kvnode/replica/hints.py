@@ -6,7 +6,8 @@ Rules
 -----
 1. There is at most one hint for each document and target. A later one is merged into it, and the
    hint keeps its age.
-2. A hint is kept only if it fits within the caps (bytes per target, bytes overall).
+2. A hint is kept only if it fits within the caps (bytes per target, bytes overall), or erases the
+   content of the hint that it is merged into.
 3. A hint older than the window is dropped, if an owner has the document: comparing whole ranges is
    cheaper than delivering such a backlog.
 4. For every hint that is lost (overflow, expired, corrupt) the target's partition is *owed* a
@@ -29,6 +30,7 @@ from kvnode.codec import decode, encode
 from kvnode.errors import CorruptRecord
 from kvnode.ports import Clock
 from kvnode.record import merge
+from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     DEBT_PREFIX,
@@ -89,12 +91,14 @@ class Hints:
     def __init__(
         self,
         engine: Engine,
+        residue: Residue,
         clock: Clock,
         settings: HintSettings,
         partitions: int,
         owned: Callable[[int], bool],
     ) -> None:
         self._engine = engine
+        self._residue = residue
         self._clock = clock
         self._settings = settings
         self._partitions = partitions
@@ -163,6 +167,9 @@ class Hints:
                     self._engine.barrier(partial(done, True))
                     return True
                 held_at_ms, record = earlier_at_ms, encode(document_id, merged)
+                if ours.create is not None and merged.create is not ours.create:
+                    self._residue.mark(HINT_PREFIX)
+                    capped = capped and merged.create is not None
         value = encode_hint(held_at_ms, record)
         held_for = self._targets.get(target, TargetHints()).size_bytes
         is_too_much = (
@@ -188,6 +195,7 @@ class Hints:
             # Its current value can't be read. ``behind`` will count it as lost.
             return False
         self._engine.delete(key)
+        self._residue.mark(HINT_PREFIX)
         self._add(target, -1, -len(value))
         if fate == "delivered":
             self.delivered += 1

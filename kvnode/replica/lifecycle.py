@@ -33,6 +33,8 @@ Rules
 9. The exception to rule 5 is a purge mark in the future, left by clocks that were ahead. It is
    moved back to just after the newest purged deletion. All owners know that time, so they arrive at
    the same mark, and an owner that missed the deletion is still caught by rule 7.
+10. A deleted document keeps its content until its recovery window or its TTL has passed, whichever
+    comes first. Without a window, the content is purged with the tombstone.
 """
 
 from enum import Enum, auto
@@ -42,7 +44,7 @@ import msgspec
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import DELETED, EXPIRING, Lifetime, first_open
-from kvnode.record import NEVER_MS, Record, Tombstone
+from kvnode.record import NEVER_MS, Create, Record, Tombstone
 from kvnode.storage.rows import Row
 from kvnode.topology.settings import LifecycleSettings
 
@@ -102,6 +104,8 @@ class Lifecycle:
         self.bucket_ms = max(1, round(settings.purge_bucket_s * 1000))
         self.skew_ms = round(settings.clock_skew_max_s * 1000)
         self.retention_ms = round(settings.tombstone_retention_s * 1000)
+        window_s = settings.recovery_window_s
+        self.recovery_window_ms = None if window_s is None else round(window_s * 1000)
         self._purge_states = [PurgeState()] * partitions
         #: The largest ``newest_deleted_ms`` of any partition, plus the clocks' error. Most records
         #: are newer, and need no further check for being late.
@@ -152,6 +156,25 @@ class Lifecycle:
         if expires_at_ms == NEVER_MS or later.create.created_at_ms < expires_at_ms:
             return False
         return expires_at_ms // self.bucket_ms < self.first_kept()
+
+    def content_ends_ms(self, record: Record) -> int | None:
+        """Return when a record's TTL or recovery window ends (rule 10); None if it has neither."""
+        ends = []
+        if record.create is not None and record.create.expires_at_ms != NEVER_MS:
+            ends.append(record.create.expires_at_ms)
+        if record.tombstone is not None and self.recovery_window_ms is not None:
+            ends.append(record.tombstone.deleted_at_ms + self.recovery_window_ms)
+        return min(ends, default=None)
+
+    def erased_ms(self, create: Create, tombstone: Tombstone) -> int:
+        """Return when the content ended that an erasing tombstone drops.
+
+        The tombstone does not say whether a client erased it, or a replica applied rule 10.
+        """
+        ends_ms = self.content_ends_ms(Record(create, tombstone))
+        if ends_ms is not None and ends_ms <= self._guard.latest_ms():
+            return max(ends_ms, tombstone.deleted_at_ms)
+        return tombstone.deleted_at_ms
 
     def last_vote_ms(self, lifetime: Lifetime) -> int:
         """Return the time up to which a vote belongs to a document, not to the next of its key.

@@ -32,6 +32,7 @@ import msgspec
 
 from kvnode.errors import CorruptRecord
 from kvnode.ports import Clock, Salvage
+from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     CURSOR_PREFIX,
@@ -106,9 +107,16 @@ class OwedRegionComparison(msgspec.Struct, frozen=True):
 
 class Outbox:
     def __init__(
-        self, engine: Engine, clock: Clock, regions: Sequence[str], partitions: int, bytes_max: int
+        self,
+        engine: Engine,
+        residue: Residue,
+        clock: Clock,
+        regions: Sequence[str],
+        partitions: int,
+        bytes_max: int,
     ) -> None:
         self._engine = engine
+        self._residue = residue
         self._clock = clock
         self._partitions = partitions
         self._bytes_max = bytes_max
@@ -119,6 +127,8 @@ class Outbox:
         self._debt_count = 0
         #: The numbers of the last entry that was deleted, and of the last one, durable or not.
         self._deleted = self.last = 0
+        #: No entry behind this number has a record of its own.
+        self._last_with_record = 0
         self._written_bytes = 0
         self._last_ms = 0
         #: The number of the last entry before ``rewind``. The times up to there are unreliable.
@@ -136,6 +146,8 @@ class Outbox:
         self._written_bytes += size_bytes
         head = ENTRY.pack(self._written_bytes, self._now_ms(), document_id)
         self._engine.put(outbox_key(self.last), head + record if record is not None else head)
+        if record is not None:
+            self._last_with_record = self.last
         if self._awaiting:
             awaiting, self._awaiting = self._awaiting, []
             for call in awaiting:
@@ -166,6 +178,8 @@ class Outbox:
     def trim(self) -> None:
         waiting = (self.cursors[region].sequence for region in self.regions)
         last = min(min(waiting, default=self.last), self._deleted + _TRIM_MAX)
+        if self._deleted < min(last, self._last_with_record):
+            self._residue.mark(OUTBOX_PREFIX)
         while self._deleted < last:
             self._deleted += 1
             self._engine.delete(outbox_key(self._deleted))
@@ -328,6 +342,7 @@ class Outbox:
             found = self._next(middle)
             low, high = (middle, high) if found.pairs or found.gaps else (low, middle)
         self.last, self._written_bytes = low, newest.written_bytes
+        self._last_with_record = low
         held = [number_of(key) - 1 for key, _ in self._next(0).pairs]
         self._deleted = min([low, *held, *(cursor.sequence for cursor in known)])
         found = self._next(low)

@@ -12,6 +12,7 @@ import msgspec
 
 from kvnode.errors import DamagedBlock
 from kvnode.ports import Clock
+from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_stop, quarantine_key
 from kvnode.storage.rows import Row
@@ -36,8 +37,9 @@ class HeldCopy(msgspec.Struct, frozen=True):
 
 
 class Quarantine:
-    def __init__(self, engine: Engine, clock: Clock) -> None:
+    def __init__(self, engine: Engine, residue: Residue, clock: Clock) -> None:
         self._engine = engine
+        self._residue = residue
         self._clock = clock
         #: The number of copies in each state.
         self.counts = dict.fromkeys(State, 0)
@@ -83,6 +85,7 @@ class Quarantine:
             return False
         _, state, _ = _split(value)
         self._engine.delete(key)
+        self._residue.mark(QUARANTINE_PREFIX)
         self.counts[state] -= 1
         return True
 

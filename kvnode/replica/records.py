@@ -17,11 +17,12 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, cast
 
-from kvnode.codec import DELETED, EXPIRING, LASTING, Lifetime, lifetime_of, verify
+from kvnode.codec import DELETED, EXPIRING, LASTING, Lifetime, decode_verified, lifetime_of, verify
 from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock
 from kvnode.native import core
 from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of
 from kvnode.replica.presence import Presence
+from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     CHANGES_PREFIX,
@@ -58,8 +59,9 @@ class RecordStore:
         bucket_ms: The length of a bucket (``kvnode.codec``).
     """
 
-    def __init__(self, engine: Engine, partitions: int, bucket_ms: int) -> None:
+    def __init__(self, engine: Engine, residue: Residue, partitions: int, bucket_ms: int) -> None:
         self._engine = engine
+        self._residue = residue
         self.forest = HashForest(partitions, bucket_ms)
         #: The number of records in the database, including deleted and expired ones.
         self.count = 0
@@ -165,6 +167,7 @@ class RecordStore:
         later.
         """
         self._changed += 1
+        self._residue.mark_record(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket(document_id, lifetime)
@@ -211,6 +214,13 @@ class RecordStore:
         self.count -= 1
         self._forget(document_id, encoded)
         self._engine.delete(record_key(document_id))
+        lifetime = lifetime_of(encoded)
+        if lifetime.family is LASTING:
+            self._residue.mark_record(document_id)
+        elif decode_verified(encoded).create is not None:
+            # The start of the bucket is early enough for all its records, and saves puts.
+            ended_ms = lifetime.ends_at_ms - lifetime.ends_at_ms % self.forest.bucket_ms
+            self._residue.mark_record(document_id, ended_ms)
 
     def remove_damaged(self, document_id: bytes, bucket: Bucket | None) -> None:
         """Delete a damaged record.
@@ -226,6 +236,14 @@ class RecordStore:
         if bucket is not None:
             self._unindex_damaged(document_id, bucket)
         self._engine.delete(record_key(document_id))
+        self._residue.mark_record(document_id)
+
+    def drop_digest_history(self) -> None:
+        """Delete the rows with earlier digests of leaves (``kvnode.replica.residue``, rule 3)."""
+        self._leaf_log.drops_history = True
+        self._changed += 1
+        # A batch is closed only if something was put.
+        self._engine.put(RECORDS_KEY, self._sums())
 
     def drop_entry(self, document_id: bytes, bucket: Bucket) -> None:
         """Delete an entry of the index, because its record is in another bucket or is gone."""
@@ -419,7 +437,7 @@ class RecordStore:
         if not changed:
             return 0
         leaves, buckets = self.forest.take_changed()
-        if leaves:
+        if leaves or self._leaf_log.drops_history:
             self._leaf_log.put(self.forest, leaves)
         for bucket, digest in buckets:
             if digest:

@@ -31,6 +31,7 @@ from kvnode.codec import (
     decode_verified,
     encode,
     header_of,
+    is_erased,
     lifetime_of,
     verify,
 )
@@ -44,14 +45,15 @@ from kvnode.errors import (
     Untrusted,
 )
 from kvnode.ports import Clock
-from kvnode.record import Create, Record, merge
+from kvnode.record import FINGERPRINT_BYTES, Create, Record, merge
 from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
-from kvnode.replica.conflicts import Conflict, Conflicts
+from kvnode.replica.conflicts import Conflict, Conflicts, without_fingerprints
 from kvnode.replica.hints import Hints
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState, decode_purge_state
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
+from kvnode.replica.residue import Residue
 from kvnode.replica.votes import Votes
 from kvnode.rpc.batches import BUCKETS, check_bucket, check_time
 from kvnode.rpc.operations import FetchResult
@@ -106,18 +108,21 @@ class Replica:
         self._clock = clock
         self._owned = owned
         self._partitions = partitions = settings.replication.partitions
-        self.hints = Hints(engine, clock, settings.hints, partitions, owned)
+        deadline_s = settings.lifecycle.erasure_deadline_s
+        self.residue = residue = Residue(engine, clock, partitions, deadline_s)
+        self.hints = Hints(engine, residue, clock, settings.hints, partitions, owned)
         self.clock_guard = ClockGuard(clock, settings.lifecycle)
         self.lifecycle = Lifecycle(self.clock_guard, settings.lifecycle, partitions)
-        self.records = RecordStore(engine, partitions, self.lifecycle.bucket_ms)
-        self._votes = Votes(engine, self.clock_guard)
-        self.quarantine = Quarantine(engine, clock)
-        self.conflicts = Conflicts(engine, clock)
+        self.records = RecordStore(engine, residue, partitions, self.lifecycle.bucket_ms)
+        self._votes = Votes(engine, residue, self.clock_guard)
+        self.quarantine = Quarantine(engine, residue, clock)
+        self.conflicts = Conflicts(engine, residue, clock)
         self._on_conflict = on_conflict
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
         self.region_states = RegionStates(engine, region, regions)
-        self.outbox = Outbox(engine, clock, regions, partitions, settings.regions.outbox_bytes_max)
+        outbox_bytes_max = settings.regions.outbox_bytes_max
+        self.outbox = Outbox(engine, residue, clock, regions, partitions, outbox_bytes_max)
         #: By partition, whether its records must not be trusted until it is rebuilt.
         self.untrusted = [False] * partitions
         #: By partition, when its lease ends, as a reading of ``Clock.elapsed_s``
@@ -299,6 +304,7 @@ class Replica:
             if not vouched:
                 raise
             self.records.replace_damaged(document_id, encoded)
+            self._end_vote_if_erased(document_id, encoded)
             return None
         theirs = decode_verified(encoded)
         if ours.create is not None and theirs.create is not None:
@@ -310,13 +316,26 @@ class Replica:
             if self.lifecycle.succeeds(ours, theirs):
                 return stored
         merged = self._merged(partition, document_id, ours, theirs, vouched=vouched)
-        held = stored
-        if merged is not ours:
-            held = encode(document_id, merged)
-            self.records.put(document_id, held, lifetime_of(held), stored)
+        held = stored if merged is ours else self._replace(document_id, stored, ours, merged)
         # Whoever deletes a document need not know what it was.
         is_deletion = theirs.create is None and theirs.tombstone == merged.tombstone
         return None if held == encoded or (is_deletion and not vouched) else held
+
+    def _replace(self, document_id: bytes, stored: bytes, ours: Record, merged: Record) -> bytes:
+        """Store a merged record in the place of ``ours``, and return its bytes."""
+        held = encode(document_id, merged)
+        self.records.put(document_id, held, lifetime_of(held), stored)
+        if ours.create is not None and merged.create is not ours.create:
+            dropped_ms = None
+            if merged.create is None and merged.tombstone is not None:
+                dropped_ms = self.lifecycle.erased_ms(ours.create, merged.tombstone)
+            self.residue.mark_record(document_id, dropped_ms)
+        self._end_vote_if_erased(document_id, held)
+        return held
+
+    def _end_vote_if_erased(self, document_id: bytes, encoded: bytes) -> None:
+        if is_erased(encoded):
+            self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(encoded)))
 
     def _merged(
         self, partition: int, document_id: bytes, ours: Record, theirs: Record, *, vouched: bool
@@ -344,7 +363,7 @@ class Replica:
         kept, lost = (ours, theirs) if merged.create is ours else (theirs, ours)
         conflict = self.conflicts.meet(document_id, kept, lost)
         if conflict is not None:
-            self._on_conflict(conflict)
+            self._on_conflict(without_fingerprints(conflict))
 
     def _admit_new(
         self, partition: int, document_id: bytes, encoded: bytes, *, vouched: bool
@@ -355,6 +374,7 @@ class Replica:
         admission = self.lifecycle.admit(partition, lifetime, vouched=vouched)
         if admission is Admission.STORE:
             self.records.put(document_id, encoded, lifetime, None)
+            self._end_vote_if_erased(document_id, encoded)
         elif admission is Admission.LATE:
             self.quarantine.hold(document_id, encoded)
             raise StaleCopy("its document may have been purged: its owners are asked")
@@ -506,7 +526,11 @@ class Replica:
         stored = self.records.latest(document_id)
         if stored is not None:
             self._decode_stored(document_id, stored)
-        voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
+        if stored is not None and is_erased(stored):
+            # A retry of the create must not bring the fingerprint back to the disk.
+            voted = bytes(FINGERPRINT_BYTES)
+        else:
+            voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
         self._engine.barrier(partial(done, voted, stored))
 
     @property
@@ -538,6 +562,7 @@ class Replica:
             self.clock_guard.restore(Checkpoint(*_CHECKPOINT.unpack(checkpoint)))
         for key, value in all_with(self._engine, PURGE_PREFIX):
             self._keep_purge_state(number_of(key), decode_purge_state(value))
+        self.residue.restore()
         self.hints.restore()
         self.incarnations.restore()
         self.quarantine.restore()

@@ -9,14 +9,17 @@ Rules
    started. So a vote stays if it may have counted after the document's end. A vote counts only if
    the replica has no record to report with it, and the last such time is stored in a second row.
    A vote without that row, as from an older release, belongs to the document that ends.
+4. A vote is a fingerprint of the content, so it ends as soon as its document is erased. From then
+   on the tombstone decides every election.
 """
 
 from typing import Final
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import CorruptRecord
+from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import vote_key, vote_time_key
+from kvnode.storage.keys import VOTE_PREFIX, vote_key, vote_time_key
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import minted_ms
 
@@ -24,8 +27,9 @@ _TIME: Final = Row(">Q")
 
 
 class Votes:
-    def __init__(self, engine: Engine, guard: ClockGuard) -> None:
+    def __init__(self, engine: Engine, residue: Residue, guard: ClockGuard) -> None:
         self._engine = engine
+        self._residue = residue
         self._guard = guard
 
     def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
@@ -55,3 +59,4 @@ class Votes:
         if counted_ms <= until_ms or self._guard.is_future(counted_ms):
             self._engine.delete(vote_key(document_id))
             self._engine.delete(vote_time_key(document_id))
+            self._residue.mark(VOTE_PREFIX)

@@ -60,6 +60,10 @@ _LATEST_SHARE: Final = 0.1
 _KNOWN_S: Final = 60.0
 
 
+class NotExpunged(Exception):
+    """Old values may still be in the engine's files. The message says why."""
+
+
 class Engine(ABC):
     """An ordered map of byte strings. Changes are gathered, and written one batch at a time.
 
@@ -117,6 +121,20 @@ class Engine(ABC):
         """
 
     @abstractmethod
+    async def expunge(self, start: bytes, stop: bytes) -> int:
+        """Remove from all files the values deleted or replaced so far, with start <= key < stop.
+
+        Unlike ``compact``, this is a guarantee. Returns how many bytes were written for it.
+
+        Raises:
+            NotExpunged: it could not be done now.
+        """
+
+    @abstractmethod
+    def size_bytes(self, start: bytes, stop: bytes) -> int:
+        """Estimate how much of the files the keys with start <= key < stop take."""
+
+    @abstractmethod
     def _begin(self, changes: Changes) -> None:
         """Start to write a batch. ``finished`` has to be called in the event loop, later."""
 
@@ -127,6 +145,10 @@ class Engine(ABC):
     def native(self) -> object | None:
         """Return the open database of the native core, if this engine is on one."""
         return None
+
+    def set_aside(self) -> list[str]:
+        """Return the directories with earlier databases, which ``expunge`` does not reach."""
+        return []
 
     def prepare_to_close(self) -> None:  # noqa: B027 - most engines have nothing to do
         """Stop waiting for anything but the disk, because a shutdown waits for the engine."""

@@ -51,6 +51,7 @@ CONFLICT_PREFIX: Final = b"c"
 LAYOUT_PREFIX: Final = b"k"
 ACCESS_PREFIX: Final = b"u"
 CLOCK_KEY: Final = b"z"
+RESIDUE_PREFIX: Final = b"s"
 
 
 def record_key(document_id: bytes) -> bytes:

@@ -22,16 +22,18 @@ from contextlib import closing, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from kvnode.errors import CannotStart, DamagedBlock
 from kvnode.native import core, leveldb
 from kvnode.ports import Salvage
 from kvnode.storage import writer
-from kvnode.storage.commit import Changes, Engine
+from kvnode.storage.commit import Changes, Engine, NotExpunged
 from kvnode.storage.database import can_open_read_only, has_space_to_open, is_full, open_database
+from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import Note, read_notes, write_note
-from kvnode.storage.recovery.replacement import mend_power_cut
+from kvnode.storage.recovery.replacement import ASIDE_PREFIX, TAKING_NAME, mend_power_cut
+from kvnode.storage.tables import Table, file_numbers, live_tables
 
 FSYNC_INTERVAL_S: Final = 1.0
 #: How often an engine that is out of space checks the disk.
@@ -39,6 +41,12 @@ SPACE_CHECK_S: Final = 1.0
 #: Parameters of mallopt(3).
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
+#: How often a step of ``expunge`` is tried: more than LevelDB has levels for tables to sink to.
+_TRIES: Final = 10
+#: A key behind all others. Compacting it only flushes the write buffer and removes obsolete files.
+_BEYOND: Final = b"\xff" * 64
+
+_T = TypeVar("_T")
 
 
 class ClosedWhileFull(Exception):
@@ -97,7 +105,7 @@ class LevelDBEngine(Engine):
         self._writer = (core if leveldb is core else writer).Writer(self._written)
         loop.add_reader(self._written, self._hear)
         self._compactor = ThreadPoolExecutor(1, thread_name_prefix="leveldb-compactor")
-        self._compaction: Future[None] | None = None
+        self._compaction: Future[Any] | None = None
 
     def get(self, key: bytes) -> bytes | None:
         """Return the durable value. Raises DamagedBlock when a block fails its checksum."""
@@ -169,12 +177,110 @@ class LevelDBEngine(Engine):
         if self.out_of_space:
             await self.durable()
         before_bytes = self._written_bytes()
-        compact = partial(self._database.compact_range, start=start, stop=stop)
-        self._compaction = self._compactor.submit(compact)
-        await asyncio.wrap_future(self._compaction)
+        await self._in_compactor(partial(self._database.compact_range, start=start, stop=stop))
+        return self._written_since(before_bytes, start, stop)
+
+    async def expunge(self, start: bytes, stop: bytes) -> int:
+        """Rewrite every table that overlaps with the range, and check that the old files are gone.
+
+        LevelDB's ``CompactRange`` reports no errors and promises too little (1.23, db_impl.cc), so
+        each step is checked and repeated:
+
+        1. Its flush is skipped if a commit takes the request into its own group.
+        2. A flush writes all versions of a key into one table, and the deepest level is rewritten
+           only where a table from above overlaps it. So one key of each table is written again.
+        3. It stops at the level that was the deepest when it started. Meanwhile LevelDB may move an
+           old value further down.
+        4. A replaced table stays on disk if a read was using it, until the next flush.
+
+        Snapshots would keep old values too. The engine takes none.
+        """
+        try:
+            await self._wait_for_commits()
+            before_bytes = self._written_bytes()
+            await self._flush_logs()
+            await self._rewrite_tables(start, stop)
+            await self._remove_obsolete_tables()
+            await self._in_compactor(partial(sync_directory, self._directory))
+        except (OSError, DamagedBlock) as error:
+            raise NotExpunged(f"the database's files can't be read: {error}") from error
+        return self._written_since(before_bytes, start, stop)
+
+    async def _flush_logs(self) -> None:
+        logs = file_numbers(self._directory, ".log")
+        for _ in range(_TRIES):
+            await self._compact_range(_BEYOND, _BEYOND)
+            if not logs & file_numbers(self._directory, ".log"):
+                return
+        raise NotExpunged("LevelDB does not flush its log: check the disk's free space")
+
+    async def _rewrite_tables(self, start: bytes, stop: bytes) -> None:
+        tables = old = await self._tables_in(start, stop)
+        for _ in range(_TRIES):
+            if not tables:
+                return
+            for table in old:
+                self._write_again(max(start, table.first_key))
+            await self._wait_for_commits()
+            deepest = max(table.level for table in tables)
+            await self._compact_range(start, stop)
+            tables = await self._tables_in(start, stop)
+            numbers = {table.number for table in old}
+            old = [table for table in tables if table.number in numbers]
+            if not old and all(table.level <= deepest for table in tables):
+                return
+        raise NotExpunged("LevelDB does not rewrite its tables: check the disk's free space")
+
+    async def _remove_obsolete_tables(self) -> None:
+        files = file_numbers(self._directory, ".ldb")
+        for _ in range(_TRIES):
+            # A table that is being written is not live yet. The flush waits for it.
+            live = await self._in_compactor(partial(live_tables, self._database))
+            files &= file_numbers(self._directory, ".ldb") - {table.number for table in live}
+            if not files:
+                return
+            await self._compact_range(_BEYOND, _BEYOND)
+        raise NotExpunged(f"LevelDB does not remove its table {min(files):06}.ldb")
+
+    def _write_again(self, key: bytes) -> None:
+        value = self.latest(key)
+        if value is None:
+            self.delete(key)
+        else:
+            self.put(key, value)
+
+    async def _tables_in(self, start: bytes, stop: bytes) -> list[Table]:
+        tables = await self._in_compactor(partial(live_tables, self._database))
+        return [table for table in tables if table.first_key < stop and table.last_key >= start]
+
+    async def _wait_for_commits(self) -> None:
+        self._require_writable()
+        await self.durable()
+
+    async def _compact_range(self, start: bytes, stop: bytes) -> None:
+        self._require_writable()
+        await self._in_compactor(partial(self._database.compact_range, start=start, stop=stop))
+
+    def _require_writable(self) -> None:
+        if self._is_closing or self.broken:
+            raise NotExpunged("the node is stopping")
+        if self.out_of_space or not self._is_writable:
+            raise NotExpunged("the disk is full: free space on it")
+
+    async def _in_compactor(self, call: Callable[[], _T]) -> _T:
+        self._compaction = future = self._compactor.submit(call)
+        return await asyncio.wrap_future(future)
+
+    def size_bytes(self, start: bytes, stop: bytes) -> int:
+        return int(self._database.approximate_size(start, stop))
+
+    def set_aside(self) -> list[str]:
+        paths = sorted(self._directory.iterdir())
+        return [str(path) for path in paths if path.name.startswith((ASIDE_PREFIX, TAKING_NAME))]
+
+    def _written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:
         # LevelDB counts in MiB, and the range may have less.
-        size_bytes = int(self._database.approximate_size(start, stop))
-        return max(size_bytes, self._written_bytes() - before_bytes)
+        return max(self.size_bytes(start, stop), self._written_bytes() - before_bytes)
 
     def _written_bytes(self) -> int:
         """How much LevelDB has written to tables since the database was opened, to a MiB."""

@@ -218,7 +218,7 @@ test_the_leveldb_engine_behaves_like_its_model = LevelDBLife.TestCase
 class Commit(Engine):
     """An engine that leaves the writing to a test."""
 
-    get = salvage = compact = _release = _begin = None
+    get = salvage = compact = expunge = size_bytes = _release = _begin = None
 
     def __init__(self, loop, begin, failed):
         super().__init__(loop, failed)

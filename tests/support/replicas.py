@@ -1,8 +1,10 @@
 """A replica over any engine, with the defaults that a test does not care about."""
 
 import asyncio
+from types import SimpleNamespace
 
 from kvnode.replica.replica import Replica
+from kvnode.replica.residue import Residue
 from kvnode.topology.settings import (
     ClusterSettings,
     HintSettings,
@@ -49,3 +51,8 @@ def memory_engine(loop=None, disk=None, *, commit_s=0.0001):
 def disk_failed(error):
     """For an engine whose disk has no failures."""
     raise AssertionError("the disk does not fail in this test") from error
+
+
+def residue_of(engine):
+    """For a test of one part of a replica, which marks what it drops."""
+    return Residue(engine, SimpleNamespace(wall_ms=int), partitions=1, deadline_s=1.0)

@@ -12,6 +12,8 @@ from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.storage.keys import (
     DEBT_PREFIX,
+    HINT_PREFIX,
+    RESIDUE_PREFIX,
     debt_key,
     debt_of,
     hint_key,
@@ -24,7 +26,7 @@ from kvnode.topology.settings import HintSettings
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
 from tests.support.records import records
-from tests.support.replicas import memory_engine
+from tests.support.replicas import memory_engine, residue_of
 
 TARGETS = [NodeId("a2"), NodeId("a3"), NodeId("a4")]
 PARTITIONS = 2
@@ -52,7 +54,9 @@ class Disk:
     def restart(self):
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk, commit_s=1.0)
-        self.store = Hints(self.engine, self.loop, self._settings, PARTITIONS, self._owned)
+        self.store = Hints(
+            self.engine, residue_of(self.engine), self.loop, self._settings, PARTITIONS, self._owned
+        )
         self.store.restore()
         self.loop.run_all()
 
@@ -112,7 +116,8 @@ def test_the_debt_for_a_lost_hint_is_in_the_batch_that_takes_it_away(loss):
     disk.engine._begin = watched
     assert disk.store.release(A2, document_id, value, loss)
     disk.loop.run_all()
-    assert [list(batch) for batch in batches] == [[hint_key(A2, document_id), debt_key(A2, 0)]]
+    keys = [hint_key(A2, document_id), RESIDUE_PREFIX + HINT_PREFIX, debt_key(A2, 0)]
+    assert [list(batch) for batch in batches] == [keys]
     disk.restart()
     assert disk.owed() == [(A2, 0)]
 

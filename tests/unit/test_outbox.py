@@ -11,7 +11,7 @@ from kvnode.storage.keys import OUTBOX_PREFIX
 from kvnode.topology.ids import partition_of
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine
+from tests.support.replicas import memory_engine, residue_of
 
 REGIONS = ("b", "c")
 PARTITIONS = 4
@@ -51,7 +51,9 @@ class OutboxModel(RuleBasedStateMachine):
         self.engine = memory_engine(self.loop, self.disk)
         self.region_states = RegionStates(self.engine, "a", REGIONS)
         self.region_states.restore()
-        self.outbox = Outbox(self.engine, self.wall, REGIONS, PARTITIONS, BYTES_MAX)
+        self.outbox = Outbox(
+            self.engine, residue_of(self.engine), self.wall, REGIONS, PARTITIONS, BYTES_MAX
+        )
         self.outbox.restore(is_new=is_new, gone=self.region_states.gone)
         self.gathered.clear()
         self.commit()
@@ -172,17 +174,17 @@ def test_a_region_that_is_new_is_owed_everything():
     """The documents that are there already were never logged for it."""
     disk, loop, wall = MemoryDisk(), HandCrankedLoop(), Wall()
     engine = memory_engine(loop, disk)
-    before = Outbox(engine, wall, ["b"], PARTITIONS, BYTES_MAX)
+    before = Outbox(engine, residue_of(engine), wall, ["b"], PARTITIONS, BYTES_MAX)
     before.restore(is_new=True)
     before.append(bytes(16), None)
     loop.run_all()
 
-    after = Outbox(engine, wall, REGIONS, PARTITIONS, BYTES_MAX)
+    after = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
     after.restore(is_new=False)
 
     assert (len(after.owed("b")), len(after.owed("c"))) == (0, PARTITIONS)
     assert (after.waiting("b"), after.waiting("c"), after.watermark_ms("c")) == (1, 0, 0)
-    others = Outbox(engine, wall, ["d"], PARTITIONS, BYTES_MAX)
+    others = Outbox(engine, residue_of(engine), wall, ["d"], PARTITIONS, BYTES_MAX)
     others.restore(is_new=False)
     others.trim()
     loop.run_all()
@@ -193,13 +195,13 @@ def test_without_other_regions_nothing_is_ever_written():
     """A cluster of one region pays nothing for those that others have."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    outbox = Outbox(engine, Wall(), [], 4, bytes_max=0)
+    outbox = Outbox(engine, residue_of(engine), Wall(), [], 4, bytes_max=0)
     outbox.restore(is_new=False)
     loop.run_all()
 
     assert disk.values == {}
     assert not outbox.overflowing
-    without_room = Outbox(engine, Wall(), ["b"], 4, bytes_max=0)
+    without_room = Outbox(engine, residue_of(engine), Wall(), ["b"], 4, bytes_max=0)
     without_room.restore(is_new=True)
     without_room.append(bytes(16), None)
     assert without_room.fullness("b") == without_room.held_bytes > 0
@@ -210,7 +212,7 @@ def test_a_long_log_is_read_and_deleted_in_parts(monkeypatch):
     monkeypatch.setattr(module, "_TRIM_MAX", 3)
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
-    outbox = Outbox(engine, Wall(), REGIONS, PARTITIONS, BYTES_MAX)
+    outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
     outbox.restore(is_new=True)
     for number in range(10):
         outbox.append(bytes([number]) * 16, None)
@@ -234,7 +236,7 @@ def test_a_long_log_is_read_and_deleted_in_parts(monkeypatch):
         loop.run_all()
         assert sum(key.startswith(OUTBOX_PREFIX) for key in disk.values) == left
         # Regression: what was left at a restart stayed for ever.
-        outbox = Outbox(engine, Wall(), REGIONS, PARTITIONS, BYTES_MAX)
+        outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
         outbox.restore(is_new=False)
         outbox.trim()
     assert (outbox.held_bytes, outbox.overflowing) == (0, False)
@@ -244,7 +246,8 @@ def test_a_long_log_is_read_and_deleted_in_parts(monkeypatch):
 
 def test_what_was_dropped_and_repaid_is_counted():
     disk, loop = MemoryDisk(), HandCrankedLoop()
-    outbox = Outbox(memory_engine(loop, disk), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
+    engine = memory_engine(loop, disk)
+    outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
     outbox.restore(is_new=True)
     for tail in (0, 1 << 14, 1 << 14):
         outbox.append(bytes(14) + tail.to_bytes(2, "big"), None)
@@ -268,7 +271,7 @@ def test_no_write_is_older_than_what_was_told_before_a_restart():
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
     for is_new in (True, False):
-        outbox = Outbox(engine, wall, REGIONS, PARTITIONS, BYTES_MAX)
+        outbox = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
         outbox.restore(is_new=is_new)
         told_ms = outbox.tell("b")
         loop.run_all()
@@ -280,7 +283,8 @@ def test_no_write_is_older_than_what_was_told_before_a_restart():
 def test_a_debt_for_a_late_write_hides_no_earlier_one():
     """Regression: a region was told that all had arrived, and said that a document is not there."""
     loop, wall = HandCrankedLoop(), Wall()
-    outbox = Outbox(memory_engine(loop, MemoryDisk()), wall, REGIONS, PARTITIONS, BYTES_MAX)
+    engine = memory_engine(loop, MemoryDisk())
+    outbox = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
     outbox.restore(is_new=True)
     outbox.append(bytes(16), None)
     first_ms, wall.now_ms = wall.now_ms, wall.now_ms + 5

@@ -16,7 +16,7 @@ from kvnode.storage.keys import CONFLICT_PREFIX, all_with, quarantine_key
 from kvnode.topology.ids import DocumentId, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine
+from tests.support.replicas import memory_engine, residue_of
 from tests.unit.test_outbox import Wall
 
 #: In the order of their keys, which begin with the end of the id.
@@ -29,7 +29,8 @@ def test_copies_are_kept_until_they_are_decided(seed, monkeypatch):
     monkeypatch.setattr(module, "_SCAN", 2)
     random, disk, held, seen = Random(seed), MemoryDisk(), {}, []
     loop = HandCrankedLoop()
-    quarantine = Quarantine(memory_engine(loop, disk), loop)
+    engine = memory_engine(loop, disk)
+    quarantine = Quarantine(engine, residue_of(engine), loop)
     for step in range(STEPS):
         document_id, encoded = random.choice(IDS), b"%d" % step
         deed = random.randrange(4)
@@ -59,7 +60,8 @@ def test_copies_are_kept_until_they_are_decided(seed, monkeypatch):
             assert quarantine.copies(one.document_id, len(IDS)) == in_order[number:]
         states = {one: quarantine.state_of(one) for one in IDS}
         assert states == {one: held[one].state.name.lower() if one in held else None for one in IDS}
-        again = Quarantine(memory_engine(loop, disk), loop)
+        engine = memory_engine(loop, disk)
+        again = Quarantine(engine, residue_of(engine), loop)
         again.restore()
         counts = {state: sum(one.state is state for one in in_order) for state in State}
         assert quarantine.counts == again.counts == counts
@@ -68,7 +70,8 @@ def test_copies_are_kept_until_they_are_decided(seed, monkeypatch):
 def test_a_state_that_does_not_exist_is_damage():
     """Nobody may guess whether the copy was decided."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
-    quarantine = Quarantine(memory_engine(loop, disk), loop)
+    engine = memory_engine(loop, disk)
+    quarantine = Quarantine(engine, residue_of(engine), loop)
     disk.apply({quarantine_key(IDS[0]): bytes(8) + b"\2"})
     with pytest.raises(DamagedBlock, match="state 2"):
         quarantine.restore()
@@ -97,7 +100,7 @@ def test_the_newest_pairs_are_kept_once_each(taken):
     def start():
         loop = HandCrankedLoop()
         engine = memory_engine(loop, disk)
-        conflicts = Conflicts(engine, wall, ROWS_MAX)
+        conflicts = Conflicts(engine, residue_of(engine), wall, ROWS_MAX)
         conflicts.restore()
         return loop, engine, conflicts
 

@@ -21,7 +21,7 @@ from kvnode.storage.keys import RECORD_PREFIX, Bucket, change_key, document_id_o
 from kvnode.topology.ids import DocumentId, partition_of, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
-from tests.support.replicas import memory_engine
+from tests.support.replicas import memory_engine, residue_of
 
 PARTITIONS = 2
 BUCKET_MS = 10
@@ -45,7 +45,7 @@ class Store:
     def start(self):
         self.loop = HandCrankedLoop()
         self.engine = memory_engine(self.loop, self.disk)
-        self.records = RecordStore(self.engine, PARTITIONS, BUCKET_MS)
+        self.records = RecordStore(self.engine, residue_of(self.engine), PARTITIONS, BUCKET_MS)
         assert self.records.restore(), "the hash trees belong to the records"
 
     def drawn(self, document_id):
@@ -255,7 +255,7 @@ def test_trees_that_are_rebuilt_leave_out_damaged_records():
     for _ in store.records.rebuild():
         assert len(store.engine._gathered) <= 1, "it waits in time if the disk is slow"
         store.loop.run_all()
-        interrupted = RecordStore(store.engine, PARTITIONS, BUCKET_MS)
+        interrupted = RecordStore(store.engine, residue_of(store.engine), PARTITIONS, BUCKET_MS)
         assert not interrupted.restore(), "the next start begins again"
         store.engine.before_commit(store.records._close_batch)
     assert store.records.count == len(store.ids)

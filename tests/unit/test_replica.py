@@ -318,7 +318,9 @@ def test_two_bodies_of_one_key_are_one_conflict_however_often_they_meet(life, ea
     life.loop.run_all()
 
     assert life.replica.conflicts.count == 1
-    assert told == life.replica.conflicts.newest(9)
+    (logged,) = told
+    assert (logged.document_id, logged.lost_created_at_ms) == (ID, 2)
+    assert logged.kept_fingerprint == logged.lost_fingerprint == b""
     stored = life.stored(ID)
     assert stored.create == LIVE.create
     life.restart()

@@ -1,0 +1,146 @@
+"""``Residue`` records which key ranges may still have dropped content in the database's files.
+
+LevelDB never overwrites: a deleted or replaced value stays in its log or table until that file is
+rewritten. ``kvnode.services.removal.erasure`` has the marked ranges rewritten before the deadline.
+
+Rules
+-----
+1. Whoever drops content, a checksum or a fingerprint marks its *slot* in the same batch, so a crash
+   can't lose the mark. A slot is a sixteenth of a partition's records, or all rows of another kind.
+2. A mark holds the time of the slot's oldest drop, from which the deadline counts. A drop that this
+   node learns of late is backdated by at most half the deadline, which makes it due at once.
+3. Dropping a record also marks the hash trees. An old digest may be that of a single record, and
+   would confirm a guess of its content.
+4. A mark is removed only by a rewrite that started after the slot's last drop.
+5. Earlier releases set no marks. Each start stores its incarnation, and marks every slot if the
+   previous start did not.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvnode.ports import Clock
+from kvnode.storage.commit import Engine
+from kvnode.storage.identity import decode_identity
+from kvnode.storage.keys import (
+    CONFLICT_PREFIX,
+    HINT_PREFIX,
+    IDENTITY_KEY,
+    LEAVES,
+    LEAVES_PREFIX,
+    OUTBOX_PREFIX,
+    QUARANTINE_PREFIX,
+    RECORD_PREFIX,
+    RECORDS_KEY,
+    RESIDUE_PREFIX,
+    TREE_PREFIX,
+    VOTE_PREFIX,
+    prefix_stop,
+    readable_with,
+    tail_key,
+)
+
+#: The slots that hold no records. Each is named by the first key of its range, like all slots.
+ROW_SLOTS: Final = (
+    CONFLICT_PREFIX,
+    HINT_PREFIX,
+    LEAVES_PREFIX,
+    QUARANTINE_PREFIX,
+    TREE_PREFIX,
+    VOTE_PREFIX,
+    OUTBOX_PREFIX,
+)
+_SLOTS_PER_PARTITION: Final = 16
+_NUMBER_BYTES: Final = 8
+
+
+class Residue:
+    def __init__(self, engine: Engine, clock: Clock, partitions: int, deadline_s: float) -> None:
+        self._engine = engine
+        self._clock = clock
+        self._slot_tails = max(1, LEAVES // partitions // _SLOTS_PER_PARTITION)
+        self._backdated_max_ms = round(deadline_s * 500)
+        #: By slot, the time of its oldest drop that no rewrite in progress covers.
+        self._marks: dict[bytes, int] = {}
+        #: The marks of the slots that are being rewritten.
+        self._claimed: dict[bytes, int] = {}
+
+    def mark(self, slot: bytes, dropped_ms: int | None = None) -> None:
+        """Mark a slot in the current batch. ``dropped_ms`` is when its content ended; None: now."""
+        marked_ms = self._marks.get(slot)
+        if marked_ms is not None and (dropped_ms is None or marked_ms <= dropped_ms):
+            return
+        since_ms = now_ms = self._clock.wall_ms()
+        if dropped_ms is not None:
+            since_ms = max(now_ms - self._backdated_max_ms, min(dropped_ms, now_ms), 0)
+        if marked_ms is None or since_ms < marked_ms:
+            self._marks[slot] = since_ms
+            self._store(slot)
+
+    def mark_record(self, document_id: bytes, dropped_ms: int | None = None) -> None:
+        """Mark the slot of a record whose content was dropped, and the hash trees (rule 3)."""
+        tail = int.from_bytes(document_id[14:], "big")
+        self.mark(tail_key(tail - tail % self._slot_tails), dropped_ms)
+        self.mark(LEAVES_PREFIX, dropped_ms)
+        self.mark(TREE_PREFIX, dropped_ms)
+
+    def is_marked(self, slot: bytes) -> bool:
+        return slot in self._marks or slot in self._claimed
+
+    def slots(self) -> list[bytes]:
+        """Return the marked slots in key order."""
+        return sorted(self._marks | self._claimed)
+
+    def oldest_ms(self) -> int | None:
+        """Return the time of the oldest drop whose content may still be in a file."""
+        return min((*self._marks.values(), *self._claimed.values()), default=None)
+
+    def stop_of(self, slot: bytes) -> bytes:
+        """Return the first key behind a slot."""
+        if slot.startswith(RECORD_PREFIX):
+            return tail_key(int.from_bytes(slot[1:], "big") + self._slot_tails)
+        # The leaves, their changes and their total are under neighbouring prefixes.
+        return prefix_stop(RECORDS_KEY if slot == LEAVES_PREFIX else slot)
+
+    def claim(self, slots: Iterable[bytes]) -> None:
+        """Note that a rewrite of these slots starts. It replaces an earlier one that failed."""
+        for slot in slots:
+            since_ms = self._since_ms(slot)
+            if since_ms is not None:
+                self._claimed[slot] = since_ms
+                self._marks.pop(slot, None)
+
+    def clear(self, slots: Iterable[bytes]) -> None:
+        """Note that the rewrite of these claimed slots has succeeded (rule 4)."""
+        for slot in slots:
+            if self._claimed.pop(slot, None) is not None:
+                self._store(slot)
+
+    def restore(self) -> None:
+        """Read the marks, and apply rule 5. To be called once, at start."""
+        gaps: list[tuple[bytes, bytes]] = []
+        rows = {
+            key.removeprefix(RESIDUE_PREFIX): int.from_bytes(value, "big")
+            for key, value in readable_with(self._engine, RESIDUE_PREFIX, gaps)
+        }
+        previous = rows.pop(b"", None)
+        self._marks = rows | self._marks
+        identity = self._engine.latest(IDENTITY_KEY)
+        if identity is None:
+            return
+        incarnation = decode_identity(identity).incarnation
+        if gaps or (incarnation > 1 and previous != incarnation - 1):
+            for slot in (*ROW_SLOTS, *map(tail_key, range(0, LEAVES, self._slot_tails))):
+                self.mark(slot)
+        self._engine.put(RESIDUE_PREFIX, incarnation.to_bytes(_NUMBER_BYTES, "big"))
+
+    def _since_ms(self, slot: bytes) -> int | None:
+        times = [marks[slot] for marks in (self._marks, self._claimed) if slot in marks]
+        return min(times, default=None)
+
+    def _store(self, slot: bytes) -> None:
+        since_ms = self._since_ms(slot)
+        if since_ms is None:
+            self._engine.delete(RESIDUE_PREFIX + slot)
+        else:
+            self._engine.put(RESIDUE_PREFIX + slot, since_ms.to_bytes(_NUMBER_BYTES, "big"))

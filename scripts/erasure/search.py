@@ -1,0 +1,126 @@
+"""Searches every file below a directory for a document's content, as a forensic tool would.
+
+A search of the raw bytes proves nothing: Snappy may compress the blocks of a table, a log cuts
+values at its block boundaries, and backups are compressed with zstd. So files are also decoded,
+without LevelDB, which would hide old values. The layouts are in LevelDB's doc/table_format.md and
+doc/log_format.md, and in Snappy's format_description.txt.
+"""
+
+import base64
+import hashlib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from cluster.zstd import zstd
+
+_TABLE_MAGIC: Final = (0xDB4775248B80FB57).to_bytes(8, "little")
+_FOOTER_BYTES: Final = 48
+_LOG_BLOCK_BYTES: Final = 32_768
+_LOG_HEADER_BYTES: Final = 7
+_SNAPPY: Final = 1
+#: A literal's tag from this value on gives the size of its length instead of the length.
+_LONG_LITERAL: Final = 60
+_MORE: Final = 0x80
+
+
+def traces_of(content: bytes, fingerprint: bytes = b"") -> dict[str, bytes]:
+    """Return, by name, the byte strings that would give a content away."""
+    checksum = hashlib.sha256(content).digest()
+    traces = {
+        "content": content,
+        "content in base64": base64.b64encode(content).rstrip(b"="),
+        "SHA-256": checksum,
+        "SHA-256 in hex": checksum.hex().encode(),
+    }
+    if fingerprint:
+        # A conflict's row has only the first eight bytes.
+        start = fingerprint[:8]
+        traces |= {"fingerprint": start, "fingerprint in hex": start.hex().encode()}
+    return traces
+
+
+def search(directory: Path, traces: Mapping[str, bytes]) -> list[tuple[Path, str]]:
+    """Return (file, name of the trace) for each trace in each file below a directory."""
+    while True:
+        # A running LevelDB may move a value to a new file, and remove one that was listed.
+        with suppress(FileNotFoundError):
+            found = []
+            for path in sorted(path for path in directory.rglob("*") if path.is_file()):
+                forms = list(_forms(path))
+                names = [name for name, trace in traces.items() if any(trace in f for f in forms)]
+                found += [(path, name) for name in names]
+            return found
+
+
+def _forms(path: Path) -> Iterator[bytes]:
+    raw = path.read_bytes()
+    yield raw
+    if path.suffix == ".zst":
+        yield zstd.decompress(raw)
+    elif raw.endswith(_TABLE_MAGIC):
+        yield b"".join(_compressed_blocks(raw))
+    elif path.suffix == ".log" or path.name.startswith("MANIFEST-"):
+        yield b"".join(_log_fragments(raw))
+
+
+def _log_fragments(log: bytes) -> Iterator[bytes]:
+    for block_at in range(0, len(log), _LOG_BLOCK_BYTES):
+        at, end = block_at, min(len(log), block_at + _LOG_BLOCK_BYTES)
+        # Type 0 is preallocated space.
+        while at + _LOG_HEADER_BYTES <= end and log[at + 6]:
+            length = int.from_bytes(log[at + 4 : at + 6], "little")
+            at += _LOG_HEADER_BYTES + length
+            yield log[at - length : at]
+
+
+def _compressed_blocks(table: bytes) -> Iterator[bytes]:
+    footer = table[-_FOOTER_BYTES:]
+    (_, _, index_at, index_bytes), _ = _varints(footer, 0, 4)
+    index = table[index_at : index_at + index_bytes]
+    if table[index_at + index_bytes] == _SNAPPY:
+        index = _unsnappy(index)
+    restarts = int.from_bytes(index[-4:], "little")
+    at = 0
+    while at < len(index) - 4 * (restarts + 1):
+        (_, key_bytes, value_bytes), at = _varints(index, at, 3)
+        (block_at, block_bytes), _ = _varints(index, at + key_bytes, 2)
+        at += key_bytes + value_bytes
+        if table[block_at + block_bytes] == _SNAPPY:
+            yield _unsnappy(table[block_at : block_at + block_bytes])
+
+
+def _unsnappy(packed: bytes) -> bytes:
+    (size,), at = _varints(packed, 0, 1)
+    plain = bytearray()
+    while at < len(packed):
+        kind, upper = packed[at] & 3, packed[at] >> 2
+        extra = (max(0, upper - _LONG_LITERAL + 1), 1, 2, 4)[kind]
+        number = int.from_bytes(packed[at + 1 : at + 1 + extra], "little")
+        at += 1 + extra
+        if kind == 0:
+            length = (number if extra else upper) + 1
+            plain += packed[at : at + length]
+            at += length
+            continue
+        length, back = (
+            (upper + 1, number) if kind > 1 else (4 + upper % 8, upper >> 3 << 8 | number)
+        )
+        # A copy may overlap with its own output.
+        plain += (plain[-back:][:length] * (length // back + 1))[:length]
+    assert len(plain) == size, "the block is not Snappy"
+    return bytes(plain)
+
+
+def _varints(data: bytes, at: int, count: int) -> tuple[list[int], int]:
+    """Return ``count`` numbers from ``at`` on, and the position behind them."""
+    numbers = []
+    for _ in range(count):
+        number = shift = 0
+        while data[at] & _MORE:
+            number |= (data[at] ^ _MORE) << shift
+            at, shift = at + 1, shift + 7
+        numbers.append(number | data[at] << shift)
+        at += 1
+    return numbers, at

@@ -1,0 +1,172 @@
+"""After ``expunge``, no file of LevelDB has a value that was deleted or replaced before."""
+
+import asyncio
+import shutil
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from kvnode.storage.commit import NotExpunged
+from kvnode.storage.tables import live_tables
+from scripts.erasure.search import search
+from tests.contract.engines import PLYVEL, LevelDBBench
+
+SECRET = b"the password is swordfish, swordfish, swordfish"
+
+
+@pytest.fixture
+def bench(library, tmp_path):
+    with closing(LevelDBBench(tmp_path)) as bench:
+        yield bench
+    assert bench.failures == []
+
+
+def holders(bench, secret=SECRET):
+    return [path.suffix for path, _ in search(bench.directory, {"secret": secret})]
+
+
+def replace_secret(bench):
+    for value in (SECRET, b"erased"):
+        bench.engine.put(b"m", value)
+        bench.settle()
+
+
+def test_the_search_looks_into_compressed_tables_and_across_log_blocks(tmp_path):
+    long_secret = Random(0).randbytes(40_000)
+    with closing(PLYVEL.DB(str(tmp_path), create_if_missing=True, compression="snappy")) as db:
+        db.put(b"k", b"x" * 1000 + SECRET)
+        db.compact_range()
+        db.put(b"l", long_secret)
+    raw = b"".join(path.read_bytes() for path in tmp_path.iterdir())
+    assert SECRET not in raw
+    assert long_secret not in raw
+    found = search(tmp_path, {"short": SECRET, "long": long_secret})
+    assert sorted((path.suffix, name) for path, name in found) == [
+        (".ldb", "short"),
+        (".log", "long"),
+    ]
+
+
+def test_rewrites_the_deepest_table_which_compaction_leaves_alone(bench):
+    replace_secret(bench)
+    assert holders(bench) == [".log"]
+    for _ in range(2):
+        bench.run(bench.engine.compact(b"a", b"z"))
+    assert holders(bench) == [".ldb"]
+    bench.run(bench.engine.expunge(b"m", b"m\x00"))
+    assert holders(bench) == []
+    assert bench.engine.get(b"m") == b"erased"
+
+
+def test_removes_a_table_that_a_reader_kept_during_its_compaction(bench):
+    replace_secret(bench)
+    bench.reopen()
+    engine = bench.engine
+    reader, rewrite = engine._database.raw_iterator(), engine._rewrite_tables
+
+    async def rewrite_while_reading(start, stop):
+        await rewrite(start, stop)
+        reader.close()
+        assert holders(bench) == [".ldb"]
+
+    engine._rewrite_tables = rewrite_while_reading
+    bench.run(engine.expunge(b"a", b"z"))
+    assert holders(bench) == []
+
+
+def test_does_not_report_success_while_a_reader_keeps_an_old_table(bench):
+    replace_secret(bench)
+    bench.reopen()
+    with (
+        closing(bench.engine._database.raw_iterator()),
+        pytest.raises(NotExpunged, match="does not remove"),
+    ):
+        bench.run(bench.engine.expunge(b"a", b"z"))
+    bench.run(bench.engine.expunge(b"a", b"z"))
+    assert holders(bench) == []
+
+
+@pytest.mark.parametrize(
+    ("skips", "reason"), [(lambda _: True, "flush"), (lambda start: start == b"a", "rewrite")]
+)
+def test_notices_a_compaction_that_did_nothing(bench, skips, reason):
+    """After a background error, LevelDB returns from a compaction as if it had succeeded."""
+    replace_secret(bench)
+    engine = bench.engine
+    compact_range = engine._compact_range
+
+    async def compact_forgetfully(start, stop):
+        if not skips(start):
+            await compact_range(start, stop)
+
+    engine._compact_range = compact_forgetfully
+    with pytest.raises(NotExpunged, match=f"does not {reason}"):
+        bench.run(engine.expunge(b"a", b"z"))
+    engine._compact_range = compact_range
+    bench.run(engine.expunge(b"a", b"z"))
+    assert holders(bench) == []
+
+
+def test_leaves_tables_outside_the_range_alone(bench):
+    for key in (b"a", b"x"):
+        bench.engine.put(key, b"value")
+        bench.settle()
+        bench.run(bench.engine.expunge(key, key + b"\x00"))
+    (before,) = [one for one in live_tables(bench.engine._database) if one.last_key == b"x"]
+    bench.run(bench.engine.expunge(b"a", b"b"))
+    assert before in live_tables(bench.engine._database)
+
+
+def test_lists_tables_with_any_bytes_in_their_keys(bench):
+    keys = (b"\x00' @ 1 : 1\\\n", b"\xfe\\x41\x7f]")
+    bench.run(bench.engine.expunge(b"", b"\xff"))
+    for key in keys:
+        bench.engine.put(key, b"")
+    bench.reopen()
+    assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.engine._database)]
+
+
+def test_names_the_directories_that_it_does_not_reach(bench):
+    assert bench.engine.set_aside() == []
+    aside = shutil.copytree(bench.directory, bench.directory / "damaged-1")
+    assert bench.engine.set_aside() == [str(aside)]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_leaves_only_current_values_in_its_range_after_any_history(bench, seed):
+    chance, current, dropped = Random(seed), {}, {}
+
+    def change():
+        key = bytes((chance.randrange(0x70, 0x90),))
+        if key in current:
+            dropped[current.pop(key)] = key
+        if chance.random() < 0.3:
+            bench.engine.delete(key)
+        else:
+            current[key] = chance.randbytes(24)
+            bench.engine.put(key, current[key])
+
+    async def expunge_while_writing(start, stop):
+        expunging = asyncio.ensure_future(bench.engine.expunge(start, stop))
+        while not expunging.done():
+            change()
+            await asyncio.wait([expunging], timeout=0.001)
+        await expunging
+
+    for _ in range(20):
+        for _ in range(chance.randrange(8)):
+            change()
+            bench.settle()
+        start, stop = sorted(bytes((one,)) for one in chance.sample(range(0x70, 0x91), 2))
+        step = chance.choice(["reopen", "compact", "expunge"])
+        if step == "reopen":
+            bench.reopen()
+        elif step == "compact":
+            bench.run(bench.engine.compact(start, stop))
+        else:
+            due = {value.hex(): value for value, key in dropped.items() if start <= key < stop}
+            bench.run(expunge_while_writing(start, stop))
+            assert search(bench.directory, due) == []
+    bench.settle()
+    assert dict(bench.engine.scan(b"\x70", b"\x90", 100)) == current

@@ -51,6 +51,7 @@ from kvnode.replica.conflicts import Conflict, Conflicts, without_fingerprints
 from kvnode.replica.hints import Hints
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState, decode_purge_state
 from kvnode.replica.outbox import Outbox
+from kvnode.replica.probation import Probation
 from kvnode.replica.quarantine import Quarantine
 from kvnode.replica.records import RecordStore
 from kvnode.replica.residue import Residue
@@ -117,6 +118,7 @@ class Replica:
         self._votes = Votes(engine, residue, self.clock_guard)
         self.quarantine = Quarantine(engine, residue, clock)
         self.conflicts = Conflicts(engine, residue, clock)
+        self.probation = Probation(engine, clock)
         self._on_conflict = on_conflict
         self.format = ClusterFormat(engine)
         self.incarnations = Incarnations(engine)
@@ -305,6 +307,7 @@ class Replica:
                 raise
             self.records.replace_damaged(document_id, encoded)
             self._end_vote_if_erased(document_id, encoded)
+            self.probation.start(partition)
             return None
         theirs = decode_verified(encoded)
         if ours.create is not None and theirs.create is not None:
@@ -424,6 +427,8 @@ class Replica:
         if state != self.lifecycle.purge_state(partition):
             self._keep_purge_state(partition, state)
             self._engine.put(purge_key(partition), state.encode())
+            if state.untrusted:
+                self.probation.start(partition)
 
     def put_layout(self, layout: Layout) -> None:
         """Replace the stored layout of a region, in the batch that is being gathered."""
@@ -565,6 +570,7 @@ class Replica:
         self.residue.restore()
         self.hints.restore()
         self.incarnations.restore()
+        self.probation.restore()
         self.quarantine.restore()
         self.region_states.restore()
         self.conflicts.restore()

@@ -39,6 +39,7 @@ LEAVES_PREFIX: Final = b"l"
 CHANGES_PREFIX: Final = b"m"
 ENDING_PREFIX: Final = b"e"
 PURGE_PREFIX: Final = b"f"
+PROBATION_PREFIX: Final = b"R"
 QUARANTINE_PREFIX: Final = b"q"
 INCARNATION_PREFIX: Final = b"b"
 PLACE_KEY: Final = b"p"
@@ -162,6 +163,10 @@ def name_of(key: bytes) -> NodeId:
 
 def purge_key(partition: int) -> bytes:
     return PURGE_PREFIX + partition.to_bytes(2, "big")
+
+
+def probation_key(partition: int) -> bytes:
+    return PROBATION_PREFIX + partition.to_bytes(2, "big")
 
 
 def incarnation_key(node: NodeId) -> bytes:

@@ -27,8 +27,8 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.codec import decode, encode
-from kvnode.errors import CorruptRecord
-from kvnode.ports import Clock
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.ports import PAGE_BYTES, Clock, is_last_page
 from kvnode.record import merge
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
@@ -161,6 +161,11 @@ class Hints:
             except CorruptRecord:
                 self.release(target, document_id, held, "corrupt")
                 held = None
+            except UnsupportedFormat:
+                # A hint of a later release stays, and this release can't merge anything into it.
+                self._refuse(target, partition, "overflow")
+                done(False)
+                return False
             else:
                 merged = merge(ours, decode(document_id, encoded))
                 if merged is ours:
@@ -225,10 +230,10 @@ class Hints:
         assert held.count >= 0, "more hints gone than were held"
 
     def behind(self, target: NodeId, after: bytes, limit: int) -> list[tuple[DocumentId, bytes]]:
-        """Return durable hints for ``target`` as (id, value), in key order, behind ``after``."""
+        """Return a page of durable hints as (id, value), in key order, behind ``after``."""
         prefix = hint_prefix(target)
         start = hint_key(target, after) + b"\x00" if after else prefix
-        found = self._engine.salvage(start, prefix_stop(prefix), limit)
+        found = self._engine.salvage(start, prefix_stop(prefix), limit, PAGE_BYTES)
         for gap in found.gaps:
             self._lose_all_between(target, *gap)
         return [(document_id_of(key), value) for key, value in found.pairs]
@@ -263,7 +268,14 @@ class Hints:
         start, stop = self._range(target, partition)
         if after:
             start = hint_key(target, after) + b"\x00"
-        return [document_id_of(key) for key, _ in self._engine.salvage(start, stop, limit).pairs]
+        ids: list[DocumentId] = []
+        while left := limit - len(ids):
+            page = self._engine.salvage(start, stop, left, PAGE_BYTES).pairs
+            ids += [document_id_of(key) for key, _ in page]
+            if is_last_page(page, left):
+                break
+            start = page[-1][0] + b"\x00"
+        return ids
 
     def _range(self, target: NodeId, partition: int) -> tuple[bytes, bytes]:
         start, stop = partition_range(partition, self._partitions)

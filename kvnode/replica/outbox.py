@@ -31,7 +31,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import CorruptRecord
-from kvnode.ports import Clock, Salvage
+from kvnode.ports import PAGE_BYTES, Clock, Salvage
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
@@ -159,7 +159,8 @@ class Outbox:
     def read(self, after: int, size_bytes: int) -> list[OutboxEntry]:
         """Return durable entries behind the number ``after``, of about this size."""
         limit = max(1, min(_READ_MAX, size_bytes // ENTRY.size))
-        found = self._engine.salvage(outbox_key(after + 1), prefix_stop(OUTBOX_PREFIX), limit)
+        start, stop = outbox_key(after + 1), prefix_stop(OUTBOX_PREFIX)
+        found = self._engine.salvage(start, stop, limit, PAGE_BYTES)
         if found.gaps:
             self.lose_all()
             return []

@@ -11,7 +11,7 @@ from typing import Final, Literal
 import msgspec
 
 from kvnode.errors import DamagedBlock
-from kvnode.ports import Clock
+from kvnode.ports import PAGE_BYTES, Clock
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import QUARANTINE_PREFIX, document_id_of, prefix_stop, quarantine_key
@@ -58,9 +58,9 @@ class Quarantine:
             self.counts[State.ASKED] += 1
 
     def copies(self, after: bytes, limit: int) -> list[HeldCopy]:
-        """Return durable copies, in key order, behind the id ``after``."""
+        """Return durable copies in key order, behind ``after``. Only an empty page is the last."""
         start = quarantine_key(after) + b"\x00" if after else QUARANTINE_PREFIX
-        found, _ = self._engine.salvage(start, prefix_stop(QUARANTINE_PREFIX), limit)
+        found, _ = self._engine.salvage(start, prefix_stop(QUARANTINE_PREFIX), limit, PAGE_BYTES)
         return [HeldCopy(document_id_of(key), *_split(value)) for key, value in found]
 
     def state_of(self, document_id: bytes) -> Literal["asked", "orphan"] | None:

@@ -18,8 +18,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, cast
 
 from kvnode.codec import DELETED, EXPIRING, LASTING, Lifetime, decode_verified, lifetime_of, verify
-from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock
+from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock, UnsupportedFormat
 from kvnode.native import core
+from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of
 from kvnode.replica.presence import Presence
 from kvnode.replica.residue import Residue
@@ -285,11 +286,12 @@ class RecordStore:
     def in_span(self, span: Span, after: bytes, limit: int) -> list[tuple[DocumentId, bytes]]:
         """Return durable records whose tail is in a span, in key order, behind the id ``after``.
 
-        Records that can't be read are left out, here and below.
+        Records that can't be read are left out, here and below. The page is limited in bytes too,
+        so only ``is_last_page`` or an empty page shows the end.
         """
         start = tail_key(span.first) if not after else record_key(after) + b"\x00"
         stop = tail_key(span.first + span.width)
-        found, _ = self._engine.salvage(start, stop, limit)
+        found, _ = self._engine.salvage(start, stop, limit, PAGE_BYTES)
         return [(document_id_of(key), encoded) for key, encoded in found]
 
     def in_bucket(self, bucket: Bucket, after: bytes, limit: int) -> list[tuple[DocumentId, int]]:
@@ -325,6 +327,9 @@ class RecordStore:
                 verify(document_id, stored)
             except CorruptRecord:
                 self.remove_damaged(document_id, self.indexed(document_id))
+            except UnsupportedFormat:
+                # No comparison covers a record of a later release, so it may be the only copy.
+                continue
             else:
                 self.remove(document_id, stored)
 
@@ -387,8 +392,8 @@ class RecordStore:
         for key, encoded in readable_with(self._engine, RECORD_PREFIX):
             self.count += 1
             document_id = document_id_of(key)
-            # The scrub finds damaged records and replaces them.
-            with contextlib.suppress(CorruptRecord):
+            # The scrub finds damaged records and replaces them. Those of a later release stay.
+            with contextlib.suppress(CorruptRecord, UnsupportedFormat):
                 verify(document_id, encoded)
                 self._remember(document_id, encoded, lifetime_of(encoded))
             yield
@@ -418,11 +423,12 @@ class RecordStore:
         """
         if self._indexed_to is None:
             return False
-        found, gaps = self._engine.salvage(self._indexed_to, prefix_stop(RECORD_PREFIX), limit)
+        stop = prefix_stop(RECORD_PREFIX)
+        found, gaps = self._engine.salvage(self._indexed_to, stop, limit, PAGE_BYTES)
         self._unreadable = self._unreadable or bool(gaps)
         for key, _ in found:
             self._presence.add_stored(document_id_of(key))
-        if len(found) < limit:
+        if is_last_page(found, limit):
             self._presence.complete = not self._unreadable
             if self._lowers_floor and not self._unreadable:
                 self._presence.lower_floor()

@@ -14,6 +14,7 @@ Rules
 7. A partition without a lease takes records, but is not believed. No peer has confirmed that its
    disk is in order, and that nothing was purged without it
    (``kvnode.services.membership.checkin``).
+8. A record of a later release is never changed or removed. Its replica says "unknown".
 """
 
 from collections.abc import Callable, Sequence
@@ -27,9 +28,11 @@ from kvnode.clocks.guard import Checkpoint, ClockGuard
 from kvnode.codec import (
     DELETED,
     EXPIRING,
+    RECORD_BYTES_MAX,
     decode,
     decode_verified,
     encode,
+    has_tombstone,
     header_of,
     is_erased,
     lifetime_of,
@@ -42,6 +45,7 @@ from kvnode.errors import (
     Overloaded,
     StaleCopy,
     StoreError,
+    UnsupportedFormat,
     Untrusted,
 )
 from kvnode.ports import Clock
@@ -74,12 +78,37 @@ from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
 _CHECKPOINT: Final = Row(">qqQ")
+#: How much one batch of merges may add to one commit. A delete rewrites its document, so a small
+#: batch can write hundreds of megabytes.
+MERGE_STEP_BYTES: Final = 4 * 1024 * 1024
 
 #: What became of the records of a batch that were not simply stored, by their places in it: the
 #: record that is held now, or why it was refused.
 Exceptions = dict[int, bytes | StoreError]
 #: Called when a batch is durable.
 OnAllMerged = Callable[[Exceptions], None]
+
+
+class _Batch(msgspec.Struct):
+    """The arguments and the results of one ``merge_all``."""
+
+    pairs: list[tuple[bytes, bytes]]
+    exceptions: Exceptions
+    done: OnAllMerged
+    sender_purged: int | None
+    patient: bool
+    checked: bool
+    #: The size of the records in ``exceptions``, which must fit in one reply.
+    held_bytes: int = 0
+
+    def fitted(self, document_id: bytes, held: bytes) -> bytes | StoreError:
+        """Return a held record for the reply. If that is full, a tombstone alone must do."""
+        if self.held_bytes + len(held) <= RECORD_BYTES_MAX:
+            self.held_bytes += len(held)
+            return held
+        if has_tombstone(held):
+            return encode(document_id, Record(tombstone=decode_verified(held).tombstone))
+        return Overloaded("the reply has no space for the record that this replica holds")
 
 
 class Replica:
@@ -175,6 +204,8 @@ class Replica:
         except CorruptRecord:
             self.corrupt_count += 1
             return FetchResult.UNKNOWN, None
+        except UnsupportedFormat:
+            return FetchResult.UNKNOWN, None
         if encoded is None:
             return (FetchResult.ABSENT if owned else FetchResult.UNKNOWN), None
         if known_header is not None and header_of(encoded) == known_header:
@@ -215,7 +246,8 @@ class Replica:
     ) -> Exceptions:
         """Check and merge a batch of records, each with its id. ``done`` is called once.
 
-        Returns what ``done`` will be told.
+        Returns what ``done`` will be told. Records that have to wait for a later commit are listed
+        as Overloaded until then.
 
         Args:
             sender_purged: What the sender is purged up to, if it vouches for the records.
@@ -227,20 +259,44 @@ class Replica:
         """
         self.admit()
         exceptions: Exceptions = {}
-        for index in self._merge_plain(pairs, is_sound=checked, vouched=sender_purged is not None):
-            document_id, encoded = pairs[index]
+        others = self._merge_plain(pairs, is_sound=checked, vouched=sender_purged is not None)
+        if others:
+            batch = _Batch(pairs, exceptions, done, sender_purged, patient, checked)
+            self._merge_step(batch, others)
+        else:
+            self._engine.barrier(partial(done, exceptions), patient=patient)
+        return exceptions
+
+    def _merge_step(self, batch: _Batch, positions: Sequence[int]) -> None:
+        """Merge records until they have added MERGE_STEP_BYTES. The rest follow that commit."""
+        engine, exceptions = self._engine, batch.exceptions
+        stop_bytes = engine.gathered_bytes + MERGE_STEP_BYTES
+        for number, index in enumerate(positions):
+            if engine.gathered_bytes >= stop_bytes:
+                rest = positions[number:]
+                exceptions |= dict.fromkeys(rest, Overloaded("it waits for a later commit"))
+                engine.barrier(partial(self._resume, batch, rest))
+                return
+            document_id, encoded = batch.pairs[index]
             try:
-                if not checked:
+                if not batch.checked:
                     verify(document_id, encoded)
-                vouched = sender_purged == self.purged_up_to(document_id)
+                vouched = batch.sender_purged == self.purged_up_to(document_id)
                 held = self.merge_verified(document_id, encoded, vouched=vouched)
             except StoreError as error:
                 exceptions[index] = error
             else:
                 if held is not None:
-                    exceptions[index] = held
-        self._engine.barrier(partial(done, exceptions), patient=patient)
-        return exceptions
+                    exceptions[index] = batch.fitted(document_id, held)
+        engine.barrier(partial(batch.done, exceptions), patient=batch.patient)
+
+    def _resume(self, batch: _Batch, positions: Sequence[int]) -> None:
+        if self._engine.full() or self._engine.is_closed:
+            batch.done(batch.exceptions)
+            return
+        for index in positions:
+            del batch.exceptions[index]
+        self._merge_step(batch, positions)
 
     def _merge_plain(
         self, pairs: list[tuple[bytes, bytes]], *, is_sound: bool, vouched: bool
@@ -390,9 +446,9 @@ class Replica:
     ) -> bool:
         """Delete a record that the index lists in a bucket which is over.
 
-        If the record ends later or is gone, only the entry in the index is deleted. A damaged
-        record is deleted, because the index was written with it and says that it has ended. No
-        other node has a sound copy by now.
+        If the record ends later, is gone or is of a later release, only the entry in the index is
+        deleted. A damaged record is deleted, because the index was written with it and says that it
+        has ended. No other node has a sound copy by now.
 
         Args:
             expiring: The first bucket of EXPIRING records that is not over.
@@ -409,6 +465,8 @@ class Replica:
             self.records.remove_damaged(document_id, bucket)
             self._votes.end(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
             return True
+        except UnsupportedFormat:
+            stored = None
         self.records.drop_entry(document_id, bucket)
         if stored is None:
             return False

@@ -28,7 +28,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvnode.codec import verify
-from kvnode.errors import CannotStart, CorruptRecord, StoreError
+from kvnode.errors import CannotStart, CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.ports import Clock
 from kvnode.replica.cluster_state import restore_layouts
 from kvnode.replica.hints import Hints, decode_hint
@@ -158,6 +158,8 @@ async def merge_databases(
     changed = rings.versions != versions or new.get(state_key) != old.get(state_key)
     regions = rings.other_regions(own.node_id)
     replica = Replica(new, clock, settings, lambda _: True, region=own.region, regions=regions)
+    # Otherwise the old database's version 2 records would be rejected.
+    replica.format.raise_to(known.format)
     if not replica.restore():
         await replica.rebuild_trees()
     is_empty, owned = new.get(REPLACED_KEY) is not None, rings.partitions_of(own.node_id)
@@ -181,7 +183,8 @@ async def merge_databases(
     replica.outbox.restore(is_new=False, gone=replica.region_states.gone)
     replica.outbox.owe_all()
     incarnation = max(known.incarnation, identity.incarnation)
-    new.put(IDENTITY_KEY, replace(identity, incarnation=incarnation).encode())
+    identity = replace(identity, incarnation=incarnation, format=replica.format.number)
+    new.put(IDENTITY_KEY, identity.encode())
     await replica.durable()
 
 
@@ -199,12 +202,16 @@ async def _merge_records(
         replica.untrusted[partition] = False
     for key, encoded in all_between(old, *partition_range(partition, len(replica.untrusted))):
         document_id = document_id_of(key)
-        # If this fails, the record is damaged, or in quarantine by now.
-        with suppress(StoreError):
+        try:
             verify(document_id, encoded)
             while new.full():
                 await replica.durable()
             replica.merge_verified(document_id, encoded, vouched=not purged)
+        except UnsupportedFormat as error:
+            raise CannotStart(f"the old database can't be taken back: a {error}") from error
+        except StoreError:
+            # The record is damaged, or in quarantine by now.
+            continue
     return purged
 
 

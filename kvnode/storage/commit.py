@@ -93,7 +93,7 @@ class Engine(ABC):
         self.broken = False
         #: Whether commits wait for free space (rule 7).
         self.out_of_space = False
-        self._closed = False
+        self.is_closed = False
         #: When the last commit with several callers ended.
         self._had_company_s = -inf
         self._began_s = self._ended_s = -inf
@@ -106,11 +106,11 @@ class Engine(ABC):
         """Return the durable value. Raises CorruptRecord when it can't be read."""
 
     @abstractmethod
-    def salvage(self, start: bytes, stop: bytes, limit: int) -> Salvage:
+    def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
         """Return pairs as ``scan`` does, but skip those that can't be read and say where they were.
 
-        If there are fewer than ``limit`` pairs, they reach to the end of the range. Otherwise go on
-        behind the last one.
+        If they reach neither limit, they reach to the end of the range. Otherwise go on behind the
+        last one.
         """
 
     @abstractmethod
@@ -166,12 +166,15 @@ class Engine(ABC):
 
     # Reading.
 
-    def scan(self, start: bytes, stop: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+    def scan(
+        self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf
+    ) -> list[tuple[bytes, bytes]]:
         """Return at most ``limit`` durable pairs with start <= key < stop, in key order.
 
-        Raises CorruptRecord when any of them can't be read.
+        The scan also ends once the values add up to ``bytes_max``, which every scan over records
+        must set (``kvnode.ports.PAGE_BYTES``). Raises CorruptRecord when a pair can't be read.
         """
-        pairs, gaps = self.salvage(start, stop, limit)
+        pairs, gaps = self.salvage(start, stop, limit, bytes_max)
         if gaps:
             raise DamagedBlock(f"can't read all of {gaps[0][0].hex()}..{gaps[0][1].hex()}")
         return pairs
@@ -186,6 +189,11 @@ class Engine(ABC):
     def settled(self) -> bool:
         """Return whether everything put so far is durable."""
         return not (self._gathered or self.under_way)
+
+    @property
+    def gathered_bytes(self) -> int:
+        """The size of the batch that is being gathered."""
+        return self._gathered_bytes
 
     def full(self) -> bool:
         """Return whether the disk is so slow, or so full, that new writes should be rejected."""
@@ -250,8 +258,8 @@ class Engine(ABC):
 
     async def close(self) -> None:
         """Make everything durable that was put, then release the files."""
-        if not self._closed:
-            self._closed = True
+        if not self.is_closed:
+            self.is_closed = True
             self.prepare_to_close()
             if not self.broken:
                 await self.durable()

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from kvnode.codec import Family
+from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.topology.ids import DocumentId, NodeId
 
@@ -224,9 +225,9 @@ def all_with(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 def all_between(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield every durable pair with start <= key < stop, in key order, as ``all_with`` does."""
     while True:
-        found = engine.scan(start, stop, _PAGE)
+        found = engine.scan(start, stop, _PAGE, PAGE_BYTES)
         yield from found
-        if len(found) < _PAGE:
+        if is_last_page(found, _PAGE):
             return
         start = found[-1][0] + b"\x00"
 
@@ -241,10 +242,10 @@ def readable_with(
     """
     start, stop = prefix, prefix_stop(prefix)
     while True:
-        found = engine.salvage(start, stop, _PAGE)
+        found = engine.salvage(start, stop, _PAGE, PAGE_BYTES)
         if gaps is not None:
             gaps += found.gaps
         yield from found.pairs
-        if len(found.pairs) < _PAGE:
+        if is_last_page(found.pairs, _PAGE):
             return
         start = found.pairs[-1][0] + b"\x00"

@@ -118,7 +118,7 @@ class LevelDBEngine(Engine):
     def native(self) -> object | None:
         return self._database if leveldb is core else None
 
-    def salvage(self, start: bytes, stop: bytes, limit: int) -> Salvage:
+    def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
         """Return the pairs that can be read, and the gaps between them.
 
         LevelDB's iterator skips a damaged block, and then shows older versions of its keys from
@@ -128,7 +128,7 @@ class LevelDBEngine(Engine):
         """
         pairs: list[tuple[bytes, bytes]] = []
         gaps: list[tuple[bytes, bytes]] = []
-        while gap := self._read_on(start, stop, limit, pairs):
+        while gap := self._read_on(start, stop, limit, bytes_max, pairs):
             first, behind = gap
             start = behind
             if behind < stop:
@@ -146,15 +146,21 @@ class LevelDBEngine(Engine):
         return Salvage(pairs, gaps)
 
     def _read_on(
-        self, start: bytes, stop: bytes, limit: int, pairs: list[tuple[bytes, bytes]]
+        self,
+        start: bytes,
+        stop: bytes,
+        limit: int,
+        bytes_max: float,
+        pairs: list[tuple[bytes, bytes]],
     ) -> tuple[bytes, bytes] | None:
-        """Append pairs up to ``limit``, ``stop`` or damage.
+        """Append pairs up to ``limit``, ``bytes_max``, ``stop`` or damage.
 
         Returns:
             The bounds of the damage; the second one is the first key behind it. None: there was
             no damage.
         """
-        if len(pairs) >= limit or start >= stop:
+        bytes_max -= sum(len(value) for _, value in pairs)
+        if len(pairs) >= limit or bytes_max <= 0 or start >= stop:
             return None
         with closing(self._database.raw_iterator(verify_checksums=True)) as found:
             try:
@@ -165,7 +171,8 @@ class LevelDBEngine(Engine):
                         break
                     pairs.append(pair)
                     start = pair[0] + b"\x00"
-                    if len(pairs) == limit:
+                    bytes_max -= len(pair[1])
+                    if len(pairs) == limit or bytes_max <= 0:
                         break
                     found.next()
             except leveldb.Error:

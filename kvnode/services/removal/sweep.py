@@ -261,7 +261,7 @@ class StaleCopies(NodePart):
         if not self._replica.quarantine.counts[State.ASKED]:
             return Work.IDLE
         copies = self._replica.quarantine.copies(self._after, _UNIT_COPIES)
-        self._after = copies[-1].document_id if len(copies) == _UNIT_COPIES else b""
+        self._after = copies[-1].document_id if copies else b""
         asked = [copy for copy in copies if copy.state is State.ASKED]
         answers = [self._ask_owners(copy.document_id) for copy in asked]
         orphans_before = self._replica.quarantine.counts[State.ORPHAN]

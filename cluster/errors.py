@@ -42,7 +42,7 @@ class Interrupted(CommandError):
 
 @contextmanager
 def interruptible(
-    told: str = "what this command had started was stopped again",
+    told: str = "the processes that this command had started were stopped",
 ) -> Iterator[None]:
     """Say this when the command is interrupted here."""
     try:

@@ -26,10 +26,12 @@ from typing import Any, Final
 from msgspec import UNSET
 
 from kvnode.topology.settings import ClusterSettings
+from kvnode.views.catalog import Code
 from kvnode.views.cluster import BEHIND_S, NodeState, NodeView, Pair, gone_regions, region_pairs
+from kvnode.views.findings import Finding, Severity, found
+from kvnode.views.formatting import counted
 from kvnode.views.layout import LayoutView, copies_in_one_zone, moved
 from kvnode.views.nodes import NodeStatus
-from kvnode.views.words import Finding, Severity, counted, found
 
 #: The owners of each partition of a region.
 Owners = Sequence[Sequence[str]]
@@ -124,7 +126,7 @@ def _copies(owners_of: Mapping[str, Owners], views: Sequence[NodeView]) -> Itera
         silent = [owner for owner in owners if owner not in untrusted]
         documents = {one: said[one].documents_estimate or 0 for one in owners if one in said}
         fullest = max(documents, key=lambda one: documents[one])
-        code = "copies-silent" if silent else "copies-doubted"
+        code: Code = "copies-silent" if silent else "copies-doubted"
         yield found(code, *(silent or owners), count=len(partitions), fullest=fullest)
     for name, its in untrusted.items():
         rebuilt, layout = its.difference(*waits.values()), said[name].layout
@@ -327,7 +329,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
     for pair in region_pairs(views):
         source, is_cut = f"region {pair.source}", frozenset((pair.source, pair.target)) in cut
         if pair.lag_s is not None and pair.lag_s > BEHIND_S and not is_cut:
-            slowest, lag_s = pair.slowest, pair.lag_s
+            slowest, lag_s = pair.slowest or source, pair.lag_s
             about = f"region {pair.target}"
             yield found("region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s)
         if pair.fullness >= _FULLNESS:
@@ -372,7 +374,7 @@ def _changing(newest: LayoutView, its: Sequence[LayoutView], answering: Sequence
     longest = max(its, key=lambda one: one.still_s)
     if longest.still_s >= LAYOUT_STUCK_S:
         left = [counted(longest.total - longest.done, "partition"), *longest.held_back]
-        left += [f"word to bring to {name}" for name in longest.unaware]
+        left += [f"the new layout to send to {name}" for name in longest.unaware]
         return found("layout-stuck", about, for_s=longest.still_s, slowest=longest.node, left=left)
     return found(
         "layout",

@@ -24,7 +24,7 @@ from cluster.backup.exporting import living
 from cluster.backup.manifest import BackupError
 from cluster.backup.reading import Backup, open_backup
 from kvnode.views.backup import Line
-from kvnode.views.words import moment
+from kvnode.views.formatting import moment
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
 

@@ -7,21 +7,21 @@ import typer
 from cluster.commands.options import Invocation
 from cluster.local import admin
 from cluster.local.admin import Answers
+from kvnode.views.formatting import duration, moment
 from kvnode.views.nodes import ClockView
-from kvnode.views.words import duration, moment
 
 
 def clocks(
     call: Invocation,
     confirm: Annotated[
-        bool, typer.Option("--confirm", help="Confirm that the time shown is right.")
+        bool, typer.Option("--confirm", help="Confirm that the time shown is correct.")
     ] = False,
 ) -> None:
-    """Show each node's clock, or confirm that a jump of all clocks is right.
+    """Show each node's clock, or confirm a jump of all clocks.
 
-    Nothing is removed early because of a jump until it has lasted for up to a day, or is confirmed
-    here. Check the date first: documents whose TTL has passed by the new time are removed
-    permanently.
+    After the clocks jump ahead, nodes wait for up to a day before they remove documents by the new
+    time. --confirm ends the wait. Check the date first: documents whose TTL has passed by the new
+    time are removed permanently.
     """
     nodes = call.chosen(names=None)
     answers = Answers(nodes, admin.get("/admin/clock", ClockView))

@@ -35,6 +35,7 @@ from cluster.local.survey import standstill
 from kvnode.doctor import LAYOUT_STUCK_S
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import WEIGHT_MAX, ClusterSettings, NodeSettings
+from kvnode.views.formatting import duration, listed
 from kvnode.views.layout import (
     LayoutView,
     MemberShare,
@@ -46,7 +47,6 @@ from kvnode.views.layout import (
     zone_warning,
 )
 from kvnode.views.nodes import JobView, RegionsView
-from kvnode.views.words import duration, listed
 
 _WATCH_S: Final = 1.0
 #: Within this time, nodes that can reach each other have told each other that a region is lost.
@@ -55,17 +55,18 @@ _POLL_S: Final = 0.2
 _Share = TypeVar("_Share", bound=MemberShare)
 
 RegionOption = Annotated[
-    str | None, typer.Option("--region", help="Such as b; needed if there are several.")
+    str | None, typer.Option("--region", help="Region, such as b. Required if it is ambiguous.")
 ]
-RegionArgument = Annotated[str, typer.Argument(metavar="REGION", help="Such as b.")]
+RegionArgument = Annotated[str, typer.Argument(metavar="REGION", help="Region, such as b.")]
 
 
 def show_layout(
     call: Invocation, context: typer.Context, again: WatchOption = False, every: AllOption = False
 ) -> None:
-    """Show who owns how much, and change that.
+    """Show or change how partitions are distributed over nodes.
 
-    Also what is staged, and how far a change is. Exit code 1: a change does not go on.
+    Without a subcommand, shows each node's share, staged changes and the progress of rebalancing.
+    Exit code 1: a layout change has stalled.
     """
     if context.invoked_subcommand is not None:
         # The cluster may be named before the rest of the command, too.
@@ -95,29 +96,40 @@ def show_layout(
 def stage(
     call: Invocation,
     add: Annotated[
-        list[str] | None, typer.Option(metavar="NODE", help="A new node; made and started.")
+        list[str] | None,
+        typer.Option(metavar="NODE", help="Create and start this node, and stage it to join."),
     ] = None,
-    zone: Annotated[str | None, typer.Option(help="Of new nodes; else the least used.")] = None,
+    zone: Annotated[
+        str | None,
+        typer.Option(help="Zone of the new nodes (default: the zone with the fewest nodes)."),
+    ] = None,
     remove: Annotated[
         list[str] | None,
-        typer.Option(metavar="NODE", help="A member.", autocompletion=complete_node),
+        typer.Option(
+            metavar="NODE", help="Stage this node to leave.", autocompletion=complete_node
+        ),
     ] = None,
     weight: Annotated[
         list[str] | None,
-        typer.Option(metavar="NODE=W", help="Its share; W alone is that of new nodes."),
+        typer.Option(
+            metavar="NODE=W",
+            help="Set a node's relative share of the data. A bare W applies to the new nodes.",
+        ),
     ] = None,
     region: RegionOption = None,
 ) -> None:
-    """Stage a change of owners. Nothing is changed yet, and what was staged before stays staged."""
+    """Stage a layout change, in addition to those already staged.
+
+    No data moves until `stele layout commit`.
+    """
     weights, of_new = _weights(weight or [])
     if of_new is not None and not add:
-        raise UsageError(f"--weight {of_new:g}: say whose, as in --weight a1={of_new:g}.")
+        raise UsageError(f"--weight {of_new:g} names no node. Use --weight a1={of_new:g}.")
     if not add and not remove and not weights:
-        raise UsageError("say what is to change: --add NODE, --remove NODE or --weight NODE=W.")
+        raise UsageError("nothing to stage. Pass --add NODE, --remove NODE or --weight NODE=W.")
     if add and call.var.remote:
         raise UsageError(
-            f"the nodes of {call.var.root} run on hosts of their own; `stele add {add[0]}=HOST` "
-            "adds one."
+            f"the nodes of {call.var.root} run on other hosts. Use `stele add {add[0]}=HOST`."
         )
     members = named(call.var, [*(remove or []), *weights])
     new = [Place(name, "", "", region or "", zone or "", of_new or 1.0) for name in add or []]
@@ -126,22 +138,25 @@ def stage(
     added = changes.add_here(call.var, new, call.screen) if new else []
     wanted = Staged(tuple(added), tuple(map(NodeId, remove or [])), weights)
     staged = order(jobs.first_member(call.settings, where), "layout/stage", Staged, wanted)
-    call.say("staged; `stele layout plan` shows what would move, `stele layout commit` begins it")
+    call.say(
+        "staged; preview the change with `stele layout plan`, and start it with `stele layout "
+        "commit`"
+    )
     call.finish(staged)
 
 
 def plan(call: Invocation, region: RegionOption = None) -> None:
-    """Show what a commit would move. Nothing is changed."""
+    """Preview how much data the staged layout change would move."""
     view = order(_where_staged(call.settings, region), "layout/plan", PlanView)
     more: dict[str, Callable[[Sequence[MemberShare]], str]] = {
-        "takes": lambda its: f"{sum(one.gained for one in its):,}",
-        "gives": lambda its: f"{sum(one.lost for one in its):,}",
+        "gains": lambda its: f"{sum(one.gained for one in its):,}",
+        "loses": lambda its: f"{sum(one.lost for one in its):,}",
         "share": lambda its: f"{sum(one.at_end for one in its) / view.partitions:.0%}",
     }
     table = _shares(view.nodes, view.region, more, every=False)
     said = [
-        f"\nregion {view.region}, epoch {view.epoch}: {_extent(view)} would move; share: of the "
-        "region's documents"
+        f"\nregion {view.region}, epoch {view.epoch}: would move {_extent(view)}; share is the "
+        "part of the region's documents that a node will hold"
     ]
     if why := unrelieved(view):
         said.append(f"{why}: `stele layout stage --add NODE --zone ZONE`")
@@ -150,53 +165,62 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
 
 
 def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = True) -> None:
-    """Begin the staged change, and watch it. It goes on to its end, even if nodes are restarted."""
+    """Start the staged layout change and follow the rebalancing.
+
+    The change cannot be cancelled, and continues across node restarts.
+    """
     first = _where_staged(call.settings, region)
     view = order(first, "layout/plan", PlanView)
     _warn_about_zones(call, view.nodes)
     order(first, "layout/commit", JobView, {"epoch": view.epoch})
-    call.say(f"region {view.region}: {_extent(view)} move")
+    call.say(f"region {view.region}: moving {_extent(view)}")
     _end(call, view.region, view.epoch, wait=wait)
 
 
 def revert(call: Invocation, region: RegionOption = None) -> None:
-    """Drop the staged change. Nodes that were added go on running, and take no part."""
+    """Discard the staged layout change.
+
+    Nodes that were created for it keep running, but do not join.
+    """
     staged = order(_where_staged(call.settings, region), "layout/revert", Staged)
-    call.say("nothing is staged any more")
+    call.say("discarded the staged change")
     call.finish(staged)
 
 
 def leave(call: Invocation, node: NodeArgument, wait: WaitOption = True) -> None:
-    """Have a node hand over all that it owns, and leave its region. Then it may be stopped.
+    """Decommission a node: move its data to the other nodes of its region.
 
-    Typed again after an interruption, it goes on.
+    The node can be stopped afterwards. If the command is interrupted, run it again to resume.
     """
     leaving, settings = named(call.var, [node]), call.settings
     region = _one_region(leaving)
     if region in changes.given_up(settings):
         every = " ".join(one.id for one in settings.region_nodes(region))
         raise CommandError(
-            f"region {region} was given up, so there is nothing to hand over: "
-            f"`stele forget {every}` takes it out."
+            f"region {region} was declared gone, so there is no data to hand over. Remove it with "
+            f"`stele forget {every}`."
         )
     view = jobs.look(settings, region)
     its = next((one for one in view.own.members if one.id == node), None)
     if its is not None:
         if its.leaving:
-            call.say(f"{node} is leaving region {region} already")
+            call.say(f"{node} is already leaving region {region}")
         else:
             staying = [member for member in view.own.members if member is not its]
             first = jobs.first_member(settings, region)
             _warn_about_zones(call, [replace(its, leaving=True), *staying])
             job = order(first, f"nodes/{node}/leave", JobView)
-            call.say(f"{node} leaves region {region}: {job.total} replicas move")
+            call.say(f"{node} is leaving region {region}: moving {job.total} replicas")
         _end(call, region, view.own.epoch, wait=wait)
     if wait or its is None:
-        call.say(f"{node} owns nothing any more: `stele stop {node}`, then `stele forget {node}`")
+        call.say(f"{node} holds no more data; run `stele stop {node}`, then `stele forget {node}`")
 
 
 def forget(call: Invocation, nodes: NodesArgument) -> None:
-    """Take stopped nodes out of the cluster file. They have left, or never joined."""
+    """Remove stopped nodes from the cluster file.
+
+    The nodes must have left their region, or never have joined it.
+    """
     changes.forget(call.var, nodes, call.screen)
     print_state(call)
 
@@ -208,14 +232,16 @@ def _warn_about_zones(call: Invocation, members: Sequence[MemberShare]) -> None:
 
 def _end(call: Invocation, region: str, epoch: int, *, wait: bool) -> None:
     if not wait:
-        call.say("it goes on by itself; `stele layout --watch` shows how far it is")
+        call.say(
+            "rebalancing continues in the background; `stele layout --watch` shows the progress"
+        )
         return
     began_s = time.monotonic()
     view = jobs.follow(call.settings, region, epoch, call.screen)
     if call.is_json:
         print_json(view)
         return
-    call.say(f"the owners have changed, in {duration(time.monotonic() - began_s)}")
+    call.say(f"the layout change finished in {duration(time.monotonic() - began_s)}")
     _print(call, view, [])
 
 
@@ -228,9 +254,9 @@ def _weights(typed: list[str]) -> tuple[dict[NodeId, float], float | None]:
         try:
             weight = float(number)
         except ValueError:
-            raise UsageError(f"--weight {one}: {number!r} is no number.") from None
+            raise UsageError(f"--weight {one}: {number!r} is not a number.") from None
         if not 0 < weight <= WEIGHT_MAX:
-            raise UsageError(f"--weight {one}: it must be above 0 and at most {WEIGHT_MAX}.")
+            raise UsageError(f"--weight {one}: a weight must be above 0 and at most {WEIGHT_MAX}.")
         if separator:
             weights[NodeId(name)] = weight
         else:
@@ -241,14 +267,16 @@ def _weights(typed: list[str]) -> tuple[dict[NodeId, float], float | None]:
 def _one_region(nodes: list[NodeSettings]) -> str:
     regions = list(dict.fromkeys(node.region for node in nodes))
     if len(regions) > 1:
-        raise UsageError(f"these are of regions {' and '.join(regions)}: change one at a time.")
+        raise UsageError(
+            f"the nodes are in regions {' and '.join(regions)}. Change one region at a time."
+        )
     return regions[0]
 
 
 def _known(settings: ClusterSettings, region: str) -> str:
     if region not in settings.region_names:
         known = ", ".join(settings.region_names)
-        raise UsageError(f"there is no region {region}; there are {known}.")
+        raise UsageError(f"unknown region {region}. The cluster has these regions: {known}.")
     return region
 
 
@@ -262,15 +290,15 @@ def _where_staged(settings: ClusterSettings, region: str | None) -> NodeSettings
     staged = [one for one in firsts if one.id in said.given and said.given[one.id].staged]
     if len(staged) > 1:
         names = ", ".join(one.region for one in staged)
-        raise UsageError(f"changes of regions {names} are staged: choose by --region.")
+        raise UsageError(f"regions {names} have staged changes. Choose one with --region.")
     if staged:
         return staged[0]
     if said.missing:
         raise Unreachable(
-            f"{', '.join(said.missing)} would know what is staged, and can't be asked; start what "
-            "is down, or choose another region with --region."
+            f"cannot reach {', '.join(said.missing)}, where changes are staged. Start the nodes "
+            "that are down, or choose another region with --region."
         )
-    raise CommandError("nothing is staged: `stele layout stage` does that.")
+    raise CommandError("no change is staged. Stage one with `stele layout stage`.")
 
 
 def _print(
@@ -284,12 +312,12 @@ def _print(
     call.screen.print(_shares(own.members, view.region, {}, every=every))
     call.say(f"\nregion {view.region}, epoch {own.epoch}: {in_words(view)}")
     if not own.is_stable:
-        call.say(f"{moved(views)} of {view.moves_total} replicas are where they will stay")
+        call.say(f"{moved(views)} of {view.moves_total} replicas have been moved")
     if view.held_back:
-        call.say(f"{view.node} has yet to hand on {', '.join(view.held_back)}")
+        call.say(f"{view.node} has yet to hand over {', '.join(view.held_back)}")
     if view.still_s >= LAYOUT_STUCK_S:
         doctor = call.var.command("stele doctor")
-        note(f"nothing goes on for {duration(view.still_s)}; {doctor} says why")
+        note(f"no progress for {duration(view.still_s)}; run {doctor} for the reason")
     for said in views:
         if said.node == view.begins_at and (staged := said.staged):
             words = [f"{node.id} joins in zone {node.zone}" for node in staged.add]
@@ -312,7 +340,7 @@ def _shares(
         {
             "weight": lambda its: span(one.weight for one in its),
             "partitions": lambda its: span(one.now for one in its),
-            "at the end": lambda its: span(one.at_end for one in its) if changing else "",
+            "target": lambda its: span(one.at_end for one in its) if changing else "",
             **more,
             "": _who_moves,
         },
@@ -336,67 +364,69 @@ def _who_moves(its: Sequence[_Share]) -> str:
 
 def _extent(view: PlanView) -> str:
     steps = "one step" if view.steps == 1 else f"{view.steps} steps"
-    return f"in {steps}, {view.moves} replicas of {view.partitions} partitions"
+    return f"{view.moves} replicas of {view.partitions} partitions in {steps}"
 
 
 def give_up(
     call: Invocation,
     region: RegionArgument,
-    yes: Annotated[bool, typer.Option("--yes", help="I have read what this does.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Proceed, and accept the loss of data.")
+    ] = False,
 ) -> None:
-    """Give up a region that is lost, so that the others wait for it no more.
+    """Declare a region permanently lost, so that the others stop waiting for it.
 
-    Documents that only that region had are lost by this command. Its nodes, if any still run, stop
-    serving as soon as they hear of it, and serve again only when they are rebuilt from another
-    region.
+    Documents that exist only in that region are lost. If its nodes are still running, they stop
+    serving requests as soon as they learn of the declaration, until they are rebuilt from another
+    region. Without --yes, the command only explains the consequences.
     """
     settings = call.settings
     nodes = _nodes_of(settings, region)
     if not yes:
         alive = [node.id for node in nodes if answers(node)]
-        lives = f"{', '.join(alive)} still answer{'s' * (len(alive) == 1)}, and " if alive else ""
+        lives = f"{', '.join(alive)} still respond{'s' * (len(alive) == 1)}, and " if alive else ""
         raise CommandError(
-            f"{lives}region {region} would lose all documents that no other region has got yet. "
-            "Its nodes stop serving when they hear of it; until then their clients may still see "
-            f"what the other regions delete. `stele region gone --yes {region}` does it all the "
-            "same."
+            f"{lives}region {region} would lose all documents that it has not replicated yet. Its "
+            "nodes stop serving once they learn of the declaration; until then their clients may "
+            "still read documents that other regions have deleted. To proceed, run `stele region "
+            f"gone --yes {region}`."
         )
     said = _speak(settings, region, gone=True)
     unaware = [*dict.fromkeys([*_unaware(settings, said), *said.missing])]
-    call.say(f"region {region} is given up; told: {', '.join(said.given)}")
+    call.say(f"region {region} is declared gone; notified: {', '.join(said.given)}")
     if unaware:
         call.say(
-            f"deleted documents keep their space until {', '.join(unaware)} have heard it, too"
+            f"deleted documents cannot be purged until {', '.join(unaware)} have been notified too"
         )
     else:
-        call.say("the other regions wait for it no more, and keep no writes for it")
+        call.say("the other regions no longer wait for it or queue writes for it")
     call.finish(_spread(region, "gone", said, unaware), exit_code=bool(unaware))
 
 
 def take_back(call: Invocation, region: RegionArgument) -> None:
-    """Let a region that was given up take part again, and watch it being rebuilt."""
+    """Readmit a region that was declared gone, and wait until it is rebuilt."""
     settings = call.settings
     nodes = _nodes_of(settings, region)
     said = _speak(settings, region, gone=False)
-    call.say(f"region {region} takes part again; told: {', '.join(said.given)}")
+    call.say(f"region {region} is readmitted; notified: {', '.join(said.given)}")
     if said.missing:
-        call.say(f"{', '.join(said.missing)} will be told when they run")
+        call.say(f"{', '.join(said.missing)} will be notified after starting")
     running = [node for node in nodes if answers(node)]
     if missing := " ".join(node.id for node in nodes if node not in running):
         call.say(
-            f"`stele start {missing}` starts the rest of it, `stele replace {missing}` those whose "
-            "disks are lost"
+            f"start its other nodes with `stele start {missing}`, or use `stele replace {missing}` "
+            "if their disks are lost"
         )
     _unaware(settings, said)
     if also := [one for one in changes.given_up(settings) if one != region]:
         others = ", ".join(f"`stele region back {one}`" for one in also)
-        why = f"region {', '.join(also)} was given up as well: {others} comes next"
+        why = f"region {', '.join(also)} was also declared gone; next, run {others}"
     else:
         why = standstill(call.var, settings)
     if why:
         call.say(why)
     elif running:
-        wait_elsewhere(running, "`stele status` shows the rest", call.screen)
+        wait_elsewhere(running, "`stele status` shows the progress", call.screen)
         call.say(f"{listed([node.id for node in running])} rebuilt and ready")
     call.finish(_spread(region, "back", said, said.missing), exit_code=bool(why))
 
@@ -404,7 +434,9 @@ def take_back(call: Invocation, region: RegionArgument) -> None:
 def _nodes_of(settings: ClusterSettings, region: str) -> Sequence[NodeSettings]:
     nodes = settings.region_nodes(_known(settings, region))
     if len(nodes) == len(settings.node):
-        raise UsageError(f"region {region} is the only one; there is no other to go on without it.")
+        raise UsageError(
+            f"region {region} is the cluster's only region, so it cannot be declared gone."
+        )
     return nodes
 
 

@@ -86,13 +86,20 @@ def _print(found: Mapping[str, Sequence[str]], call: Invocation, since_s: float 
 
 def follow_events(
     call: Invocation,
-    since: Annotated[str, typer.Option(help="Begin this long ago: 90s, 10m, 2h, 1d.")] = "10m",
-    follow: Annotated[bool, typer.Option(help="Go on as things happen, until Ctrl-C.")] = True,
+    since: Annotated[
+        str, typer.Option(help="Show events from this long ago: 90s, 10m, 2h or 1d.")
+    ] = "10m",
+    follow: Annotated[bool, typer.Option(help="Keep printing new events until Ctrl-C.")] = True,
 ) -> None:
-    """Show the events of all nodes, by time. A node remembers its last 2,000 until it stops."""
+    """Show the events of all nodes in time order.
+
+    Each node keeps its last 2,000 events in memory.
+    """
     duration = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", since)
     if not duration:
-        raise UsageError(f"--since {since} is no duration; write 90s, 10m, 2h or 1d.")
+        raise UsageError(
+            f"--since {since} is not a duration. Use a value such as 90s, 10m, 2h or 1d."
+        )
     since_s = time.time() - float(duration[1]) * _UNITS_S[duration[2]]
     nodes, last, silent = call.settings.node, dict[str, str](), dict[str, None]()
 
@@ -123,7 +130,7 @@ def _news(
         if isinstance(told, NoAnswer):
             if name not in silent:
                 silent[name] = None
-                note(f"{name} does not answer ({told})")
+                note(f"{name} does not respond ({told})")
             continue
         if name in silent:
             del silent[name]
@@ -139,27 +146,29 @@ def show_logs(
     nodes: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[NODE...]", help="Such as a2, or edge; else all.", autocompletion=complete_node
+            metavar="[NODE...]",
+            help="Node ids such as a2, or edge for the load balancer (default: all).",
+            autocompletion=complete_node,
         ),
     ] = None,
     lines: Annotated[
-        int, typer.Option("-n", "--lines", min=0, help="How many, from each node's log.")
+        int, typer.Option("-n", "--lines", min=0, help="Number of lines to show from each log.")
     ] = 20,
     follow: Annotated[
-        bool, typer.Option("-f", "--follow", help="Go on as lines are added, until Ctrl-C.")
+        bool, typer.Option("-f", "--follow", help="Keep printing new lines until Ctrl-C.")
     ] = False,
 ) -> None:
-    """Show the last lines of the nodes' logs, by time.
+    """Show the last lines of the nodes' log files in time order.
 
-    Also of nodes that are down. Exit code 1: a node has no log on this machine.
+    Includes nodes that are down. Exit code 1: a node has no log on this machine.
     """
     every = [node.id for node in call.settings.node]
     named(call.var, [name for name in nodes or () if name != EDGE])
     if call.var.remote:
         there = call.var.command(" ".join(("stele logs", *(nodes or every[:1]))))
         raise UsageError(
-            f"the nodes of {call.var.root} keep their logs on hosts of their own: {there} shows "
-            f"them; {call.var.command('stele events')} shows what all of them tell."
+            f"the nodes of {call.var.root} keep their logs on their own hosts. Use {there}, or "
+            f"{call.var.command('stele events')} for the recent events of all nodes."
         )
     files: dict[str, LogFile] = {}
     with ExitStack() as opened:
@@ -200,19 +209,19 @@ _Readings = dict[str, _Reading]
 
 def show_top(
     call: Invocation,
-    once: Annotated[bool, typer.Option("--once", help="Measure once, and end.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Measure one interval and exit.")] = False,
     interval_s: Annotated[
-        float, typer.Option("--interval", min=0.1, help="Seconds between two looks.")
+        float, typer.Option("--interval", min=0.1, help="Seconds between updates.")
     ] = 1.0,
     every: AllOption = False,
     region: RegionsOption = None,
     zone: ZonesOption = None,
     node: NodeOption = None,
 ) -> None:
-    """Show each node's requests and errors per second, and latencies, live.
+    """Show live request rates, error rates and latencies for each node.
 
-    q or Ctrl-C ends it. Of many nodes it shows each zone. Exit code 1: a node does not answer, 3:
-    none does.
+    Press q or Ctrl-C to exit. Large clusters are summarised by zone. Exit code 1: a node does not
+    respond; 3: no node responds.
     """
     nodes = call.chosen(region, zone, node)
     before = _look(nodes, {})

@@ -19,9 +19,10 @@ from cluster.local.survey import ring_of
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
+from kvnode.views.findings import describe, found, grouped
+from kvnode.views.formatting import listed, moment
 from kvnode.views.nodes import OwnersView, RegionRing, RingView
 from kvnode.views.traces import TracesView, together
-from kvnode.views.words import found, grouped, listed, moment, worded
 
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
 #: The name of a trace begins like this when another process began it, such as a document service.
@@ -31,11 +32,14 @@ _ANOTHERS: Final = "rpc."
 def show_ring(
     call: Invocation,
     partitions: Annotated[
-        bool, typer.Option("--partitions", help="List each one's owners too.")
+        bool, typer.Option("--partitions", help="Also list the replicas of each partition.")
     ] = False,
     every: AllOption = False,
 ) -> None:
-    """Show who owns what. Exit code 1: an owner is not up, or nodes use different rings."""
+    """Show how the ring's partitions are assigned to nodes.
+
+    Exit code 1: a replica is down, or nodes disagree about the ring.
+    """
     settings = call.settings
     owners: dict[str, Sequence[Sequence[str]]] = {}
 
@@ -60,7 +64,9 @@ def show_ring(
         part for ring in regions.values() for part in _ring(ring, owners=partitions, every=every)
     ]
     if others:
-        shown.append(f"{listed(others)} use another ring: restart them with the same file")
+        shown.append(
+            f"{listed(others)} use a different ring; restart them with the same cluster file"
+        )
     is_short = any(one.under_replicated for one in [*rings.values(), *regions.values()])
     # The answer of a node has the rings of other regions besides.
     own = {name: msgspec.to_builtins(one) | {"other_regions": {}} for name, one in regions.items()}
@@ -88,19 +94,22 @@ def _ring(ring: RegionRing, *, owners: bool, every: bool) -> list[Shown]:
         shown += ["", FittingTable(("owners", "partition"), rows, ("partition",))]
     shown.append(
         f"\nregion {ring.region}, ring {ring.epoch} ({ring.digest}): {ring.partitions} partitions "
-        f"in {ring.copies} copies,\nof which {ring.quorum_share:.0%} have a quorum up"
+        f"with {ring.copies} copies each,\nof which {ring.quorum_share:.0%} have a quorum up"
     )
     if ring.under_replicated:
-        shown.append(f"{ring.under_replicated} partitions have an owner that is not up")
+        shown.append(f"{ring.under_replicated} partitions have a replica that is down")
     return [*shown, ""]
 
 
 def show_owners(
     call: Invocation,
-    document: Annotated[str, typer.Argument(metavar="ID", help="A document's id.")],
+    document: Annotated[str, typer.Argument(metavar="ID", help="Document id.")],
     tenant: TenantOption = "",
 ) -> None:
-    """Show what each node holds of a document. Exit code 1: its owners differ, or one is silent."""
+    """Show a document's replicas and what each of them holds.
+
+    Exit code 1: the replicas differ, or one does not respond.
+    """
     check_id(document)
     held = first_answer(call.settings.node, admin.owners(document, tenant))
     owners = [replica for replica in held.replicas if replica.node in held.owners]
@@ -110,13 +119,16 @@ def show_owners(
 
 
 def _owners(held: OwnersView) -> list[Shown]:
-    also = f"\nthe nodes know it as {held.stored_id}" if held.stored_id else ""
+    also = f"\nits stored id is {held.stored_id}" if held.stored_id else ""
     where = f"\n{held.id} is in partition {held.partition}; times are UTC{also}"
     return [tables.replicas(held), where]
 
 
 def show_hints(call: Invocation, every: AllOption = False) -> None:
-    """Show the writes that nodes keep for others. Exit code 1: a node that keeps some is silent."""
+    """Show the hints (writes for unavailable nodes) that await handoff.
+
+    Exit code 1: a node does not respond.
+    """
     answers = Answers(call.settings.node, admin.hints)
     limit = MANY * len(answers.given) if every else tables.ROWS_MAX
     kept = tables.hints(answers.given, limit)
@@ -128,8 +140,8 @@ def show_hints(call: Invocation, every: AllOption = False) -> None:
     ]
     call.finish(
         {"nodes": answers.given, "silent": list(answers.missing)},
-        kept if kept.rows else "no node keeps writes for another one",
-        *(worded(one).found for one in grouped(said)),
+        kept if kept.rows else "no hints are pending",
+        *(describe(one).found for one in grouped(said)),
         exit_code=bool(answers.missing),
     )
 
@@ -137,18 +149,21 @@ def show_hints(call: Invocation, every: AllOption = False) -> None:
 def list_traces(
     call: Invocation,
     slowest: Annotated[
-        bool, typer.Option("--slowest", help="Not the newest, but the slowest.")
+        bool, typer.Option("--slowest", help="List the slowest traces instead of the newest.")
     ] = False,
-    limit: Annotated[int, typer.Option(min=1, max=500, help="How many.")] = 20,
+    limit: Annotated[int, typer.Option(min=1, max=500, help="Number of traces to list.")] = 20,
 ) -> None:
-    """List the newest requests that left a trace, or the slowest. Exit code 1: a node is silent."""
+    """List the newest or slowest traced requests.
+
+    Exit code 1: a node does not respond.
+    """
     which = f"?order={'slowest' if slowest else 'newest'}&limit={limit}"
     answers = Answers(call.settings.node, admin.traces(which))
     found = together(answers.given.values())
     found.sort(key=lambda one: one.duration_us if slowest else one.started_us, reverse=True)
     for name in answers.missing:
-        note(f"{name} does not answer")
-    none = "no request was traced; few are, and all that have a traceparent header"
+        note(f"{name} does not respond")
+    none = "no request was traced yet; send a traceparent header to have a request traced"
     call.finish(
         {"traces": found[:limit], "silent": list(answers.missing)},
         tables.traces(found[:limit]) if found else none,
@@ -158,27 +173,29 @@ def list_traces(
 
 def show_trace(
     call: Invocation,
-    wanted: Annotated[str, typer.Argument(metavar="ID", help="A trace's id, or a document's.")],
+    wanted: Annotated[str, typer.Argument(metavar="ID", help="Trace id or document id.")],
     tenant: TenantOption = "",
     at: Annotated[
         list[str] | None,
         typer.Option(
             "--at",
-            help="Also ask this operations listener, of a document service that runs on its own.",
+            help="Also query the operations port of a standalone document service.",
             metavar="HOST:PORT",
         ),
     ] = None,
 ) -> None:
-    """Show what each node did for a request or a document.
+    """Show the trace of a request, or all traces of a document.
 
-    For a document it also shows events, and what each node holds. Few requests leave a trace; where
-    there is none, the command says how to have one. Exit code 1: no node knows of it.
+    For a document, also shows its events and replicas. Only a sample of requests is traced; if
+    there is no trace, the command shows how to request one. Exit code 1: no node knows the id.
     """
     nodes = call.settings.node
     typed, wanted = wanted, wanted.lower()
     document = wanted if parse_document_id(wanted) is not None else None
     if document is None and not _TRACE_ID.fullmatch(wanted):
-        raise UsageError(f"{typed} is no trace's id (32 hexadecimal digits) and no document's.")
+        raise UsageError(
+            f"{typed} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID)."
+        )
     ask = admin.traces(f"?document={document}" if document else f"/{wanted}")
     services = [
         admin.like(nodes[0], id=where, host=host, ops_port=port)
@@ -208,20 +225,20 @@ def show_trace(
 
 def _tell_more(call: Invocation, found: TracesView, wanted: str) -> None:
     for name in found.silent:
-        note(f"{name} does not answer: what it knows is missing")
+        note(f"{name} does not respond, so its spans are missing")
     if any(trace.name.startswith(_ANOTHERS) for trace in found.traces):
         note(
-            "a request began in another process; --at HOST:PORT also asks a document service that "
-            "runs on its own"
+            "a request started in another process; pass --at HOST:PORT to include a standalone "
+            "document service"
         )
     if found.traces:
         return
     trace_id, span_id = secrets.token_hex(16), secrets.token_hex(8)
     is_document = parse_document_id(wanted) is not None
-    why = "no request for it was traced" if is_document else f"no node remembers trace {wanted}"
+    why = "no request for it was traced" if is_document else f"no node has trace {wanted}"
     answered = next(node for node in call.settings.node if node.id == found.node)
     note(
-        f"{why}; few requests are. One with a traceparent header is, and can be looked up:\n"
+        f"{why}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
         f"  curl -H 'traceparent: 00-{trace_id}-{span_id}-01' "
         f"{data_url(answered)}/documents/{wanted if is_document else 'ID'}\n"
         f"  {call.var.command(f'stele trace {trace_id}').strip('`')}"

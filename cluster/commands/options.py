@@ -54,7 +54,7 @@ def console(*, beside: bool = False) -> Console:
     )
 
 
-OutputOption = Annotated[Output, typer.Option("-o", "--output", help="For people or programs.")]
+OutputOption = Annotated[Output, typer.Option("-o", "--output", help="Output format.")]
 
 
 class Result:
@@ -121,7 +121,7 @@ VarOption = Annotated[
         "--var",
         "--cluster",
         envvar=["STELE_CLUSTER", "STELE_VAR"],
-        help="Directory of the cluster, or an operator's file.",
+        help="Cluster directory or operator file.",
         metavar="DIR",
         callback=_meant,
     ),
@@ -154,7 +154,7 @@ class Invocation(Result):
         ]
         if not found:
             there = dict.fromkeys(f"{node.zone} in region {node.region}" for node in nodes)
-            raise UsageError(f"no node is there; the zones are {', '.join(there)}.")
+            raise UsageError(f"no node matches these options. The zones are {', '.join(there)}.")
         return found
 
 
@@ -193,51 +193,61 @@ NodesArgument = Annotated[
     list[str],
     typer.Argument(
         metavar="NODE...",
-        help="Such as a2; edge is the load balancer.",
+        help="Node ids such as a2, or edge for the load balancer.",
         autocompletion=complete_node,
     ),
 ]
 NodeArgument = Annotated[
-    str, typer.Argument(metavar="NODE", help="Such as a2.", autocompletion=complete_node)
+    str, typer.Argument(metavar="NODE", help="Node id, such as a2.", autocompletion=complete_node)
 ]
 SomeNodesArgument = Annotated[
-    list[str] | None, typer.Argument(metavar="[NODE...]", autocompletion=complete_node)
+    list[str] | None,
+    typer.Argument(metavar="[NODE...]", help="Node ids, such as a2.", autocompletion=complete_node),
 ]
 AllOption = Annotated[
-    bool, typer.Option("--all", help=f"A line for each node, also of more than {MANY}.")
+    bool, typer.Option("--all", help=f"List every node, even if there are more than {MANY}.")
 ]
 RegionsOption = Annotated[
-    list[str] | None, typer.Option("--region", help="Only its nodes.", metavar="REGION")
+    list[str] | None, typer.Option("--region", help="Only nodes in this region.", metavar="REGION")
 ]
 ZonesOption = Annotated[
-    list[str] | None, typer.Option("--zone", help="Only its nodes.", metavar="ZONE")
+    list[str] | None, typer.Option("--zone", help="Only nodes in this zone.", metavar="ZONE")
 ]
 NodeOption = Annotated[
     list[str] | None,
-    typer.Option("--node", help="Only this one.", metavar="NODE", autocompletion=complete_node),
+    typer.Option(
+        "--node",
+        help="Only this node. May be repeated.",
+        metavar="NODE",
+        autocompletion=complete_node,
+    ),
 ]
-WaitOption = Annotated[bool, typer.Option(help="Watch it to its end.")]
+WaitOption = Annotated[bool, typer.Option(help="Wait until the operation has finished.")]
 ConfigOption = Annotated[
-    Path | None, typer.Option(help="TOML file with settings of your own.", metavar="FILE")
+    Path | None,
+    typer.Option(help="TOML file with settings that override the defaults.", metavar="FILE"),
 ]
-WatchOption = Annotated[bool, typer.Option("--watch", help="Look again each second.")]
+WatchOption = Annotated[bool, typer.Option("--watch", help="Refresh every second until Ctrl-C.")]
 LikeOption = Annotated[
     Path | None,
     typer.Option(
         metavar="OLD",
-        help="Take over the id and secret of this cluster, to restore its backup.",
+        help=(
+            "Reuse the id and secret of the cluster in directory OLD, in order to restore its "
+            "backup."
+        ),
     ),
 ]
 TenantOption = Annotated[
     str,
     typer.Option(
-        "--tenant", help="Whose documents are meant, in a secure cluster.", metavar="NAME"
+        "--tenant", help="Tenant that owns the documents (secure clusters only).", metavar="NAME"
     ),
 ]
 EncodingOption = Annotated[
     str | None,
     typer.Option(
-        help="Such as cp1252, for text that is neither UTF-8 nor marked.",
+        help="Text encoding, such as cp1252 (default: UTF-8, or as the byte-order mark says).",
         metavar="NAME",
         callback=known_encoding,
     ),
@@ -246,14 +256,16 @@ EncodingOption = Annotated[
 
 def check_id(document: str) -> None:
     if parse_document_id(document) is None:
-        raise UsageError(f"{document} is no document's id; ids are UUIDs, as in a create's answer.")
+        raise UsageError(f"{document} is not a document id. Use the UUID that the create returned.")
 
 
 def address_of(typed: str, option: str) -> tuple[str, int]:
     """The parts of HOST:PORT, without the brackets of IPv6."""
     host, _, port = typed.rpartition(":")
     if not (host and port.isascii() and port.isdigit() and 0 < int(port) <= PORT_MAX):
-        raise UsageError(f"{option} {typed} is no HOST:PORT, such as 127.0.0.1:8080.")
+        raise UsageError(
+            f"{option} {typed} is not an address. Use HOST:PORT, such as 127.0.0.1:8080."
+        )
     return host.strip("[]"), int(port)
 
 

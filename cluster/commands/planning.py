@@ -55,30 +55,37 @@ scrape_configs:
 
 
 FileOption = Annotated[
-    Path | None, typer.Option(help="A cluster file, in place of VAR's.", metavar="FILE")
+    Path | None,
+    typer.Option(help="Read this cluster file instead of the cluster directory's.", metavar="FILE"),
 ]
 AuthorityOption = Annotated[
     str,
     typer.Option(
-        "--ca", help="Secure clusters: the certificate of the cluster's authority.", metavar="FILE"
+        "--ca", help="The cluster's CA certificate (secure clusters only).", metavar="FILE"
     ),
 ]
 
 
 def capacity(
     call: Result,
-    reads: Annotated[float, typer.Option(min=0, help="A second, in all regions together.")],
-    writes: Annotated[float, typer.Option(min=0, help="A second, in all regions together.")],
-    documents: Annotated[float, typer.Option(min=0, help="How many there are, as in 50e9.")],
-    regions: Annotated[int, typer.Option(min=1, max=REGIONS_MAX)] = 1,
-    copies: Annotated[int, typer.Option(min=1, max=9, help="In each region.")] = 3,
+    reads: Annotated[float, typer.Option(min=0, help="Reads per second, summed over all regions.")],
+    writes: Annotated[
+        float, typer.Option(min=0, help="Writes per second, summed over all regions.")
+    ],
+    documents: Annotated[
+        float, typer.Option(min=0, help="Number of stored documents, such as 50e9.")
+    ],
+    regions: Annotated[int, typer.Option(min=1, max=REGIONS_MAX, help="Number of regions.")] = 1,
+    copies: Annotated[
+        int, typer.Option(min=1, max=9, help="Replication factor in each region.")
+    ] = 3,
     size: Annotated[
-        int, typer.Option(min=1, max=CONTENT_BYTES_MAX, help="Bytes of a document.")
+        int, typer.Option(min=1, max=CONTENT_BYTES_MAX, help="Average document size in bytes.")
     ] = 1024,
 ) -> None:
-    """Say how many nodes a load needs, and what limits them.
+    """Estimate how many nodes a workload needs, and which resource limits them.
 
-    The answer comes from measurements on one machine; cluster/sizing.py has them.
+    The estimate is based on measurements on one machine; see docs/capacity.md.
     """
     found = sizing.plan(sizing.Demand(reads, writes, documents, regions, copies, size))
     use, shares, nodes = found.use, found.use.shares, found.clusters * found.nodes * regions
@@ -109,35 +116,37 @@ def capacity(
         ),
         ("hours to rebuild", f"{use.rebuild_s / 3600:,.1f}", "", f"{shares['rebuilding']:.0%}"),
     ]
-    numbers = ("a node", "all", "of its bound")
+    numbers = ("per node", "total", "of limit")
     each = f"{regions} x {found.nodes} nodes" if regions > 1 else f"{found.nodes} nodes"
     enough = f"One cluster of {each} is enough."
     if found.clusters > 1:
         enough = (
-            f"That takes {found.clusters:,} clusters of {each}, and the application divides its "
-            f"documents among them: a cluster has at most {NODES_MAX:,} nodes."
+            f"This workload needs {found.clusters:,} clusters of {each}, because a cluster has at "
+            f"most {NODES_MAX:,} nodes. The application must shard its documents across them."
         )
     first, share = next(iter(shares.items()))
     call.finish(
         value,
         FittingTable(("", *numbers), rows, numbers),
-        f"{enough} The bound that is met first is that of {first}: {share:.0%} of it is used. "
-        f"A lost node costs {use.disk_bytes / _GB:,.3g} GB, which the other owners send to a new "
-        "one.",
+        f"{enough} The limiting resource is {first}, at {share:.0%} of its limit. Replacing a lost "
+        f"node transfers {use.disk_bytes / _GB:,.3g} GB.",
     )
 
 
-def check_config(call: Result, file: Annotated[Path, typer.Argument(metavar="FILE")]) -> None:
-    """Say whether a cluster file, or a CONFIG of settings alone, is sound. Exit code 2: it is not.
+def check_config(
+    call: Result, file: Annotated[Path, typer.Argument(metavar="FILE", help="TOML file to check.")]
+) -> None:
+    """Validate a cluster file, or a settings file for --config.
 
-    The first mistake is named in one sentence: the key, what is allowed there, and what was found.
+    Reports the first error with its key, the allowed values and the actual value. Exit code 2: the
+    file is invalid.
     """
     try:
         if not {"cluster_id", "node"} & parsed(read_text(file), file).keys():
             plan_cluster(
                 cluster_id=_ANY_CLUSTER_ID, nodes=_ENOUGH_NODES, regions=1, port_base=1, config=file
             )
-            said = "settings for a new cluster, to be used as CONFIG"
+            said = "settings for a new cluster, to be passed with --config"
         else:
             said = f"a cluster of {len(read_cluster_file(file).node)} nodes"
     except UsageError as error:
@@ -146,27 +155,39 @@ def check_config(call: Result, file: Annotated[Path, typer.Argument(metavar="FIL
         refused = {"file": str(file), "sound": False, "reason": str(error)}
         call.finish(refused, exit_code=EXIT_USAGE)
     else:
-        call.finish({"file": str(file), "sound": True}, f"{file} is sound: {said}.")
+        call.finish({"file": str(file), "sound": True}, f"{file} is valid: {said}.")
 
 
 def configure_edge(
     call: Invocation,
     balancer: Annotated[
-        Literal["envoy", "haproxy"], typer.Option("--for", help="Which program.")
+        Literal["envoy", "haproxy"], typer.Option("--for", help="Load balancer to configure.")
     ] = "envoy",
     file: FileOption = None,
     listen: Annotated[
-        str, typer.Option(help="Where clients come in; default: as in [edge].", metavar="HOST:PORT")
+        str,
+        typer.Option(
+            help="Address to listen on (default: from [edge] in the cluster file).",
+            metavar="HOST:PORT",
+        ),
     ] = "",
     ca: AuthorityOption = "ca.crt",
     certificate: Annotated[
-        str, typer.Option(help="What a secure edge shows to clients.", metavar="FILE")
+        str,
+        typer.Option(
+            help="TLS certificate to present to clients (secure clusters only).", metavar="FILE"
+        ),
     ] = "",
-    key: Annotated[str, typer.Option(help="Its key, if in another file.", metavar="FILE")] = "",
+    key: Annotated[
+        str,
+        typer.Option(
+            help="Private key of --certificate, if it is in a separate file.", metavar="FILE"
+        ),
+    ] = "",
 ) -> None:
-    """Print the configuration of a load balancer for this cluster.
+    """Print a load balancer configuration for this cluster.
 
-    Envoy's is JSON in any case. With -o json, that of HAProxy is a text in a JSON object.
+    Envoy's configuration is always JSON. With -o json, HAProxy's is wrapped in a JSON object.
     """
     settings = read_cluster_file(file) if file else call.settings
     if listen:
@@ -176,8 +197,8 @@ def configure_edge(
         settings = replace(settings, edge=edge)
     if not settings.edge.port:
         raise CommandError(
-            "edge.port = 0 in the cluster file: say where the edge is to listen, with --listen "
-            "0.0.0.0:8080 or there."
+            "the cluster file has edge.port = 0, so the load balancer has no address. Set the port "
+            "there, or pass --listen 0.0.0.0:8080."
         )
     secure = None
     if settings.secure:
@@ -185,8 +206,8 @@ def configure_edge(
             certificate, key = settings.tls.certificate, settings.tls.key
         if not certificate:
             raise UsageError(
-                "this cluster is secure, so its edge needs a certificate for clients: name the "
-                "file with --certificate, and with --key that of its key."
+                "the load balancer of a secure cluster needs a TLS certificate for clients. Pass "
+                "--certificate and --key."
             )
         secure = SecureEdge(ca, certificate, key or certificate)
     if balancer == "envoy":
@@ -196,14 +217,14 @@ def configure_edge(
         beside = str(Path(certificate).with_suffix(".key"))
         if secure.key not in (certificate, beside):
             raise UsageError(
-                f"HAProxy looks for the key in {beside}; copy it there, and name that."
+                f"HAProxy expects the key in {beside}. Copy it there, and pass that path as --key."
             )
     text = haproxy_configuration(settings, secure)
     call.write({"configuration": text}, text)
 
 
 def list_targets(call: Invocation, file: FileOption = None) -> None:
-    """Print the nodes of this cluster as JSON for Prometheus (file_sd_configs)."""
+    """Print the nodes as Prometheus scrape targets (JSON for file_sd_configs)."""
     print_json(prometheus_targets(read_cluster_file(file) if file else call.settings))
 
 
@@ -226,10 +247,17 @@ def configure_prometheus(
     file: FileOption = None,
     ca: AuthorityOption = "ca.crt",
     token: Annotated[
-        Path, typer.Option(help="Secure clusters: a token with the scope metrics.", metavar="FILE")
+        Path,
+        typer.Option(
+            help="File with a token that has the metrics scope (secure clusters only).",
+            metavar="FILE",
+        ),
     ] = Path("prometheus.token"),
 ) -> None:
-    """Print prometheus.yml for this cluster, which reads the targets from a file beside it."""
+    """Print prometheus.yml for this cluster.
+
+    It reads the scrape targets from targets.json in the same directory.
+    """
     settings = read_cluster_file(file) if file else call.settings
     text = prometheus_configuration(settings, ca, str(token))
     call.write({"configuration": text}, text)
@@ -256,23 +284,25 @@ def prometheus_configuration(settings: ClusterSettings, authority: str, token: s
 
 def show_backup_age(
     call: Result,
-    backup: Annotated[Path, typer.Argument(metavar="BACKUP", help="The directory of a backup.")],
+    backup: Annotated[Path, typer.Argument(metavar="BACKUP", help="Backup directory.")],
     max_age_h: Annotated[
         float | None,
-        typer.Option("--max-age", metavar="HOURS", help="Complain and exit with 1 beyond this."),
+        typer.Option(
+            "--max-age", metavar="HOURS", help="Exit with code 1 if the backup is older than this."
+        ),
     ] = None,
 ) -> None:
-    """Print how old a backup is, as a metric for the textfile collector of node_exporter."""
+    """Print a backup's timestamp for node_exporter's textfile collector."""
     complete_to_s = open_backup(backup).manifest.complete_to_ms / 1000
     label = str(backup).replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
     call.write(
         {"backup": str(backup), "complete_timestamp_seconds": complete_to_s},
-        f"# HELP {_BACKUP_METRIC} All that was acknowledged before is in the backup.\n"
+        f"# HELP {_BACKUP_METRIC} The backup has every write acknowledged before this time.\n"
         f"# TYPE {_BACKUP_METRIC} gauge\n"
         f'{_BACKUP_METRIC}{{backup="{label}"}} {complete_to_s}',
     )
     age_h = (time.time() - complete_to_s) / 3600
     if max_age_h is not None and age_h > max_age_h:
-        age = f"the last whole backup in {backup} is {age_h:,.0f} hours old"
-        note(f"stele: {age if complete_to_s else f'there is no whole backup in {backup} yet'}.")
+        age = f"the last complete backup in {backup} is {age_h:,.0f} hours old"
+        note(f"stele: {age if complete_to_s else f'there is no complete backup in {backup} yet'}.")
         raise typer.Exit(EXIT_DEGRADED)

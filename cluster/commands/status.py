@@ -39,17 +39,10 @@ from kvnode.doctor import settings_findings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views import tables
 from kvnode.views.cluster import EDGE, EdgeView, NodeState, NodeView, region_pairs
+from kvnode.views.expiry import certificate_findings
+from kvnode.views.findings import Finding, Severity, describe, grouped
+from kvnode.views.formatting import duration, listed, size
 from kvnode.views.nodes import NodeStatus
-from kvnode.views.words import (
-    Finding,
-    Severity,
-    certificate_findings,
-    duration,
-    grouped,
-    listed,
-    size,
-    worded,
-)
 
 _WATCH_S: Final = 1.0
 #: So many sentences fit a screen below the table.
@@ -85,7 +78,11 @@ def show_status(
     zone: ZonesOption = None,
     node: NodeOption = None,
 ) -> None:
-    """Show every node, or each zone if there are many. Exit code 1: degraded, 3: none answers."""
+    """Show the state of every node.
+
+    Large clusters are summarised by zone. Exit code 1: the cluster is degraded; 3: no node
+    responds.
+    """
     nodes = call.chosen(region, zone, node) if region or zone or node else None
     if again:
         raise typer.Exit(_watch(call, nodes, every=every).value)
@@ -167,26 +164,24 @@ def status_shown(var: VarDirectory, seen: Look, *, every: bool = False) -> list[
     views = seen.views
     shown: list[Shown] = [_nodes(var, views, every=every)]
     if not var.remote and all(view.state is NodeState.DOWN for view in views):
-        return [*shown, f"\nno node runs; {var.command('stele up')} starts the cluster"]
+        return [*shown, f"\nno node is running; start the cluster with {var.command('stele up')}"]
     ready = sum(view.state is NodeState.READY for view in views)
     count = sum(view.state is not NodeState.OUTSIDE for view in views)
-    doctor = f"; {var.command('stele doctor')} says what to do" * (
-        seen.state is not ClusterState.OK
-    )
+    doctor = f"; run {var.command('stele doctor')} for advice" * (seen.state is not ClusterState.OK)
     shown.append(f"\n{seen.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
     shown += sorted({view.status.without_core for view in views if view.status} - {""})
     wrong = grouped(one for one in seen.findings if one.severity is not Severity.NOTE)
-    shown += [str(worded(one, var)) for one in wrong[:_SENTENCES_MAX]]
+    shown += [str(describe(one, var)) for one in wrong[:_SENTENCES_MAX]]
     if len(wrong) > _SENTENCES_MAX:
-        shown.append(f"and {len(wrong) - _SENTENCES_MAX} more things")
+        shown.append(f"and {len(wrong) - _SENTENCES_MAX} more problems")
     if newer := [name for name in unnamed(views) if name not in seen.others]:
-        file = f"{var.cluster_file} doesn't say where: get a newer one from whoever changed that"
-        shown.append(f"{listed(newer)} takes part too, and {file}")
+        advice = "get a newer copy from the operator who changed the cluster"
+        shown.append(f"{var.cluster_file} has no address for member {listed(newer)}; {advice}")
     pairs = region_pairs(views)
     if behind := [one for one in pairs if one.is_behind or len(pairs) <= _PAIRS_MAX]:
         shown += ["", tables.regions(behind)]
     if edge := seen.edge:
-        does = worded(edge.trouble).what if edge.trouble else "sends requests to"
+        does = describe(edge.trouble).what if edge.trouble else "sends requests to"
         shown.append(f"{EDGE} {edge.url} {does} {listed(edge.rotation)}".rstrip())
     return shown
 
@@ -215,7 +210,7 @@ def _nodes(var: VarDirectory, views: Sequence[NodeView], *, every: bool) -> Fitt
         lambda view: (view.node.id, view.node.region, view.node.zone),
         {
             "state": _state,
-            "documents at": alone(lambda one: data_url(one.node)),
+            "url": alone(lambda one: data_url(one.node)),
             "pid": alone(lambda one: str(one.process.pid) if one.process else none),
             "up": up,
             "docs": told(lambda its: f"{sum(one.documents_estimate or 0 for one in its):,}"),
@@ -226,7 +221,7 @@ def _nodes(var: VarDirectory, views: Sequence[NodeView], *, every: bool) -> Fitt
             "members": alone(lambda one: _members(one, len(views) <= MANY)),
         },
         every=every,
-        words=("state", "documents at", "members"),
+        words=("state", "url", "members"),
         spare=("ring", "pid", "hints", "up", "disk free", "docs"),
     )
 
@@ -286,12 +281,16 @@ def status_value(var: VarDirectory, seen: Look) -> dict[str, object]:
 def _advice(var: VarDirectory, trouble: Finding | None) -> str:
     if trouble is None:
         return ""
-    said = worded(trouble, var)
+    said = describe(trouble, var)
     return f"{said.what}; {said.do}" if said.do else said.what
 
 
 def show_doctor(call: Invocation) -> None:
-    """Look for what is wrong, and say what to do. Exit code 0: nothing, 1: something is."""
+    """Diagnose problems and suggest a fix for each.
+
+    Exit code 1: there is a warning or a critical finding. docs/troubleshooting.md explains every
+    finding.
+    """
     findings = _current(call, thoroughly=True).findings
     if not call.is_json:
         print_findings(findings, call.var, call.screen)

@@ -27,8 +27,8 @@ from cluster.local.admin import MANY
 from cluster.local.launch import say
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
-from kvnode.views.pasting import wrapped
-from kvnode.views.words import Finding, Severity, Typing, grouped, worded
+from kvnode.views.findings import Finding, Severity, describe, grouped
+from kvnode.views.pasting import CommandStyle, wrapped
 
 _REMARKS_WIDTH_MIN: Final = 24
 #: Between two columns.
@@ -192,15 +192,19 @@ def event_line(node: str, event: Mapping[str, Any]) -> Text:
     return Text.assemble((f"{day}{at:%H:%M:%S.%f}"[:-3], "dim"), f" {node:<4} ", (words, style))
 
 
-def print_findings(findings: Sequence[Finding], typing: Typing, console: Console) -> None:
+def print_findings(findings: Sequence[Finding], typing: CommandStyle, console: Console) -> None:
     few = grouped(findings)
     for one in few:
-        colour, severity, said = _SEVERITIES[one.severity], one.severity.value, worded(one, typing)
+        colour, severity, said = (
+            _SEVERITIES[one.severity],
+            one.severity.value,
+            describe(one, typing),
+        )
         console.print(f"[{colour}]{severity:8}[/] ", end="", soft_wrap=True)
         found = _indented(f"{said.about}: {said.what}", console)
         say(console, f"{found.removeprefix(_INDENT)}\n{_indented(said.do, console)}")
     wrong = sum(one.severity is not Severity.NOTE for one in few)
-    verdict = f"{wrong} thing{'s need' if wrong > 1 else ' needs'} attention"
+    verdict = f"{wrong} problem{'s need' if wrong > 1 else ' needs'} attention"
     say(console, "\n" * bool(few) + (verdict if wrong else "nothing needs to be done"))
 
 
@@ -211,7 +215,7 @@ def _indented(text: str, console: Console) -> str:
     return wrapped(text, console.width, _INDENT)
 
 
-def findings_value(findings: Sequence[Finding], typing: Typing) -> list[dict[str, object]]:
+def findings_value(findings: Sequence[Finding], typing: CommandStyle) -> list[dict[str, object]]:
     return [
         {
             **msgspec.to_builtins(one),
@@ -221,5 +225,5 @@ def findings_value(findings: Sequence[Finding], typing: Typing) -> list[dict[str
             "command": said.command,
         }
         for one in findings
-        for said in [worded(one, typing)]
+        for said in [describe(one, typing)]
     ]

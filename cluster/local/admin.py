@@ -18,7 +18,7 @@ import errno
 import http.client
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -36,6 +36,8 @@ from kvnode.trust.contexts import to_nodes
 from kvnode.trust.identity import subject_of
 from kvnode.trust.listener import NEEDS_TLS, reason_of
 from kvnode.views.backup import Entry
+from kvnode.views.catalog import Code
+from kvnode.views.findings import Finding, found
 from kvnode.views.layout import LayoutView
 from kvnode.views.nodes import (
     EVENTS_MAX,
@@ -52,8 +54,8 @@ from kvnode.views.nodes import (
     Snapshot,
     Token,
 )
+from kvnode.views.rejections import remedy
 from kvnode.views.traces import TracesView
-from kvnode.views.words import Finding, found, remedy
 
 #: For questions to many nodes.
 TIMEOUT_S: Final = 5.0
@@ -99,8 +101,8 @@ def opened(file: Path, *, even_expired: bool = False) -> ClusterSettings:
         if trust.credentials[0].kind != "operator":
             names = ", ".join(one.name for one in trust.credentials)
             raise UsageError(
-                f"{file} lets {names} take part in the cluster, and opens nothing to an operator; "
-                "use the operator.stele that was made with it."
+                f"{file} is the node file of {names}, and grants no operator access. Use the "
+                "cluster's operator.stele."
             )
         operations = to_nodes(trust.authority, trust.credentials[0], even_expired=even_expired)
         clients = operations
@@ -111,7 +113,7 @@ def opened(file: Path, *, even_expired: bool = False) -> ClusterSettings:
             node.__dict__[_KEYS] = _Keys(operations, clients)
     elif settings.secure:
         raise UsageError(
-            f"{file} has no credentials, and the cluster is secure; use operator.stele."
+            f"{file} has no credentials, but the cluster is secure. Use operator.stele."
         )
     return settings
 
@@ -152,7 +154,7 @@ class Hung(TimeoutError):
 
 
 #: By the error of a request, the code of what is wrong. The first that fits counts.
-_TROUBLES: Final = {
+_TROUBLES: Final[Mapping[type[Exception], Code]] = {
     ConnectionRefusedError: "down",
     Stranger: "moved",
     Hung: "swallowed",
@@ -165,10 +167,11 @@ _TROUBLES: Final = {
 
 def trouble(node: NodeSettings, error: BaseException | None) -> Finding:
     """What is wrong with a node on another host, by what came of a request to it."""
-    code = next((code for kind, code in _TROUBLES.items() if isinstance(error, kind)), "silent")
+    codes = (code for kind, code in _TROUBLES.items() if isinstance(error, kind))
+    code: Code = next(codes, "silent")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
         code = "no-route"
-    why = str(error or "no reason is known")
+    why = str(error or "reason unknown")
     return found(code, node.id, host=node.host, port=node.ops_port, why=why)
 
 
@@ -189,8 +192,8 @@ class _ToNode(http.client.HTTPSConnection):
         named = found is not None and found.kind == "service" and ":" in self._node.id
         if found is None or not (named or (found.kind, found.name) == ("node", self._node.id)):
             self.close()
-            who = f"{found.kind} {found.name}" if found else "somebody without a name"
-            raise Stranger(f"{who} answers where {self._node.id} is looked for")
+            who = f"{found.kind} {found.name}" if found else "an unidentified peer"
+            raise Stranger(f"{who} responded at the address of {self._node.id}")
 
 
 class Declined(CommandError):
@@ -206,7 +209,7 @@ class AnotherCluster(NoAnswer):
 
     def __init__(self, node: NodeSettings, found: str) -> None:
         super().__init__(
-            f"port {node.ops_port} is answered by a node of cluster {found}, and {node.id} is of "
+            f"port {node.ops_port} is used by a node of cluster {found}, but {node.id} belongs to "
             f"cluster {node.cluster_id}"
         )
 
@@ -218,7 +221,7 @@ class Barred(NoAnswer):
     """
 
     def __init__(self, node: NodeSettings, reason: str) -> None:
-        super().__init__(f"{node.id} can't be asked: {reason}")
+        super().__init__(f"{node.id} cannot be queried: {reason}")
         self.reason = reason
 
 
@@ -260,12 +263,12 @@ def answering(
         raise Barred(node, reason_of(error)) from error
     except TimeoutError as error:
         hung = connection.sock is not None
-        raise NoAnswer(f"no answer within {timeout_s:g} s") from Hung() if hung else error
+        raise NoAnswer(f"no response within {timeout_s:g} s") from Hung() if hung else error
     except (OSError, http.client.HTTPException) as error:
         why = getattr(error, "strerror", None) or str(error) or type(error).__name__
         raise NoAnswer(why) from error
     except (msgspec.MsgspecError, ValueError) as error:
-        raise NoAnswer(f"its answer to {path} can't be read: {error}") from error
+        raise NoAnswer(f"invalid response to {path}: {error}") from error
     finally:
         if not keep:
             connection.close()
@@ -443,13 +446,13 @@ def unreachable(nodes: Sequence[NodeSettings], *reasons: NoAnswer) -> Unreachabl
     for reason in reasons:
         if isinstance(reason, AnotherCluster):
             return Unreachable(
-                f"{reason}; name the directory of the one that is meant (--var DIR), or give one "
-                "of them other ports."
+                f"{reason}. Pass the right cluster directory with --var DIR, or give one of the "
+                "clusters different ports."
             )
         if isinstance(reason, Barred):
             return Unreachable(f"{reason}; {remedy(reason.reason)}.")
     asked = ", ".join(node.id for node in nodes)
-    return Unreachable(f"no node answers (asked {asked}); `stele status` shows what runs.")
+    return Unreachable(f"no node responds (tried {asked}). Check the cluster with `stele status`.")
 
 
 def attempt(node: NodeSettings, ask: Ask[_Answer]) -> _Answer | NoAnswer:

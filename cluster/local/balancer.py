@@ -21,8 +21,8 @@ from cluster.local.vardir import VarDirectory, shown_path
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 from kvnode.views.cluster import EDGE, EdgeView, NodeState
+from kvnode.views.findings import found
 from kvnode.views.nodes import Readiness
-from kvnode.views.words import found
 
 #: Envoy's reason against a node that serves without being ready, which counts only if no node is.
 _DEGRADED: Final = "failed_active_degraded_check"
@@ -66,7 +66,7 @@ def prepare_edge(var: VarDirectory, settings: ClusterSettings) -> None:
 def edge_command(var: VarDirectory) -> list[str]:
     envoy = find_envoy()
     if envoy is None:
-        raise FileNotFoundError(errno.ENOENT, "Envoy is not installed any more", "envoy")
+        raise FileNotFoundError(errno.ENOENT, "Envoy is no longer installed", "envoy")
     return envoy_command(envoy.resolve(), var.edge_file, var.log_file(EDGE).resolve())
 
 
@@ -133,7 +133,7 @@ def edge_readiness(settings: ClusterSettings, timeout_s: float) -> Readiness:
     edge = _listener(settings, listeners(settings)[0].port)
     with answering(edge, READY_PATH, timeout_s) as answer:
         ready = answer.status == http.HTTPStatus.OK
-    return Readiness(ready=ready, reasons=[] if ready else ["no node takes requests"])
+    return Readiness(ready=ready, reasons=[] if ready else ["no node accepts requests"])
 
 
 def _listener(settings: ClusterSettings, port: int) -> NodeSettings:

@@ -20,9 +20,9 @@ from cluster.local import admin
 from cluster.local.admin import MANY, Answers
 from cluster.local.launch import say
 from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views.formatting import listed
 from kvnode.views.layout import LayoutView, in_words, moved
 from kvnode.views.nodes import JobView
-from kvnode.views.words import listed
 
 #: Between two looks at the same work.
 _POLL_S: Final = 0.2
@@ -33,7 +33,7 @@ Work = tuple[str, int, int]
 def _watch(console: Console, rest: str, look: Callable[[], Work | None]) -> None:
     """Show how far work is until ``look`` finds none. ``rest`` says how to see the rest of it."""
     shown = Progress(console=console, transient=True, disable=not console.is_terminal)
-    with interruptible(f"the nodes go on by themselves; {rest}"), shown:
+    with interruptible(f"the nodes continue in the background; {rest}"), shown:
         task = shown.add_task("")
         while work := look():
             doing, done, total = work
@@ -81,7 +81,7 @@ def follow(settings: ClusterSettings, region: str, after: int, console: Console)
         total = max(one.moves_total for one in views)
         return f"region {region}: {in_words(view)}", moved(views), total
 
-    _watch(console, "`stele layout --watch` shows how far", work)
+    _watch(console, "`stele layout --watch` shows the progress", work)
     return look(settings, region)
 
 
@@ -107,7 +107,7 @@ def follow_jobs(
             return None
         answers = Answers(left, ask)
         for name, why in answers.missing.items():
-            say(console, f"{name} answers no more ({why})")
+            say(console, f"{name} stopped responding ({why})")
         lost.extend(answers.missing)
         jobs.update(answers.given)
         done, total = (
@@ -115,5 +115,5 @@ def follow_jobs(
         )
         return listed([f"{name} {doing(one)}".rstrip() for name, one in known.items()]), done, total
 
-    _watch(console, "`stele doctor` shows the rest", work)
+    _watch(console, "`stele doctor` shows what is left", work)
     return lost

@@ -65,8 +65,8 @@ def refuse_busy(listening: Iterable[Listening], otherwise: str) -> None:
                 probe.bind((host, port))
             except OSError as error:
                 raise CommandError(
-                    f"port {port} ({whose}) can't be listened on ({error.strerror}); stop the "
-                    f"process that `ss -ltnp sport = :{port}` names, or {otherwise}."
+                    f"cannot listen on port {port} ({whose}): {error.strerror}. Stop the process "
+                    f"that `ss -ltnp sport = :{port}` shows, or {otherwise}."
                 ) from error
 
 
@@ -101,7 +101,7 @@ class Process:
                 return
             except PermissionError as error:
                 raise OutOfReach(
-                    f"process {self.pid} is another user's; run this command as that user."
+                    f"process {self.pid} belongs to another user. Run this command as that user."
                 ) from error
 
 
@@ -142,12 +142,13 @@ def holder(file: Path) -> int | None:
         return None
     except PermissionError as error:
         raise OutOfReach(
-            f"{file} is another user's, so what runs can't be seen; run this command as that user."
+            f"cannot check what is running, because {file} belongs to another user. Run this "
+            "command as that user."
         ) from error
     if kind != fcntl.F_UNLCK and pid <= 0:
         raise OutOfReach(
-            f"{file} is in use by a process that can't be seen from here: it is in another "
-            "container or on another machine; run this command there."
+            f"{file} is locked by a process in another container or on another machine. Run this "
+            "command there."
         )
     return pid if kind != fcntl.F_UNLCK else None
 

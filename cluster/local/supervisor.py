@@ -138,7 +138,7 @@ class Supervisor:
                 how = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
                 if isinstance(process, processes.Process):
                     # Only the process that has started it is told.
-                    how = "it is not known how"
+                    how = "exit status unknown"
                 self._again_later(name, how)
 
     def _again_later(self, name: str, how: str) -> None:
@@ -157,7 +157,7 @@ class Supervisor:
                 self._running[name] = self.start(name, self._ended.get(name, ""))
             except (OSError, CommandError) as error:
                 # There may be memory, or a disk, after a while.
-                print(f"{name} can't be started: {error}", file=sys.stderr, flush=True)
+                print(f"cannot start {name}: {error}", file=sys.stderr, flush=True)
                 self._again_later(name, str(error))
 
     def _pause(self, wanted: Collection[str]) -> float | None:
@@ -175,7 +175,7 @@ def restarted(name: str, how: str) -> str:
         "event": "process.restarted",
         "level": "warning",
         "timestamp": datetime.now(UTC).isoformat(),
-        "detail": f"{name} has ended by itself or was killed ({how}), and is started again",
+        "detail": f"{name} exited or was killed ({how}), and is being restarted",
     }
     return f"{json.dumps(told)}\n"
 
@@ -226,8 +226,8 @@ def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
     settings, trust = read_cluster_file(file), read_trust(file)
     if trust is None or trust.credentials[0].kind != "node":
         raise UsageError(
-            f"{file} lets no node take part in a cluster; `stele cluster new` makes files that do, "
-            "one for each host, and `stele up` runs a cluster on this host alone."
+            f"{file} is not a node file. `stele cluster new` creates one for each host; to run a "
+            "whole cluster on this machine, use `stele up`."
         )
     if config is not None:
         write_trusted(file, overridden(settings, config), trust)

@@ -37,8 +37,8 @@ from cluster.local.vardir import VarDirectory, has_database, shown_path
 from kvnode.doctor import APART_S, Owners, diagnose
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.cluster import EDGE, EdgeView, NodeState, NodeView, answered, gone_regions
+from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
-from kvnode.views.words import Finding, Severity, found, worded
 
 _TIMEOUT_S: Final = 2.0
 
@@ -187,7 +187,7 @@ def doubted(view: NodeView) -> list[str]:
     """Such as ``a2 dead``, for each member that this node considers dead or does not reach."""
     members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
     return [
-        f"{member.id} {member.state if member.state != 'alive' else 'not reached'}"
+        f"{member.id} {member.state if member.state != 'alive' else 'unreachable'}"
         for member in members
         if member.state != "alive" or (member.apart_s is not UNSET and member.apart_s >= APART_S)
     ]
@@ -275,4 +275,4 @@ def refuse_missing(var: VarDirectory, settings: ClusterSettings, names: Sequence
 
 
 def _said(var: VarDirectory, findings: Iterable[Finding], code: str) -> str:
-    return next((str(worded(one, var)) for one in findings if one.code.startswith(code)), "")
+    return next((str(describe(one, var)) for one in findings if one.code.startswith(code)), "")

@@ -49,8 +49,7 @@ from cluster.local import admin
 from kvnode.storage.disk import OF_THE_DISK, sync_directory, write_synced
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.cluster import EDGE
-from kvnode.views.pasting import RemoteTyping
-from kvnode.views.words import pasteable
+from kvnode.views.pasting import RemoteTyping, pasteable
 
 _CLUSTER_FILE: Final = "cluster.toml"
 _UNFINISHED_FILE: Final = "cluster.toml.unfinished"
@@ -185,8 +184,8 @@ class VarDirectory:
         try:
             if read_cluster_file(draft) != wanted:
                 raise UsageError(
-                    f"{self.cluster_file} must be edited by hand: its nodes are not "
-                    "written as tables of their own."
+                    f"cannot update {self.cluster_file}, because its nodes are not written as "
+                    "[[node]] tables. Edit the file by hand."
                 )
             draft.rename(file_itself)
         finally:
@@ -195,8 +194,7 @@ class VarDirectory:
     def refuse_remote(self, command: str) -> None:
         if self.remote:
             raise UsageError(
-                f"the nodes of {self.root} run on hosts of their own; {self.command(command)} "
-                "does it there."
+                f"the nodes of {self.root} run on other hosts. Use {self.command(command)} instead."
             )
 
     @contextmanager
@@ -224,7 +222,8 @@ class VarDirectory:
             yield
         except BlockingIOError as error:
             raise UsageError(
-                f"another command is at work on {self.root}; wait for it, or press Ctrl-C there."
+                f"another command is changing {self.root}. Wait for it, or interrupt it with "
+                "Ctrl-C."
             ) from error
         finally:
             os.close(descriptor)
@@ -244,13 +243,13 @@ class VarDirectory:
         present = [] if unfinished.exists() else [path.name for path in _held(self.root)]
         if present and set(present) <= set(_CONTENTS):
             raise UsageError(
-                f"{self.root} has {' and '.join(present)} but no {_CLUSTER_FILE}; restore that "
-                "file, or remove the directory if its documents may go."
+                f"{self.root} has {' and '.join(present)} but no {_CLUSTER_FILE}. Restore that "
+                "file, or delete the directory if you do not need its documents."
             )
         if present:
             raise UsageError(
-                f"{self.root} is not empty and holds no cluster; choose an empty or new directory "
-                "as --var DIR."
+                f"{self.root} is not empty and holds no cluster. Pass an empty or new directory "
+                "with --var DIR."
             )
         for name in _CONTENTS:
             _remove(self.root / name)
@@ -270,8 +269,8 @@ class VarDirectory:
         places = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         if mounted := ", ".join(str(place) for place in places if place.is_mount()):
             raise UsageError(
-                f"{mounted} is a disk of its own, so nothing was removed; stop the cluster and "
-                "unmount the disk first, which keeps what is on it."
+                f"{mounted} is a mount point, so nothing was removed. Stop the cluster and unmount "
+                "the disk first; its data is kept."
             )
 
     def remove(self) -> list[Path]:
@@ -294,8 +293,8 @@ class VarDirectory:
 
     def _no_cluster(self) -> str:
         return (
-            f"there is no cluster in {self.root} (no {_CLUSTER_FILE}); {self.command('stele up')} "
-            "creates one, and --var DIR names another directory."
+            f"there is no cluster in {self.root} (no {_CLUSTER_FILE}). Create one with "
+            f"{self.command('stele up')}, or pass another directory with --var DIR."
         )
 
 

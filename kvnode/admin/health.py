@@ -6,7 +6,7 @@ What makes a node unready is a text, for load balancers and people. All else is 
 
 from collections.abc import Iterator, Sequence
 from enum import Enum
-from typing import Final
+from typing import Final, Unpack
 
 import msgspec
 
@@ -14,8 +14,11 @@ from kvnode.doctor import APART_S, LAYOUT_STUCK_S
 from kvnode.node import CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import State
 from kvnode.topology.ids import NodeId
+from kvnode.views.catalog import Code
+from kvnode.views.expiry import certificate_findings
+from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import DrainState
-from kvnode.views.words import WORDS, Finding, Severity, certificate_findings, found, worded
+from kvnode.views.templates import Values
 
 #: These checks are also shown on their own.
 LAG: Final = "lag"
@@ -35,7 +38,7 @@ _LATE_S: Final = 60.0
 _HEARD_S: Final = 1.0
 #: After a shorter downtime of the whole cluster, removals are not delayed enough to mention it.
 _DOWNTIME_TOLD_S: Final = 3_600.0
-INSECURE: Final = WORDS["openness"].what
+INSECURE: Final = describe(found("openness", "")).what
 #: With these checks failing, a node still does all that the nodes that are up can do together, and
 #: answers 503 to the rest. So it is better than none.
 _SERVES_WITH: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
@@ -43,8 +46,8 @@ _SERVES_WITH: Final = frozenset({"quorum", "peers", "joining", "fences", "time"}
 _NOTES: Final = frozenset({"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"})
 _DRAINING: Final = {
     DrainState.SERVING: "",
-    DrainState.DRAINING: "draining, as an operator asked",
-    DrainState.DRAINED: "drained, as an operator asked",
+    DrainState.DRAINING: "an operator is draining it",
+    DrainState.DRAINED: "an operator has drained it",
     DrainState.STOPPING: "draining",
 }
 
@@ -72,12 +75,12 @@ def check(node: Node) -> list[Check]:
     is_gone = node.replica.region_states.is_own_gone
     unready = {
         "draining": _DRAINING[node.background.draining.stage],
-        "region": f"an operator has said that region {node.region} is gone" if is_gone else "",
+        "region": f"an operator has declared region {node.region} gone" if is_gone else "",
         MEMBERSHIP: membership(node),
         "time": node.replica.clock_guard.trouble,
         "quorum": _quorum(node),
         "peers": _peers(node),
-        "joining": f"{joining} partitions wait for a peer to confirm" if joining else "",
+        "joining": f"{joining} partitions wait for a peer to confirm this disk" if joining else "",
         "fences": f"{untrusted} partitions are being rebuilt" if untrusted else "",
     }
     warned = {"hellos": _refused(node), "regions": _regions(node), "layout": _layout(node)}
@@ -90,8 +93,8 @@ def check(node: Node) -> list[Check]:
 
 
 def _checked(node: Node, name: str, found_: Sequence[Finding]) -> Check:
-    said = [(one.nodes == [node.own.id], worded(one)) for one in found_]
-    texts = [one.what if own else f"finds that {one.about} {one.what}" for own, one in said]
+    said = [(one.nodes == [node.own.id], describe(one)) for one in found_]
+    texts = [one.what if own else f"reports that {one.about} {one.what}" for own, one in said]
     weight = Weight.NOTE if name in _NOTES else Weight.WARNING
     return Check(name, weight, ", and ".join(texts), found_)
 
@@ -104,15 +107,15 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     orphans, asked = (replica.quarantine.counts[one] for one in (State.ORPHAN, State.ASKED))
     lag_s, removed = background.budget.lag_s, background.verify.contradicted_count
     damaged, healed = background.scrub.corrupt_count, background.scrub.healed_count
-    damage = "damage" if healed >= damaged else "damage-left"
+    damage: Code = "damage" if healed >= damaged else "damage-left"
     why = certificates.provider_trouble() if certificates else ""
     guard = replica.clock_guard
     # A clock that is wrong has a finding of its own.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
-    pending = {"jump_s": abs(jump_s), "left_s": guard.confirmed_in_s}
+    pending = Values(jump_s=abs(jump_s), left_s=guard.confirmed_in_s)
 
-    def one(code: str, is_so: object, **values: object) -> list[Finding]:
-        return [Finding(code, WORDS[code].severity, [own], values)] if is_so else []
+    def one(code: Code, is_so: object, **values: Unpack[Values]) -> list[Finding]:
+        return [found(code, own, **values)] if is_so else []
 
     return {
         "disk": one("disk", replica.disk_low),
@@ -158,10 +161,10 @@ def membership(node: Node) -> str:
     if node.layouts.takes_part:
         return ""
     if node.own.node_id in node.layouts.own.leaving:
-        return "leaving: others have its documents"
+        return "leaving: it has handed over its documents"
     if node.layouts.is_member:
-        return f"joining: {', '.join(node.layouts.unaware())} must hear of it first"
-    return "no member of its region: `stele layout` shows whether it is to join"
+        return f"joining: waiting for {', '.join(node.layouts.unaware())} to learn the new layout"
+    return "not a member of its region: `stele layout` shows whether it is staged to join"
 
 
 def _quorum(node: Node) -> str:
@@ -187,7 +190,7 @@ def _refused(node: Node) -> str:
     refused = refused_by(node)
     reasons = dict.fromkeys(refused.values())
     return ", ".join(
-        f"can't talk with {' and '.join(name for name, why in refused.items() if why == reason)}"
+        f"cannot connect to {' and '.join(name for name, why in refused.items() if why == reason)}"
         f" ({reason})"
         for reason in reasons
     )
@@ -212,14 +215,14 @@ def _apart(node: Node) -> str:
         and peer in membership.up
         and peer not in refused
     ]
-    return f"does not reach {', '.join(apart)}, though others do" if apart else ""
+    return f"cannot reach {', '.join(apart)}, although other nodes can" if apart else ""
 
 
 def _peers(node: Node) -> str:
     if not node.layouts.is_member or node.met_peers or node.up_s >= CONNECT_GRACE_S:
         return ""
     absent = [peer for peer in node.peers if not node.transport.connected(peer)]
-    return f"{', '.join(absent)} may yet connect" if absent else ""
+    return f"waiting for {', '.join(absent)} to connect" if absent else ""
 
 
 def _regions(node: Node) -> str:
@@ -229,7 +232,7 @@ def _regions(node: Node) -> str:
     # A node that has just started is not connected to other regions yet.
     cut_off = [name for name, ms in since_ms.items() if ms is not None]
     met = node.up_s >= CONNECT_GRACE_S
-    return f"reaches no node of region {' or '.join(cut_off)}" if cut_off and met else ""
+    return f"cannot reach region {' or '.join(cut_off)}" if cut_off and met else ""
 
 
 def _layout(node: Node) -> str:
@@ -240,8 +243,8 @@ def _layout(node: Node) -> str:
     if node.own.node_id in waits_for:
         done, total = node.background.transfer.progress()
         left = ", ".join([f"{total - done} partitions", *node.background.transfer.held_back()])
-        return f"holds up a change of owners, for {still_s:.0f} s: it has {left} left"
-    return f"waits for {', '.join(waits_for)} to change owners, for {still_s:.0f} s"
+        return f"has blocked a layout change for {still_s:.0f} s: it has {left} left"
+    return f"has waited {still_s:.0f} s for {', '.join(waits_for)} to continue a layout change"
 
 
 def _clock(node: Node) -> Iterator[Finding]:
@@ -254,8 +257,8 @@ def _clock(node: Node) -> Iterator[Finding]:
     if 2 * len(far) > len(guard.skews):
         apart_s = max(skew.least_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
-        said = {"apart_s": apart_s, "others": sorted(far), "most_s": most_s}
-        yield found("clock", node.own.id, severity=severity, **said)
+        values = Values(apart_s=apart_s, others=sorted(far), most_s=most_s)
+        yield found("clock", node.own.id, severity=severity, **values)
 
 
 def _purge(node: Node) -> Iterator[Finding]:

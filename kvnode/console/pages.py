@@ -36,8 +36,8 @@ from kvnode.console.sections import inspected, sections
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import host_and_port
 from kvnode.views.nodes import EVENTS_MAX
+from kvnode.views.pasting import CommandStyle
 from kvnode.views.rates import Traffic
-from kvnode.views.words import Typing
 
 if TYPE_CHECKING:
     from kvnode.node import Node
@@ -73,7 +73,7 @@ _SIGN_OUT_FORM: Final = f'<form method="post" action="{SIGN_OUT}"><button>Sign o
 #: Only secure clusters have tenants.
 _TENANT_FIELD: Final = (
     '<div class="row"><div><label for="tenant">Tenant '
-    '<span class="aside">whose documents these are</span></label>'
+    '<span class="aside">that owns the documents</span></label>'
     '<input id="tenant" autocomplete="off" spellcheck="false"></div></div>'
 )
 _FILES: Final = {
@@ -105,7 +105,7 @@ class SignIn:
             async with asyncio.timeout(FORM_WITHIN_S):
                 form = await request.post()
         except TimeoutError:
-            raise web.HTTPRequestTimeout(text="The form did not arrive in time.\n") from None
+            raise web.HTTPRequestTimeout(text="The sign-in form timed out. Try again.\n") from None
         token = str(form.get("token", "")).strip()
         try:
             session, lasts_s = self._operators.begin_session(token, request.remote or "")
@@ -132,7 +132,7 @@ class Console:
         traffic: Callable[[], Traffic],
         events: EventRing,
         traces: TraceViews,
-        typing: Typing | None = None,
+        typing: CommandStyle | None = None,
         operators: Operators | None = None,
     ) -> None:
         self._node = node
@@ -190,9 +190,11 @@ class Console:
 
     async def _show(self, request: web.Request) -> web.Response:
         if request.query.get("cluster", self._cluster) != self._cluster:
-            here = f"{self._node.own.id} here"
             raise web.HTTPConflict(
-                text=f"{here} is of another cluster than the page that led here.\n"
+                text=(
+                    f"Node {self._node.own.id} belongs to a different cluster than the page that "
+                    "linked here. Open /ui to see this node's cluster.\n"
+                )
             )
         async with self._poller.reading():
             if self._poller.overview is None:
@@ -212,7 +214,7 @@ class Console:
     async def _file(self, request: web.Request) -> web.Response:
         name = request.match_info["file"]
         if name not in self._files:
-            raise web.HTTPNotFound(text="there is /ui\n")
+            raise web.HTTPNotFound(text="Not found. The console is at /ui.\n")
         return web.Response(text=self._files[name], content_type=_FILES[name], headers=_HEADERS)
 
     async def _send_snapshot(self, request: web.Request) -> web.Response:
@@ -244,7 +246,7 @@ class Console:
     async def _inspect(self, request: web.Request) -> web.Response:
         document_id = parse_document_id(request.match_info["id"])
         if document_id is None:
-            raise web.HTTPBadRequest(text="An id is a UUID with hyphens.")
+            raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")
         async with self._poller.reading():
             # After a tick all events up to now are known.
             await self._poller.tick()
@@ -283,7 +285,9 @@ class Console:
                     headers={**_HEADERS, "Content-Type": "application/json"},
                 )
         except (aiohttp.ClientError, TimeoutError) as error:
-            raise web.HTTPBadGateway(text=f"The data listener does not answer: {error}") from error
+            raise web.HTTPBadGateway(
+                text=f"The node's HTTP API does not respond: {error}"
+            ) from error
 
 
 def snapshot(

@@ -35,10 +35,11 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 from kvnode.trust.contexts import NodeContexts
+from kvnode.views.catalog import Code
 from kvnode.views.cluster import NodeState, NodeView, Pair, answered, region_pairs
+from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import Snapshot, Step
 from kvnode.views.rates import Rates, Traffic, together
-from kvnode.views.words import Finding, Severity, found, worded
 
 #: See rule 7.
 STEP_S: Final = 10
@@ -128,7 +129,7 @@ class Seen(msgspec.Struct):
     def why(self) -> str:
         """Why the node is not ready, or what it warns of. Empty if all is well."""
         if self.view and self.view.trouble:
-            return worded(self.view.trouble).what
+            return describe(self.view.trouble).what
         return ", ".join(self.snapshot.status.warnings) if self.snapshot else ""
 
 
@@ -185,7 +186,7 @@ def _view(one: Seen, doubted: set[str]) -> NodeView:
         return answered(one.node, one.snapshot.status)
     trouble = one.trouble
     if trouble is None and one.node.id in doubted:
-        trouble = found("silent", one.node.id, why="as others say")
+        trouble = found("silent", one.node.id, why="reported by its peers")
     if trouble is None:
         return NodeView(one.node, NodeState.READY)
     state = NodeState.DOWN if trouble.code == "down" else NodeState.SILENT
@@ -325,7 +326,8 @@ class Poller:
 
     async def _ask(self, client: aiohttp.ClientSession, seen: Seen) -> None:
         seen.asked_s = self._clock.monotonic_s()
-        code, why = "silent", f"nothing came within {TIMEOUT_S:g} s"
+        code: Code = "silent"
+        why = f"timed out after {TIMEOUT_S:g} s"
         try:
             known = {"after": seen.last_event}
             if seen.is_refuge:

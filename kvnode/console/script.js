@@ -27,11 +27,11 @@ function follow() {
       }
     }
     heardMs = Date.now();
-    tellFeed(`as of ${new Date().toTimeString().slice(0, 8)} by ${feed.dataset.by}`, false);
+    tellFeed(`updated ${new Date().toTimeString().slice(0, 8)} from ${feed.dataset.by}`, false);
   };
   source.onerror = async () => {
     if (!feed.classList.contains("lost")) {
-      tellFeed(`no news: ${feed.dataset.by} does not answer; trying again`, true);
+      tellFeed(`disconnected: ${feed.dataset.by} does not respond; retrying`, true);
     }
     if (source.readyState !== EventSource.CLOSED) return;
     const answer = await fetch("/ui/glance", { method: "HEAD" }).catch(() => null);
@@ -70,7 +70,7 @@ async function goOnElsewhere() {
   const next = others.find((_, at) => found[at]);
   if (Date.now() - heardMs < LOST_MS) return;
   if (!next) {
-    tellFeed(`no news: neither ${feed.dataset.by} nor another node answers; trying again`, true);
+    tellFeed("disconnected: no node responds; retrying", true);
     return;
   }
   const there = new URL(next.href);
@@ -81,10 +81,10 @@ async function goOnElsewhere() {
   if (!isTyped && own?.port === location.port) {
     location.assign(there);
   } else if (feed.querySelector("a")?.href !== there.href) {
-    tellFeed(`no news: ${feed.dataset.by} does not answer; `, true);
+    tellFeed(`disconnected: ${feed.dataset.by} does not respond; `, true);
     const link = document.createElement("a");
     link.href = there;
-    link.textContent = `go on at ${next.textContent}`;
+    link.textContent = `switch to ${next.textContent}`;
     feed.append(link);
   }
 }
@@ -154,10 +154,10 @@ function tell(done, answer) {
   } catch {
     problem = { detail: answer.text };
   }
-  const outcome = problem.outcome === "unknown" ? " Whether it was carried out is not known." : "";
+  const outcome = problem.outcome === "unknown" ? " The outcome is unknown." : "";
   const words = answer.status
     ? `${answer.status} ${problem.title ?? ""}: ${problem.detail ?? ""}${outcome}`
-    : "This node does not answer. Whether it was carried out is not known.";
+    : "This node does not respond. The outcome is unknown.";
   say(words, true);
 }
 
@@ -178,14 +178,14 @@ const actions = {
     tell("Read.", answer);
   },
   async delete(id) {
-    if (!confirm("Delete this document? It never comes back.")) return;
-    tell("Deleted, or never there: it is gone.", await call("DELETE", `/ui/documents/${id}`));
+    if (!confirm("Delete this document? This cannot be undone.")) return;
+    tell("Deleted (or it never existed).", await call("DELETE", `/ui/documents/${id}`));
   },
   async inspect(id) {
     const answer = await call("GET", `/ui/inspect/${id}`);
     if (answer.ok) element("inspected").innerHTML = answer.text;
     reveal("inspected", answer.ok);
-    tell("Asked all nodes.", answer);
+    tell("Queried all nodes.", answer);
   },
 };
 

@@ -20,11 +20,13 @@ from typing import Final
 from kvnode.console.poller import ASKED_MAX, STEP_S, Event, Overview, Point, Poller, Seen
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
+from kvnode.views.findings import Finding, describe, grouped
+from kvnode.views.formatting import duration, size
 from kvnode.views.nodes import OwnersView
+from kvnode.views.pasting import CommandStyle
 from kvnode.views.rates import Rates
 from kvnode.views.tables import ROWS_MAX, Table
 from kvnode.views.traces import TracesView, TraceView, together
-from kvnode.views.words import Finding, Typing, duration, grouped, size, worded
 
 #: Shown in place of a missing value.
 NONE: Final = "—"
@@ -44,7 +46,7 @@ TRACES_SHOWN: Final = 6
 _DOCUMENT_EVENTS: Final = ("document.created", "document.deleted", "document.replicated")
 
 
-def sections(poller: Poller, typing: Typing | None = None) -> dict[str, str]:
+def sections(poller: Poller, typing: CommandStyle | None = None) -> dict[str, str]:
     """Build all sections, by the id of the element that each one fills."""
     seen = poller.overview
     if seen is None:
@@ -58,8 +60,8 @@ def sections(poller: Poller, typing: Typing | None = None) -> dict[str, str]:
         "nodes": nodes(seen),
         **traffic(poller.points, poller.now_s, shows_lag=bool(seen.pairs)),
         "partitions": partitions(seen),
-        "regions": table(regions, "There is one region only."),
-        "hints": table(hints, "No node keeps a write for another one."),
+        "regions": table(regions, "The cluster has only one region."),
+        "hints": table(hints, "No hints are pending."),
         "comparisons": comparisons(seen),
         "lifecycle": lifecycle(seen),
         "traces": traces(seen),
@@ -74,28 +76,30 @@ def verdict(seen: Overview) -> str:
         return f'<span class="dot well"></span>{_all_well(seen)}'
     more = f"; {len(wrong) - 1} more" if len(wrong) > 1 else ""
     kind = wrong[0].severity.value
-    return f'<span class="dot {kind}"></span>{escape(worded(wrong[0]).found)}{more}'
+    return f'<span class="dot {kind}"></span>{escape(describe(wrong[0]).found)}{more}'
 
 
 def spoken(seen: Overview) -> str:
     """Name everything that is wrong, for screen readers."""
     wrong = grouped(seen.wrong)
-    told = (f"{one.severity.value}: {worded(one).about}" for one in wrong)
+    told = (f"{one.severity.value}: {describe(one).about}" for one in wrong)
     return escape("; ".join(told)) or _all_well(seen)
 
 
 def _all_well(seen: Overview) -> str:
-    told = [worded(one).found for one in seen.findings if one.code == "layout"]
-    return escape("; ".join([f"All {sum(map(len, seen.regions.values()))} nodes are well", *told]))
+    told = [describe(one).found for one in seen.findings if one.code == "layout"]
+    return escape(
+        "; ".join([f"All {sum(map(len, seen.regions.values()))} nodes are healthy", *told])
+    )
 
 
-def findings(found: Sequence[Finding], typing: Typing | None = None) -> str:
+def findings(found: Sequence[Finding], typing: CommandStyle | None = None) -> str:
     rows = (
         f'<li class="{one.severity.value}"><span class="badge">{one.severity.value}</span>'
         f"<p><strong>{escape(said.about)}</strong> {escape(said.what)}."
         f' <span class="do">{typed(said.do[:1].upper() + said.do[1:])}.</span></p></li>'
         for one in grouped(found)
-        for said in [worded(one, typing)]
+        for said in [describe(one, typing)]
     )
     return f'<ul class="findings">{"".join(rows)}</ul>' if found else ""
 
@@ -146,9 +150,9 @@ def _tile(shown: Seen) -> str:
         layout = snapshot.status.layout
         for its in layout.own.members if layout else ():
             if its.id == node.id and its.joining:
-                facts.append(("joins with", f"{its.at_end} partitions"))
+                facts.append(("joining with", f"{its.at_end} partitions"))
             elif its.id == node.id and its.leaving:
-                facts.append(("leaves, has", f"{its.now} partitions"))
+                facts.append(("leaving with", f"{its.now} partitions"))
         p99_s = rates.p99_s if rates else None
         facts += [
             ("documents", f"{snapshot.status.documents_estimate or 0:,}"),
@@ -182,9 +186,9 @@ def traffic(points: Sequence[Point], now_s: float, *, shows_lag: bool) -> dict[s
     lag = {"lag": [(point.at_s, point.lag_s) for point in points]}
     return {
         "throughput": _plot("Requests per second", throughput, now_s, 10, ",.0f"),
-        "errors": _plot("Failed", {"errors": errors}, now_s, 1, ".1f", " %"),
+        "errors": _plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
         "latency": _plot("Latency", latency, now_s, 1, ".1f", " ms"),
-        "lag": _plot("Behind another region", lag, now_s, 1, ".1f", " s") if shows_lag else "",
+        "lag": _plot("Replication lag", lag, now_s, 1, ".1f", " s") if shows_lag else "",
     }
 
 
@@ -251,7 +255,7 @@ def partitions(seen: Overview) -> str:
         )
         drawn += described(
             [
-                ("partitions", f"{len(ups)} in {copies} copies"),
+                ("partitions", f"{len(ups)} with {copies} copies each"),
                 ("under-replicated", f"{sum(one < copies for one in ups)}"),
                 ("without a quorum", f"{sum(one <= copies // 2 for one in ups)}"),
                 ("unavailable", f"{ups.count(0)}"),
@@ -271,7 +275,7 @@ def comparisons(seen: Overview) -> str:
             when = "not yet" if age_s == math.inf else f"{duration(age_s)} ago"
             left = sum(one.partitions_left for one in its.values())
             rows.append((age_s, (name, peer, when, f"{left:,}" if left else "")))
-    head = ("node", "least recently with", "finished", "partitions left")
+    head = ("node", "oldest repair with", "finished", "partitions left")
     return table(tables.most(head, rows))
 
 
@@ -283,11 +287,11 @@ def lifecycle(seen: Overview) -> str:
 
     held = sum(one.quarantine.orphans for one in seen.answers.values())
     facts = [
-        ("deletions remembered", total("tombstones")),
+        ("tombstones", total("tombstones")),
         ("purged", total("purged")),
         ("expired", total("expired")),
-        ("checked to be gone", total("verified")),
-        ("stale copies held back", f"{held:,}"),
+        ("purges verified", total("verified")),
+        ("quarantined", f"{held:,}"),
     ]
     waits: dict[tuple[str, str], list[float]] = {}
     for veto in (one for view in views for one in view.vetoes):
@@ -296,14 +300,14 @@ def lifecycle(seen: Overview) -> str:
         (max(its), (node, reason, f"{len(its):,}", duration(max(its))))
         for (node, reason), its in waits.items()
     ]
-    held_up = tables.most(("held up by", "because", "partitions", "for"), rows)
-    return described(facts) + table(held_up, "No purge is held up.")
+    held_up = tables.most(("blocked by", "reason", "partitions", "for"), rows)
+    return described(facts) + table(held_up, "No purge is blocked.")
 
 
 def inspected(found: OwnersView, traces: Sequence[TraceView], happened: Sequence[Event]) -> str:
     """Show what each node holds of a document, its traces, and of all events those that name it."""
     ids = {found.id, found.stored_id}
-    also = f" The nodes know it as {found.stored_id}." if found.stored_id else ""
+    also = f" Its stored id is {found.stored_id}." if found.stored_id else ""
     named = [one for one in happened if not ids.isdisjoint(map(str, one.fields.values()))]
     return (
         f"<h4><code>{escape(found.id)}</code></h4>"
@@ -327,13 +331,13 @@ def traces(seen: Overview) -> str:
         f"<h3>{title}</h3>{table(tables.traces(shown))}"
         for title, shown in (("Latest", newest), ("Slowest", slowest))
         if shown
-    ) or _none("No request was traced yet; few are.")
+    ) or _none("No request was traced yet. Only a sample of requests is traced.")
 
 
 def events(happened: Iterable[Event]) -> str:
     """Show the latest events, newest first, without those of single documents."""
     shown = [event for event in happened if event.name not in _DOCUMENT_EVENTS][-EVENTS_SHOWN:]
-    return _listed(shown[::-1]) or _none("Nothing has happened yet.")
+    return _listed(shown[::-1]) or _none("No events yet.")
 
 
 def _listed(happened: Sequence[Event]) -> str:

@@ -22,7 +22,7 @@ from kvnode.log import Log
 from kvnode.trust.authority import expires_s, made_s, subject_in
 from kvnode.trust.contexts import NodeContexts
 from kvnode.trust.identity import Credentials, Subject
-from kvnode.views.words import EndingCertificate, ending
+from kvnode.views.expiry import EndingCertificate, ending
 
 #: How often files are looked at.
 LOOK_INTERVAL_S: Final = 10.0
@@ -31,8 +31,8 @@ _DAY_S: Final = 86_400
 #: authorities do so a few weeks before the end, and are not to be reported while they are in time.
 _TOLD: Final = {
     "node": ("has a certificate", 30 * _DAY_S),
-    "authority": ("has the certificate of an authority", 30 * _DAY_S),
-    "clients": ("shows clients a certificate", 10 * _DAY_S),
+    "authority": ("has a CA certificate", 30 * _DAY_S),
+    "clients": ("serves clients with a certificate", 10 * _DAY_S),
 }
 
 
@@ -109,11 +109,11 @@ class Certificates:
             shown = self._read()
             if shown != self._shown:
                 self._use(shown)
-                self._log.info("certificate.renewed", detail="later connections use it")
+                self._log.info("certificate.renewed", detail="new connections use it")
             self._refused = ""
         except (OSError, ValueError) as error:
             self._refused = str(error)
-            detail = f"the one before is still used: {error}"
+            detail = f"the previous certificate stays in use: {error}"
             self._log.warning("certificate.refused", detail=detail)
 
     def renew(self, certificate: str, key: str) -> None:
@@ -129,7 +129,7 @@ class Certificates:
             self._use(before._replace(own=own))
         except ssl.SSLError as error:
             raise ValueError(
-                f"certificate and key can't be used: {error.reason or error}"
+                f"cannot load the certificate and key: {error.reason or error}"
             ) from error
         try:
             self._save(own)
@@ -137,7 +137,7 @@ class Certificates:
             self._use(before)
             raise
         self._seen, self._refused = self._stamps(), ""
-        self._log.info("certificate.renewed", detail="later connections use it")
+        self._log.info("certificate.renewed", detail="new connections use it")
 
     def ending(self, now_s: float) -> list[EndingCertificate]:
         """Return what ends soon, or has ended, and what can't take its place."""
@@ -146,7 +146,7 @@ class Certificates:
             has, warned_s = _TOLD[of]
             found.append(ending(of, has, end_s - now_s, warned_s))
         if self._refused:
-            what = "goes on with its old certificate, for the new files can't be used: "
+            what = "keeps its previous certificate, because the new files cannot be loaded: "
             found.append(EndingCertificate("refused", what + self._refused, False))
         return [one for one in found if one is not None]
 
@@ -166,12 +166,12 @@ class Certificates:
                 x509.load_pem_x509_certificate(self._authority.encode())
             )
         except (ValueError, InvalidSignature) as error:
-            raise ValueError("the certificate is not by this cluster's authority") from error
+            raise ValueError("the certificate was not issued by this cluster's CA") from error
         subject = subject_in(own.certificate)
         if subject is None or subject != self._subject:
-            whose = f"of {subject.kind} {subject.name}" if subject else "of nobody"
+            whose = f"{subject.kind} {subject.name}" if subject else "no member of a cluster"
             raise ValueError(
-                f"the certificate is {whose}, not of {self._subject.kind} {self._subject.name}"
+                f"the certificate names {whose}, not {self._subject.kind} {self._subject.name}"
             )
 
     def _stamps(self) -> list[tuple[int, int, int]]:

@@ -114,4 +114,4 @@ def _load(context: ssl.SSLContext, certificate: str, key: str) -> None:
 
 def _refuse_password() -> str:
     """Called for a key with a password. OpenSSL would ask the terminal, and all would wait."""
-    raise ValueError("the key has a password, which nobody could type at a restart; remove it")
+    raise ValueError("the key is password-protected, so a node cannot load it; remove the password")

@@ -49,7 +49,7 @@ class IdentityProvider:
         self._settings = settings
         self._published = b""
         #: Why the provider's keys could not be read lately; empty if they could.
-        self.trouble = "they were not read yet"
+        self.trouble = "they have not been fetched yet"
         self._keys: tuple[_Key, ...] = ()
         self.changed: list[Callable[[], None]] = []
         #: Called when a token names a key that is not known, because it may be a new one.
@@ -78,13 +78,13 @@ class IdentityProvider:
         """What operators should know, as a sentence that begins with the node's name, or empty."""
         if not self.trouble:
             return ""
-        does = "takes the last keys of" if self._keys else "can check no token of"
-        return f"{does} the identity provider, whose keys can't be read: {self.trouble}"
+        effect = "using the cached keys" if self._keys else "its tokens cannot be verified"
+        return f"cannot fetch the identity provider's keys ({effect}): {self.trouble}"
 
     def verify(self, token: str, header: Mapping[str, Any], now_s: float) -> Grant:
         algorithm, name = header.get("alg"), header.get("kid")
         if algorithm not in ALGORITHMS:
-            text = f"The token is signed with none of {', '.join(ALGORITHMS)}."
+            text = f"The token's algorithm is not supported. Use {', '.join(ALGORITHMS)}."
             raise Rejected(Reason.ALGORITHM, text)
         refusal = None
         for key in self._keys:
@@ -99,10 +99,10 @@ class IdentityProvider:
             self.misses_key()
             if self.trouble:
                 raise Unchecked(
-                    "the identity provider's keys can't be read now, so it is not known whether "
-                    "the token is right"
+                    "the token cannot be verified, because the identity provider's keys are "
+                    "unavailable"
                 )
-            text = "The token is signed with a key that is not known here."
+            text = "The token is signed with an unknown key."
             refusal = Rejected(Reason.SIGNATURE, text)
         raise refusal
 
@@ -118,9 +118,9 @@ def _parsed(published: bytes) -> tuple[_Key, ...]:
             and not (isinstance(key.key, RSAPublicKey) and key.key.key_size < _RSA_BITS_MIN)
         )
     except (jwt.PyJWTError, *_MALFORMED) as error:
-        raise UnusableKeys("This is no set of keys (RFC 7517).") from error
+        raise UnusableKeys("This is not a JSON Web Key Set (RFC 7517).") from error
     if not keys:
-        raise UnusableKeys(f"None of the keys is for {', '.join(ALGORITHMS)}.")
+        raise UnusableKeys(f"The key set has no signing key for {', '.join(ALGORITHMS)}.")
     if len(keys) > KEYS_MAX:
-        raise UnusableKeys(f"There are {len(keys)} keys, and at most {KEYS_MAX} are taken.")
+        raise UnusableKeys(f"The key set has {len(keys)} keys; the limit is {KEYS_MAX}.")
     return keys

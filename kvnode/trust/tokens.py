@@ -30,7 +30,7 @@ from jwt.types import Options
 
 from kvnode.topology.settings import AuthSettings
 from kvnode.trust.identity import is_name
-from kvnode.views.words import moment
+from kvnode.views.formatting import moment
 
 if TYPE_CHECKING:
     from kvnode.trust.provider import IdentityProvider
@@ -129,13 +129,13 @@ class Signer:
                 longer than TOKEN_LIFE_S.
         """
         if not is_name(grant.name):
-            raise ValueError(f"{grant.name!r} can't be the name of a token; {_NAMES}")
+            raise ValueError(f"{grant.name!r} is not a valid token name; {_NAMES}")
         if grant.tenant and not is_name(grant.tenant):
-            raise ValueError(f"{grant.tenant!r} can't be the name of a tenant; {_NAMES}")
+            raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {_NAMES}")
         if not grant.scopes:
-            raise ValueError(f"the token permits nothing; name some of {', '.join(Scope)}")
+            raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
         if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFE_S:
-            raise ValueError(f"a token counts for 1 to {TOKEN_LIFE_S // 86_400} days")
+            raise ValueError(f"a token's lifetime must be 1 to {TOKEN_LIFE_S // 86_400} days")
         return self.sign_again(grant)
 
     def sign_again(self, grant: Grant) -> str:
@@ -184,10 +184,11 @@ class Verifier:
             return self._other.verify(token, header, now_s)
         if header.get("alg") != ALGORITHM:
             raise Rejected(
-                Reason.ALGORITHM, f"The token is not signed with {ALGORITHM}, as the cluster's are."
+                Reason.ALGORITHM,
+                f"The token is not signed with {ALGORITHM}, which this cluster requires.",
             )
         if signer.startswith(_ISSUER) and signer != self._issuer:
-            raise Rejected(Reason.OTHER_CLUSTER, "The token is of another cluster.")
+            raise Rejected(Reason.OTHER_CLUSTER, "The token was issued by another cluster.")
         return granted(token, self._key, ALGORITHM, self._expected, now_s)
 
 
@@ -204,10 +205,10 @@ def granted(
     """
     claims, known = _read(token, key, algorithm, expected)
     if not _can_be_revoked(known.sub):
-        raise malformed(f"its claim sub is no text of at most {_NAME_BYTES_MAX} bytes")
+        raise malformed(f"its sub claim must be a string of at most {_NAME_BYTES_MAX} bytes")
     tenant = claims.get(expected.tenant_claim, "")
     if not isinstance(tenant, str) or (tenant and not is_name(tenant)):
-        raise malformed("its tenant has a name that the cluster does not take")
+        raise malformed("its tenant claim is not a valid tenant name")
     named = expected.scope_claim
     names = (named,) if isinstance(named, str) else named
     scopes = frozenset[Scope]().union(*(_scopes(claims.get(name)) for name in names))
@@ -217,7 +218,7 @@ def granted(
         text = f"The token expired at {moment(expires_s * 1000)} UTC."
         raise Rejected(Reason.EXPIRED, text, known.sub)
     if now_s + CLOCK_SKEW_S < begins_s:
-        text = f"The token does not count before {moment(begins_s * 1000)} UTC."
+        text = f"The token is not valid before {moment(begins_s * 1000)} UTC."
         raise Rejected(Reason.NOT_YET_VALID, text, known.sub)
     return Grant(known.sub, tenant, scopes, int(known.iat), expires_s)
 
@@ -232,17 +233,15 @@ def _read(
         )
         return claims, msgspec.convert(claims, _Claims)
     except jwt.InvalidSignatureError as error:
-        raise Rejected(
-            Reason.SIGNATURE, "The token was signed by somebody else, or was changed."
-        ) from error
+        raise Rejected(Reason.SIGNATURE, "The token's signature is invalid.") from error
     except (jwt.InvalidIssuerError, jwt.InvalidAudienceError) as error:
         raise Rejected(
-            Reason.OTHER_AUDIENCE, "The token is of another issuer, or for another audience."
+            Reason.OTHER_AUDIENCE, "The token has the wrong issuer or audience."
         ) from error
     except msgspec.ValidationError as error:
         raise malformed(str(error)) from error
     except jwt.MissingRequiredClaimError as error:
-        raise malformed(f"it has no claim {error.claim}") from error
+        raise malformed(f"it has no {error.claim} claim") from error
     except jwt.InvalidTokenError as error:
         raise malformed() from error
 
@@ -262,11 +261,11 @@ def _scopes(claim: object) -> frozenset[Scope]:
 
 def malformed(fault: str = "") -> Rejected:
     """Make the refusal of a text that is no token, or of one whose claims have a fault."""
-    text = f"A part of the token is missing or wrong: {fault}." if fault else "This is no token."
+    text = f"The token is malformed: {fault}." if fault else "The token is not a valid JWT."
     return Rejected(Reason.MALFORMED, text)
 
 
-_NAMES: Final = "a name has 1 to 64 letters, digits and ._@-, and begins with a letter or digit"
+_NAMES: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
 #: Times are compared by ``granted``, with the clock that the caller has.
 _UNTIMED: Final[Options] = {"verify_exp": False, "verify_iat": False, "verify_nbf": False}
 

@@ -1,13 +1,20 @@
-"""What nodes tell operators, as values. Nodes fill them in, commands and the console read them.
+"""The data that nodes report to operators. Nodes fill it in; commands and the console display it.
 
-    words.py      what is wrong, as data, and the sentences for it
-    nodes.py      the answers of a node's operations listener
-    cluster.py    the cluster as all answers show it: processes, and how far regions are
-    layout.py     a change of owners
-    traces.py     traces, put together             rates.py      rates and percentiles
-    tables.py     what the console and commands show alike
-    backup.py     what backups and restores ask and send; a record as a line of JSON
-    pasting.py    commands for other hosts, and lines that fit a terminal
+    nodes.py        the responses of a node's admin API
+    cluster.py      node states and replication lag, derived from all responses
+    layout.py       the plan and progress of a layout change
+    traces.py       traces, joined across nodes
+    rates.py        request rates and latency percentiles
+    backup.py       the messages of backups and restores
+    tables.py       tables that both the console and commands show
 
-The rule: a field that a released node sends keeps its name and meaning.
+    findings.py     problems as data, and their conversion into messages
+    catalog.py      the texts for each finding code
+    templates.py    the types and formatters that the catalog uses
+    rejections.py   classifies the reasons for which peers reject a connection
+    expiry.py       warnings about certificates
+    formatting.py   counts, durations, sizes and times
+    pasting.py      adapts suggested commands to a cluster, and wraps text around them
+
+Invariant: a field that a released node sends keeps its name and meaning.
 """

@@ -19,8 +19,8 @@ import msgspec
 from msgspec import UNSET
 
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.findings import Finding, Severity, found
 from kvnode.views.nodes import DrainState, NodeStatus, RegionSeen
-from kvnode.views.words import Finding, Severity, found
 
 #: Name of the load balancer among the processes of a local cluster; no node may have it.
 EDGE: Final = "edge"

@@ -15,14 +15,14 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, Phase
 from kvnode.topology.ring import Owners
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.words import listed
+from kvnode.views.formatting import listed
 
 IN_WORDS: Final[Mapping[Phase, str]] = {
     Phase.STABLE: "stable",
-    Phase.FILL: "new owners are being filled",
-    Phase.LEVEL: "new owners compare with the old ones",
-    Phase.SWITCH: "reads go over to the new owners",
-    Phase.RETIRE: "old owners hand on the rest and drop it",
+    Phase.FILL: "copying data to the new replicas",
+    Phase.LEVEL: "comparing the new replicas with the old ones",
+    Phase.SWITCH: "switching reads to the new replicas",
+    Phase.RETIRE: "old replicas are handing over and deleting their data",
 }
 
 
@@ -193,9 +193,9 @@ def unrelieved(view: PlanView) -> str:
     whom = f"only {listed(relieved)}, in the same zone" if relieved else "no other node"
     missing = listed([zone for zone in zones if zone not in joined])
     return (
-        f"{new} {relieves} {whom}: there are as many zones as copies, so each zone keeps a copy of "
-        f"everything. A node more in {missing}, or one in a new zone, relieves "
-        f"{listed([one.id for one in others])} too"
+        f"{new} {relieves} {whom}: there are as many zones as copies, so each zone holds a copy of "
+        f"every document. To relieve {listed([one.id for one in others])} too, add a node in "
+        f"{missing} or in a new zone"
     )
 
 

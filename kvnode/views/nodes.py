@@ -11,10 +11,11 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from kvnode.views.expiry import EndingCertificate
+from kvnode.views.findings import Finding
 from kvnode.views.layout import LayoutView
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import TraceView
-from kvnode.views.words import EndingCertificate, Finding
 
 #: Most events in one answer. Whoever has none yet needs several to get all of them.
 EVENTS_MAX: Final = 500

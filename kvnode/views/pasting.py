@@ -1,23 +1,42 @@
-"""How commands are typed for a cluster on several hosts, and lines that fit a terminal."""
+"""Adapts the commands in messages to a cluster, so that users can paste them as printed.
+
+Messages contain commands in backquotes, written for the default cluster: `stele start a2`.
+"""
 
 import re
 import shlex
 import textwrap
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from kvnode.topology.settings import NodeSettings
 
-#: All that the reader may type.
-_TYPED: Final = re.compile(r"`[^`]*`")
+_COMMAND: Final = re.compile(r"`[^`]*`")
+_CLUSTER_OPTION: Final = re.compile(r"--var|--cluster")
+
+
+class CommandStyle(Protocol):
+    """Writes commands for one particular cluster."""
+
+    def command(self, words: str) -> str:
+        """Return a command such as ``stele start a2`` for this cluster, in backquotes."""
+
+
+def pasteable(text: str, style: CommandStyle) -> str:
+    """Rewrite each ``stele`` command in a text, unless it already names a cluster."""
+
+    def rewrite(match: re.Match[str]) -> str:
+        command = match[0][1:-1]
+        program, *rest = command.split() or [""]
+        is_rewritten = program == "stele" and rest and not any(map(_CLUSTER_OPTION.match, rest))
+        return style.command(command) if is_rewritten else match[0]
+
+    return _COMMAND.sub(rewrite, text)
 
 
 def wrapped(text: str, width: int, indent: str = "") -> str:
-    """``text`` with its lines broken between words, so that they fit a terminal.
-
-    A command stays on one line, and so does every line that is indented already.
-    """
-    kept = _TYPED.sub(lambda typed: typed[0].replace(" ", "\0"), text)
+    """Wrap a text for a terminal, without breaking commands or lines that are already indented."""
+    kept = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text)
     lines = [
         line
         if line.startswith(" ")
@@ -34,7 +53,7 @@ def wrapped(text: str, width: int, indent: str = "") -> str:
     return "\n".join(lines).replace("\0", " ")
 
 
-#: What systemd does for commands that act on the processes of their own host.
+#: The systemd equivalents of commands that work only on the nodes' own machine.
 _BY_SYSTEMD: Final = {
     "start": "systemctl start stele",
     "stop": "systemctl stop stele",
@@ -42,18 +61,18 @@ _BY_SYSTEMD: Final = {
     "replace": "systemctl restart stele",
     "logs": "journalctl -u stele -n 20",
 }
-#: A pod's name in the DNS, as the chart writes it.
+#: The DNS name of a pod, as the Helm chart writes it.
 _POD: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<space>[^.]+)\.svc")
 
 
 def host_of(node: str) -> str:
-    """The name of the host that runs a node and others: a1, if the node is called a1-3."""
+    """Return the host part of a node id, such as a1 for a1-3, or "" if the id has none."""
     host, _, number = node.rpartition("-")
     return host if number.isdecimal() else ""
 
 
 class RemoteTyping:
-    """Writes commands for a cluster on several hosts. Program and directory are as typed."""
+    """The ``CommandStyle`` of a cluster on other hosts."""
 
     def __init__(self, program: str, directory: str, nodes: Sequence[NodeSettings]) -> None:
         self._begins = f"{program} --cluster {directory}"
@@ -61,10 +80,7 @@ class RemoteTyping:
         self._hosts |= {node.id: node.host for node in nodes}
 
     def command(self, words: str) -> str:
-        """``stele status`` as typed on any machine, ``stele start a2`` on a2's.
-
-        ``stele unit`` has set up the service on the hosts.
-        """
+        """Return the command with ``--cluster``, or its equivalent for ssh or kubectl."""
         _, verb, *rest = words.split()
         if verb not in _BY_SYSTEMD or not rest:
             return f"`{' '.join((self._begins, verb, *rest))}`"
@@ -73,7 +89,7 @@ class RemoteTyping:
 
 
 def _there(verb: str, host: str) -> str:
-    """What to type for the nodes of a host, or of a pod of Kubernetes, which starts it again."""
+    """Return the shell command for a host or a pod. Kubernetes restarts a deleted pod."""
     pod = _POD.fullmatch(host)
     if pod is None:
         return f"ssh {shlex.quote(f'root@{host}')} {_BY_SYSTEMD[verb]}"

@@ -6,15 +6,15 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvnode.views.cluster import Pair
+from kvnode.views.formatting import duration, moment, size
 from kvnode.views.nodes import HintsView, OwnersView, ReplicaView
 from kvnode.views.traces import TraceView, by_cause
-from kvnode.views.words import duration, moment, size
 
 #: Of more rows, those that matter most are shown.
 ROWS_MAX: Final = 20
 _CHECKSUM_DIGITS: Final = 8
 _REPLICA: Final = (
-    *("node", "region", "role", "holds", "created", "expires", "deleted", "removed after"),
+    *("node", "region", "role", "holds", "created", "expires", "deleted", "purged after"),
     *("checksum", "remarks"),
 )
 #: Attributes of spans that their name says already.
@@ -57,7 +57,7 @@ def replicas(found: OwnersView) -> Table:
             for one in found.replicas
             if one.node in found.owners or one.record or _remarks(one)
         ],
-        spare=("region", "checksum", "created", "removed after", "expires", "deleted"),
+        spare=("region", "checksum", "created", "purged after", "expires", "deleted"),
     )
 
 
@@ -78,11 +78,11 @@ def _held(found: OwnersView, one: ReplicaView) -> Sequence[str]:
 def _remarks(one: ReplicaView) -> list[str]:
     """What an operator should know about a replica besides its record."""
     said = {
-        f"no answer ({one.reason})": not one.answered,
-        f"not used yet: {one.doubt}": one.doubt,
-        "its copy is damaged": one.damaged,
+        f"no response ({one.reason})": not one.answered,
+        f"not serving yet: {one.doubt}": one.doubt,
+        "its copy is corrupt": one.damaged,
         f"hint for {', '.join(one.hints_for)}": one.hints_for,
-        f"holds back a stale copy, which is not served: {one.quarantined}": one.quarantined,
+        f"has a stale copy in quarantine: {one.quarantined}": one.quarantined,
     }
     return [remark for remark, is_so in said.items() if is_so]
 
@@ -101,20 +101,20 @@ def hints(given: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
         if kept.count
     ]
     numbers = ("writes", "size", "oldest", "next try")
-    return most(("kept by", "for", *numbers), rows, numbers=numbers, spare=("size",), limit=limit)
+    return most(("held by", "for", *numbers), rows, numbers=numbers, spare=("size",), limit=limit)
 
 
 def regions(pairs: Sequence[Pair]) -> Table:
-    numbers = ("behind", "on their way", "log full", "to compare")
+    numbers = ("lag", "queued", "outbox", "to repair")
     return most(
-        ("writes of", "in", "complete until", *numbers),
+        ("from", "to", "replicated up to", *numbers),
         [
             (
                 float("inf") if pair.lag_s is None else pair.lag_s,
                 (
                     *(pair.source, pair.target),
                     "" if pair.watermark_ms is None else f"{moment(pair.watermark_ms)[11:]} UTC",
-                    "not known" if pair.lag_s is None else f"{pair.lag_s:.1f} s",
+                    "unknown" if pair.lag_s is None else f"{pair.lag_s:.1f} s",
                     *(f"{pair.waiting:,}", f"{pair.fullness:.0%}"),
                     f"{pair.comparisons_owed:,}" if pair.comparisons_owed else "",
                 ),
@@ -127,7 +127,7 @@ def regions(pairs: Sequence[Pair]) -> Table:
 
 def traces(found: Iterable[TraceView]) -> Table:
     return Table(
-        ("trace", "began", "request", "nodes", "document", "took", "spans", "failed"),
+        ("trace", "started", "request", "nodes", "document", "took", "spans", "failed"),
         [
             (
                 trace.trace_id,
@@ -142,7 +142,7 @@ def traces(found: Iterable[TraceView]) -> Table:
             for trace in found
         ],
         numbers=("took", "spans"),
-        spare=("document", "spans", "nodes", "began"),
+        spare=("document", "spans", "nodes", "started"),
     )
 
 
@@ -164,7 +164,7 @@ def spans(trace: TraceView) -> Table:
                 " ".join(details),
             )
         )
-    return Table(("node", "span", "after", "took", "with"), rows, numbers=("after", "took"))
+    return Table(("node", "span", "start", "took", "details"), rows, numbers=("start", "took"))
 
 
 def _milliseconds(duration_us: int) -> str:

@@ -69,14 +69,14 @@ def test_a_document_is_made_read_looked_for_and_deleted(page, two, complaints, a
     document_id = create(page, "<b>written</b> & read")
     press(page, "Read", "Read.")
     expect(page.locator("#body")).to_contain_text('"content": "<b>written</b> & read"')
-    press(page, "Inspect", "Asked all nodes.")
+    press(page, "Inspect", "Queried all nodes.")
     inspected = page.locator("#inspected")
     expect(inspected).to_contain_text("created, ")
     expect(inspected.locator("tbody tr").nth(3)).to_be_in_viewport()
     # In both regions, once it has come to the other one.
     copies = f"{two.ops_url('a1')}/admin/owners/{document_id}"
     wait_until(lambda: all(one["record"] for one in call("GET", copies).json["replicas"]))
-    press(page, "Inspect", "Asked all nodes.")
+    press(page, "Inspect", "Queried all nodes.")
     expect(inspected.locator("tbody tr").filter(has_text="created")).to_have_count(6)
 
     # The button stands beside Read, and nothing brings a document back.
@@ -84,14 +84,14 @@ def test_a_document_is_made_read_looked_for_and_deleted(page, two, complaints, a
     page.once("dialog", lambda dialog: (questions.append(dialog.message), dialog.dismiss()))
     page.get_by_role("button", name="Delete").click()
     press(page, "Read", "Read.")
-    assert questions == ["Delete this document? It never comes back."]
+    assert questions == ["Delete this document? This cannot be undone."]
     page.once("dialog", lambda dialog: dialog.accept())
     press(page, "Delete", "Deleted")
     urls = [f"{two.http_url(node)}/documents/{document_id}" for node in two.regions["a"]]
     # One node's word was enough to delete it.
     wait_until(lambda: all(call("GET", url).status == 410 for url in urls))
-    press(page, "Inspect", "Asked all nodes.")
-    expect(inspected).to_contain_text("removed after")
+    press(page, "Inspect", "Queried all nodes.")
+    expect(inspected).to_contain_text("purged after")
     expect(inspected).to_contain_text("document.deleted")
     press(page, "Read", "410")
     expect(page.locator("#answer.failed")).to_be_visible()
@@ -130,27 +130,27 @@ def test_a_killed_node_is_shown_with_what_to_do_and_its_pages_go_on_elsewhere(
     browser, page, two, complaints
 ):
     """They froze. Where somebody is typing it says where to go, and comes back with its node."""
-    expect(page.locator("#verdict")).to_have_text("All 6 nodes are well")
+    expect(page.locator("#verdict")).to_have_text("All 6 nodes are healthy")
     with browser.new_context() as context:
         free, used = (open_page(context, f"{two.ops_url('b3')}/ui", []) for _ in range(2))
         for its in (free, used):
-            expect(its.locator("#feed")).to_contain_text(re.compile(r"as of \d.* by b3"))
+            expect(its.locator("#feed")).to_contain_text(re.compile(r"updated \d.* from b3"))
         used.get_by_label("Content").fill("half a text")
         two.kill("b3")
         expect(page.locator("[data-node=b3].down")).to_be_visible()
         expect(page.locator("#findings")).to_contain_text("stele start b3")
         expect(page.locator("#verdict")).to_contain_text("b3 is down")
         create(page, "meanwhile")
-        expect(used.locator("#feed")).to_contain_text("does not answer")
+        expect(used.locator("#feed")).to_contain_text("does not respond")
         # As a rule it is a1; on a busy machine another one may answer first.
-        expect(free.locator("#feed")).to_contain_text(re.compile(r"\d by (?!b3)"))
+        expect(free.locator("#feed")).to_contain_text(re.compile(r"\d from (?!b3)"))
         assert free.url in [f"{two.ops_url(node)}/ui" for node in two.nodes if node != "b3"]
-        expect(used.get_by_role("link", name="go on at ")).to_be_visible()
+        expect(used.get_by_role("link", name="switch to ")).to_be_visible()
         expect(used.get_by_label("Content")).to_have_value("half a text")
         two.start("b3")
-        expect(used.locator("#feed")).to_contain_text(re.compile(r"as of \d"))
+        expect(used.locator("#feed")).to_contain_text(re.compile(r"updated \d"))
     expect(page.locator("[data-node=b3].ready")).to_be_visible()
-    expect(page.locator("#verdict")).to_have_text("All 6 nodes are well")
+    expect(page.locator("#verdict")).to_have_text("All 6 nodes are healthy")
     assert complaints == []
 
 
@@ -180,7 +180,7 @@ def test_it_is_used_with_the_keyboard_alone_and_on_a_phone_by_day_and_night(page
         assert (page.evaluate(_LIGHTNESS, "body") < 0.5) == (scheme == "dark")
         for selector in ("body", ".aside", ".node .state", "dt", "button.danger", "#create button"):
             assert page.evaluate(_CONTRAST, selector) >= 4.5, selector
-    page.get_by_role("button", name="Light or dark").click()
+    page.get_by_role("button", name="Toggle dark mode").click()
     assert page.evaluate(_LIGHTNESS, "body") > 0.5
 
 

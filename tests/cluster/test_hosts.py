@@ -244,7 +244,7 @@ def test_an_operator_signs_in_to_the_console_and_out(hosts):
         browser.new_context(ignore_https_errors=True, viewport=size) as context,
     ):
         page = open_page(context, console, said)
-        page.get_by_label("Operator's token").fill(hosts.token(Scope.OPERATE))
+        page.get_by_label("Operator token").fill(hosts.token(Scope.OPERATE))
         page.get_by_role("button", name="Sign in").click()
         page.wait_for_url("**/ui")
         expect(page.locator(".node.ready")).to_have_count(3, timeout=WITHIN_S * 1000)
@@ -256,11 +256,11 @@ def test_an_operator_signs_in_to_the_console_and_out(hosts):
         page.get_by_role("button", name="Create").click()
         page.get_by_text("Created.").wait_for()
         page.get_by_role("button", name="Inspect").click()
-        page.get_by_text("The nodes know it as").wait_for()
+        page.get_by_text("Its stored id is").wait_for()
         assert page.locator("#inspected").get_by_text("created, 5 B").count()
         assert page.evaluate("document.documentElement.scrollWidth") <= size["width"]
         page.get_by_role("button", name="Sign out").click()
-        page.get_by_label("Operator's token").wait_for()
+        page.get_by_label("Operator token").wait_for()
         page.goto(console)
         assert page.url.endswith("/ui/sign-in")
     assert said == []

@@ -64,7 +64,7 @@ def test_a_new_cluster_has_two_regions_unless_another_number_is_typed(make_clust
     rings = cluster.stele("ring").stdout
     assert "region a, ring 1" in rings
     assert "region b, ring 1" in rings
-    assert "another ring" not in rings
+    assert "different ring" not in rings
     cluster.stele("stop", "a1", "b1")
     refused = cluster.stele("replace", "a1", "b1", exit_code=1)
     assert "there are no peers that a1 b1 could be rebuilt from" in _refusal(refused)
@@ -100,10 +100,10 @@ def test_status_says_what_starts_a_node_that_is_down_and_it_does(cluster):
     cluster.kill("a2")
     wait_until(lambda: "a2" in cluster.stele("status", exit_code=1).stdout.split("degraded")[1])
     degraded = cluster.stele("status", exit_code=1).stdout
-    assert "a2 is down; `stele start a2` starts it" in degraded
+    assert "a2 is down; start it with `stele start a2`" in degraded
     cluster.stele("stop", "a3")
     degraded = cluster.stele("status", exit_code=1).stdout
-    assert "a2, a3: each is down; `stele start a2 a3` starts it" in degraded
+    assert "a2, a3: each is down; start it with `stele start a2 a3`" in degraded
     # On a busy machine it does not wait until they are ready.
     cluster.stele("start", "a2", "a3", exit_code=None)
     wait_until(lambda: cluster.stele("status", exit_code=None).returncode == 0)
@@ -119,7 +119,7 @@ def test_a_busy_port_is_named_with_its_node_before_anything_is_made(make_cluster
         with socket.create_server(("127.0.0.1", port)):
             sentence = _refusal(cluster.up(exit_code=1))
         assert f"port {port} (" in sentence
-        assert "of node a2) can't be listened on (Address already in use)" in sentence
+        assert "of node a2): Address already in use" in sentence
     assert not any(cluster.var.root.iterdir())
 
 
@@ -141,7 +141,7 @@ def test_a_node_that_ends_at_its_start_is_quoted_and_the_others_are_stopped(make
     assert "a2 ended at its start: the database has node 'a1'" in refused
     # With the whole disk, only a new cluster and a backup help.
     directory.parent.rename(cluster.directory / "all")
-    assert "`stele up --var NEW --like var` makes a" in _refusal(cluster.up(exit_code=1))
+    assert "`stele up --var NEW --like var`" in _refusal(cluster.up(exit_code=1))
     assert cluster.running() == {}
 
 
@@ -227,7 +227,10 @@ def test_a_first_up_that_was_interrupted_leaves_nothing_running_and_the_next_one
             command.send_signal(signal.SIGINT)
             _, said = command.communicate(timeout=30)
         assert command.returncode == 130, said
-        assert said == "stele: interrupted; what this command had started was stopped again.\n"
+        assert (
+            said
+            == "stele: interrupted; the processes that this command had started were stopped.\n"
+        )
         # One that had just been started ends at once.
         wait_until(lambda: cluster.running() == {})
     cluster.up()
@@ -247,7 +250,7 @@ def test_a_node_that_ends_by_itself_is_started_again(single):
     os.kill(crashed, signal.SIGKILL)
     wait_until(lambda: single.running().get("a1", crashed) != crashed)
     wait_until(lambda: single.stele("status", exit_code=None).returncode == 0)
-    assert "), and is started again" in single.stele("logs", "a1").stdout
+    assert "), and is being restarted" in single.stele("logs", "a1").stdout
     _kill_supervisor(single)
     single.stele("status")
     assert "a1 of var already runs" in _refusal(single.up(exit_code=1))
@@ -257,7 +260,7 @@ def test_a_node_that_ends_by_itself_is_started_again(single):
     _kill_supervisor(single)
     os.kill(single.running()["a1"], signal.SIGKILL)
     wait_until(lambda: not single.running())
-    assert "no node runs" in single.stele("status", exit_code=3).stdout
+    assert "no node is running" in single.stele("status", exit_code=3).stdout
     single.start("a1")
     _kill_supervisor(single)
     assert "stopped a1" in single.stele("stop", "a1").stdout

@@ -66,6 +66,6 @@ def _change_owners(cluster):
     assert owned == dict.fromkeys(("a1", "a3", "a4"), 64)
     left = call("GET", f"{cluster.ops_url('a2')}/readyz")
     assert left.status == 503
-    assert "no member" in left.json["reasons"][0]
+    assert "not a member" in left.json["reasons"][0]
     cluster.stele("stop", "a2")
     cluster.stele("forget", "a2")

@@ -75,7 +75,7 @@ def test_a_node_is_found_down_brought_back_repaired_and_replaced(cluster):
     cluster.start("a3")
     cluster.wait_connected()
     done = cluster.stele("repair")
-    assert "compared 512 copies" in done.stdout
+    assert "compared 512 partition replicas" in done.stdout
     wait_until(lambda: [count(cluster, node) for node in cluster.nodes] == [23] * 3)
     found(cluster, [])
 
@@ -100,8 +100,8 @@ def test_a_repair_of_a_node_that_is_down_says_so(cluster):
     """And goes on with the rest."""
     cluster.stele("stop", "a3")
     done = cluster.stele("repair", "a3", "a1", "--no-wait", exit_code=1)
-    assert "a3 does not answer" in done.stdout
-    assert "a1 begins" in done.stdout
+    assert "a3 does not respond" in done.stdout
+    assert "a1 started" in done.stdout
     jobs = f"{cluster.ops_url('a1')}/admin/jobs"
     wait_until(lambda: call("GET", jobs).json["jobs"][-1]["peers"] == ["a3"])
     *_, job = call("GET", jobs).json["jobs"]

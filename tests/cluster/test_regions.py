@@ -39,14 +39,14 @@ def test_a_region_that_is_lost_is_missed_by_nobody_elsewhere_and_catches_up(two)
     seen = metrics(two, "a1")
     assert seen['stele_region_connected_nodes{region="b"}'] == 0
     assert 0 < seen['stele_outbox_fullness_ratio{region="b"}'] < 0.01
-    assert "reaches no node of region b since" in two.stele("doctor", exit_code=1).stdout
-    assert "reaches no node of region b since" in two.stele("status", exit_code=1).stdout
+    assert "no connection to region b since" in two.stele("doctor", exit_code=1).stdout
+    assert "no connection to region b since" in two.stele("status", exit_code=1).stdout
     table = two.stele("ring", exit_code=1).stdout
     assert "region a, ring 1" in table
     assert "region b, ring 1" in table
     assert "0% have a quorum up" in table
     table = two.stele("owners", known, exit_code=1).stdout
-    assert table.count("no answer (unreachable)") == 3
+    assert table.count("no response (unreachable)") == 3
     assert two.events("a1", "region.cut_off")
     two.start(*two.regions["b"])
     two.wait_level()
@@ -75,15 +75,15 @@ def test_a_region_that_is_said_to_be_gone_serves_nothing_until_it_is_back_and_re
     kept = [create(two, node, f"kept, {node}") for node in two.nodes]
     two.wait_level()
     refused = two.stele("region", "gone", "b", exit_code=1)
-    assert "b1, b2, b3 still answer" in refused.stderr
+    assert "b1, b2, b3 still respond" in refused.stderr
     given_up = two.stele("region", "gone", "--yes", "b").stdout
-    assert "region b is given up; told: a1, a2, a3" in given_up
+    assert "region b is declared gone; notified: a1, a2, a3" in given_up
     for node in two.regions["b"]:
         wait_until(partial(_gives_itself_up, two, node))
         url = f"{two.http_url(node)}/documents"
         assert call("POST", url, {"content": "refused"}).status == 503
         assert read(two, node, kept[0]).status == 503
-    assert "region b: was given up" in two.stele("doctor", exit_code=1).stdout
+    assert "region b: was declared gone" in two.stele("doctor", exit_code=1).stdout
     assert "region b is gone" in two.stele("trust", "--yes", "b1", exit_code=1).stderr
     meanwhile = create(two, "a1", "while b is gone")
     assert two.view("a1", "regions")["regions"] == {}
@@ -95,7 +95,7 @@ def test_a_region_that_is_said_to_be_gone_serves_nothing_until_it_is_back_and_re
     for document_id in (*kept, meanwhile):
         for node in two.regions["b"]:
             assert read(two, node, document_id).status == 200
-    assert two.stele("region", "gone", "d", exit_code=2).stderr.endswith("there are a, b.\n")
+    assert two.stele("region", "gone", "d", exit_code=2).stderr.endswith("regions: a, b.\n")
 
 
 @pytest.mark.long

@@ -57,8 +57,8 @@ def test_a_documents_create_read_and_delete_are_found_by_its_id(two):
     assert "· rpc.merge to a2" in told
     assert re.search(r"acked=[23]\b", told), "two are waited for, and the third may be as quick"
     assert read in two.stele("traces", "--slowest").stdout
-    assert "no node remembers" in two.stele("trace", "1" * 32, exit_code=1).stderr
-    assert "no trace's id" in two.stele("trace", "x", exit_code=2).stderr
+    assert "no node has trace" in two.stele("trace", "1" * 32, exit_code=1).stderr
+    assert "neither a trace id" in two.stele("trace", "x", exit_code=2).stderr
     # The log says when the other region had it.
     wait_until(lambda: create in str(two.events("a1", "document.replicated")))
 

@@ -55,7 +55,7 @@ def test_a_node_is_drained_and_serves_again(single):
     assert call("GET", f"{single.edge_url}{path}").status == 503
     assert call("GET", f"{single.http_url('a1')}{path}").status == 200
     (warning,) = json.loads(single.stele("doctor", "-o", "json", exit_code=1).stdout)["findings"]
-    assert "drained, as an operator asked" in warning["what"]
+    assert "an operator has drained it" in warning["what"]
     assert "stele stop a1" in warning["do"]
     assert "a1 ready again" in single.stele("drain", "a1", "--back").stdout
     wait_until(lambda: call("GET", f"{single.edge_url}{path}").status == 200)
@@ -77,7 +77,7 @@ def test_an_edge_is_started_with_the_nodes_missed_when_it_is_gone_and_stopped_wi
     assert status["edge"]["pid"] == single.running()["edge"]
     single.kill("edge")
     degraded = single.stele("status", exit_code=1).stdout
-    assert "edge is down; `stele start edge` starts it" in degraded
+    assert "edge is down; start it with `stele start edge`" in degraded
     assert "edge: is down" in single.stele("doctor", exit_code=1).stdout
     again = single.up().stdout
     assert again.index(single.edge_url) < again.index(single.http_url("a1"))

@@ -12,7 +12,7 @@ import pytest
 from kvnode.topology.ids import NodeId
 from kvnode.trust import listener
 from kvnode.trust.contexts import NodeContexts
-from kvnode.views.words import OTHER_REMEDY, remedy
+from kvnode.views.rejections import REMEDIES, Rejection, remedy
 from tests.support.peers import HOST, RawPeer, echo
 from tests.support.trusted import authority, contexts, credentials
 
@@ -86,7 +86,7 @@ async def test_whoever_is_refused_is_told_apart(link, case):
     assert acceptor.refusals[0][1].removesuffix(f" ({HOST})") == said_by_second
     assert dialler.transport.refused == {"a2": said_by_first}
     assert not acceptor.changes
-    assert remedy(said_by_first) != OTHER_REMEDY
+    assert remedy(said_by_first) != REMEDIES, Rejection
 
 
 async def test_a_node_at_another_ones_address_does_not_even_hear_who_calls(link):

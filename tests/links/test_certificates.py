@@ -123,7 +123,7 @@ async def test_clients_see_the_operators_own_files_and_nodes_do_not(files):
     certificates.look()
     assert files.events() == ["certificate.refused"]
     assert await seen(certificates) == first
-    assert "the new files can't be used" in certificates.trouble(time.time())
+    assert "the new files cannot be loaded" in certificates.trouble(time.time())
     files.publish(newer)
     certificates.look()
     assert files.events() == ["certificate.renewed"]
@@ -195,7 +195,7 @@ def test_an_end_is_told_a_month_ahead(files):
     certificates = files.read().certificates
     now_s = time.time()
     assert certificates.trouble(now_s) == ""
-    assert certificates.trouble(now_s + 20 * DAY_S) == "has a certificate that ends in 20 days"
+    assert certificates.trouble(now_s + 20 * DAY_S) == "has a certificate that expires in 20 days"
     (ended,) = certificates.ending(now_s + 41 * DAY_S)
     assert (ended.of, ended.has_ended) == ("node", True)
     years_later_s = certificates.ends_s["authority"] - 20 * DAY_S
@@ -217,7 +217,7 @@ def test_a_file_without_credentials_is_refused_with_what_to_use(files):
     with pytest.raises(UsageError, match="--secret-file"):
         read_credentials(bare, "a1", None, files)
     files.change(replace(credentials("a3"), name="a1"))
-    with pytest.raises(UsageError, match="the certificate is of node a3, not of node a1"):
+    with pytest.raises(UsageError, match="the certificate names node a3, not node a1"):
         files.read()
     with pytest.raises(UsageError, match="credentials for a1"):
         read_credentials(files.path, "a2", None, files)

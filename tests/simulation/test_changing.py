@@ -132,10 +132,10 @@ async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_
     await asyncio.sleep(30.0)
     assert layout_view(node).waits_for == {"a3": "to settle"}
     assert 10.0 < node.layout_changes.still_s < 31.0
-    assert not [one for one in troubles(check(node), Weight.WARNING) if "owners" in one]
+    assert not [one for one in troubles(check(node), Weight.WARNING) if "layout change" in one]
     await asyncio.sleep(40.0)
-    (told,) = [one for one in troubles(check(node), Weight.WARNING) if "owners" in one]
-    assert told.startswith("waits for a3 to change owners")
+    (told,) = [one for one in troubles(check(node), Weight.WARNING) if "layout change" in one]
+    assert told.endswith("for a3 to continue a layout change")
     assert job.state is JobState.RUNNING
     await cluster.restart("a3")
     await changed(cluster)
@@ -143,7 +143,7 @@ async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_
     assert (job.state, node.layout_changes.still_s) == (JobState.DONE, 0.0)
     assert job.detail["waits_for"] == {}
     left = cluster.nodes["a4"].serving
-    assert "no member" in layout_view(left).outside
+    assert "not a member" in layout_view(left).outside
 
 
 @simulated(settings_of())

@@ -105,7 +105,7 @@ async def test_a_node_tells_of_all_regions_also_of_one_that_is_cut_off(cluster):
     *_, b1, _, _, _ = members(serving)["members"]
     assert (b1.id, b1.region, b1.state) == ("b1", "b", "alive")
     assert b1.told_ms >= regions(serving).regions["b"].watermark_ms
-    assert "reaches" not in repr(troubles(check(serving), Weight.WARNING))
+    assert "cannot reach" not in repr(troubles(check(serving), Weight.WARNING))
     cluster.cut_off("b")
     cut_ms = serving.clock.wall_ms()
     await asyncio.sleep(20.0)
@@ -116,7 +116,7 @@ async def test_a_node_tells_of_all_regions_also_of_one_that_is_cut_off(cluster):
     assert members(serving)["members"][-1].state == "unreachable"
     since_ms = regions(serving).regions["b"].cut_off_since_ms
     assert cut_ms <= since_ms < cut_ms + 15_000
-    assert "reaches no node of region b" in troubles(check(serving), Weight.WARNING)
+    assert "cannot reach region b" in troubles(check(serving), Weight.WARNING)
     await cluster.heal()
     await level(cluster)
     assert regions(serving).regions["b"].cut_off_since_ms is None
@@ -192,10 +192,10 @@ async def test_a_drained_node_can_be_lost_and_nothing_with_it(cluster):
     assert replica.hints.held > 0
     assert replica.outbox.waiting("b") > 0
     assert job.total == replica.hints.held + replica.outbox.waiting("b")
-    assert unready_reasons(serving) == ["draining, as an operator asked"]
+    assert unready_reasons(serving) == ["an operator is draining it"]
     await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job)
     assert (job.done, job.detail["writes"]) == (job.total, 0)
-    assert unready_reasons(serving) == ["drained, as an operator asked"]
+    assert unready_reasons(serving) == ["an operator has drained it"]
     cluster.power_off("a1")
     for name in ("a3", *cluster.region("b")):
         for document_id in missed:

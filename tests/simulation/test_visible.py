@@ -31,9 +31,9 @@ from kvnode.console.poller import Seen, overview
 from kvnode.console.sections import sections
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
+from kvnode.views.findings import describe, found, grouped
 from kvnode.views.nodes import Snapshot
 from kvnode.views.rates import Traffic
-from kvnode.views.words import found, grouped, worded
 from tests.prometheus.deployed import DIRECTORY, alerts
 from tests.simulation.cluster import SimCluster, settings_of
 from tests.simulation.run import simulate
@@ -162,7 +162,7 @@ def look(cluster):
     page = sections(SimpleNamespace(overview=shown, points=[], now_s=0.0, events=[]))
     views = [one.view for region in shown.regions.values() for one in region]
     at_once = status.Look(views, None, shown.findings)
-    said = {one.code: worded(one, VAR).what for one in grouped(shown.findings)}
+    said = {one.code: describe(one, VAR).what for one in grouped(shown.findings)}
     texts = {
         "status": printed(lambda screen: tables.show(screen, *status.status_shown(VAR, at_once))),
         "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),
@@ -268,7 +268,7 @@ def test_a_sound_cluster_says_so_everywhere(stories):
         sound = story.looks[0]
         assert "ok: 6 of 6 nodes are ready" in sound.shown["status"]
         assert "nothing needs to be done" in sound.shown["doctor"]
-        assert "All 6 nodes are well" in sound.shown["console"]
+        assert "All 6 nodes are healthy" in sound.shown["console"]
 
 
 @pytest.mark.skipif(

@@ -124,7 +124,7 @@ async def test_exactly_the_name_that_was_typed_is_revoked(name):
             id="a1", region="a", zone="z", http_port=1, rpc_port=1, ops_port=client._base_url.port
         )
         await asyncio.to_thread(admin.revoke(name), place, 10.0)
-        with pytest.raises(admin.Declined, match="can't be the name of a tenant"):
+        with pytest.raises(admin.Declined, match="is not a valid tenant name"):
             await asyncio.to_thread(admin.limit(name, Quota(1, 1)), place, 10.0)
     assert list(node.access.revoked) == [name]
     assert not node.access.quotas
@@ -138,9 +138,9 @@ async def test_a_token_that_cannot_be_is_refused_with_a_sentence():
         async with listening(node) as client:
             for changed, expected, complaint in [
                 ({"name": "late"}, 409, "by a clock that is ahead"),
-                ({"name": "my shop"}, 400, "'my shop' can't be the name of a token"),
-                ({"tenant": "_default"}, 400, "'_default' can't be the name of a tenant"),
-                ({"allow": []}, 400, "permits nothing"),
+                ({"name": "my shop"}, 400, "'my shop' is not a valid token name"),
+                ({"tenant": "_default"}, 400, "'_default' is not a valid tenant name"),
+                ({"allow": []}, 400, "has no scope"),
                 ({"allow": ["write"]}, 400, "Invalid enum value 'write'"),
                 ({"days": 401}, 400, "up to 400 days, and not for 401"),
                 ({"days": 0}, 400, "up to 400 days, and not for 0"),

@@ -120,5 +120,5 @@ def test_a_long_token_is_refused_before_it_is_parsed():
     ],
 )
 def test_what_makes_no_sense_is_not_signed(grant):
-    with pytest.raises(ValueError, match=r"name|days"):
+    with pytest.raises(ValueError, match=r"name|scope|days"):
         SIGNER.sign(grant)

@@ -167,7 +167,7 @@ def test_an_incomplete_backup_is_not_called_whole(tmp_path, capsys, brought):
     _, err = stele(capsys, "export", str(tmp_path / "x.jsonl"), "--from", backup, exit_code=1)
     assert "the backup is incomplete" in err
     _, err = stele(capsys, "prometheus", "backup", backup, "--max-age", "26", exit_code=1)
-    assert "no whole backup" in err
+    assert "no complete backup" in err
 
 
 def test_a_node_that_was_down_is_named_though_the_others_had_all(tmp_path, capsys, brought):

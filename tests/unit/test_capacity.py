@@ -15,7 +15,7 @@ from kvnode.capacity.capacity import SPARE_BYTES, TOLD_S, Capacity, MemoryReserv
 from kvnode.capacity.limits import MemoryWatch, connections_within, fitted, refusals_within
 from kvnode.errors import CannotStart
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.words import found, worded
+from kvnode.views.findings import describe, found
 
 MIB = 1024 * 1024
 
@@ -43,7 +43,7 @@ def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
     capacity.refuse(Scarce.CONNECTIONS)
     ((missing, why),) = capacity.troubles.items()
     assert why == "refused new clients lately: all 7 connections were in use"
-    assert "connections_max" in worded(found(missing.value, "a1", why=why)).do
+    assert "connections_max" in describe(found(missing.value, "a1", why=why)).do
     now_s[0] += TOLD_S
     assert capacity.trouble == ""
     assert capacity.view().refused == {"connections": 1, "memory": 0}

@@ -57,7 +57,7 @@ def test_capacity_is_planned_without_a_cluster(capsys):
     value = json.loads(stele(capsys, "capacity", *load, "-o", "json")[0])
     assert value["nodes"] == value["clusters"] * 3 * value["nodes_in_region"]
     assert f"{value['nodes']:,}" in told
-    assert f"met first is that of {next(iter(value['of_bound']))}" in told
+    assert f"limiting resource is {next(iter(value['of_bound']))}" in told
     assert "2048" in stele(capsys, "capacity", *load, "--size", "4096", exit_code=2)[1]
 
 
@@ -84,7 +84,7 @@ def test_every_command_speaks_to_programs_and_has_a_whole_sentence(capsys):
     assert [name for name, its in options.items() if not {"-o", "--output"} <= its] == []
     told, _ = stele(capsys, "--help")
     assert "..." not in told.replace("[ARGS]...", "")
-    assert "\nTo look:\n  status      Show every node, or each zone if there are many.\n" in told
+    assert ":\n  status      Show the state of every node.\n" in told
     assert stele(capsys, "--version") == (f"stele {version('stele')}\n", "")
 
 
@@ -115,16 +115,16 @@ rm 1234                       | The id is not a document id: '1234' is no UUID; 
 rm                            | type either the id of a document or --key KEY.
 get 1234 --key k              | type either the id of a document or --key KEY.
 get 1234 -c a/b               | --consistency is 'a/b', and has to be one of: one, two, quorum
-owners 1234                   | 1234 is no document's id
-trace 1234                    | 1234 is no trace's id
-events --since soon           | --since soon is no duration; write 90s, 10m, 2h or 1d.
-layout --var x plan           | there is no cluster in x (no cluster.toml); `
-down --var x                  | there is no cluster in x (no cluster.toml); `
-start a1 --var x              | there is no cluster in x (no cluster.toml); `
-layout stage                  | say what is to change
-layout stage --weight a1=nan  | --weight a1=nan: it must be above 0 and at most 1000.
-layout stage --weight a1=much | --weight a1=much: 'much' is no number.
-layout stage --weight 2       | --weight 2: say whose
+owners 1234                   | 1234 is not a document id
+trace 1234                    | 1234 is neither a trace id
+events --since soon           | --since soon is not a duration. Use a value such as 90s,
+layout --var x plan           | there is no cluster in x (no cluster.toml). Create one with `
+down --var x                  | there is no cluster in x (no cluster.toml). Create one with `
+start a1 --var x              | there is no cluster in x (no cluster.toml). Create one with `
+layout stage                  | nothing to stage
+layout stage --weight a1=nan  | --weight a1=nan: a weight must be above 0 and at most 1000.
+layout stage --weight a1=much | --weight a1=much: 'much' is not a number.
+layout stage --weight 2       | --weight 2 names no node
 cluster new x                 | say which hosts there are
 export x.html                 | x.html does not say what to write
 backup a b                    | write `stele backup TARGET`
@@ -190,7 +190,7 @@ def test_a_file_is_sound_or_refused_by_the_keys_name(tmp_path, capsys):
     check = ("config", "check")
     assert "a cluster of 3 nodes" in stele(capsys, *check, str(sound))[0]
     config.write_text("[replication]\ncopies = 9\n[hints]\nwindow_s = 5\n")
-    assert "to be used as CONFIG" in stele(capsys, *check, str(config))[0]
+    assert "to be passed with --config" in stele(capsys, *check, str(config))[0]
     assert json.loads(stele(capsys, *check, str(sound), "-o", "json")[0])["sound"] is True
     config.write_text("[hint]\nwindow_s = 1\n")
     reason = "unknown key hint (did you mean hints?)"
@@ -224,13 +224,13 @@ def test_a_change_whose_keeper_is_silent_is_told_by_its_name(tmp_path, capsys):
         patch.setattr(jobs, "first_member", lambda its, region: its.region_nodes(region)[0])
         patch.setattr(admin, "layout", layout)
         plan = ("layout", "plan", "--var", str(tmp_path))
-        assert "no node answers (asked a1, b1)" in stele(capsys, *plan, exit_code=3)[1]
+        assert "no node responds (tried a1, b1)" in stele(capsys, *plan, exit_code=3)[1]
         silent.remove("a1")
-        assert "b1 would know what is staged" in stele(capsys, *plan, exit_code=3)[1]
+        assert "cannot reach b1, where changes are staged" in stele(capsys, *plan, exit_code=3)[1]
         silent.clear()
-        assert "nothing is staged" in stele(capsys, *plan, exit_code=1)[1]
+        assert "no change is staged" in stele(capsys, *plan, exit_code=1)[1]
         staged.staged = True
-        assert "changes of regions a, b are staged" in stele(capsys, *plan, exit_code=2)[1]
+        assert "regions a, b have staged changes" in stele(capsys, *plan, exit_code=2)[1]
 
 
 def test_a_node_that_warns_is_a_degraded_cluster_and_one_that_is_no_member_is_not():

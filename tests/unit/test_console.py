@@ -29,10 +29,10 @@ from kvnode.topology.layout import advanced, changed
 from kvnode.topology.rings import rings_of
 from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
+from kvnode.views.findings import found
 from kvnode.views.nodes import Address
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import SpanView, TracesView, TraceView
-from kvnode.views.words import found
 from tests.support.rings import member
 from tests.unit.test_doctor import SETTINGS, changing, says, silent, sound
 
@@ -110,7 +110,7 @@ def test_each_node_has_its_state_and_the_reason():
         ("silent", "a2"),
         ("not-ready", "a3"),
     ]
-    for why in ("is low on disk", "can&#x27;t be reached", "draining"):
+    for why in ("is low on disk", "cannot be reached", "draining"):
         assert why in tiles
 
 
@@ -120,7 +120,7 @@ def test_partitions_are_counted_by_what_of_their_owners_is_up():
         silent(views, name, code="down")
         shown = Page(sections.partitions(look(views))).text
         counts = f"under-replicated256without a quorum{unled}unavailable{unserved}"
-        assert f"256 in 3 copies{counts}" in shown
+        assert f"256 with 3 copies each{counts}" in shown
 
 
 #: Texts that are near to being HTML.
@@ -208,8 +208,9 @@ def test_what_is_read_aloud_changes_only_with_what_is_wrong():
     assert sections.spoken(shown[0]) == "critical: a2; warning: a3"
     views = sound()
     changing(views)
-    assert "All 3 nodes are well; region a is moving 85 of 85 replicas" in sections.verdict(
-        look(views)
+    assert (
+        "All 3 nodes are healthy; region a is rebalancing, with 85 of 85 replicas"
+        in sections.verdict(look(views))
     )
 
 
@@ -264,7 +265,7 @@ async def test_the_page_comes_whole_and_holds_itself_to_its_own_origin():
         own = SETTINGS.cluster_id[:8]
         assert f'data-cluster="{own}"' in await (await client.get(f"/ui?cluster={own}")).text()
         answer = await client.get("/ui?cluster=<b>")
-        assert (answer.status, "of another cluster" in await answer.text()) == (409, True)
+        assert (answer.status, "different cluster" in await answer.text()) == (409, True)
         # A console gets the steps that it lacks, and none if it asks for none.
         for query, told in (("?step=0", True), ("", False), ("?step=-1", False)):
             assert ("steps" in await (await client.get(f"/ui/glance{query}")).json()) == told

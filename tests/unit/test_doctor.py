@@ -13,9 +13,9 @@ from kvnode.doctor import diagnose, settings_findings
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
 from kvnode.views.cluster import NodeState, NodeView, answered
+from kvnode.views.findings import Severity, describe, found
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
 from kvnode.views.nodes import DrainState, HintsKept, MemberView, RegionSeen
-from kvnode.views.words import Severity, found, worded
 from tests.support.statuses import status_of
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
@@ -46,7 +46,7 @@ def test_a_node_that_is_out_for_its_clock_is_not_told_to_wait_for_its_peers():
     views = sound()
     clock = found("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
     says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
-    assert "its clock is corrected" in worded(views["a1"].trouble).do
+    assert "its clock is corrected" in describe(views["a1"].trouble).do
 
 
 def silent(views, *names, code="unreachable"):
@@ -391,4 +391,4 @@ def test_a_node_that_has_left_does_not_count_for_its_zone():
     assert codes(views, settings) == []
     views["a2"] = NodeView(views["a2"].node, NodeState.OUTSIDE, views["a2"].status, None)
     [finding] = findings(views, settings)
-    assert "only in zones z1, z3, so 2 of the 3 copies" in str(worded(finding))
+    assert "only in zones z1, z3, so 2 of the 3 copies" in str(describe(finding))

@@ -212,14 +212,14 @@ def test_only_an_edge_that_serves_is_shown_to_newcomers(state, regions):
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ("", "so its edge needs a certificate for clients: name the file with --certificate"),
+        ("", "needs a TLS certificate for clients. Pass --certificate"),
         ("--certificate api.pem", ""),
         ("--certificate api.crt --key api.key", ""),
-        ("--certificate api.crt --key other.key", "HAProxy looks for the key in api.key"),
+        ("--certificate api.crt --key other.key", "HAProxy expects the key in api.key"),
         ("--certificate api.crt --key other.key --for envoy", ""),
         ("--certificate api.pem --listen [::]:443", ""),
-        ("--certificate api.pem --listen 443", "--listen 443 is no HOST:PORT"),
-        ("--certificate api.pem --listen a:0", "--listen a:0 is no HOST:PORT"),
+        ("--certificate api.pem --listen 443", "--listen 443 is not an address"),
+        ("--certificate api.pem --listen a:0", "--listen a:0 is not an address"),
     ],
 )
 def test_a_secure_edge_is_told_its_files(tmp_path, options, said):

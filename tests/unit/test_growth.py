@@ -123,8 +123,8 @@ def test_a_region_that_is_lost_for_good_can_be_taken_out(var, monkeypatch):
 @pytest.mark.parametrize(
     ("shares", "says"),
     [
-        ([MemberShare("a2", "z1", 1.0, 9, 0, leaving=True)], "a2 is leaving region a already"),
-        ([MemberShare("a1", "z1", 1.0, 9, 9)], "a2 owns nothing any more"),
+        ([MemberShare("a2", "z1", 1.0, 9, 0, leaving=True)], "a2 is already leaving region a"),
+        ([MemberShare("a1", "z1", 1.0, 9, 9)], "a2 holds no more data"),
     ],
     ids=["leaving", "has left"],
 )
@@ -202,4 +202,7 @@ def test_who_interrupts_the_watching_is_told_what_goes_on(idle, monkeypatch):
     with pytest.raises(Interrupted) as caught:
         nodes.repair(Invocation(idle.root), ["a1", "a2"])
     # The command adds the full stop.
-    assert str(caught.value) == "the nodes go on by themselves; `stele doctor` shows the rest"
+    assert (
+        str(caught.value)
+        == "the nodes continue in the background; `stele doctor` shows what is left"
+    )

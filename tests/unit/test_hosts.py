@@ -121,7 +121,9 @@ def test_an_operators_file_opens_the_cluster_and_holds_no_secret(prod):
     assert (trust.secret, trust.credentials[0].kind) == ("", "operator")
     assert all(map(admin.is_secure, prod.settings().node))
     assert VarDirectory(prod.cluster_file).settings() == prod.settings()
-    with pytest.raises(UsageError, match=r"opens nothing to an operator; use the operator\.stele"):
+    with pytest.raises(
+        UsageError, match=r"grants no operator access\. Use the cluster's operator\.stele"
+    ):
         VarDirectory(prod.root / "a1.stele").settings()
 
 
@@ -239,10 +241,10 @@ def test_files_are_made_by_one_command(tmp_path, capsys, monkeypatch):
 @pytest.mark.parametrize(
     ("typed", "says"),
     [
-        (("stop", "a2"), "`ssh root@10.0.0.2 systemctl stop stele` does it there"),
-        (("up",), "`ssh root@HOST systemctl restart stele` does it there"),
-        (("logs", "a1"), "`ssh root@10.0.0.1 journalctl -u stele -n 20` shows them"),
-        (("layout", "stage", "--add", "a4"), "add a4=HOST` adds one"),
+        (("stop", "a2"), "`ssh root@10.0.0.2 systemctl stop stele` instead"),
+        (("up",), "`ssh root@HOST systemctl restart stele` instead"),
+        (("logs", "a1"), "`ssh root@10.0.0.1 journalctl -u stele -n 20`, or"),
+        (("layout", "stage", "--add", "a4"), "add a4=HOST`."),
     ],
 )
 def test_processes_of_other_hosts_are_left_to_systemd(prod, capsys, typed, says):
@@ -255,7 +257,7 @@ def test_only_the_file_of_a_host_runs_nodes(prod, tmp_path, capsys):
     """An operator's file is refused before a directory is made."""
     disk = tmp_path / "disk"
     run = ("run", str(prod.cluster_file), "--directory", str(disk))
-    assert "lets no node take part in a cluster" in stele(capsys, *run, exit_code=2)[1]
+    assert "is not a node file" in stele(capsys, *run, exit_code=2)[1]
     assert not disk.exists()
 
 

@@ -62,7 +62,7 @@ def test_a_plan_says_why_a_new_node_relieves_only_some_and_what_relieves_the_oth
 
     told = unrelieved(plan(a4="z1"))
     assert told.startswith("a4 relieves only a1, in the same zone: there are as many zones as")
-    assert told.endswith("A node more in z2, z3, or one in a new zone, relieves a2, a3 too")
+    assert told.endswith("To relieve a2, a3 too, add a node in z2, z3 or in a new zone")
     for advice in (plan(a4="z1", a5="z2", a6="z3"), plan(a4="z4")):
         assert unrelieved(advice) == ""
         assert all(node.lost for node in advice.nodes if not node.joining), "it is true"
@@ -96,7 +96,7 @@ def test_the_filled_replicas_of_a_step_count_before_it_is_over():
 
     assert moved([half]) == 0
     assert moved([half, all_of_it]) == all_of_it.done > 0
-    assert in_words(half) == "new owners are being filled (to settle: a2, a3)"
+    assert in_words(half) == "copying data to the new replicas (to settle: a2, a3)"
 
 
 wishes = st.builds(

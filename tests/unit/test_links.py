@@ -88,7 +88,7 @@ def test_another_node_at_its_address_is_not_taken_for_it(node):
     """A drain of a1 must not reach a2."""
     with (
         listener(contexts("a2").operations) as port,
-        pytest.raises(NoAnswer, match="node a2 answers where a1 is looked for"),
+        pytest.raises(NoAnswer, match="node a2 responded at the address of a1"),
     ):
         readiness(at(node, port), 5.0)
 
@@ -96,7 +96,12 @@ def test_another_node_at_its_address_is_not_taken_for_it(node):
 @pytest.mark.parametrize(
     ("cluster_id", "answers", "why", "remedy"),
     [
-        ("1" * 32, Ready, "its certificate is not of this cluster", "start it with the node file"),
+        (
+            "1" * 32,
+            Ready,
+            "its certificate is not of this cluster",
+            "start it with its own node file",
+        ),
         (None, Ready, "one side speaks TLS, the other plain text", "files of the same cluster"),
         ("0" * 32, Refusing, "does not accept this operator: show", "`stele operator new NAME`"),
     ],

@@ -156,4 +156,4 @@ def test_a_node_that_falls_silent_is_named_once_and_again_when_it_is_back(monkey
     live._news(NODES, last, silent)
     assert not silent
     said = capsys.readouterr().err.splitlines()
-    assert said == ["a3 does not answer (Connection refused)", "a3 is back"]
+    assert said == ["a3 does not respond (Connection refused)", "a3 is back"]

@@ -117,7 +117,7 @@ def test_a_node_whose_process_cannot_be_seen_does_not_count_as_stopped(var, monk
     (var.node_directory("a1") / "LOCK").touch()
     locked = processes._FLOCK.pack(1, 0, 0, 0, 0)
     monkeypatch.setattr("cluster.local.processes.fcntl.fcntl", lambda *_: locked)
-    with pytest.raises(OutOfReach, match="run this command there"):
+    with pytest.raises(OutOfReach, match="Run this command there"):
         processes.find(var, "a1")
 
 
@@ -367,7 +367,7 @@ def test_a_node_that_can_not_be_started_is_tried_again(monkeypatch, capsys):
     host.start = failing
     assert _play(host, lambda: None, stays=True) == 0
     assert [one[:2] for one in host.started] == [("a1", "no memory")]
-    assert "a1 can't be started: no memory" in capsys.readouterr().err
+    assert "cannot start a1: no memory" in capsys.readouterr().err
 
 
 def test_a_command_under_nohup_outlives_its_terminal():

@@ -128,7 +128,7 @@ def test_a_new_key_is_asked_for_and_an_old_one_ends():
     heard = []
     provider.misses_key = lambda: heard.append("missing")
     checked.changed.append(lambda: heard.append("changed"))
-    with pytest.raises(Rejected, match="not known here"):
+    with pytest.raises(Rejected, match="unknown key"):
         checked.verify(token(kid="new"), NOW_S)
     provider.use(published(new=after))
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
@@ -141,7 +141,7 @@ def test_a_new_key_is_asked_for_and_an_old_one_ends():
             provider.use(useless)
     assert checked.verify(token(kid="new"), NOW_S).name == "auth0|ann"
     old = jwt.encode(CLAIMS, before, "ES256", headers={"kid": "old"})
-    with pytest.raises(Rejected, match="not known here"):
+    with pytest.raises(Rejected, match="unknown key"):
         checked.verify(old, NOW_S)
     assert heard == ["missing", "changed", "missing"]
 
@@ -161,11 +161,11 @@ def test_a_key_is_unknown_only_to_whoever_can_read_the_keys():
     checked, provider = verifier(keys)
     provider.trouble = "away"
     assert checked.verify(token("ES256"), NOW_S).name == "auth0|ann"
-    assert "takes the last keys" in provider.warning
+    assert "using the cached keys" in provider.warning
     new = IdentityProvider(SETTINGS)
-    assert "can check no token" in new.warning
+    assert "its tokens cannot be verified" in new.warning
     for one, text in ((checked, token("RS256")), (Verifier(SECRET, CLUSTER_ID, new), token())):
-        with pytest.raises(Unchecked, match="can't be read now"):
+        with pytest.raises(Unchecked, match="keys are unavailable"):
             one.verify(text, NOW_S)
     provider.use(keys)
     assert not provider.warning
@@ -201,7 +201,7 @@ def test_weak_and_secret_keys_are_left_out():
     weak = rsa.generate_private_key(65537, 1024)
     secret = b'{"keys":[{"kty":"oct","k":"c2VjcmV0","kid":"a"}]}'
     for keys in (published(weak=weak), secret):
-        with pytest.raises(UnusableKeys, match="None of the keys"):
+        with pytest.raises(UnusableKeys, match="no signing key"):
             IdentityProvider(SETTINGS).use(keys)
 
 
@@ -279,7 +279,7 @@ async def test_the_last_keys_count_after_a_restart_without_the_provider(tmp_path
     (tmp_path / "keys.json").unlink()
     async with identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
         assert provider.has_keys
-        assert "takes the last keys" in provider.warning
+        assert "using the cached keys" in provider.warning
     others = [replace(SETTINGS, issuer="https://new.test/"), replace(SETTINGS, jwks="new.json")]
     for other in others:
         async with identity_provider(other, tmp_path, log, tmp_path) as provider:

@@ -22,10 +22,10 @@ from cluster.local.vardir import VarDirectory
 from kvnode.topology.rings import rings_of
 from kvnode.views import tables
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, RegionSeen, answered
+from kvnode.views.findings import describe, found
 from kvnode.views.layout import LayoutView, shown
 from kvnode.views.nodes import HintsKept, HintsView, RingShare
 from kvnode.views.rates import Traffic
-from kvnode.views.words import found, worded
 from tests.support.statuses import status_of
 
 VAR = VarDirectory(Path("/srv/a-long-path/var"))
@@ -77,7 +77,7 @@ def test_findings_are_wrapped_between_words_and_commands_are_not(width):
     In a pipe, a finding is two lines, for whatever looks for them.
     """
     down = found("down", "a2")
-    said, screen, pipe = worded(down, VAR), io.StringIO(), io.StringIO()
+    said, screen, pipe = describe(down, VAR), io.StringIO(), io.StringIO()
     terminal = Console(file=screen, width=width, force_terminal=True, no_color=True)
     print_findings([down], VAR, terminal)
     lines = screen.getvalue().splitlines()
@@ -125,7 +125,7 @@ def test_the_status_of_a_thousand_nodes_fits_a_screen():
     assert len(lines) < 35
     assert max(map(len, lines)) < 140
     assert lines[2].split()[:7] == ["a", "z1", "42", "41", "ready", "41,000", "123"]
-    first = "a1, a101, b76 and 7 more: each is down; `stele start a1`"
+    first = "a1, a101, b76 and 7 more: each is down; start it with `stele start a1`"
     assert any(line.startswith(first) for line in lines)
     assert any("990 of 1000 nodes are ready" in line for line in lines)
     assert "sends requests to a2, a3, a4 and 987 more" in lines[-1]

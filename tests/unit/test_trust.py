@@ -137,7 +137,7 @@ def test_a_key_that_can_not_be_used_changes_nothing():
         serialization.PrivateFormat.PKCS8,
         serialization.BestAvailableEncryption(b"word"),
     ).decode()
-    with pytest.raises(ValueError, match="the key has a password"):
+    with pytest.raises(ValueError, match="the key is password-protected"):
         shows.renew(replace(A1, key=locked))
     assert shows.dial_nodes is before
     shake(shows.accept_nodes, shows.dial_nodes)

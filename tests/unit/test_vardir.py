@@ -66,7 +66,7 @@ def test_a_lost_cluster_file_never_leads_to_a_new_cluster_over_the_old_documents
     document = var.node_directory("a1") / "000005.ldb"
     document.write_text("a document")
     var.cluster_file.unlink()
-    with pytest.raises(UsageError, match=r"but no cluster\.toml; restore that file"):
+    with pytest.raises(UsageError, match=r"but no cluster\.toml\. Restore that file"):
         _initialise(var)
     assert document.exists()
 
@@ -75,7 +75,7 @@ def test_a_directory_with_other_files_is_neither_created_in_nor_cleaned(var):
     """VAR=~ is a typing mistake."""
     diary = var.root / "diary.txt"
     diary.write_text("dear diary")
-    with pytest.raises(UsageError, match="holds no cluster; choose an empty or new directory"):
+    with pytest.raises(UsageError, match=r"holds no cluster\. Pass an empty"):
         _initialise(var)
     with pytest.raises(UsageError, match="so nothing was removed"):
         var.remove()
@@ -149,7 +149,7 @@ def test_clean_removes_nothing_while_a_disk_is_mounted(var):
     directory = var.node_directory("a2")
     with small_disk(directory, 1 << 20):
         (directory / "CURRENT").touch()
-        with pytest.raises(UsageError, match=r"nodes/a2 is a disk of its own.*unmount"):
+        with pytest.raises(UsageError, match=r"nodes/a2 is a mount point.*unmount"):
             launch.clean(var, Console(file=StringIO()))
         assert (directory / "CURRENT").exists()
     assert var.node_directory("a1").exists()
@@ -177,7 +177,7 @@ def test_two_commands_exclude_each_other(tmp_path):
     with pytest.raises(UsageError, match="there is no cluster"), var.locked():
         pass
     with var.locked(make=True):
-        with pytest.raises(UsageError, match="another command is at work"), var.locked():
+        with pytest.raises(UsageError, match="another command is changing"), var.locked():
             pass
         _initialise(var)
     with var.locked():

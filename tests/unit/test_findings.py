@@ -2,8 +2,8 @@
 
 import re
 import time
-from string import Formatter
 from types import SimpleNamespace as Fake
+from typing import get_args, get_type_hints
 
 import pytest
 from hypothesis import given
@@ -18,21 +18,13 @@ from kvnode.replica.quarantine import State
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.trust import listener
 from kvnode.trust.authority import CREDENTIALS_DAYS
-from kvnode.views.pasting import RemoteTyping
-from kvnode.views.words import (
-    LISTED_MAX,
-    WORDS,
-    EndingCertificate,
-    Finding,
-    Message,
-    Severity,
-    certificate_findings,
-    found,
-    grouped,
-    pasteable,
-    remedy,
-    worded,
-)
+from kvnode.views.catalog import CATALOG, SECTIONS, Code
+from kvnode.views.expiry import EndingCertificate, certificate_findings
+from kvnode.views.findings import Finding, Message, Severity, describe, found, grouped
+from kvnode.views.formatting import LISTED_MAX
+from kvnode.views.pasting import RemoteTyping, pasteable
+from kvnode.views.rejections import remedy
+from kvnode.views.templates import Values
 
 NOW_MS = 10_000_000_000
 
@@ -136,7 +128,7 @@ def test_who_holds_up_purges_is_named_once_for_each_reason():
     ((code, nodes, _, values),) = seen_in(its)
     assert (code, nodes, values["kind"]) == ("purge", ["a3"], "hints")
     told = _checked(its, "purge", findings(its)["purge"]).trouble
-    assert told.startswith("finds that a3 has held up the purge of deleted documents for 5 min")
+    assert told.startswith("reports that a3 has blocked the purge of deleted documents for 5 min")
 
 
 def test_comparisons_that_get_to_no_end_are_told_of_peers_that_are_there():
@@ -156,23 +148,30 @@ class OfProd:
         return f"`{words} --var prod`"
 
 
-@pytest.mark.parametrize("code", WORDS)
-def test_every_finding_has_a_sentence_and_something_to_do(code):
-    """With all its values, and in the form that stands behind a name."""
-    words = WORDS[code]
-    wanted = {
-        name: spec
-        for text in (words.what, *words.do.values())
-        for _, name, spec, _ in Formatter().parse(text)
-        if name and name not in ("nodes", "node", "remedy")
+def test_the_catalog_has_exactly_the_declared_codes():
+    assert sorted(code for section in SECTIONS.values() for code in section) == sorted(
+        get_args(Code)
+    )
+
+
+def sample_values(seed):
+    """A value of the declared type for every name."""
+    return {
+        name: f"text{seed}" if str in get_args(hint) else seed
+        for name, hint in get_type_hints(Values).items()
     }
-    for kind in words.do or [""]:
-        values = {
-            name: ["b1"] if spec == "typed" else 2 if spec else "x" for name, spec in wanted.items()
-        }
-        said = worded(found(code, "a1", **{**values, "kind": kind}))
-        assert not re.search(r"[{}]|\.$|^reports", said.what + said.do), said
-        assert said.do or code in ("begun", "repaired")
+
+
+@pytest.mark.parametrize("code", CATALOG)
+def test_every_finding_has_a_symptom_and_advice_alone_and_merged(code):
+    for kind in ["", *CATALOG[code].advice_by_kind]:
+        findings = [
+            found(code, f"a{seed}", **sample_values(seed) | {"kind": kind})
+            for seed in range(1, LISTED_MAX + 2)
+        ]
+        for message in map(describe, (findings[0], *grouped(findings))):
+            assert not re.search(r"[{}]|\['|\.$|^reports", message.what + message.do), message
+            assert message.do or code in ("begun", "repaired")
 
 
 def test_the_same_of_many_nodes_is_said_once():
@@ -180,16 +179,18 @@ def test_the_same_of_many_nodes_is_said_once():
     lacking = [found("hints", name, count=10 * at, others=["b1"]) for at, name in enumerate(NAMES)]
     assert grouped(lacking[:LISTED_MAX]) == lacking[:LISTED_MAX]
     (one,) = grouped(lacking)
-    assert worded(one).found == (
-        "a1, a2, a3 and 296 more: each lacks 0 to 2,980 writes, which others keep for it"
+    assert describe(one).found == (
+        "a1, a2, a3 and 296 more: each is missing 0 to 2,980 writes that other nodes hold as hints"
     )
     down = [found("down", name) for name in NAMES]
-    assert str(worded(grouped(down[:2])[0])) == (
-        "a1, a2: each is down; `stele start a1 a2` starts it; if it ended by itself, "
-        "`stele logs a1 a2` says why"
+    assert str(describe(grouped(down[:2])[0])) == (
+        "a1, a2: each is down; start it with `stele start a1 a2`; if it crashed, "
+        "`stele logs a1 a2` shows why"
     )
-    assert "`stele start a1 a2 a3 a4 a5 a6`" in worded(grouped(down[:6])[0]).do
-    assert worded(grouped(down)[0]).do.endswith("`stele logs a1` says why; the others likewise")
+    assert "`stele start a1 a2 a3 a4 a5 a6`" in describe(grouped(down[:6])[0]).do
+    assert describe(grouped(down)[0]).do.endswith(
+        "`stele logs a1` shows why; repeat for the others"
+    )
 
 
 def test_what_differs_stays_apart():
@@ -206,16 +207,16 @@ def test_what_differs_stays_apart():
 def test_a_finding_of_another_release_is_still_told():
     """Without a table that knows it, or with other values."""
     newer = Finding("tides", Severity.WARNING, ["a1"], {"height_m": 3})
-    assert worded(newer).what == "reports tides (height_m=3)"
-    assert worded(Finding("clock", Severity.NOTE, ["a1"], {"apart_s": "far"})).what.startswith(
+    assert describe(newer).what == "reports tides (height_m=3)"
+    assert describe(Finding("clock", Severity.NOTE, ["a1"], {"apart_s": "far"})).what.startswith(
         "reports clock"
     )
 
 
 def test_commands_are_typed_for_the_cluster_in_question():
     """Those that name one, and those of other programs, stay as they are."""
-    said = worded(found("copy", "a1", "a2", at_ms=0), OfProd())
-    assert "`stele restore BACKUP --var prod` brings" in said.do
+    said = describe(found("copy", "a1", "a2", at_ms=0), OfProd())
+    assert "`stele restore BACKUP --var prod` replays" in said.do
     assert said.command == "stele restore BACKUP --var prod"
     kept = "`stele stop a2 --var y`, `make fast`, `tail x`, ``, `stele`"
     assert pasteable(kept, OfProd()) == kept
@@ -235,22 +236,22 @@ def test_any_text_stays_whole(text):
         ("cluster id differs", "the same cluster.toml"),
         ("protocol version differs: this side speaks 2", "upgrade the older one"),
         ("layouts of region a differ at epoch 1: the two sides read ...", "copies, partitions"),
-        ("a3 answers where a2 is looked for", "its right ports"),
+        ("a3 answers where a2 is looked for", "its ports are correct"),
         (listener.EXPIRED, "`stele renew`"),
-        (listener.NOT_YET, "set its clock right"),
-        (listener.FOREIGN, "the node file that this cluster has for it"),
-        (listener.NO_CERTIFICATE, "the node file that this cluster has for it"),
-        ("a3 shows the certificate of node a2", "the node file that this cluster has for it"),
-        (listener.NOT_ACCEPTED, "its log says why"),
-        (listener.MIXED, "the node files of the same cluster"),
-        (listener.UNKNOWN_HOST, "the name server"),
+        (listener.NOT_YET, "correct its clock"),
+        (listener.FOREIGN, "its own node file"),
+        (listener.NO_CERTIFICATE, "its own node file"),
+        ("a3 shows the certificate of node a2", "its own node file"),
+        (listener.NOT_ACCEPTED, "check its log"),
+        (listener.MIXED, "node files of the same cluster"),
+        (listener.UNKNOWN_HOST, "DNS"),
     ],
 )
 def test_a_refusal_is_told_with_what_helps(reason, helps):
     """It was said that a node without any peer "should pass by itself"."""
     assert helps in remedy(reason)
-    said = worded(found("hellos", "a3", others=["a1", "a2"], why=reason))
-    assert said == Message("a3", f"can't talk with a1, a2: {reason}", remedy(reason))
+    said = describe(found("hellos", "a3", others=["a1", "a2"], why=reason))
+    assert said == Message("a3", f"cannot connect to a1, a2: {reason}", remedy(reason))
 
 
 def test_a_pod_is_started_by_kubernetes_and_a_host_by_systemd():
@@ -278,7 +279,7 @@ def test_each_certificate_has_its_own_remedy_and_the_authority_is_named_once():
     ):
         its = [EndingCertificate(of, "has a certificate that ends in 9 days", has_ended)]
         (one,), (other,) = (list(certificate_findings(name, its)) for name in ("a1", "a2"))
-        assert (one.severity, one.nodes, do in worded(one).do) == (severity, ["a1"], True)
+        assert (one.severity, one.nodes, do in describe(one).do) == (severity, ["a1"], True)
         assert [together.nodes for together in grouped([one, other])] == [["a1", "a2"]]
 
 
@@ -290,5 +291,5 @@ def test_an_operators_own_file_is_reported_before_it_opens_nothing_any_more(tmp_
     assert files.ending(time.time() + (CREDENTIALS_DAYS - 31) * day_s) == []
     soon = files.ending(time.time() + (CREDENTIALS_DAYS - 20) * day_s)
     (one,) = certificate_findings("FILE", soon)
-    assert worded(one).found == "FILE has a certificate that ends in 20 days"
-    assert "`stele renew` makes a new one" in worded(one).do
+    assert describe(one).found == "FILE has a certificate that expires in 20 days"
+    assert "renew it with `stele renew`," in describe(one).do

@@ -1,0 +1,776 @@
+"""The catalog of findings: the severity, symptom, advice and cause for each code.
+
+Codes are public and never change. To add a finding, add its code to ``Code`` and its entry to
+``SECTIONS``, declare any new value in ``kvnode.views.templates.Values``, and run
+``make reference`` to update docs/troubleshooting.md.
+"""
+
+from collections.abc import Mapping
+from typing import Final, Literal
+
+from kvnode.views.rejections import remedy
+from kvnode.views.templates import (
+    FindingType,
+    Severity,
+    arguments,
+    count,
+    first,
+    number,
+    period,
+    ports,
+    text,
+    utc,
+)
+
+Code = Literal[
+    "down", "taken", "hangs", "silent", "barred", "moved", "swallowed", "unreachable",
+    "unknown-host", "no-route", "broken-off", "heard", "not-ready", "draining", "drained",
+    "stopping", "outside", "edge-idle", "edge-skips", "disk", "commits", "lag", "connections",
+    "memory", "certificate", "provider", "openness", "clock", "clock-ahead", "clock-back",
+    "downtime", "copy", "damage", "damage-left", "removals", "orphans", "quarantine", "conflicts",
+    "comparisons", "purge", "warning", "hellos", "returned", "links", "links-of", "hints", "owed",
+    "rebuild", "copies-silent", "copies-doubted", "settings", "backup", "no-backup",
+    "region-silent", "region-lost", "region-cut-off", "region-behind", "region-log", "region-owed",
+    "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
+    "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
+    "recoverable", "aside",
+]  # fmt: skip
+
+#: The findings under their headings in the manual.
+SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
+    "A node's process, seen from outside": {
+        "down": FindingType(
+            Severity.CRITICAL,
+            symptom="is down",
+            advice=lambda v: (
+                f"start it with `stele start {v['nodes']}`; if it crashed, `stele logs "
+                f"{v['nodes']}` shows why"
+            ),
+            cause="The process was stopped or has crashed.",
+        ),
+        "taken": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"is down, and {text(v['why'])}",
+            advice="stop the other cluster, or give one of the two different ports",
+            cause="A node of another cluster listens on this node's port.",
+        ),
+        "hangs": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"is running but does not respond ({text(v['why'])})",
+            advice=lambda v: f"check its log with `tail {text(v['log'])}`",
+            cause="The process is paused, overloaded or blocked on its disk.",
+        ),
+        "silent": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"does not respond ({text(v['why'])})",
+            advice=lambda v: (
+                f"start it with `stele start {v['nodes']}`, or run `stele restart {v['nodes']}` if "
+                "it hangs"
+            ),
+            cause="The request to the node's operations port failed.",
+        ),
+        "barred": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"cannot be queried: {text(v['why'])}",
+            advice=lambda v: remedy(first(v["why"])),
+            cause="The node and your operator file do not trust each other.",
+        ),
+        "moved": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"cannot be reached: {text(v['why'])}",
+            advice=lambda v: f"announce its current address with `stele replace {v['node']}=HOST`",
+            cause="A different node listens at the address in your cluster file.",
+        ),
+        "swallowed": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"accepts connections on {ports(v['port'])} but does not respond",
+            advice=lambda v: (
+                f"check for an MTU problem (`ping -M do -s 1472 {text(v['host'])}` must get "
+                f"replies); otherwise the node hangs, so run `stele restart {v['nodes']}`"
+            ),
+            cause="The network drops large packets, or the process hangs.",
+        ),
+        "unreachable": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"cannot be reached: no response from {text(v['host'])} on {ports(v['port'])}"
+            ),
+            advice="check that the host is up and that no firewall blocks the port",
+            cause="The connection attempt timed out.",
+        ),
+        "unknown-host": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"cannot be reached: the host name {text(v['host'])} does not resolve"
+            ),
+            advice="add the name to DNS or /etc/hosts",
+            cause="The name lookup failed on the machine that runs `stele`.",
+        ),
+        "no-route": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"cannot be reached: no route to {text(v['host'])}",
+            advice="check that the host is up, and check the network",
+            cause="The host is off, or its network is unreachable.",
+        ),
+        "broken-off": FindingType(
+            Severity.CRITICAL,
+            symptom="closed the connection unexpectedly",
+            advice=lambda v: (
+                f"check `stele logs {v['nodes']}` for the reason; `stele restart {v['nodes']}` may "
+                "help"
+            ),
+            cause="The node, or a proxy in front of it, reset the connection.",
+        ),
+        "heard": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"cannot be reached from here, but is connected to {text(v['others'])}"
+            ),
+            advice=lambda v: (
+                f"check the network and firewalls between this machine and {text(v['host'])}"
+            ),
+            cause="The node runs, but its operations port is blocked for you.",
+        ),
+        "not-ready": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"is not ready: {text(v['reasons'])}",
+            advice="it recovers by itself once enough other nodes are up and can reach it",
+            cause="A readiness check fails, so load balancers avoid the node.",
+            advice_by_kind={
+                "clock": (
+                    "it recovers by itself once its clock is corrected; `stele clocks` shows all "
+                    "clocks"
+                ),
+            },
+        ),
+        "draining": FindingType(
+            Severity.WARNING,
+            symptom="is not ready: an operator is draining it",
+            advice=lambda v: f"put it back in service with `stele drain --back {v['nodes']}`",
+            cause="`stele drain` is in progress.",
+        ),
+        "drained": FindingType(
+            Severity.WARNING,
+            symptom="is not ready: an operator has drained it",
+            advice=lambda v: (
+                f"stop it with `stele stop {v['nodes']}`, or put it back in service with `stele "
+                f"drain --back {v['nodes']}`"
+            ),
+            cause="`stele drain` has finished, and the node still runs.",
+        ),
+        "stopping": FindingType(
+            Severity.NOTE,
+            symptom="is shutting down, and serves requests until it exits",
+            advice=lambda v: f"start it again with `stele start {v['nodes']}`",
+            cause="The node received SIGTERM.",
+        ),
+        "outside": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"is not a member of region {text(v['region'])}: it has not joined yet, or it has "
+                "left"
+            ),
+            advice=lambda v: (
+                "`stele layout` shows whether it is staged to join; if it has left, stop it and "
+                f"remove it from the cluster file with `stele forget {v['nodes']}`"
+            ),
+            cause="The node is in the cluster file but not in the region's layout.",
+        ),
+        "edge-idle": FindingType(
+            Severity.CRITICAL,
+            symptom="has no node to send requests to",
+            advice="start the nodes",
+            cause="Every node fails the load balancer's health check.",
+        ),
+        "edge-skips": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"sends no requests to ready nodes: {text(v['others'])}",
+            advice="if this persists, check the network between the load balancer and these nodes",
+            cause=(
+                "The load balancer's health checks do not reach the nodes, or have not caught up "
+                "yet."
+            ),
+        ),
+    },
+    "Problems that a node detects itself": {
+        "disk": FindingType(
+            Severity.CRITICAL,
+            symptom="is low on disk space and rejects creates",
+            advice="free some space or enlarge the disk; the node recovers without a restart",
+            cause="The disk is full, or has less than `storage.disk_low_bytes` free.",
+        ),
+        "commits": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"has a slow disk: each write takes {number(v['commit_s'], '.1f')} s",
+            advice="check the disk's health, and what else uses the disk",
+            cause="fsync is slow because the disk is failing or busy.",
+        ),
+        "lag": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"responds slowly: its event loop lags by {number(v['lag_s'], '.1f')} s"
+            ),
+            advice="check its load with `stele top`, and what else runs on its machine",
+            cause="The node is short of CPU time.",
+        ),
+        "connections": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: text(v["why"]),
+            advice=(
+                "make clients reuse their connections, raise `connections_max` under [http] in the "
+                "cluster file, or add nodes"
+            ),
+            cause="The node has reached its connection limit.",
+        ),
+        "memory": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: text(v["why"]),
+            advice=(
+                "check its load with `stele top`; make clients send fewer operations at once, or "
+                "give the node more memory"
+            ),
+            cause="Requests and unread responses have reached the node's memory limit.",
+        ),
+        "certificate": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: text(v["why"]),
+            advice=lambda v: f"renew it with `stele renew {v['nodes']}`; no restart is needed",
+            cause="A certificate expires soon, has expired (critical), or cannot be loaded.",
+            advice_by_kind={
+                "operator": "renew it with `stele renew`, on the machine that has ca.key",
+                "clients": (
+                    "replace the files named under [tls] in its cluster file; the node reloads them"
+                ),
+                "refused": "install a matching certificate and key; the node reloads them",
+                "authority": (
+                    "a CA certificate cannot be renewed; before it expires, move the documents to "
+                    "a new cluster (`stele cluster new`)"
+                ),
+            },
+        ),
+        "provider": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: text(v["why"]),
+            advice="check that this host can reach the identity provider; the node keeps retrying",
+            cause="The node cannot fetch the keys at `auth.jwks`.",
+        ),
+        "openness": FindingType(
+            Severity.WARNING,
+            symptom=(
+                "accepts requests without authentication: the cluster file sets insecure = true"
+            ),
+            advice=(
+                "allow only trusted machines to reach its ports, or create a secure cluster with "
+                "`stele cluster new`"
+            ),
+            cause="The cluster listens beyond loopback without TLS or tokens.",
+        ),
+        "clock": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has a clock that is {number(v['apart_s'], '.1f')} s off from {text(v['others'])}"
+            ),
+            advice=lambda v: (
+                "correct the clock and check that NTP is running; expiry and purging need clocks "
+                f"that agree within {number(v['most_s'], 'g')} s"
+            ),
+            cause=(
+                "Clock skew. Beyond `lifecycle.clock_skew_max_s` the finding is critical, and the "
+                "node takes itself out of service. Network latency causes no false alarm."
+            ),
+        ),
+        "clock-ahead": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has a clock that jumped ahead by {period(v['jump_s'])}: documents expire by the "
+                f"new time, but none is removed early for another {period(v['left_s'])}"
+            ),
+            advice=(
+                "if the new time is wrong, correct the clocks before then; if it is right, wait or "
+                "run `stele clocks --confirm`"
+            ),
+            cause="The nodes' clocks agree, but have advanced further than monotonic time.",
+        ),
+        "clock-back": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"has a clock that jumped back by {period(v['jump_s'])}: it rejects documents with "
+                f"a TTL for another {period(v['left_s'])}"
+            ),
+            advice=(
+                "if the new time is wrong, correct the clocks; if it is right, run `stele clocks "
+                "--confirm`"
+            ),
+            cause="The clocks of most nodes were set back.",
+        ),
+        "downtime": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"was down for {period(v['jump_s'])} according to its clock: documents that "
+                f"expired meanwhile stay on disk for another {period(v['left_s'])}"
+            ),
+            advice="check the date; if it is right, wait or run `stele clocks --confirm`",
+            cause="The whole cluster was off, and a node cannot tell that from a clock jump.",
+        ),
+        "copy": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"runs on copied data files (detected at {utc(v['at_ms'])}), and no peer can "
+                "confirm that they are current; an old copy lacks later creates and still serves "
+                "documents that were deleted later"
+            ),
+            advice=lambda v: (
+                "if you have newer files, put them back; if you have a newer backup, `stele "
+                "restore BACKUP` replays its creates and deletes; then accept the data with "
+                f"`stele trust --yes {v['node']}`"
+            ),
+            cause="The data directories of all replicas were restored from copies.",
+        ),
+        "damage": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"found {count(v['count'], 'corrupt record')} and repaired all of them"
+            ),
+            advice="check the disk's health",
+            cause="Records failed their checksum, and were fetched again from other replicas.",
+        ),
+        "damage-left": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"found {count(v['count'], 'corrupt record')} and has repaired only "
+                f"{number(v['replaced'], ',')}"
+            ),
+            advice="start all other replicas and wait",
+            cause=(
+                "Records failed their checksum, and no replica with an intact copy has responded "
+                "yet."
+            ),
+        ),
+        "removals": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"purged {count(v['count'], 'document')} that another node still holds as live"
+            ),
+            advice=(
+                "keep the logs (the `purge.contradicted` events have the ids) and report this as a "
+                "bug"
+            ),
+            cause="A bug in Stele: the check that follows each purge failed.",
+        ),
+        "orphans": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has quarantined stale copies of {count(v['count'], 'document')} that no replica "
+                "knows"
+            ),
+            advice=(
+                "clients cannot see these copies; check whether an old backup was restored; "
+                "/admin/quarantine on the node's operations port lists them"
+            ),
+            cause="Copies arrived after their documents may have been deleted and purged.",
+        ),
+        "quarantine": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"has quarantined stale copies of {count(v['count'], 'document')} while it checks "
+                "whether they were deleted"
+            ),
+            advice="keep all replicas up and wait",
+            cause="Old copies arrived, and not every replica has responded about them yet.",
+        ),
+        "conflicts": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"saw {count(v['count'], 'key')} with two different contents; the later content "
+                "was discarded"
+            ),
+            advice=(
+                "/admin/conflicts on the node's operations port lists them; clients must use a new "
+                "key for each content, or create with consistency=each_quorum"
+            ),
+            cause="Two regions, or two nodes at W=1, accepted different creates for one key.",
+        ),
+        "comparisons": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has not completed anti-entropy repair with {text(v['others'])} for "
+                f"{period(v['for_s'])}"
+            ),
+            advice=lambda v: f"check that these nodes are up, then run `stele repair {v['nodes']}`",
+            cause="Anti-entropy rounds keep failing, or are too slow for the amount of data.",
+        ),
+        "purge": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has blocked the purge of deleted documents for {period(v['for_s'])} "
+                f"({text(v['kind'])})"
+            ),
+            advice="check that it is up and can reach the other nodes, or replace it",
+            cause=(
+                "A purge needs the agreement of every replica. Deleted documents stay hidden "
+                "meanwhile, so the delay costs only disk space."
+            ),
+            advice_by_kind={
+                "fenced": "keep all nodes up and wait: it is being rebuilt from them",
+                "floor": (
+                    "wait: it has yet to learn from its peers which deletions were already purged"
+                ),
+                "differs": lambda v: (
+                    f"run `stele repair {v['nodes']}`: its tombstones differ from those of other "
+                    "replicas"
+                ),
+                "hints": "start the nodes for which it holds hints; `stele hints` lists them",
+                "outbox": (
+                    "restore the region that has not received its writes; `stele status` names it"
+                ),
+                "clock": (
+                    "correct its clock, or run `stele clocks --confirm` if it jumped to the right "
+                    "time"
+                ),
+                "layout": "wait for the layout change to finish; `stele layout` shows the progress",
+                "minority": "start a majority of the replicas of its partitions",
+            },
+        ),
+        "warning": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: text(v["why"]),
+            advice="check its log for details; newer releases also give advice",
+            cause="The node runs an older release, which reports warnings without a code.",
+        ),
+    },
+    "Problems that show only across nodes": {
+        "hellos": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"cannot connect to {text(v['others'])}: {text(v['why'])}",
+            advice=lambda v: remedy(first(v["why"])),
+            cause=(
+                "The handshake fails because secrets, cluster files, certificates or releases "
+                "differ."
+            ),
+        ),
+        "returned": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"was replaced, but its former host {text(v['host'])} is trying to rejoin and is "
+                "being rejected"
+            ),
+            advice=lambda v: (
+                f"disable the old host with `ssh {text(v['host'])} systemctl disable --now stele`"
+            ),
+            cause="A host that was replaced has started again.",
+        ),
+        "links": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"are running but cannot reach each other on {ports(v['ports'])}",
+            advice=lambda v: (
+                f"check the network and firewalls between {text(v['hosts'])}; the nodes then catch "
+                "up by themselves"
+            ),
+            cause="A network partition, or a firewall that blocks the RPC port.",
+            is_collective=True,
+        ),
+        "links-of": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"cannot reach {text(v['others'])} on {ports(v['ports'])}, although all are running"
+            ),
+            advice=lambda v: (
+                f"check the network and firewalls between {text(v['hosts'])}; the nodes then catch "
+                "up by themselves"
+            ),
+            cause="A network partition separates some nodes from the rest.",
+        ),
+        "hints": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"is missing {count(v['count'], 'write')} that other nodes hold as hints"
+            ),
+            advice=lambda v: (
+                "the hints are delivered automatically once it is up, has free disk space and can "
+                f"reach {text(v['others'])}"
+            ),
+            cause="Hinted handoff: the node was unavailable when these writes arrived.",
+        ),
+        "owed": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"dropped hints for {text(v['others'])}, and must repair "
+                f"{count(v['count'], 'partition')} instead"
+            ),
+            advice="wait: the repair runs once all of these nodes are up",
+            cause="Hints exceeded `hints.window_s` or a size limit. No data is lost.",
+        ),
+        "rebuild": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"is rebuilding {count(v['count'], 'partition')} from its peers",
+            advice="keep its peers up and wait; they serve these partitions meanwhile",
+            cause=(
+                "The node's disk was empty, corrupt or out of date, so its partitions are fenced."
+            ),
+        ),
+        "copies-silent": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                "cannot be reached, and may hold the only good copy of "
+                f"{count(v['count'], 'partition')}: all other replicas are fenced"
+            ),
+            advice=lambda v: (
+                f"run `stele start {v['nodes']}`; if that is impossible, `stele trust "
+                f"{text(v['fullest'])}` continues without the data that only these nodes had"
+            ),
+            cause="The replicas that are up wait to be rebuilt from a replica that is down.",
+            is_collective=True,
+        ),
+        "copies-doubted": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"hold all replicas of {count(v['count'], 'partition')}, and all are fenced, so "
+                "none can be rebuilt from another"
+            ),
+            advice=lambda v: (
+                f"choose the node with the most complete data: `stele trust {text(v['fullest'])}`"
+            ),
+            cause="Every replica has lost its data, or cannot confirm that its data is current.",
+            is_collective=True,
+        ),
+        "settings": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"has different settings than {text(v['others'])}: {text(v['keys'])}",
+            advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
+            cause="The cluster file was edited on some hosts only, or a node was not restarted.",
+        ),
+        "backup": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: f"were last fully backed up {period(v['for_s'])} ago",
+            advice="take a backup with `stele backup DIRECTORY`",
+            cause="No backup has completed for 26 hours.",
+        ),
+        "no-backup": FindingType(
+            Severity.NOTE,
+            symptom="have no known complete backup",
+            advice="take a backup with `stele backup DIRECTORY`",
+            cause="This secure cluster holds documents, and no node knows of a backup.",
+        ),
+    },
+    "Regions and layout changes": {
+        "region-silent": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"cannot be reached from here: no response from {text(v['names'])}",
+            advice="check that its hosts are up, and check the network and firewalls on the way",
+            cause="The region is down, or unreachable from the machine that runs `stele`.",
+        ),
+        "region-lost": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: (
+                f"cannot be reached from here: no response from {text(v['names'])}; "
+                f"{text(v['others'])} lost contact at {utc(v['since_ms'])}"
+            ),
+            advice=lambda v: (
+                "check that its hosts are up, and check the network and firewalls on the way; if "
+                f"the region is permanently lost, `stele region gone {text(v['region'])}` lets the "
+                "others continue without it"
+            ),
+            cause="The region is down, or cut off from both you and the other regions.",
+        ),
+        "region-cut-off": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has had no connection to region {text(v['region'])} since {utc(v['since_ms'])}; "
+                f"it has queued {count(v['count'], 'write')} for that region, and tombstones "
+                "cannot be purged"
+            ),
+            advice=lambda v: (
+                f"check that region {text(v['region'])} is up, and check the network and firewalls "
+                f"between the regions ({ports(v['ports'])}); both then catch up by themselves"
+            ),
+            cause="A network partition between regions.",
+        ),
+        "region-behind": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"is missing the writes that {text(v['slowest'])} accepted in the last "
+                f"{period(v['lag_s'])}: replication from region {text(v['region'])} has stalled"
+            ),
+            advice=lambda v: (
+                f"start or replace {text(v['slowest'])}; if it is running, check its log and its "
+                "network"
+            ),
+            cause=(
+                "Replication lag. A region's watermark cannot advance while one of its nodes is "
+                "down with unsent writes."
+            ),
+        ),
+        "region-log": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has an outbox for region {text(v['region'])} that is "
+                f"{number(v['fullness'], '.0%')} full"
+            ),
+            advice=lambda v: (
+                f"restore region {text(v['region'])}; at 100% the oldest writes are dropped and "
+                "their partitions are repaired instead, which is slower but loses no data"
+            ),
+            cause="Writes for an unreachable region are approaching `regions.outbox_bytes_max`.",
+        ),
+        "region-owed": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"has a pending repair of {count(v['count'], 'partition')} with region "
+                f"{text(v['region'])}"
+            ),
+            advice="wait: the repair runs once all replicas are up",
+            cause="An outbox overflowed, or a disk was lost with unsent writes.",
+        ),
+        "regions-gone": FindingType(
+            Severity.CRITICAL,
+            symptom="have declared each other gone, so no node serves requests",
+            advice=lambda v: (
+                f"run `stele region back {text(v['region'])}`, then the same for the other "
+                "regions; `stele doctor` then names the node to rebuild from"
+            ),
+            cause="`stele region gone` was run on both sides of a network partition.",
+            is_collective=True,
+        ),
+        "region-gone-unheard": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"was declared gone, but {text(v['names'])} may not know that yet, so purging is "
+                "blocked"
+            ),
+            advice=lambda v: f"start {text(v['names'])}, or repair the network to these nodes",
+            cause="Some nodes were unreachable when `stele region gone` ran.",
+        ),
+        "region-gone-runs": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"was declared gone, so its running nodes serve no requests: {text(v['names'])}"
+            ),
+            advice=lambda v: (
+                f"rebuild it from another region with `stele region back {text(v['region'])}`"
+            ),
+            cause="A region that was declared gone is running again.",
+        ),
+        "region-gone": FindingType(
+            Severity.NOTE,
+            symptom="was declared gone: the other regions do not wait for it",
+            advice=lambda v: (
+                "if it is permanently lost, remove it from the cluster file with `stele forget "
+                f"{arguments(v['names'])}`; run `stele region back {text(v['region'])}` once it "
+                "has nodes again"
+            ),
+            cause="An operator ran `stele region gone`.",
+        ),
+        "layout": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"is rebalancing, with {text(v['left'])} of {count(v['count'], 'replica')} left to "
+                f"move: {text(v['phase'])}"
+            ),
+            advice="no action is needed; `stele layout --watch` shows the progress",
+            cause="Nodes are joining or leaving, or weights have changed.",
+        ),
+        "zones": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"has nodes only in zones {text(v['zones'])}, so {number(v['count'], ',')} of the "
+                f"{number(v['copies'], ',')} copies of each document share a zone, and an outage "
+                "of that zone leaves no majority"
+            ),
+            advice="add a node in another zone; `stele layout` lists the zones",
+            cause="The region has fewer zones than copies.",
+        ),
+        "layout-waits": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: f"cannot continue its layout change without {text(v['names'])}",
+            advice=lambda v: (
+                f"run `stele start {arguments(v['names'])}`, or `stele replace "
+                f"{arguments(v['names'])}` if the disk is lost"
+            ),
+            cause="A layout change needs every member of the region, and a member is down.",
+        ),
+        "layout-stuck": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                f"has made no progress with its layout change for {period(v['for_s'])}: "
+                f"{text(v['slowest'])} has {text(v['left'])} left"
+            ),
+            advice=lambda v: (
+                f"start all peers of {text(v['slowest'])}; if a region is permanently lost, "
+                "declare that with `stele region gone`"
+            ),
+            cause="A node cannot hand over its data or its hints.",
+        ),
+    },
+    "Results of `stele repair`": {
+        "begun": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: f"started {count(v['count'], 'partition comparison')}",
+            advice="",
+            cause="`stele repair` was told not to wait.",
+        ),
+        "repaired": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: (
+                f"compared {count(v['count'], 'partition replica')} with its peers; sent "
+                f"{count(v['pushed'], 'document')}, fetched {number(v['pulled'], ',')}"
+            ),
+            advice="",
+            cause="`stele repair` has finished.",
+        ),
+    },
+    "Databases on the machine that runs `stele`": {
+        "removed": FindingType(
+            Severity.CRITICAL,
+            symptom="is writing to a database whose files were removed, and will lose these writes",
+            advice=lambda v: (
+                f"run `stele restart {v['nodes']}` to open the database that is there now"
+            ),
+            cause="The data directory was deleted or replaced while the node was running.",
+        ),
+        "no-database": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"has no database in {text(v['directory'])}",
+            advice=lambda v: (
+                "mount the disk again or restore a copy; otherwise rebuild the node from its "
+                f"peers with `stele replace {v['nodes']}`"
+            ),
+            cause="The disk is not mounted, or the data directory was deleted.",
+        ),
+        "no-databases": FindingType(
+            Severity.CRITICAL,
+            symptom=lambda v: f"have no database in {text(v['directory'])}",
+            advice=lambda v: (
+                "mount the disks again or restore copies; otherwise create a cluster with `stele "
+                f"up --var NEW --like {text(v['root'])}` and fill it with `stele restore BACKUP "
+                "--var NEW`"
+            ),
+            cause="The data directories of all nodes are missing.",
+            is_collective=True,
+        ),
+        "recoverable": FindingType(
+            Severity.WARNING,
+            symptom=lambda v: (
+                "set its database aside because a power cut left one write unfinished; the rest "
+                f"is intact in {text(v['directory'])}"
+            ),
+            advice=(
+                "run `stele recover` to take the database back and start the cluster; it may hold "
+                "the only copy of some documents"
+            ),
+            cause="An older release mistook an unfinished write for corruption.",
+        ),
+        "aside": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: f"has an old database in {text(v['directory'])}",
+            advice="delete it once all nodes are healthy",
+            cause=(
+                "The node was replaced, or its database was corrupt. Stele never deletes such a "
+                "directory."
+            ),
+        ),
+    },
+}
+
+CATALOG: Final[Mapping[str, FindingType]] = {
+    code: entry for section in SECTIONS.values() for code, entry in section.items()
+}

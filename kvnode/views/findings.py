@@ -1,0 +1,133 @@
+"""Findings: problems and notices as data, and their conversion into messages for people.
+
+Nodes report findings about themselves, ``kvnode.doctor`` adds those that show only across nodes,
+and commands add what they see on their own machine. A finding stays data until it is displayed, so
+programs can rely on its code and values while the wording in ``kvnode.views.catalog`` changes.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple, Unpack, cast
+
+import msgspec
+
+from kvnode.views.catalog import CATALOG, Code
+from kvnode.views.formatting import LISTED_MAX, listed
+from kvnode.views.pasting import CommandStyle, pasteable
+from kvnode.views.templates import Context, Severity, Template, Values, as_list, first
+
+__all__ = ["Finding", "Message", "Severity", "describe", "found", "grouped"]
+
+#: A suggested command names up to this many nodes, enough for all processes of ``stele up``.
+_ARGUMENTS_MAX: Final = 9
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """One problem or notice. Its code is stable across releases."""
+
+    #: Not a ``Code``, because a node of a newer release may report one that is unknown here.
+    code: str
+    severity: Severity
+    #: The subjects: node ids, or names such as ``region b`` and ``edge``.
+    nodes: list[str]
+    #: See ``kvnode.views.templates.Values``.
+    values: dict[str, Any] = {}
+
+
+class Message(NamedTuple):
+    """A finding in words: its subjects, its symptom and the advice."""
+
+    about: str
+    what: str
+    do: str
+    #: Whether the symptom applies to each of several nodes.
+    is_of_each: bool = False
+
+    @property
+    def command(self) -> str:
+        """The first command in the advice, or an empty string."""
+        return next(iter(self.do.split("`")[1::2]), "")
+
+    @property
+    def found(self) -> str:
+        """The subjects and the symptom, without the advice."""
+        return f"{self.about}{':' * self.is_of_each} {self.what}"
+
+    def __str__(self) -> str:
+        return "; ".join(filter(None, (self.found, self.do)))
+
+
+def found(
+    code: Code, *nodes: str, severity: Severity | None = None, **values: Unpack[Values]
+) -> Finding:
+    """Create a finding about some nodes. The severity defaults to that in the catalog."""
+    return Finding(code, severity or CATALOG[code].severity, list(nodes), dict(values))
+
+
+def grouped(findings: Iterable[Finding]) -> list[Finding]:
+    """Merge repeated findings for display. JSON output is never merged.
+
+    Findings with the same code and severity are merged if their values are equal, or if there are
+    more than LISTED_MAX. A node without a database is not also reported as down, because the advice
+    to start it would fail.
+    """
+    findings = list(findings)
+    without_database = {
+        name
+        for finding in findings
+        if finding.code.startswith("no-database")
+        for name in finding.nodes
+    }
+    groups: dict[tuple[str, Severity], list[Finding]] = {}
+    for finding in findings:
+        if finding.code != "down" or without_database.isdisjoint(finding.nodes):
+            groups.setdefault((finding.code, finding.severity), []).append(finding)
+    merged: list[Finding] = []
+    for group in groups.values():
+        is_per_node = all(len(finding.nodes) == 1 for finding in group)
+        is_equal = all(finding.values == group[0].values for finding in group)
+        is_merged = len(group) > 1 and is_per_node and (is_equal or len(group) > LISTED_MAX)
+        merged += [_merge(group)] if is_merged else group
+    return merged
+
+
+def _merge(group: Sequence[Finding]) -> Finding:
+    values = {
+        name: _distinct([finding.values.get(name) for finding in group]) for name in group[0].values
+    }
+    nodes = list(dict.fromkeys(name for finding in group for name in finding.nodes))
+    return Finding(group[0].code, group[0].severity, nodes, values)
+
+
+def _distinct(values: Iterable[object]) -> object:
+    distinct = list(dict.fromkeys(item for value in values for item in as_list(value)))
+    return distinct[0] if len(distinct) == 1 else distinct
+
+
+def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
+    """Put a finding into words. Commands address the default cluster unless ``style`` is given."""
+    try:
+        message = _render(finding)
+    except (LookupError, TypeError, ValueError):
+        # A node of another release sent an unknown code, or different values.
+        values = ", ".join(f"{name}={value}" for name, value in finding.values.items())
+        advice = "use a newer release of stele to see the details"
+        message = Message(listed(finding.nodes), f"reports {finding.code} ({values})", advice)
+    return message._replace(do=pasteable(message.do, style)) if style else message
+
+
+def _render(finding: Finding) -> Message:
+    nodes, entry = finding.nodes, CATALOG[finding.code]
+    is_of_each = len(nodes) > 1 and not entry.is_collective
+    named = nodes if len(nodes) <= _ARGUMENTS_MAX else nodes[:1]
+    context = cast("Context", {"nodes": " ".join(named), "node": nodes[0], **finding.values})
+    kind = first(context.get("kind", ""))
+    advice = _fill(entry.advice_by_kind.get(kind, entry.advice), context)
+    mentioned = advice.replace("`", " ").replace("=", " ").split()
+    if is_of_each and nodes[0] in mentioned and nodes[-1] not in mentioned:
+        advice += "; repeat for the others"
+    symptom = f"{'each ' * is_of_each}{_fill(entry.symptom, context)}"
+    return Message(listed(nodes), symptom, advice, is_of_each)
+
+
+def _fill(template: Template, context: Context) -> str:
+    return template if isinstance(template, str) else template(context)

@@ -1,0 +1,43 @@
+"""Formats names, counts, durations, sizes and times for people."""
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+#: A list with more names than this is shortened to its first ``_NAMES_SHOWN``.
+LISTED_MAX: Final = 5
+_NAMES_SHOWN: Final = 3
+
+
+def listed(names: Sequence[str]) -> str:
+    """Format names as ``a1, a2``, or as ``a1, a2, a3 and 97 more``."""
+    if len(names) <= LISTED_MAX:
+        return ", ".join(names)
+    return f"{', '.join(names[:_NAMES_SHOWN])} and {len(names) - _NAMES_SHOWN:,} more"
+
+
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun: ``1 write`` or ``1,200 writes``."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def duration(duration_s: float) -> str:
+    """Format a duration, rounded to the largest unit that fits twice: ``90 s`` or ``3 h``."""
+    for unit_s, unit in ((86_400, "days"), (3_600, "h"), (60, "min")):
+        if duration_s >= 2 * unit_s:
+            return f"{duration_s / unit_s:.0f} {unit}"
+    return f"{duration_s:.0f} s"
+
+
+def size(size_bytes: float) -> str:
+    """Format a size in the largest unit that fits, such as ``12 MiB``."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size_bytes < 1024:
+            return f"{size_bytes:.0f} {unit}"
+        size_bytes /= 1024
+    return f"{size_bytes:.1f} TiB"
+
+
+def moment(wall_ms: int) -> str:
+    """Format a Unix time in milliseconds as a UTC date and time, without naming the zone."""
+    return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}"

@@ -1,0 +1,93 @@
+"""Classifies the reasons for which a peer rejects a connection, and gives the fix for each class.
+
+The reasons are English texts from ``kvnode.rpc`` and ``kvnode.trust.listener``. Released nodes send
+and parse them, so the prefixes below are part of the protocol and must stay recognised.
+"""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Final
+
+
+class Rejection(Enum):
+    """Why two nodes, or a node and an operator, cannot connect."""
+
+    SECRET = auto()
+    CLUSTER_ID = auto()
+    PROTOCOL_VERSION = auto()
+    LAYOUT = auto()
+    NO_HANDSHAKE = auto()
+    CERTIFICATE_EXPIRED = auto()
+    CERTIFICATE_NOT_YET_VALID = auto()
+    WRONG_CERTIFICATE = auto()
+    OPERATOR_NOT_ACCEPTED = auto()
+    OWN_CERTIFICATE_NOT_ACCEPTED = auto()
+    UNKNOWN_HOST = auto()
+    TLS_MISMATCH = auto()
+    TLS_REQUIRED = auto()
+    OTHER = auto()
+
+
+#: The first prefix that matches counts, so a longer prefix precedes a shorter one.
+_PREFIXES: Final = {
+    "cluster secret": Rejection.SECRET,
+    "cluster id": Rejection.CLUSTER_ID,
+    "protocol version": Rejection.PROTOCOL_VERSION,
+    "layouts": Rejection.LAYOUT,
+    "no handshake": Rejection.NO_HANDSHAKE,
+    "its certificate has expired": Rejection.CERTIFICATE_EXPIRED,
+    "its certificate is not valid yet": Rejection.CERTIFICATE_NOT_YET_VALID,
+    "its certificate is": Rejection.WRONG_CERTIFICATE,
+    "it shows no certificate": Rejection.WRONG_CERTIFICATE,
+    "it does not accept this operator": Rejection.OPERATOR_NOT_ACCEPTED,
+    "it does not accept": Rejection.OWN_CERTIFICATE_NOT_ACCEPTED,
+    "the name of its host": Rejection.UNKNOWN_HOST,
+    "one side speaks TLS": Rejection.TLS_MISMATCH,
+    "it takes only TLS": Rejection.TLS_REQUIRED,
+}
+
+REMEDIES: Final[Mapping[Rejection, str]] = {
+    Rejection.SECRET: "start it with the same cluster.secret as the other nodes",
+    Rejection.CLUSTER_ID: (
+        "its cluster file belongs to another cluster; start it with the same cluster.toml as the "
+        "other nodes"
+    ),
+    Rejection.PROTOCOL_VERSION: (
+        "the releases are too far apart; upgrade the older one, a release at a time"
+    ),
+    Rejection.LAYOUT: (
+        "its cluster file has different copies, partitions or nodes; start it with the same "
+        "cluster.toml as the other nodes"
+    ),
+    Rejection.NO_HANDSHAKE: "it hangs, or another program listens on its RPC port; restart it",
+    Rejection.CERTIFICATE_EXPIRED: "issue new certificates with `stele renew`",
+    Rejection.CERTIFICATE_NOT_YET_VALID: "correct its clock, and check that NTP is running",
+    Rejection.WRONG_CERTIFICATE: "start it with its own node file from this cluster",
+    Rejection.OPERATOR_NOT_ACCEPTED: (
+        "create a new operator file with `stele operator new NAME`, on the machine that has ca.key"
+    ),
+    Rejection.OWN_CERTIFICATE_NOT_ACCEPTED: (
+        "check its log for the reason; `stele renew` issues new certificates"
+    ),
+    Rejection.UNKNOWN_HOST: "add its host name to DNS, or use its IP address",
+    Rejection.TLS_MISMATCH: "start all nodes with node files of the same cluster",
+    Rejection.TLS_REQUIRED: (
+        "pass the directory of the secure cluster, as in `stele --cluster DIR status`"
+    ),
+    Rejection.OTHER: (
+        "check that all nodes use the same cluster.toml, and that its ports are correct"
+    ),
+}
+
+
+def classify(reason: str) -> Rejection:
+    """Return the class of a rejection, given its text."""
+    if "shows the certificate of" in reason:
+        return Rejection.WRONG_CERTIFICATE
+    matches = (rejection for prefix, rejection in _PREFIXES.items() if reason.startswith(prefix))
+    return next(matches, Rejection.OTHER)
+
+
+def remedy(reason: str) -> str:
+    """Return advice for a connection that was rejected with this text."""
+    return REMEDIES[classify(reason)]

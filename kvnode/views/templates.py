@@ -1,0 +1,149 @@
+"""The types with which ``kvnode.views.catalog`` declares findings, and formatters for their values.
+
+When findings about many nodes are merged, a value becomes the list of the nodes' distinct values.
+So every formatter takes one value or a list, and prints a list of numbers as a range.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
+from typing import NamedTuple, TypedDict, TypeVar
+
+from kvnode.views.formatting import counted, duration, listed, moment
+
+_Value = TypeVar("_Value")
+Texts = str | Sequence[str]
+Counts = int | Sequence[int]
+Numbers = float | Sequence[float]
+
+
+class Severity(Enum):
+    """How urgent a finding is, worst first."""
+
+    #: Requests fail, or data is at risk.
+    CRITICAL = "critical"
+    #: The cluster works with reduced redundancy or headroom, and does not recover by itself.
+    WARNING = "warning"
+    #: The cluster recovers by itself, or the finding is only informational.
+    NOTE = "note"
+
+
+class Values(TypedDict, total=False):
+    """The values that a finding can carry. Their names are public JSON fields."""
+
+    #: Selects an entry of ``FindingType.advice_by_kind``.
+    kind: Texts
+    why: Texts
+    reasons: Texts
+    others: Texts
+    names: Texts
+    fullest: Texts
+    slowest: Texts
+    region: Texts
+    zones: Texts
+    host: Texts
+    hosts: Texts
+    port: Counts
+    ports: Counts
+    log: Texts
+    directory: Texts
+    root: Texts
+    keys: Texts
+    phase: Texts
+    count: Counts
+    copies: Counts
+    replaced: Counts
+    pushed: Counts
+    pulled: Counts
+    left: int | Sequence[str]
+    fullness: Numbers
+    apart_s: Numbers
+    commit_s: Numbers
+    for_s: Numbers
+    jump_s: Numbers
+    lag_s: Numbers
+    left_s: Numbers
+    most_s: Numbers
+    at_ms: Counts
+    since_ms: Counts
+
+
+class Context(Values):
+    """The input of a template: a finding's values, and its nodes as command arguments."""
+
+    #: For commands that take several nodes.
+    nodes: str
+    #: For commands that take only one.
+    node: str
+
+
+Template = str | Callable[[Context], str]
+
+
+class FindingType(NamedTuple):
+    """The severity and the texts of all findings with one code."""
+
+    severity: Severity
+    #: Follows the name of the node or region, and has no full stop.
+    symptom: Template
+    #: What to do, without a full stop. Commands are in backquotes.
+    advice: Template
+    #: Whole sentences for docs/troubleshooting.md.
+    cause: str
+    #: Replaces ``advice`` if the finding's ``kind`` is one of these keys.
+    advice_by_kind: Mapping[str, Template] = {}
+    #: Whether the symptom is about all of its nodes together rather than about each.
+    is_collective: bool = False
+
+
+def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:
+    """Return a list as it is, and wrap any other value in a list."""
+    return value if isinstance(value, list) else [value]  # type: ignore[list-item]
+
+
+def text(value: object) -> str:
+    """Format a text or a list of texts. A long list is shortened."""
+    return listed([str(item) for item in as_list(value)])
+
+
+def first(value: Texts) -> str:
+    """Return a text, or the first of a list."""
+    return value if isinstance(value, str) else value[0]
+
+
+def arguments(names: Texts) -> str:
+    """Format names as command arguments. The list is never shortened, so it can be pasted."""
+    return names if isinstance(names, str) else " ".join(names)
+
+
+def ports(numbers: Counts) -> str:
+    """Format ``port 9101`` or ``ports 9101, 9102``."""
+    every = as_list(numbers)
+    return f"port{'s' * (len(every) > 1)} {', '.join(map(str, every))}"
+
+
+def count(counts: Counts, noun: str) -> str:
+    """Format ``1 write``, ``2 writes`` or ``2 to 9 writes``."""
+    if isinstance(counts, Sequence):
+        return f"{min(counts):,} to {counted(max(counts), noun)}"
+    return counted(counts, noun)
+
+
+def number(numbers: Numbers, spec: str) -> str:
+    """Format a number or a range with a format specification, such as ``.1f``."""
+    return _range(numbers, lambda value: format(value, spec))
+
+
+def period(durations_s: Numbers) -> str:
+    """Format a duration, or a range of durations."""
+    return _range(durations_s, duration)
+
+
+def utc(times_ms: Counts) -> str:
+    """Format a Unix time in milliseconds, or a range of such times."""
+    return f"{_range(times_ms, lambda time_ms: moment(int(time_ms)))} UTC"
+
+
+def _range(numbers: Numbers, show: Callable[[float], str]) -> str:
+    if isinstance(numbers, Sequence):
+        return f"{show(min(numbers))} to {show(max(numbers))}"
+    return show(numbers)

@@ -181,9 +181,15 @@ def _quorum(node: Node) -> str:
 def refused_by(node: Node) -> dict[str, str]:
     """For each peer that answers but fails the handshake, the reason.
 
-    Empty for a node that is no member yet: peers refuse it until they have heard of it.
+    Empty for a node that is no member yet: peers refuse it until they have heard of it. Former
+    members are omitted. The transport keeps dialling them, but their host names may be gone or may
+    belong to another machine by now.
     """
-    return node.transport.refused if node.layouts.is_member else {}
+    refused = node.transport.refused
+    if not (refused and node.layouts.is_member):
+        return {}
+    expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged.add)}
+    return {peer: reason for peer, reason in refused.items() if peer in expected}
 
 
 def _refused(node: Node) -> str:

@@ -34,10 +34,13 @@ _SIGNED: Final = (
 )
 
 #: Operations that ask further nodes, which become a part of the trace.
-_COORDINATED: Final = (Op.CREATE, Op.READ, Op.READ_HERE, Op.DELETE, Op.WRITE_HERE)
+_COORDINATED: Final = (Op.CREATE, Op.READ, Op.READ_HERE, Op.DELETE, Op.WRITE_HERE, Op.TAKE)
 #: Operations that may belong to traces: those that clients wait for, and the one that ships writes
 #: to other regions.
-_TRACEABLE: Final = (*_COORDINATED, Op.MERGE, Op.FETCH, Op.VOTE, Op.SHIP)
+_TRACEABLE: Final = (
+    *(*_COORDINATED, Op.MERGE, Op.FETCH, Op.VOTE, Op.SHIP),
+    *(Op.RESERVE, Op.CONSUME, Op.RELEASE),
+)
 
 #: The fields of an answer, and their approximate size.
 Answer = tuple[Fields, int]

@@ -23,10 +23,15 @@ class MemoryDisk:
         self.sorted_keys: list[bytes] = []
         #: Keys that can't be read until they are written again, as in a damaged block of a table.
         self.damaged: set[bytes] = set()
+        #: By key, the deleted and replaced values that LevelDB would still have in its files. A
+        #: test that looks at them starts with an empty dict.
+        self.old_values: dict[bytes, list[bytes]] | None = None
 
     def apply(self, changes):
         for key, value in changes.items():
             self.damaged.discard(key)
+            if self.old_values is not None and key in self.values:
+                self.old_values.setdefault(key, []).append(self.values[key])
             if value is None:
                 if self.values.pop(key, None) is not None:
                     del self.sorted_keys[bisect_left(self.sorted_keys, key)]
@@ -69,6 +74,16 @@ class MemoryEngine(Engine):
 
     async def compact(self, start, stop):
         """Return the size of the range. There is nothing to compact in memory."""
+        return self.size_bytes(start, stop)
+
+    async def expunge(self, start, stop):
+        await self.durable()
+        old_values = self._disk.old_values or {}
+        for key in [key for key in old_values if start <= key < stop]:
+            del old_values[key]
+        return self.size_bytes(start, stop)
+
+    def size_bytes(self, start, stop):
         values = self._disk.values
         return sum(len(key) + len(values[key]) for key in self._keys(start, stop))
 

@@ -94,7 +94,7 @@ class TenantStore:
         self, document_id: bytes, record: Record, deadline_s: float
     ) -> Coroutine[Any, Any, Taken]:
         stored_id = masked(document_id, self._mask)
-        taking = self._store.take(stored_id, record, deadline_s)  # type: ignore[attr-defined, unused-ignore]
+        taking = self._store.take(stored_id, record, deadline_s)
         return self._observed("take", document_id, None, taking)
 
     async def _observed(

@@ -51,6 +51,10 @@ _EARLY_S: Final = 0.5
 _STEP: Final = re.compile(r"[0-9]{1,15}")
 #: For a request to the data listener, whose own deadline is shorter.
 _DOCUMENT_TIMEOUT_S: Final = 15.0
+#: JSON writes a control character as six bytes, which is more than base64 needs.
+_JSON_BYTES_PER_BYTE: Final = 6
+#: Allowance for the other fields of a create.
+_ENVELOPE_BYTES: Final = 4_096
 #: The origins of other consoles are appended, because the page may connect to them; see rule 1.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -201,6 +205,9 @@ class Console:
                 await self._poller.tick()
         page = self._page.replace("<!-- node -->", self._node.own.id)
         page = page.replace("<!-- cluster -->", self._cluster)
+        bytes_max = self._node.settings.documents.content_bytes_max
+        page = page.replace("<!-- bytes-max -->", str(bytes_max))
+        page = page.replace("<!-- limit -->", f"{bytes_max:,}")
         for name, html in self._sections().items():
             page = page.replace(f"<!-- {name} -->", html)
         has_session = COOKIE in request.cookies
@@ -271,7 +278,9 @@ class Console:
         # The data listener may have a certificate that only clients know how to verify.
         tls = aiohttp.Fingerprint(certificates.fingerprint) if certificates else True
         timeout = aiohttp.ClientTimeout(total=_DOCUMENT_TIMEOUT_S)
-        body = await request.read()
+        content_bytes_max = self._node.settings.documents.content_bytes_max
+        body_bytes_max = _JSON_BYTES_PER_BYTE * content_bytes_max + _ENVELOPE_BYTES
+        body = await request.clone(client_max_size=body_bytes_max).read()
         try:
             async with (
                 aiohttp.ClientSession(timeout=timeout) as client,

@@ -77,7 +77,7 @@ async function goOnElsewhere() {
   there.searchParams.set("cluster", document.documentElement.dataset.cluster);
   // The page stays if somebody has typed something, which would be lost. It also stays if its port is
   // not the node's: then it came through a tunnel, and the links may lead to other machines.
-  const isTyped = element("content").value || element("document").value;
+  const isTyped = ["content", "file", "document"].some((id) => element(id).value);
   if (!isTyped && own?.port === location.port) {
     location.assign(there);
   } else if (feed.querySelector("a")?.href !== there.href) {
@@ -131,6 +131,7 @@ async function call(method, path, body) {
 async function send(method, path, body) {
   show("");
   element("inspected").hidden = true;
+  element("download").hidden = true;
   say("…");
   try {
     const tenant = element("tenant")?.value;
@@ -161,20 +162,80 @@ function tell(done, answer) {
   say(words, true);
 }
 
+function toBase64(bytes) {
+  return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+}
+
+function fromBase64(text) {
+  return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
+}
+
+function bytesLabel(count) {
+  return `${count.toLocaleString("en")} byte${count === 1 ? "" : "s"}`;
+}
+
+function chooseFile() {
+  const [file] = element("file").files;
+  element("content").disabled = Boolean(file);
+  element("media-type").value = file?.type ?? "";
+}
+
 async function create(event) {
   event.preventDefault();
+  const [file] = element("file").files;
+  const size = (file ?? new Blob([element("content").value])).size;
+  const limit = Number(element("content").dataset.bytesMax);
+  if (size > limit) {
+    const problem = `The content has ${bytesLabel(size)}, and the limit is ${bytesLabel(limit)}.`;
+    return say(`${problem} To raise it, set documents.content_bytes_max.`, true);
+  }
   const ttl = element("ttl").valueAsNumber;
   const body = { content: element("content").value };
+  if (file) {
+    try {
+      body.content = toBase64(new Uint8Array(await file.arrayBuffer()));
+    } catch {
+      return say(`Cannot read ${file.name}. Choose the file again.`, true);
+    }
+    body.encoding = "base64";
+  }
+  const mediaType = element("media-type").value.trim();
+  if (mediaType) body.attributes = { media_type: mediaType };
   if (!Number.isNaN(ttl)) body.ttl_seconds = ttl;
   const answer = await call("POST", "/ui/documents", body);
   if (answer.ok) element("document").value = JSON.parse(answer.text).id;
+  if (answer.ok && file) {
+    // Browsers offer no obvious way to clear a file input, and it disables the text field.
+    element("file").value = "";
+    chooseFile();
+  }
   tell("Created.", answer);
+}
+
+const BASE64_SHOWN_MAX = 256;
+
+// Shows a document as text, and offers its bytes as a download. The download never has the stored
+// media type: a blob URL shares this page's origin, so stored HTML could act as the operator.
+function showDocument(stored) {
+  const isBinary = stored.encoding === "base64";
+  const bytes = isBinary ? fromBase64(stored.content) : stored.content;
+  const blob = new Blob([bytes], { type: "application/octet-stream" });
+  const link = element("download");
+  URL.revokeObjectURL(link.href);
+  link.href = URL.createObjectURL(blob);
+  link.download = stored.id;
+  const type = stored.attributes?.media_type ?? (isBinary ? "binary data" : "text");
+  link.textContent = `Download ${bytesLabel(blob.size)} of ${type}`;
+  link.hidden = false;
+  const isCut = isBinary && stored.content.length > BASE64_SHOWN_MAX;
+  const content = isCut ? `${stored.content.slice(0, BASE64_SHOWN_MAX)}…` : stored.content;
+  show(JSON.stringify({ ...stored, content }, null, 2));
 }
 
 const actions = {
   async read(id) {
     const answer = await call("GET", `/ui/documents/${id}`);
-    if (answer.ok) show(JSON.stringify(JSON.parse(answer.text), null, 2));
+    if (answer.ok) showDocument(JSON.parse(answer.text));
     tell("Read.", answer);
   },
   async delete(id) {
@@ -201,6 +262,7 @@ function toggleTheme() {
 const chosen = localStorage.getItem("stele-theme");
 if (chosen) document.documentElement.dataset.theme = chosen;
 element("theme").addEventListener("click", toggleTheme);
+element("file").addEventListener("change", chooseFile);
 element("create").addEventListener("submit", create);
 element("look").addEventListener("submit", (event) => {
   event.preventDefault();

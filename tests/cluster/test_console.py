@@ -1,5 +1,6 @@
 """The console in a real browser, over two regions of real processes: what is seen and done."""
 
+import random
 import re
 import time
 
@@ -109,6 +110,42 @@ def test_a_document_is_made_read_looked_for_and_deleted(page, two, complaints, a
     expect(page.locator("#throughput path.reads")).to_have_attribute("d", re.compile("L"))
 
 
+def test_uploads_and_downloads_binary_content_up_to_the_configured_limit(
+    browser, shared, complaints
+):
+    limit = 1_000_000
+    cluster = shared(nodes=1, config=f"[documents]\ncontent_bytes_max = {limit}\n")
+    data = random.Random(1).randbytes(limit)
+
+    def upload(content, media_type):
+        file = {"name": "upload", "mimeType": media_type, "buffer": content}
+        page.get_by_label("File").set_input_files(file)
+
+    def download(label):
+        press(page, "Read", "Read.")
+        with page.expect_download() as started:
+            page.get_by_role("link", name=label).click()
+        return started.value.path().read_bytes()
+
+    with browser.new_context() as context:
+        page = open_page(context, f"{cluster.ops_url('a1')}/ui", complaints)
+        expect(page.get_by_placeholder("Up to 1,000,000 bytes")).to_be_visible()
+        upload(data + b"!", "image/png")
+        press(page, "Create", "has 1,000,001 bytes, and the limit is 1,000,000 bytes")
+        upload(data, "image/png")
+        press(page, "Create", "Created.")
+        assert download("Download 1,000,000 bytes of image/png") == data
+        assert len(page.locator("#body").inner_text()) < 1_000
+
+        markup = "<script>alert(1)</script><b>é</b>"
+        page.get_by_label("Media type").fill('text/html; x="<i>"')
+        create(page, markup)
+        assert download('Download 34 bytes of text/html; x="<i>"') == markup.encode()
+        expect(page.locator("#body")).to_contain_text(markup)
+        expect(page.locator("#body *, #download *")).to_have_count(0)
+    assert complaints == []
+
+
 def test_a_late_answer_does_not_replace_that_to_a_later_click(page):
     """Otherwise a document that was deleted seems not to be."""
     create(page, "looked for, and deleted meanwhile")
@@ -163,7 +200,7 @@ def test_it_is_used_with_the_keyboard_alone_and_on_a_phone_by_day_and_night(page
     expect(page.get_by_role("link", name="Skip to the cluster")).to_be_focused()
     page.get_by_label("Content").focus()
     page.keyboard.type("typed")
-    for _ in range(2):
+    for _ in ("file", "media type", "TTL", "button"):
         page.keyboard.press("Tab")
     page.keyboard.press("Enter")
     expect(page.locator("#answer")).to_have_text("Created.")

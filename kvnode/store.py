@@ -240,13 +240,14 @@ class OwnDisk(Protocol):
 
 
 class DocumentStore(Protocol):
-    """Creates, reads and deletes records by id.
+    """Creates, reads, deletes and takes records by id.
 
     When a quorum in each region was asked for, the counts in the result are sums over the regions.
 
     Deadlines are readings of ``Clock.monotonic_s``. They are passed on, never restarted. Every
-    method may raise Unavailable, Overloaded or DiskLow, which mean that nothing was written. Each
-    method names what else it raises.
+    method may raise Unavailable, Overloaded or DiskLow, which mean that nothing was written. So
+    does UpgradeNotFinalized, for a record that needs a newer cluster format. Each method names what
+    else it raises.
     """
 
     def mint_partition(self) -> int | None:
@@ -305,4 +306,17 @@ class DocumentStore(Protocol):
 
         Raises:
             WriteTimeout: fewer than W replicas acknowledged in time; the outcome is unknown.
+        """
+
+    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
+        """Return a document to at most one caller, and erase it.
+
+        It always needs a majority of the owners in every region. If nothing fails meanwhile,
+        exactly one of several concurrent calls wins.
+
+        Args:
+            record: Has only an erasing tombstone. It is stored only if the document is live.
+
+        Raises:
+            WriteTimeout: the document may be erased without any caller getting it.
         """

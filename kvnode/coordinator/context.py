@@ -11,6 +11,7 @@ from kvnode.coordinator.placement import Latencies, Placement
 from kvnode.errors import Overloaded
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
+from kvnode.replica.reservations import Reservations
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Exceptions, Merges, Sender
 from kvnode.rpc.requests import share_until_s
@@ -51,6 +52,7 @@ class RequestContext:
         self.rings = rings
         self.placement = placement
         self.replica = replica
+        self.reservations = Reservations(replica, clock, lambda: placement.ring.epoch)
         self.latencies = latencies
         self.clock = clock
         self.clock_guard = replica.clock_guard

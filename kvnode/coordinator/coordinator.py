@@ -1,4 +1,4 @@
-"""``Coordinator``: creates, reads and deletes documents over several replicas.
+"""``Coordinator``: creates, reads, deletes and takes documents over several replicas.
 
 Any node may coordinate any request. A create passes through ``batch``, ``create`` and ``Write``,
 then ``Replica.merge_all`` on this node and ``MERGE`` to the other owners at the same time. A read
@@ -11,13 +11,14 @@ from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from kvnode.codec import verify
+from kvnode.codec import verify, version_of
 from kvnode.coordinator.batching import Batcher
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import EachRegion, OtherRegions
+from kvnode.coordinator.take import take
 from kvnode.coordinator.timestamps import timeless, wrong_clock
 from kvnode.coordinator.write import Write
 from kvnode.errors import (
@@ -28,6 +29,7 @@ from kvnode.errors import (
     Overloaded,
     StoreError,
     Unavailable,
+    UpgradeNotFinalized,
 )
 from kvnode.ports import Entropy
 from kvnode.record import Record
@@ -39,6 +41,7 @@ from kvnode.store import (
     Result,
     Stored,
     StoredAlike,
+    Taken,
     WriteBatch,
     WriteOptions,
     first_create,
@@ -75,6 +78,7 @@ class Coordinator:
         self.database = context.replica.database
         self.each_region = EachRegion(context)
         self._entropy = entropy
+        self._format = context.replica.format
         self._partitions = context.placement.ring.partitions
         self._batcher = Batcher(context.loop, self.clock)
         self._strict_majority = WriteOptions(context.copies // 2 + 1, sloppy=False)
@@ -129,6 +133,10 @@ class Coordinator:
         guard = context.clock_guard
         if guard.is_wrong or context.replica.disk_low:
             return [wrong_clock(guard) if guard.is_wrong else self._no_space()] * len(records)
+        if not self._format.allows_v2 and max(map(version_of, records.flat[1::2])) > 1:
+            return await asyncio.gather(
+                *(self._create_admitted(*one, options, deadline_s) for one in records)
+            )
         if options.each_region or (
             options.keyed and any(self._is_contested(one, options) for one in records.ids)
         ):
@@ -149,6 +157,17 @@ class Coordinator:
             self._judged(result, record)
             for (_, record), result in zip(records, results, strict=True)
         ]
+
+    async def _create_admitted(
+        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    ) -> Result:
+        """Create a document unless it needs a newer format, which must not fail its whole batch."""
+        records = EncodedRecords.of([(document_id, record)])
+        try:
+            self._format.admit(records.flat[1])
+        except UpgradeNotFinalized as error:
+            return error
+        return (await self.create(records, options, deadline_s))[0]
 
     def _is_contested(self, document_id: bytes, options: WriteOptions) -> bool:
         """Whether a create under a key needs more than to be written, and then to be judged.
@@ -309,6 +328,8 @@ class Coordinator:
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Stored:
         """Store a tombstone, as ``kvnode.store.DocumentStore`` describes."""
+        if not self._format.allows_v2 and record.tombstone and record.tombstone.erased:
+            self._format.require_v2("an erasing delete")
         if self.context.replica.disk_low and self.context.replica.out_of_space:
             raise self._no_space()
         if options.each_region:
@@ -328,6 +349,24 @@ class Coordinator:
         # The layout may have changed while they waited.
         writes = [self.write([deletion], options, deadline_s) for deletion in deletions]
         return [result for write in writes for result in await write]
+
+    async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
+        """Return a document once, as ``kvnode.store.DocumentStore`` describes."""
+        context = self.context
+        self._format.require_v2("take")
+        context.clock_guard.wall_ms()
+        if context.clock_guard.is_wrong:
+            raise wrong_clock(context.clock_guard)
+        if context.replica.out_of_space:
+            raise self._no_space()
+        plan = context.placement.write_plan(
+            partition_of(document_id, self._partitions), sloppy=False
+        )
+        # The take itself finds out how many owners respond, and one tombstone is enough to lose.
+        refusal = self._refusal(plan, 0)
+        if refusal is not None:
+            raise refusal
+        return await take(context, self._entropy, self.write, document_id, record, deadline_s)
 
     def take_in(
         self, document_id: bytes, encoded: bytes, deadline_s: float, *, late_counts: bool = True

@@ -17,7 +17,7 @@ from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.batches import RECORDS_MAX, check_id, pairs_of, unpack
 from kvnode.rpc.connection import Answers, Handler
 from kvnode.rpc.dispatch import Answer, OpenRequests
-from kvnode.rpc.operations import Fields, Op, fetched_to_wire, stored_to_wire
+from kvnode.rpc.operations import Fields, Op, fetched_to_wire, stored_to_wire, taken_to_wire
 from kvnode.store import EncodedRecords, ReadDocument, ReadOptions, WriteOptions, stored_in
 from kvnode.topology.ids import NodeId
 
@@ -63,6 +63,14 @@ async def _delete(coordinator: Coordinator, fields: Fields, deadline_s: float) -
     return stored_to_wire(document_id, stored)
 
 
+async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
+    document_id, encoded = fields
+    record = decode(document_id, encoded)
+    if record.tombstone is None or not record.tombstone.erased:
+        raise ValueError("not an erasing tombstone")
+    return taken_to_wire(document_id, await coordinator.take(document_id, record, deadline_s))
+
+
 async def _write_here(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
     document_id, encoded = fields
     write = coordinator.take_in(document_id, encoded, deadline_s, late_counts=False)
@@ -87,6 +95,7 @@ _OPERATIONS: Final[Mapping[int, Operation]] = {
     Op.READ: _read,
     Op.READ_HERE: _read_here,
     Op.DELETE: _delete,
+    Op.TAKE: _take,
     Op.WRITE_HERE: _write_here,
 }
 
@@ -108,6 +117,7 @@ class CoordinatorHandlers:
     def handlers(self) -> Mapping[int, Handler]:
         return {
             **{op: partial(self._begin, operation) for op, operation in _OPERATIONS.items()},
+            **self._coordinator.context.reservations.handlers(),
             Op.SHIP: self._ship,
             Op.WATERMARK: self._watermark,
         }

@@ -26,6 +26,7 @@ from kvnode.services.removal.sweep import Compaction, StaleCopies, Sweep, Verify
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.probation import ProbationReview
 from kvnode.services.repair.scrub import Scrub
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
@@ -125,6 +126,7 @@ class Background(NodePart):
         near: list[Service] = [self.handoff, self.antientropy, self.transfer, self.scrub]
         near += [self.sweep, self.reclaim, self.purge, self.verify, self.inquiry]
         near += [Indexing(self._context), self.draining]
+        near += [ProbationReview(self._context, self.ledger)]
         far: list[Service] = [*self.shipping.values(), self.region_repair, self.watermark_tree]
         return [*near, *far] if self.shipping else near
 

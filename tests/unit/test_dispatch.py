@@ -18,6 +18,7 @@ from kvnode.replica.access import AccessBook
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
 from kvnode.replica.handlers import Inspection, ReplicaHandlers, from_wire
 from kvnode.replica.lifecycle import PurgeState
+from kvnode.replica.reservations import Reservations
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.dispatch import Dispatch, OpenRequests
 from kvnode.rpc.frames import FRAME_BYTES_MAX, ProtocolError, encode_frame
@@ -39,7 +40,7 @@ from kvnode.services.removal.purge import Purge
 from kvnode.services.repair.exchange import TreeReader
 from kvnode.services.repair.ledger import ComparisonLedger
 from kvnode.storage.commit import GATHERED_BYTES_MAX
-from kvnode.store import Fetched, ReadOptions, Stored, WriteOptions
+from kvnode.store import Fetched, ReadOptions, Stored, Taken, WriteOptions
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HintSettings, TraceSettings
@@ -57,6 +58,7 @@ TOMBSTONE = encode(ID, DELETED)
 FINGERPRINT = b"f" * 16
 A1, A2 = NodeId("a1"), NodeId("a2")
 #: Two regions, so that what travels between them can be asked as well.
+ERASURE = encode(ID, Record(tombstone=Tombstone(1, 2, erased=True)))
 RINGS = rings_with({"a": [(A1,)], "b": [(A2,)]})
 
 
@@ -79,8 +81,9 @@ class Answers:
 
 
 class StubCoordinator:
-    def __init__(self, error):
+    def __init__(self, error, replica):
         self.clock = SystemClock()
+        self.context = SimpleNamespace(reservations=Reservations(replica, self.clock, lambda: 1))
         self.rings = RINGS
         self._error = error
 
@@ -94,6 +97,9 @@ class StubCoordinator:
     async def read(self, _, options, __):
         self._fail(options)
         return Fetched(RECORD, 1, 1, 3)
+
+    async def take(self, _, record, __):
+        return Taken(RECORD.create, record, 2, 2, 3)
 
     async def take_in(self, *_, late_counts):
         assert not late_counts
@@ -123,8 +129,8 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         clock = SystemClock()
         hints = HintSettings(target_bytes_max=hint_bytes_max, total_bytes_max=hint_bytes_max)
         engine = memory_engine(commit_s=0.0)
-        coordinator = StubCoordinator(error)
         replica = new_replica(engine, clock, hints=hints, region="a", regions=["b"])
+        coordinator = StubCoordinator(error, replica)
         context = context_of(
             A1,
             replica=replica,
@@ -172,6 +178,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
 
 _fields = st.lists(
     st.sampled_from([ID, ENCODED, TOMBSTONE, FINGERPRINT, b"", None, True, -1, 0, 1, 1 << 63])
+    | st.just(ERASURE)
     | st.sampled_from([inf, nan, 0.5, "", "a2", "x" * 300, [], [[]], {}])
     | st.lists(st.integers() | st.text(max_size=2), max_size=3)
     | st.lists(st.sampled_from([ID, ENCODED, TOMBSTONE, None]), max_size=4)
@@ -222,6 +229,10 @@ RECORDED = {
     Op.SUMMARY: ([bytes(8)], [SUMMARY, NOW_MS]),
     Op.DOUBT: ([[["a1", 1, 3], ["a2", 0, 0]]], [[["a1", 1, 4, 0, 0]]]),
     Op.VOTE: ([ID, FINGERPRINT], [FINGERPRINT, None]),
+    Op.RESERVE: ([ID, bytes(16), 1, None], [0, None]),
+    Op.CONSUME: ([ID, bytes(16), ERASURE], [False]),
+    Op.RELEASE: ([ID, bytes(16)], []),
+    Op.TAKE: ([ID, ERASURE], [ENCODED, ERASURE, 2, 2, 3]),
     Op.REST: ([], [True]),
     Op.FOLLOW: ([], [["a1"]]),
     Op.SEEN: ([["b1", "b2"]], []),
@@ -349,7 +360,8 @@ def test_a_client_understands_the_answers_of_other_releases():
 
 
 #: Fields of answers that may be nil.
-OPTIONAL = {Op.FETCH: 1, Op.VOTE: 1, Op.PROMISE: 0, Op.READ: 0, Op.READ_HERE: 0}
+OPTIONAL = {Op.FETCH: [1], Op.VOTE: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_HERE: [0]}
+OPTIONAL |= {Op.RESERVE: [1], Op.TAKE: [0, 1]}
 
 
 @pytest.mark.parametrize("op", ANSWERS, ids=lambda op: op.name)
@@ -359,7 +371,7 @@ def test_an_answer_with_other_fields_is_none(op):
     assert not fault_in(op, answer)
     wrong = [answer[:-1], [*answer, 0], []]
     for at in range(len(answer)):
-        if at != OPTIONAL.get(op):
+        if at not in OPTIONAL.get(op, ()):
             wrong += [[*answer[:at], None, *answer[at + 1 :]]]
         wrong += [[*answer[:at], 0.5, *answer[at + 1 :]]]
         if isinstance(answer[at], bytes):

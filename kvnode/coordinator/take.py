@@ -1,0 +1,346 @@
+"""Read-once: a take returns a document to at most one caller, and erases it.
+
+A take has two phases. First it reserves the document on its owners and reads it there, which
+changes nothing on any disk. Then it stores an erasing tombstone, and each owner whose reservation
+has lasted votes for it (``kvnode.replica.reservations``). The tombstone is repaired, moved, shipped
+and purged like any other, so a take leaves no other state.
+
+Rules
+-----
+1. Only a take with the votes of a majority of the owners in every active region returns the
+   document. While a partition moves, it needs one more vote, as writes do. An owner votes once, and
+   any two such majorities overlap, so there is at most one winner. Hints and fallback nodes never
+   count.
+2. The second phase starts only with reservations from such a majority, a live document, and time to
+   finish. Until then a failure is "unavailable", and the document is intact. From then on it is
+   "write-timeout", and the document may be lost.
+3. Racers must not split the reservations between them. So a take reserves the first owner that
+   responds, in an order that all nodes share, before it contacts the others. A take that finds the
+   document reserved releases what it has, and tries again after a pause.
+4. A tombstone on any owner ends a take with "deleted". The tombstone is first written to a majority
+   in this region, as a quorum read does, so that the caller does not find the document afterwards.
+5. A document is absent if a majority in every region has nothing, and all other owners have
+   responded or had time to. Nothing is written for an absent or expired document.
+6. The second phase is also an ordinary delete, which brings the tombstone to the other owners,
+   keeps hints and fills the outbox. The winner does not depend on its result.
+7. A take ends within TAKE_MAX_S. Probation and layout changes rely on that.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, NamedTuple, Protocol
+
+from kvnode.codec import decode, encode, header_of
+from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.timestamps import vetted
+from kvnode.errors import CorruptRecord, StoreError, Unavailable, UnsupportedFormat, WriteTimeout
+from kvnode.ports import Entropy
+from kvnode.record import Create, Record, Status, merge
+from kvnode.replica.reservations import TAKE_MAX_S, TOKEN_BYTES
+from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.operations import Op, Reserved
+from kvnode.rpc.requests import request_within, share_until_s
+from kvnode.store import EncodedRecords, Result, Taken, WriteOptions
+from kvnode.topology.ids import NodeId, partition_of
+from kvnode.tracing import CURRENT
+
+#: The pause of a take that finds the document reserved doubles between these limits.
+_PAUSE_MIN_S: Final = 0.002
+_PAUSE_MAX_S: Final = 0.1
+
+
+class WriteHere(Protocol):
+    """``Coordinator.write``."""
+
+    def __call__(
+        self,
+        records: Sequence[tuple[bytes, Record]],
+        options: WriteOptions,
+        deadline_s: float,
+        *,
+        shipped: bool = False,
+    ) -> "asyncio.Future[Sequence[Result]]": ...
+
+
+class Electorate(NamedTuple):
+    """The owners that vote in one region, and how many of them a take needs (rule 1)."""
+
+    region: str
+    epoch: int
+    voters: tuple[NodeId, ...]
+    required: int
+
+    def count(self, nodes: Iterable[NodeId]) -> int:
+        return sum(node in self.voters for node in nodes)
+
+
+def electorates_of(context: RequestContext, document_id: bytes) -> list[Electorate]:
+    """Return the electorate of each active region, in the order that all nodes share."""
+    partition = partition_of(document_id, context.rings.partitions)
+    states, found = context.replica.region_states, []
+    for region in sorted([states.own, *states.others]):
+        ring = context.rings.by_region[region]
+        required = len(ring.readers(partition)) // 2 + 1 + ring.more_acks(partition)
+        found.append(Electorate(region, ring.epoch, ring.voters(partition), required))
+    return found
+
+
+async def take(
+    context: RequestContext,
+    entropy: Entropy,
+    write: WriteHere,
+    document_id: bytes,
+    record: Record,
+    deadline_s: float,
+) -> Taken:
+    """Take a document, as ``kvnode.store.DocumentStore`` describes."""
+    now_s = context.clock.monotonic_s
+    deadline_s = min(deadline_s, now_s() + TAKE_MAX_S)
+    reserve_until_s, pause_s = share_until_s(now_s(), deadline_s), _PAUSE_MIN_S
+    while True:
+        token = entropy.random_bytes(TOKEN_BYTES)
+        attempt = _Attempt(context, write, document_id, token, deadline_s)
+        taken = await attempt.run(record, reserve_until_s)
+        if taken is not None:
+            return taken
+        if now_s() + pause_s >= reserve_until_s:
+            raise Unavailable("another take of this document has not finished: try again")
+        await asyncio.sleep(entropy.uniform(pause_s / 2, pause_s))
+        pause_s = min(2 * pause_s, _PAUSE_MAX_S)
+
+
+class _Attempt:
+    """One attempt to take a document, under a token of its own."""
+
+    def __init__(
+        self,
+        context: RequestContext,
+        write: WriteHere,
+        document_id: bytes,
+        token: bytes,
+        deadline_s: float,
+    ) -> None:
+        self._context = context
+        self._write = write
+        self._document_id = document_id
+        self._token = token
+        self._deadline_s = deadline_s
+        self._span = CURRENT.get()
+        self._started_s = context.clock.elapsed_s()
+        self._electorates = electorates_of(context, document_id)
+        #: The owners that were sent RESERVE and may hold a reservation.
+        self._holders: list[NodeId] = []
+        #: The owners whose response to the current phase is missing.
+        self._pending: list[NodeId] = []
+        self._granted: list[NodeId] = []
+        self._votes: list[NodeId] = []
+        #: Whether an owner has told this attempt to wait.
+        self._is_busy = False
+        self._is_consuming = False
+        #: What the owners have, merged, and the header of the first record among that.
+        self._found: Record | None = None
+        self._header: bytes | None = None
+        self._changed: asyncio.Future[None] | None = None
+
+    async def run(self, record: Record, reserve_until_s: float) -> Taken | None:
+        """Return the result; None if the document is reserved for another take."""
+        try:
+            await self._reserve(reserve_until_s)
+            found = self._found
+            is_live = found is not None and found.status(self._now_ms()) is Status.ACTIVE
+            if is_live and self._is_majority(self._granted):
+                return await self._consume(record)
+        finally:
+            if not self._is_consuming:
+                self._release()
+        if found is not None and found.tombstone is not None:
+            await self._spread(Record(tombstone=found.tombstone))
+        elif self._is_busy:
+            return None
+        elif not self._is_majority(self._granted):
+            raise self._error(Unavailable, self._granted, "too few owners can vote on a take")
+        return self._result(found, self._granted)
+
+    def _now_ms(self) -> int:
+        return self._context.clock_guard.wall_ms()
+
+    # The first phase ----------------------------------------------------------------------------
+
+    async def _reserve(self, until_s: float) -> None:
+        patience_s = partial(self._context.patience_until_s, until_s)
+        owners = iter([(node, one.epoch) for one in self._electorates for node in one.voters])
+        for node, epoch in owners:
+            self._send_reserve(node, epoch)
+            await self._until(partial(self._has_responded, node), patience_s())
+            if self._is_busy or self._is_deleted():
+                return
+            if self._granted:
+                break
+        for node, epoch in owners:
+            self._send_reserve(node, epoch)
+        await self._until(self._is_decided, patience_s())
+        await self._until(lambda: self._is_decided() or self._is_majority(self._granted), until_s)
+
+    def _has_responded(self, node: NodeId) -> bool:
+        return node not in self._pending
+
+    def _is_deleted(self) -> bool:
+        return self._found is not None and self._found.tombstone is not None
+
+    def _is_decided(self) -> bool:
+        is_ready = self._found is not None and self._is_majority(self._granted)
+        return is_ready or self._is_deleted() or not self._pending
+
+    def _send_reserve(self, node: NodeId, epoch: int) -> None:
+        context, on_outcome = self._context, partial(self._on_reserved, node)
+        self._holders.append(node)
+        self._pending.append(node)
+        if node != context.node:
+            self._request(node, Op.RESERVE, [epoch, self._header], on_outcome)
+            return
+        left_s = self._deadline_s - context.clock.monotonic_s()
+        reserve = partial(context.reservations.reserve, self._document_id, self._token, epoch)
+        try:
+            on_outcome([*reserve(self._header, left_s)])
+        except StoreError as error:
+            on_outcome(Lost(error.code, str(error), sent=False))
+
+    def _on_reserved(self, node: NodeId, outcome: Outcome) -> None:
+        if self._is_consuming:
+            return
+        self._pending.remove(node)
+        if isinstance(outcome, Lost):
+            if not outcome.sent:
+                self._holders.remove(node)
+        else:
+            state, encoded = outcome
+            self._is_busy |= state == Reserved.BUSY
+            is_readable = encoded is None or self._note(encoded)
+            if state != Reserved.GRANTED:
+                self._holders.remove(node)
+            elif is_readable:
+                self._granted.append(node)
+        self._wake()
+
+    def _note(self, encoded: bytes) -> bool:
+        """Merge an owner's record into what was found. Returns whether it could be decoded."""
+        try:
+            record = decode(self._document_id, encoded)
+        except (CorruptRecord, UnsupportedFormat):
+            return False
+        if self._found is None:
+            self._found, self._header = record, header_of(encoded)
+        else:
+            self._found = merge(self._found, record)
+        return True
+
+    def _release(self) -> None:
+        for node in self._holders:
+            if node == self._context.node:
+                self._context.reservations.release(self._document_id, self._token)
+            else:
+                # If the request is lost, the reservation expires.
+                self._request(node, Op.RELEASE, [], lambda _: None)
+
+    async def _spread(self, tombstone: Record) -> None:
+        """Write a tombstone that was found to a majority, if one responds soon (rule 4)."""
+        until_s = self._context.patience_until_s(self._deadline_s)
+        records = [(self._document_id, tombstone)]
+        await self._write(records, self._majority(), until_s, shipped=True)
+
+    def _majority(self) -> WriteOptions:
+        return WriteOptions(self._context.copies // 2 + 1, sloppy=False)
+
+    # The second phase ---------------------------------------------------------------------------
+
+    async def _consume(self, record: Record) -> Taken:
+        context, found = self._context, self._found
+        assert found is not None
+        records = EncodedRecords([self._document_id, encode(self._document_id, record)])
+        if context.clock_guard.is_suspect:
+            records = vetted(records, context.clock_guard, -1)
+        if self._left_s() <= 0:
+            raise Unavailable("the request timed out before the document was taken: try again")
+        self._is_consuming, self._pending = True, list(self._holders)
+        for node in self._holders:
+            self._send_consume(node, records.flat[1])
+        deleted = self._write(records, self._majority(), self._deadline_s)
+        await self._until(self._is_counted, self._deadline_s)
+        if not self._is_majority(self._votes) or self._left_s() < 0:
+            raise self._error(WriteTimeout, self._votes, "too few owners confirmed the take")
+        deleted.add_done_callback(lambda _: self._wake())
+        await self._until(
+            lambda: deleted.done() and not self._pending, context.patience_until_s(self._deadline_s)
+        )
+        return self._result(records[0][1], self._votes, found.create)
+
+    def _left_s(self) -> float:
+        """Return the time left, which also runs out while this machine is suspended (rule 7)."""
+        clock = self._context.clock
+        suspended_s = self._started_s + TAKE_MAX_S - clock.elapsed_s()
+        return min(self._deadline_s - clock.monotonic_s(), suspended_s)
+
+    def _is_counted(self) -> bool:
+        can_win = self._is_majority([*self._votes, *self._pending])
+        return self._is_majority(self._votes) or not can_win
+
+    def _send_consume(self, node: NodeId, tombstone: bytes) -> None:
+        on_outcome = partial(self._on_voted, node)
+        if node != self._context.node:
+            self._request(node, Op.CONSUME, [tombstone], on_outcome)
+            return
+        try:
+            self._context.reservations.consume(
+                self._document_id, self._token, tombstone, lambda vote: on_outcome([vote])
+            )
+        except StoreError as error:
+            on_outcome(Lost(error.code, str(error), sent=False))
+
+    def _on_voted(self, node: NodeId, outcome: Outcome) -> None:
+        self._pending.remove(node)
+        if outcome == [True]:
+            self._votes.append(node)
+        self._wake()
+
+    # Both phases --------------------------------------------------------------------------------
+
+    def _request(
+        self, node: NodeId, op: Op, fields: list[object], on_outcome: Callable[[Outcome], None]
+    ) -> None:
+        fields = [self._document_id, self._token, *fields]
+        peers = self._context.peers
+        request_within(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
+
+    def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
+        return all(one.count(nodes) >= one.required for one in self._electorates)
+
+    def _wake(self) -> None:
+        if self._changed is not None and not self._changed.done():
+            self._changed.set_result(None)
+
+    async def _until(self, is_met: Callable[[], bool], until_s: float) -> None:
+        """Wait until a condition holds, but no longer than a time."""
+        loop, now_s = self._context.loop, self._context.clock.monotonic_s
+        while not is_met() and (left_s := until_s - now_s()) > 0:
+            self._changed = loop.create_future()
+            timer = loop.call_later(max(left_s, _PAUSE_MIN_S), self._wake)
+            try:
+                await self._changed
+            finally:
+                timer.cancel()
+
+    def _result(
+        self, record: Record | None, counted: Sequence[NodeId], won: Create | None = None
+    ) -> Taken:
+        required = sum(one.required for one in self._electorates)
+        copies = sum(len(one.voters) for one in self._electorates)
+        return Taken(won, record, len(counted), required, copies)
+
+    def _error(self, kind: type[Unavailable], counted: Sequence[NodeId], why: str) -> Unavailable:
+        counts = ", ".join(
+            f"{one.count(counted)} of {one.required} in region {one.region}"
+            for one in self._electorates
+        )
+        required = sum(one.required for one in self._electorates)
+        return kind(f"{why}: {counts}", acked=len(counted), required=required)

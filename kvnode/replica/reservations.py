@@ -1,0 +1,172 @@
+"""The replica's side of a take (``kvnode.coordinator.take``): RESERVE, CONSUME and RELEASE.
+
+Rules
+-----
+1. A replica reserves a document for one take at a time, and only while it has no tombstone for it.
+2. A replica votes for a take if its reservation has lasted until the tombstone is durable. Every
+   later RESERVE then finds the tombstone, so a replica votes for at most one take of a document.
+   It does not matter which message brought the tombstone: read repair may be faster than CONSUME.
+3. Reservations are kept in memory and expire with their request. Losing one can cost a vote, but
+   can never give a second one.
+4. Only an owner that trusts its partition, has a lease for it and is not on probation
+   (``kvnode.replica.probation``) reserves or votes.
+5. A replica reserves nothing for a coordinator that counts votes by an older layout than its own.
+   A layout change waits for the requests of its own region only, and a coordinator may be in
+   another one. Each phase of a change outlasts the reservations of the phase before.
+
+Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and Broughton, 1987.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, NamedTuple
+
+from kvnode.codec import has_tombstone, verify
+from kvnode.errors import CorruptRecord, NotOwner, Overloaded, Untrusted
+from kvnode.ports import Clock
+from kvnode.replica.replica import Replica
+from kvnode.rpc.batches import check_id
+from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.operations import FetchResult, Fields, Op, Reserved
+from kvnode.topology.ids import partition_of
+
+#: The longest that a take, and so a reservation, may last.
+TAKE_MAX_S: Final = 5.0
+TOKEN_BYTES: Final = 16
+RESERVATIONS_MAX: Final = 65_536
+
+
+class _Reservation(NamedTuple):
+    token: bytes
+    #: A reading of ``Clock.elapsed_s``.
+    until_s: float
+
+
+class Reservations:
+    """The documents that this replica has reserved.
+
+    Args:
+        epoch: Returns the epoch of this region's layout.
+    """
+
+    def __init__(self, replica: Replica, clock: Clock, epoch: Callable[[], int]) -> None:
+        self._replica = replica
+        self._now_s = clock.elapsed_s
+        self._epoch = epoch
+        #: By document id, oldest first.
+        self._held: dict[bytes, _Reservation] = {}
+
+    def reserve(
+        self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, for_s: float
+    ) -> tuple[Reserved, bytes | None]:
+        """Reserve a document if possible. Also returns its record, unless that has ``header``.
+
+        Raises:
+            NotOwner, Untrusted, Overloaded: nothing was reserved.
+        """
+        replica, partition = self._replica, self._partition_of(document_id)
+        if epoch < self._epoch():
+            return Reserved.BUSY, None
+        if not replica.owns(partition):
+            raise NotOwner("this node is no owner of the partition")
+        result, encoded = replica.fetch(document_id, header)
+        if result is FetchResult.UNKNOWN:
+            raise Untrusted("this replica is not sure of its disk")
+        found = header if result is FetchResult.SAME else encoded
+        if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
+            return Reserved.REFUSED, encoded
+        if self._holder(document_id) not in (None, token):
+            return Reserved.BUSY, None
+        # A replica that could not store the tombstone must say so while nothing is lost yet.
+        replica.require_space()
+        replica.admit()
+        self._add(document_id, _Reservation(token, self._now_s() + min(for_s, TAKE_MAX_S)))
+        return Reserved.GRANTED, encoded
+
+    def consume(
+        self, document_id: bytes, token: bytes, tombstone: bytes, done: Callable[[bool], None]
+    ) -> None:
+        """Store a take's tombstone, and pass this replica's vote to ``done`` when it is durable.
+
+        Raises:
+            Overloaded: nothing was stored.
+        """
+        stored = partial(self._vote, document_id, token, done)
+        self._replica.merge_all([(document_id, tombstone)], stored)
+
+    def release(self, document_id: bytes, token: bytes) -> None:
+        if self._holder(document_id) == token:
+            del self._held[document_id]
+
+    def _vote(
+        self, document_id: bytes, token: bytes, done: Callable[[bool], None], _: object
+    ) -> None:
+        is_held = self._holder(document_id) == token
+        self.release(document_id, token)
+        may_vote = self._may_vote(self._partition_of(document_id))
+        done(is_held and may_vote and self._is_deleted(document_id))
+
+    def _is_deleted(self, document_id: bytes) -> bool:
+        """Return whether a tombstone is durable. A replica ignores one that is dated too early."""
+        try:
+            held = self._replica.get(document_id)
+        except CorruptRecord:
+            return False
+        return held is not None and held[0].tombstone is not None
+
+    def _may_vote(self, partition: int) -> bool:
+        return self._replica.serves(partition) and partition not in self._replica.probation
+
+    def _partition_of(self, document_id: bytes) -> int:
+        return partition_of(document_id, self._replica.records.forest.partitions)
+
+    def _holder(self, document_id: bytes) -> bytes | None:
+        held = self._held.get(document_id)
+        return held.token if held is not None and self._now_s() < held.until_s else None
+
+    def _add(self, document_id: bytes, reservation: _Reservation) -> None:
+        held = self._held
+        held.pop(document_id, None)
+        while held and self._holder(oldest := next(iter(held))) is None:
+            del held[oldest]
+        if len(held) >= RESERVATIONS_MAX:
+            raise Overloaded(f"{RESERVATIONS_MAX} takes are in flight: try again in a moment")
+        held[document_id] = reservation
+
+    # Requests of other nodes --------------------------------------------------------------------
+
+    def handlers(self) -> Mapping[int, Handler]:
+        return {Op.RESERVE: self._reserve, Op.CONSUME: self._consume, Op.RELEASE: self._release}
+
+    def _reserve(
+        self, connection: Answers, request_id: int, timeout_s: float, fields: Fields
+    ) -> None:
+        document_id, token, epoch, header = fields
+        if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
+            raise TypeError("not an epoch and a record's header")
+        state, encoded = self.reserve(
+            check_id(document_id), _check_token(token), epoch, header, timeout_s
+        )
+        connection.reply(request_id, [state, encoded], len(encoded or b""))
+
+    def _consume(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+        document_id, token, tombstone = fields
+        verify(check_id(document_id), tombstone)
+        if not has_tombstone(tombstone):
+            raise ValueError("not a tombstone")
+
+        def voted(vote: bool) -> None:
+            connection.reply(request_id, [vote], 1)
+
+        self.consume(document_id, _check_token(token), tombstone, voted)
+
+    def _release(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+        document_id, token = fields
+        self.release(check_id(document_id), _check_token(token))
+        connection.reply(request_id, [], 0)
+
+
+def _check_token(token: object) -> bytes:
+    if not (isinstance(token, bytes) and len(token) == TOKEN_BYTES):
+        raise TypeError(f"a take's token is not {TOKEN_BYTES} bytes")
+    return token

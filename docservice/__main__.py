@@ -127,7 +127,9 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             stop=stop.set,
         ) as data:
             data.leave_while(draining.is_set)
-            log.info("docservice.started", port=data.port)
+            redis_port = settings.redis.port(data.port)
+            more = {} if redis_port is None else {"redis_port": redis_port}
+            log.info("docservice.started", port=data.port, **more)
             while not stop.is_set():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_INTERVAL_S):

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
+from typing import Final
 
 from aiohttp import web
 from prometheus_client import CollectorRegistry
@@ -13,6 +14,8 @@ from docservice.authentication import Authenticator
 from docservice.http.providerkeys import identity_provider
 from docservice.http.server.listener import Listener
 from docservice.http.serving import serve_documents
+from docservice.redis.metrics import RedisMetrics
+from docservice.redis.serving import serve_redis
 from docservice.service import Service
 from kvnode.admin.health import Check
 from kvnode.admin.listener import AdminListener, Operations, Route
@@ -22,6 +25,7 @@ from kvnode.admin.otlp import exporting
 from kvnode.admin.traces import TraceViews
 from kvnode.capacity.capacity import Capacity
 from kvnode.capacity.limits import MemoryWatch, fitted, raise_limit, refusals_within
+from kvnode.errors import CannotStart
 from kvnode.process import FINISH_WITHIN_S, Program
 from kvnode.replica.access import AccessBook
 from kvnode.services.jobs import Jobs
@@ -30,6 +34,9 @@ from kvnode.system import SystemClock, SystemEntropy, tune_garbage_collector
 from kvnode.topology.settings import ClusterSettings
 from kvnode.trust.certificates import Certificates
 from kvnode.trust.tokens import Verifier
+from kvnode.views.rates import Traffic
+
+_PORT_MAX: Final = 65_535
 
 
 class Process:
@@ -66,6 +73,11 @@ class Process:
         )
         self.registry = CollectorRegistry()
         self.metrics = HttpMetrics(self.registry, self.clock)
+        self._redis_metrics = RedisMetrics()
+
+    def traffic(self) -> Traffic:
+        """Return the requests for documents that were served, over all protocols."""
+        return self._redis_metrics.added_to(self.metrics.traffic())
 
     @asynccontextmanager
     async def serving(
@@ -91,7 +103,8 @@ class Process:
         """Serve documents and operators until the block is left, and then finish open requests.
 
         Args:
-            ports: That of the document API, and that for operators.
+            ports: That of the document API, and that for operators. The Redis port follows from
+                the first.
             home: The directory of the cluster file, from which its paths begin.
             drain, stop: See ``Signals.begin_serving``.
             pages: Makes what adds the console, if the process has one.
@@ -136,6 +149,7 @@ class Process:
                 capacity=self.capacity,
                 tls=certificates.contexts.clients if certificates else None,
             )
+            await self._serve_redis(service, data, host)
             names = frozenset((host, *(one.host for one in settings.node)))
             operations = Operations(
                 cluster_id=settings.cluster_id,
@@ -161,6 +175,29 @@ class Process:
             yield data
             await data.stop(FINISH_WITHIN_S)
             await admin.cleanup()
+
+    async def _serve_redis(self, service: Service, listener: Listener, host: str) -> None:
+        """Open the Redis port if it is enabled. Raises CannotStart or OSError."""
+        redis = self.settings.redis
+        port = redis.port(listener.port)
+        if port is None:
+            return
+        if not 1 <= port <= _PORT_MAX:
+            raise CannotStart(
+                f"HTTP port {listener.port} plus redis.port_offset = {redis.port_offset} is not a "
+                f"port from 1 to {_PORT_MAX}; change one of them"
+            )
+        self.registry.register(self._redis_metrics)
+        await serve_redis(
+            service,
+            self.settings,
+            listener,
+            host=host,
+            port=port,
+            metrics=self._redis_metrics,
+            log=self.log,
+            tls=self.certificates.contexts.clients if self.certificates else None,
+        )
 
 
 def access_figures(service: Service) -> Mapping[str, Value]:

@@ -1,0 +1,78 @@
+"""Interprets the keys, numbers and options of commands."""
+
+import hashlib
+import re
+from typing import Final
+
+from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX
+from docservice.redis.replies import invalid, quoted, unsupported
+
+#: Starts the Stele key of a Redis key that is not a valid Stele key itself.
+HASHED: Final = "redis-sha256:"
+_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_MS_PER_UNIT: Final = {b"EX": 1000, b"PX": 1}
+_UNSUPPORTED_OPTIONS: Final = {
+    b"XX": "it only overwrites, and Stele keys are write-once",
+    b"GET": "send GET as a separate command",
+    b"KEEPTTL": "it is meant for overwriting, and Stele keys are write-once",
+    b"EXAT": "use EX",
+    b"PXAT": "use PX",
+}
+
+
+def stele_key(key: bytes) -> str:
+    """Return the key under which HTTP clients find the same document.
+
+    That is the key itself, unless it is empty, too long or not UTF-8. Such a key is hashed. So is
+    one that looks like a hashed key, or else two Redis keys could name one document.
+    """
+    if 0 < len(key) <= KEY_LENGTH_MAX:
+        try:
+            text = key.decode()
+        except UnicodeDecodeError:
+            text = HASHED
+        if not text.startswith(HASHED):
+            return text
+    return HASHED + hashlib.sha256(key).hexdigest()
+
+
+def integer_in(argument: bytes) -> int | None:
+    """Parse a signed 64-bit integer as strictly as Redis does."""
+    if _INTEGER.fullmatch(argument) and -(2**63) <= (number := int(argument)) < 2**63:
+        return number
+    return None
+
+
+def require_integer(argument: bytes) -> int:
+    number = integer_in(argument)
+    if number is None:
+        raise invalid("value is not an integer or out of range")
+    return number
+
+
+def ttl_seconds(argument: bytes, unit: bytes, command: str) -> int:
+    """Parse a TTL in the unit EX or PX. It is rounded up, so that a key never expires early."""
+    ttl_s = -(-require_integer(argument) * _MS_PER_UNIT[unit] // 1000)
+    if ttl_s <= 0:
+        raise invalid(f"invalid expire time in '{command}' command")
+    if ttl_s > TTL_SECONDS_MAX:
+        raise invalid(f"invalid expire time in '{command}' command: the limit is 100 years")
+    return ttl_s
+
+
+def set_options(options: list[bytes]) -> tuple[int | None, bool]:
+    """Parse the options of SET. Returns the TTL in seconds, and whether NX is given."""
+    unit, amount, is_exclusive = b"", b"", False
+    remaining = iter(options)
+    for option in map(bytes.upper, remaining):
+        if option == b"NX":
+            is_exclusive = True
+        elif option in _UNSUPPORTED_OPTIONS:
+            why = _UNSUPPORTED_OPTIONS[option]
+            raise unsupported(f"SET option {quoted(option)} is not supported: {why}")
+        else:
+            following = next(remaining, None)
+            if option not in _MS_PER_UNIT or unit not in (b"", option) or following is None:
+                raise invalid("syntax error")
+            unit, amount = option, following
+    return ttl_seconds(amount, unit, "set") if unit else None, is_exclusive

@@ -1,0 +1,185 @@
+"""The state of a client's connection, and the commands that concern no keys."""
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from docservice.authentication import TokenMissing, Unauthorized
+from docservice.quotas import QuotaExceeded
+from docservice.redis import replies
+from docservice.redis.arguments import integer_in, require_integer
+from docservice.redis.replies import NULLS, OK, CommandError, bulk, invalid, quoted, unsupported
+from docservice.service import Service
+
+#: The release of Redis whose replies the supported commands follow. Clients choose commands by it.
+REDIS_VERSION: Final = b"7.0.0"
+#: The limit on a command before authentication, and on a client's token and name.
+HANDSHAKE_BYTES_MAX: Final = 24 * 1024
+_NAME: Final = re.compile(rb"[!-~]*")
+_ALL_SECTIONS: Final = frozenset({b"all", b"default", b"everything"})
+NO_TRANSACTIONS: Final = (
+    "Stele does not support transactions, so MULTI and all commands up to EXEC or DISCARD are "
+    "rejected; use a pipeline without a transaction"
+)
+
+
+class Client(msgspec.Struct, eq=False):
+    """What commands know of their connection."""
+
+    id: int
+    #: Returns the client's IP address.
+    address: Callable[[], str]
+    #: Reserves memory until the running command has replied. Returns False if there is none.
+    reserve: Callable[[int], bool]
+    is_authenticated: bool
+    token: str = ""
+    name: bytes = b""
+    protocol: int = 2
+    #: Whether MULTI was rejected. Clients send the commands of a transaction without waiting for
+    #: that reply, and they must not take effect one by one.
+    is_in_transaction: bool = False
+    has_quit: bool = False
+
+
+class ClientCommands:
+    """Each public method runs the command of the same name, and returns its reply."""
+
+    def __init__(self, service: Service, release: str) -> None:
+        self._service = service
+        self._sections = {
+            b"Server": {
+                b"redis_version": REDIS_VERSION,
+                b"redis_mode": b"standalone",
+                b"server_name": b"stele",
+                b"stele_version": release.encode(),
+            },
+            b"Persistence": {b"loading": b"0"},
+            b"Replication": {b"role": b"master"},
+            b"Cluster": {b"cluster_enabled": b"0"},
+        }
+
+    def auth(self, client: Client, arguments: list[bytes]) -> bytes:
+        if len(arguments) > 3:
+            raise invalid("syntax error")
+        if len(arguments) == 2 and self._service.anonymous is not None:
+            raise invalid(
+                "AUTH <password> called without any password configured for the default user. "
+                "This cluster is not secure and needs no token."
+            )
+        self._authenticate(client, arguments[-1])
+        return OK
+
+    def hello(self, client: Client, arguments: list[bytes]) -> bytes:
+        protocol = integer_in(arguments[1]) if len(arguments) > 1 else client.protocol
+        if protocol is None:
+            raise invalid("Protocol version is not an integer or out of range")
+        if protocol not in NULLS:
+            raise CommandError("unsupported", "NOPROTO unsupported protocol version")
+        options, password, name = arguments[2:], None, client.name
+        while options:
+            if options[0].upper() == b"AUTH" and len(options) >= 3:
+                password, options = options[2], options[3:]
+            elif options[0].upper() == b"SETNAME" and len(options) >= 2:
+                name, options = _checked_name(options[1]), options[2:]
+            else:
+                raise invalid("Syntax error in HELLO option; it takes AUTH and SETNAME")
+        if password is not None:
+            self._authenticate(client, password)
+        if not client.is_authenticated:
+            raise TokenMissing
+        client.protocol, client.name = protocol, name
+        properties = {
+            b"server": bulk(b"stele"),
+            b"version": bulk(REDIS_VERSION),
+            b"proto": replies.integer(protocol),
+            b"id": replies.integer(client.id),
+            b"mode": bulk(b"standalone"),
+            b"role": bulk(b"master"),
+            b"modules": replies.array([]),
+        }
+        return replies.mapping(properties, protocol)
+
+    def _authenticate(self, client: Client, password: bytes) -> None:
+        """Check a token. The user name is ignored, because a token has its own."""
+        if len(password) > HANDSHAKE_BYTES_MAX:
+            raise CommandError(Unauthorized.code, "WRONGPASS The password is not a Stele token.")
+        token = password.decode(errors="replace").strip()
+        try:
+            # The quota is checked only for a valid token, and will reject its next command.
+            with suppress(QuotaExceeded):
+                self._service.admit(token, None, client.address)
+        except Unauthorized as error:
+            message = f"WRONGPASS {error} Use a Stele token as the password."
+            raise CommandError(error.code, message) from None
+        client.token, client.is_authenticated = token, True
+
+    def client(self, client: Client, arguments: list[bytes]) -> bytes:
+        match [arguments[1].lower(), *arguments[2:]]:
+            case [b"id"]:
+                return replies.integer(client.id)
+            case [b"getname"]:
+                return bulk(client.name) if client.name else NULLS[client.protocol]
+            case [b"setname", name]:
+                client.name = _checked_name(name)
+                return OK
+            case [b"setinfo", attribute, _]:
+                if attribute.lower() not in (b"lib-name", b"lib-ver"):
+                    raise invalid(f"Unrecognized option {quoted(attribute)}")
+                return OK
+            case [b"id" | b"getname" | b"setname" | b"setinfo" as subcommand, *_]:
+                raise replies.wrong_arity(f"client|{subcommand.decode()}")
+        raise unsupported(
+            f"unknown subcommand {quoted(arguments[1])}. Stele supports CLIENT ID, GETNAME, "
+            "SETNAME and SETINFO."
+        )
+
+    def info(self, client: Client, arguments: list[bytes]) -> bytes:
+        wanted = {argument.lower() for argument in arguments[1:]}
+        sections = [
+            b"# %b\r\n" % name + b"".join(b"%b:%b\r\n" % field for field in fields.items())
+            for name, fields in self._sections.items()
+            if not wanted or wanted & _ALL_SECTIONS or name.lower() in wanted
+        ]
+        return replies.text(b"\r\n".join(sections), client.protocol)
+
+    def ping(self, _: Client, arguments: list[bytes]) -> bytes:
+        return bulk(arguments[1]) if len(arguments) > 1 else b"+PONG\r\n"
+
+    def echo(self, _: Client, arguments: list[bytes]) -> bytes:
+        return bulk(arguments[1])
+
+    def select(self, _: Client, arguments: list[bytes]) -> bytes:
+        if require_integer(arguments[1]) != 0:
+            raise unsupported("DB index is out of range: Stele has only database 0")
+        return OK
+
+    def quit(self, client: Client, _: list[bytes]) -> bytes:
+        client.has_quit = True
+        return OK
+
+    def multi(self, client: Client, _: list[bytes]) -> bytes:
+        client.is_in_transaction = True
+        raise unsupported(NO_TRANSACTIONS)
+
+    def exec(self, client: Client, _: list[bytes]) -> bytes:
+        if not client.is_in_transaction:
+            raise invalid("EXEC without MULTI")
+        client.is_in_transaction = False
+        raise CommandError("unsupported", f"EXECABORT {NO_TRANSACTIONS}")
+
+    def discard(self, client: Client, _: list[bytes]) -> bytes:
+        if not client.is_in_transaction:
+            raise invalid("DISCARD without MULTI")
+        client.is_in_transaction = False
+        return OK
+
+
+def _checked_name(name: bytes) -> bytes:
+    if not _NAME.fullmatch(name):
+        raise invalid("Client names cannot contain spaces, newlines or special characters.")
+    if len(name) > HANDSHAKE_BYTES_MAX:
+        raise invalid(f"the client name is longer than {HANDSHAKE_BYTES_MAX:,} bytes")
+    return name

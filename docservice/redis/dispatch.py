@@ -1,0 +1,207 @@
+"""``Dispatcher`` has the table of commands. It checks, admits, runs and counts each command.
+
+Rules
+-----
+1. A command on keys is admitted like an HTTP request, with the connection's token. So a token that
+   expires or is revoked stops working on open connections too.
+2. Each key counts as one request of the tenant's quota. Arguments and replies count as its bytes.
+3. Every exception becomes an error reply. An unexpected one is also logged.
+"""
+
+from collections.abc import Callable, Coroutine
+from importlib.metadata import version
+from typing import Any, Final
+
+import msgspec
+
+from docservice.authentication import TokenMissing
+from docservice.documents import DocumentService
+from docservice.quotas import Account
+from docservice.redis import replies
+from docservice.redis.client import NO_TRANSACTIONS, Client, ClientCommands
+from docservice.redis.keyspace import KeyCommands, Outcome
+from docservice.redis.metrics import OTHER, RedisMetrics
+from docservice.redis.parser import ARGUMENTS_MAX
+from docservice.service import Caller, Service
+from kvnode.admin.metrics import Count
+from kvnode.log import Log
+from kvnode.ports import Clock
+from kvnode.topology.settings import ClusterSettings
+from kvnode.trust.tokens import Scope
+
+_ANY: Final = ARGUMENTS_MAX
+_BEFORE_AUTHENTICATION: Final = frozenset({"auth", "hello", "quit"})
+_IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
+_KINDS: Final = {Scope.CREATE: "creates", Scope.READ: "reads", Scope.DELETE: "deletes"}
+
+
+class ClientCommand(msgspec.Struct, frozen=True):
+    """A command that concerns no keys."""
+
+    name: str
+    #: The valid numbers of arguments, including the name.
+    arity: range
+    count: Count
+    run: Callable[[Client, list[bytes]], bytes]
+
+
+class KeyCommand(msgspec.Struct, frozen=True):
+    """A command whose first argument is a key. With ``takes_keys``, all its arguments are."""
+
+    name: str
+    arity: range
+    count: Count
+    run: Callable[[Client, DocumentService, list[bytes]], Outcome]
+    scopes: tuple[Scope, ...]
+    takes_keys: bool
+
+
+Command = ClientCommand | KeyCommand
+
+
+class Dispatcher:
+    def __init__(
+        self,
+        service: Service,
+        settings: ClusterSettings,
+        metrics: RedisMetrics,
+        clock: Clock,
+        log: Log,
+    ) -> None:
+        self._service, self._log, self._now_s = service, log, clock.monotonic_s
+        self.metrics = metrics
+        self.needs_token = service.anonymous is None
+        self.content_bytes_max = settings.documents.content_bytes_max
+        keys = KeyCommands(settings, clock)
+        #: How many commands of one connection may be in flight.
+        self.concurrency = keys.concurrency
+        commands = [
+            *_client_commands(ClientCommands(service, version("stele")), metrics),
+            *_key_commands(keys, metrics),
+        ]
+        self._commands = {command.name.upper().encode(): command for command in commands}
+        self._unknown = ClientCommand(OTHER, range(_ANY + 1), metrics.count_of(OTHER), _unknown)
+
+    def find(self, name: bytes) -> Command:
+        return self._commands.get(name) or self._commands.get(name.upper(), self._unknown)
+
+    def run(self, client: Client, command: Command, arguments: list[bytes]) -> Outcome:
+        """Return the reply to a command, or a coroutine that returns it. Neither raises."""
+        started_s, account = self._now_s(), None
+        try:
+            _check(client, command, arguments)
+            if isinstance(command, KeyCommand):
+                caller = self._service.anonymous or self._admit(client, command, arguments)
+                account = caller.account
+                outcome = command.run(client, caller.documents, arguments)
+            else:
+                outcome = command.run(client, arguments)
+        except Exception as error:  # noqa: BLE001 (see rule 3)
+            return self.reject(error, command, self._now_s() - started_s)
+        if not isinstance(outcome, bytes):
+            return self._finish(command, outcome, account, started_s)
+        if account is not None:
+            account.charge(len(outcome))
+        command.count.add(self._now_s() - started_s)
+        return outcome
+
+    def reject(
+        self, error: Exception, command: Command | None = None, duration_s: float = 0.0
+    ) -> bytes:
+        """Count an error and return its reply. Without ``command``, none could be parsed."""
+        command, code = command or self._unknown, replies.code_of(error)
+        if code == replies.INTERNAL:
+            self._log.error("redis.failed", command=command.name, exc_info=error)
+        command.count.add_failure(duration_s, code)
+        return replies.error_reply(error)
+
+    def _admit(self, client: Client, command: KeyCommand, arguments: list[bytes]) -> Caller:
+        caller = self._service.admit(client.token, command.scopes[0], client.address)
+        for scope in command.scopes[1:]:
+            self._service.require(caller, scope)
+        if caller.account is not None:
+            more_keys = len(arguments) - 2 if command.takes_keys else 0
+            caller.account.charge(sum(map(len, arguments)), requests=more_keys)
+        return caller
+
+    async def _finish(
+        self,
+        command: Command,
+        running: Coroutine[Any, Any, bytes],
+        account: Account | None,
+        started_s: float,
+    ) -> bytes:
+        try:
+            reply = await running
+        except Exception as error:  # noqa: BLE001 (see rule 3)
+            return self.reject(error, command, self._now_s() - started_s)
+        if account is not None:
+            account.charge(len(reply))
+        command.count.add(self._now_s() - started_s)
+        return reply
+
+
+def _check(client: Client, command: Command, arguments: list[bytes]) -> None:
+    if len(arguments) not in command.arity:
+        raise replies.wrong_arity(command.name)
+    if not client.is_authenticated and command.name not in _BEFORE_AUTHENTICATION:
+        raise TokenMissing
+    if client.is_in_transaction and command.name not in _IN_TRANSACTION:
+        raise replies.unsupported(NO_TRANSACTIONS)
+
+
+def _client_commands(commands: ClientCommands, metrics: RedisMetrics) -> list[Command]:
+    table = [
+        ("auth", 2, _ANY, commands.auth),
+        ("client", 2, _ANY, commands.client),
+        ("discard", 1, 1, commands.discard),
+        ("echo", 2, 2, commands.echo),
+        ("exec", 1, 1, commands.exec),
+        ("hello", 1, _ANY, commands.hello),
+        ("info", 1, _ANY, commands.info),
+        ("multi", 1, 1, commands.multi),
+        ("ping", 1, 2, commands.ping),
+        ("quit", 1, _ANY, commands.quit),
+        ("select", 2, 2, commands.select),
+    ]
+    return [
+        ClientCommand(name, range(least, most + 1), metrics.count_of(name), run)
+        for name, least, most, run in table
+    ]
+
+
+def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]:
+    def command(
+        name: str,
+        least: int,
+        most: int,
+        run: Callable[[Client, DocumentService, list[bytes]], Outcome],
+        *scopes: Scope,
+        takes_keys: bool = False,
+    ) -> KeyCommand:
+        count = metrics.count_of(name, _KINDS[scopes[0]])
+        return KeyCommand(name, range(least, most + 1), count, run, scopes, takes_keys)
+
+    return [
+        command("get", 2, 2, commands.get, Scope.READ),
+        command("mget", 2, _ANY, commands.mget, Scope.READ, takes_keys=True),
+        command("exists", 2, _ANY, commands.exists, Scope.READ, takes_keys=True),
+        command("strlen", 2, 2, commands.strlen, Scope.READ),
+        command("ttl", 2, 2, commands.ttl, Scope.READ),
+        command("pttl", 2, 2, commands.pttl, Scope.READ),
+        command("set", 3, _ANY, commands.set, Scope.CREATE),
+        command("setnx", 3, 3, commands.setnx, Scope.CREATE),
+        command("setex", 4, 4, commands.setex, Scope.CREATE),
+        command("psetex", 4, 4, commands.psetex, Scope.CREATE),
+        command("getdel", 2, 2, commands.getdel, Scope.DELETE, Scope.READ),
+        command("del", 2, _ANY, commands.delete, Scope.DELETE, takes_keys=True),
+        command("unlink", 2, _ANY, commands.delete, Scope.DELETE, takes_keys=True),
+    ]
+
+
+def _unknown(_: Client, arguments: list[bytes]) -> bytes:
+    raise replies.unsupported(
+        f"unknown command {replies.quoted(arguments[0])}: Stele supports only a write-once subset "
+        "of Redis, in which a key is set once, read and deleted, and neither its value nor its TTL "
+        "can change"
+    )

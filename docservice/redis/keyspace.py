@@ -1,0 +1,281 @@
+"""The commands that read, write and delete keys.
+
+Rules
+-----
+1. Redis clients have no sessions and cannot choose a consistency level, yet they expect to read
+   their own writes on any connection. So writes always need a majority of the replicas, without
+   fallback nodes, and by default reads do too.
+2. Programs choose a single winner by the replies to SET NX, GETDEL and DEL. So these need a
+   majority in every region, and the last two are takes, which write nothing for an absent key.
+3. A command with several keys is not atomic. It handles ``concurrency`` keys at a time.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final
+
+from docservice import objects
+from docservice.consistency import Quorums
+from docservice.creation import NewDocument
+from docservice.documents import DocumentDeleted, DocumentNotFound, DocumentService
+from docservice.redis.arguments import set_options, stele_key, ttl_seconds
+from docservice.redis.client import Client
+from docservice.redis.replies import (
+    NULLS,
+    OK,
+    CommandError,
+    array,
+    bulk,
+    integer,
+    short_of_memory,
+)
+from docservice.session import Session
+from kvnode.errors import KeyDeleted, KeyReused, StoreError
+from kvnode.ports import Clock
+from kvnode.record import NEVER_MS, Create
+from kvnode.store import ReadOptions, WriteOptions
+from kvnode.topology.ids import DocumentId
+from kvnode.topology.settings import ClusterSettings, resolve_quorum
+from kvnode.work import all_of, called_back
+
+#: The reply, or a coroutine that returns it.
+Outcome = bytes | Coroutine[Any, Any, bytes]
+#: Reads or takes one document within a deadline. None means that the key has no value.
+_Fetch = Callable[[DocumentService, DocumentId, float], Awaitable[Create | None]]
+
+MGET_BYTES_MAX: Final = 16 * 1024 * 1024
+#: Limits on the keys that one connection has in flight, and on the possible size of their values.
+_CONCURRENCY_MAX: Final = 64
+_CONCURRENT_BYTES_MAX: Final = 8 * 1024 * 1024
+#: The first pause of a SET that waits for a concurrent one. Each further pause is twice as long.
+_FIRST_PAUSE_S: Final = 0.002
+
+
+class KeyCommands:
+    """Each public method runs the command of the same name, for a client that was admitted."""
+
+    def __init__(self, settings: ClusterSettings, clock: Clock) -> None:
+        redis, majority = settings.redis, resolve_quorum("quorum", settings.replication.copies)
+        self._now_s, self._wall_ms = clock.monotonic_s, clock.wall_ms
+        self._timeout_s = settings.http.request_timeout_ms / 1000
+        self.concurrency = min(
+            _CONCURRENCY_MAX, _CONCURRENT_BYTES_MAX // settings.documents.content_bytes_max
+        )
+        self._majority = self._reads = ReadOptions(majority, sloppy=False)
+        if redis.read_consistency == "one":
+            self._reads = ReadOptions(1, sloppy=settings.replication.sloppy)
+        has_regions = len(settings.region_names) > 1
+        everywhere = WriteOptions(majority, sloppy=False, each_region=has_regions)
+        self._exclusive_writes = self._writes = Quorums(self._majority, everywhere)
+        if redis.write_consistency == "quorum":
+            self._writes = Quorums(self._majority, WriteOptions(majority, sloppy=False))
+
+    # Reading.
+
+    def get(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+        document_id = documents.id_of_key(stele_key(arguments[1]))
+        found = documents.read_local(document_id, self._reads, Session())
+        if found is not None:
+            return bulk(found.create.content)
+        return self._value(self._read, documents, document_id, NULLS[client.protocol])
+
+    def mget(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+        return self._values(client, documents, arguments[1:], NULLS[client.protocol])
+
+    async def exists(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
+        count = 0
+        async with aclosing(self._batches(self._read, documents, arguments[1:])) as batches:
+            async for batch in batches:
+                count += sum(_raising(result) is not None for result in batch)
+        return integer(count)
+
+    async def strlen(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
+        create = await self._read(documents, _id_of(documents, arguments[1]), self._deadline_s())
+        return integer(0 if create is None else len(create.content))
+
+    async def ttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
+        left_ms = await self._left_ms(documents, arguments[1])
+        return integer(left_ms if left_ms < 0 else (left_ms + 500) // 1000)
+
+    async def pttl(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
+        return integer(await self._left_ms(documents, arguments[1]))
+
+    async def _left_ms(self, documents: DocumentService, key: bytes) -> int:
+        """Return the remaining TTL, -1 for a key without one, or -2 for a key without a value."""
+        create = await self._read(documents, _id_of(documents, key), self._deadline_s())
+        if create is None:
+            return -2
+        if create.expires_at_ms == NEVER_MS:
+            return -1
+        return max(0, create.expires_at_ms - self._wall_ms())
+
+    async def _value(
+        self, fetch: _Fetch, documents: DocumentService, document_id: DocumentId, null: bytes
+    ) -> bytes:
+        create = await fetch(documents, document_id, self._deadline_s())
+        return null if create is None else bulk(create.content)
+
+    async def _values(
+        self, client: Client, documents: DocumentService, keys: list[bytes], null: bytes
+    ) -> bytes:
+        values: list[bytes] = []
+        size = 0
+        async with aclosing(self._batches(self._read, documents, keys)) as batches:
+            async for batch in batches:
+                creates = list(map(_raising, batch))
+                added = sum(len(create.content) for create in creates if create is not None)
+                size += added
+                if size > MGET_BYTES_MAX:
+                    limit = f"{MGET_BYTES_MAX >> 20} MiB"
+                    raise CommandError(
+                        "response-full", f"ERR the values exceed {limit}; send fewer keys per MGET"
+                    )
+                # The values are copied once more, into the reply.
+                if not client.reserve(2 * added):
+                    raise short_of_memory()
+                values += (null if create is None else bulk(create.content) for create in creates)
+        return array(values)
+
+    async def _read(
+        self, documents: DocumentService, document_id: DocumentId, deadline_s: float
+    ) -> Create | None:
+        try:
+            return (await documents.read(document_id, self._reads, deadline_s, Session())).create
+        except (DocumentNotFound, DocumentDeleted):
+            return None
+
+    # Writing.
+
+    def set(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+        ttl_s, is_exclusive = set_options(arguments[3:])
+        new = NewDocument(arguments[2], ttl_s, stele_key(arguments[1]), exclusive=is_exclusive)
+        return self._put(documents, new, lost=NULLS[client.protocol])
+
+    def setnx(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+        new = NewDocument(arguments[2], None, stele_key(arguments[1]), exclusive=True)
+        return self._put(documents, new, stored=integer(1), lost=integer(0))
+
+    def setex(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+        ttl_s = ttl_seconds(arguments[2], b"EX", "setex")
+        return self._put(documents, NewDocument(arguments[3], ttl_s, stele_key(arguments[1])))
+
+    def psetex(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+        ttl_s = ttl_seconds(arguments[2], b"PX", "psetex")
+        return self._put(documents, NewDocument(arguments[3], ttl_s, stele_key(arguments[1])))
+
+    async def _put(
+        self, documents: DocumentService, new: NewDocument, stored: bytes = OK, lost: bytes = b""
+    ) -> bytes:
+        """Store a value. ``lost`` is the reply to an exclusive put whose key has a value."""
+        quorums = self._exclusive_writes if new.exclusive else self._writes
+        deadline_s = self._deadline_s()
+        try:
+            await called_back(
+                partial(objects.put, documents, new, quorums, deadline_s, Session(), _origin)
+            )
+        except KeyReused:
+            winner = await self._await_winner(documents, new, deadline_s)
+            if new.exclusive:
+                return lost
+            if winner.content != new.content:
+                raise
+        return stored
+
+    async def _await_winner(
+        self, documents: DocumentService, loser: NewDocument, deadline_s: float
+    ) -> Create:
+        """Return the value that won a key, once it is stored.
+
+        A put learns that it has lost the vote before the winner has written anything. But a client
+        that is told that the key exists expects its next GET to find it.
+        """
+        assert loser.key is not None
+        document_id, pause_s = documents.id_of_key(loser.key), _FIRST_PAUSE_S
+        while True:
+            try:
+                found = await documents.read(document_id, self._majority, deadline_s, Session())
+            except DocumentDeleted as deleted:
+                raise KeyDeleted(str(deleted)) from None
+            except DocumentNotFound:
+                if self._now_s() + 2 * pause_s >= deadline_s:
+                    raise CommandError(
+                        KeyReused.code,
+                        "TRYAGAIN another SET has claimed the key and has not finished; if this "
+                        "error persists, that SET was interrupted and you need a new key",
+                    ) from None
+                await asyncio.sleep(pause_s)
+                pause_s *= 2
+            else:
+                return found.create
+
+    # Deleting.
+
+    def getdel(self, client: Client, documents: DocumentService, arguments: list[bytes]) -> Outcome:
+        document_id = _id_of(documents, arguments[1])
+        return self._value(_take, documents, document_id, NULLS[client.protocol])
+
+    async def delete(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
+        """Run DEL or UNLINK."""
+        count, keys = 0, list(dict.fromkeys(arguments[1:]))
+        async with aclosing(self._batches(_take, documents, keys)) as batches:
+            async for batch in batches:
+                count += sum(isinstance(result, Create) for result in batch)
+                if errors := [result for result in batch if isinstance(result, Exception)]:
+                    raise _error_of_delete(errors, count)
+        return integer(count)
+
+    # Shared steps.
+
+    def _deadline_s(self) -> float:
+        return self._now_s() + self._timeout_s
+
+    async def _batches(
+        self, fetch: _Fetch, documents: DocumentService, keys: list[bytes]
+    ) -> AsyncGenerator[Sequence[Create | Exception | None], None]:
+        """Yield the results for the keys in order, by rule 3. All share one deadline."""
+        deadline_s = self._deadline_s()
+
+        async def attempt(key: bytes) -> Create | Exception | None:
+            try:
+                return await fetch(documents, _id_of(documents, key), deadline_s)
+            except Exception as error:  # noqa: BLE001 (the command raises it)
+                return error
+
+        for at in range(0, len(keys), self.concurrency):
+            yield await all_of(map(attempt, keys[at : at + self.concurrency]))
+
+
+def _id_of(documents: DocumentService, key: bytes) -> DocumentId:
+    return documents.id_of_key(stele_key(key))
+
+
+def _origin() -> dict[str, str]:
+    return {"protocol": "redis"}
+
+
+def _raising(result: Create | Exception | None) -> Create | None:
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
+async def _take(
+    documents: DocumentService, document_id: DocumentId, deadline_s: float
+) -> Create | None:
+    try:
+        return (await documents.take(document_id, deadline_s, Session(), _origin)).create
+    except (DocumentNotFound, DocumentDeleted):
+        return None
+
+
+def _error_of_delete(errors: list[Exception], deleted: int) -> Exception:
+    """Choose the error of a DEL. It may say that nothing changed only if no key has."""
+    for error in errors:
+        if not isinstance(error, StoreError) or error.outcome != "not_applied":
+            return error
+    if deleted:
+        message = f"ERR only {deleted} of the keys were deleted: {errors[0]}"
+        return CommandError("partly-applied", message)
+    return errors[0]

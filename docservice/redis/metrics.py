@@ -1,0 +1,73 @@
+"""Counts the commands and connections of the Redis port."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from kvnode.admin.metrics import REQUEST_BOUNDS_S, Count, Figures, Value, summed
+from kvnode.views.rates import Traffic
+
+#: Labels input that is not a supported command.
+OTHER: Final = "other"
+#: Errors that HTTP reports with status 429 or 5xx, and that therefore count as errors of the node.
+_SERVER_ERRORS: Final = frozenset(
+    {
+        "disk-low",
+        "internal",
+        "overloaded",
+        "partly-applied",
+        "quota-exceeded",
+        "read-timeout",
+        "short-of-memory",
+        "too-many-requests",
+        "unavailable",
+        "write-timeout",
+    }
+)
+
+
+class RedisMetrics(Figures):
+    def __init__(self) -> None:
+        super().__init__(self._figures)
+        self.connection_count = 0
+        self._counts: dict[str, Count] = {}
+        #: The counts of the commands on keys, by the field of ``Traffic`` that they add to.
+        self._by_kind: dict[str, list[Count]] = {"creates": [], "reads": [], "deletes": []}
+
+    def count_of(self, command: str, kind: str = "") -> Count:
+        """Create the count of a command. ``kind`` is creates, reads, deletes, or empty."""
+        count = self._counts[command] = Count(REQUEST_BOUNDS_S)
+        if kind:
+            self._by_kind[kind].append(count)
+        return count
+
+    def added_to(self, other: Traffic) -> Traffic:
+        """Return the traffic of another protocol plus the commands on keys."""
+        counts = [count for group in self._by_kind.values() for count in group]
+        totals = {
+            kind: sum(sum(count.counts) for count in group) for kind, group in self._by_kind.items()
+        }
+        if not any(totals.values()):
+            return other
+        errors = sum(count.outcomes.get(code, 0) for count in counts for code in _SERVER_ERRORS)
+        return Traffic(
+            requests=other.requests + sum(totals.values()),
+            creates=other.creates + totals["creates"],
+            reads=other.reads + totals["reads"],
+            deletes=other.deletes + totals["deletes"],
+            errors=other.errors + errors,
+            buckets={bound: other.buckets.get(bound, 0) + n for bound, n in summed(counts)[0]},
+        )
+
+    def _figures(self) -> Mapping[str, Value]:
+        used = {command: count for command, count in self._counts.items() if any(count.counts)}
+        return {
+            "stele_redis_connections": self.connection_count,
+            "stele_redis_commands": {
+                (command, outcome): times
+                for command, count in used.items()
+                for outcome, times in count.outcomes.items()
+            },
+            "stele_redis_command_duration_seconds": {
+                command: summed([count]) for command, count in used.items()
+            },
+        }

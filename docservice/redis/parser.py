@@ -1,0 +1,177 @@
+"""Parses the commands of the Redis protocol (RESP), within limits on their size.
+
+hiredis cannot enforce such limits. It is a parser of replies, accepts a string of any length, and
+allocates a list of whatever size an array's header announces.
+
+Rules
+-----
+1. A command is an array of bulk strings, or an inline command: a line of words without quotes.
+2. Commands are parsed one at a time, on demand, so a command can change the limit for the next one.
+3. A command beyond a limit is discarded as it arrives, and the following commands are still parsed.
+4. The result does not depend on how the input is split, and the time is linear in its length.
+5. A line of HTTP is an error. Otherwise a web page could send commands in the body of a POST.
+"""
+
+import re
+from typing import Final
+
+#: The name of the command, and up to 1,000 keys.
+ARGUMENTS_MAX: Final = 1001
+INLINE_BYTES_MAX: Final = 16 * 1024
+_ARRAY: Final = re.compile(rb"\*(0|[1-9][0-9]{0,8})\r\n").match
+_BULK: Final = re.compile(rb"\$(0|[1-9][0-9]{0,8})\r\n").match
+#: Matches a header that is still arriving.
+_PARTIAL: Final = re.compile(rb"(?:[*$][0-9]{0,9}\r?)?\Z").match
+_HTTP: Final = re.compile(rb" HTTP/[0-9.]+\s*\Z").search
+_ASTERISK: Final = ord("*")
+#: The memory of an argument without its content.
+_OBJECT_BYTES: Final = 64
+
+
+class ProtocolError(Exception):
+    """The input is malformed, so the start of the next command is unknown."""
+
+
+class CommandTooLarge(Exception):
+    """A complete command was discarded by rule 3."""
+
+    def __init__(self, argument_count: int, size: int) -> None:
+        super().__init__(argument_count, size)
+        self.argument_count, self.size = argument_count, size
+
+
+class Parser:
+    """The input of one connection."""
+
+    def __init__(self, bytes_max: int) -> None:
+        #: The limit on the total length of a command's arguments.
+        self.bytes_max = bytes_max
+        #: The input that is being parsed, and the position in it.
+        self._data, self._at = b"", 0
+        #: Later input. It is appended only once ``_wanted`` bytes are there, which rule 4 requires.
+        self._more, self._wanted = bytearray(), 1
+        #: Of the current command: the arguments so far, and how many it has and still lacks.
+        self._arguments: list[bytes] = []
+        self._count = self._missing = 0
+        #: The total length of these arguments, including discarded ones.
+        self._size = 0
+        #: How many bytes of the current argument are still to be discarded.
+        self._discard = 0
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory used by input that was not returned yet. It is 0 only between commands."""
+        held = len(self._data) + len(self._more)
+        if self._missing:
+            held += min(self._size, self.bytes_max) + _OBJECT_BYTES * (1 + len(self._arguments))
+        return held
+
+    def feed(self, data: bytes) -> None:
+        if self._data or self._more:
+            self._more += data
+        else:
+            self._data = data
+
+    def next(self) -> list[bytes] | None:
+        """Return the next command, which may be empty, or None if it is incomplete.
+
+        Raises CommandTooLarge, or ProtocolError, after which the parser must not be used.
+        """
+        command = self._parse() if self._data else None
+        if command is None and len(self._more) >= self._wanted:
+            self._data += self._more
+            self._more.clear()
+            return self._parse()
+        return command
+
+    def _parse(self) -> list[bytes] | None:
+        data, at, missing = self._data, self._at, self._missing
+        if missing:
+            arguments, size = self._arguments, self._size
+        elif header := _ARRAY(data, at):
+            at, arguments, size = header.end(), [], 0
+            self._count = missing = int(header[1])
+        elif data[at] != _ASTERISK:
+            return self._parse_inline(data, at)
+        else:
+            self._await_header(data, at, "invalid multibulk length")
+            return None
+        size_max = self.bytes_max if self._count <= ARGUMENTS_MAX else -1
+        while missing and not self._discard and (header := _BULK(data, at)):
+            length, start = int(header[1]), header.end()
+            end = start + length
+            if size + length > size_max or data[end : end + 2] != b"\r\n":
+                break
+            arguments.append(data[start:end])
+            at, size, missing = end + 2, size + length, missing - 1
+        self._missing = missing
+        if missing:
+            self._arguments, self._size = arguments, size
+            self._suspend(data, at, size_max)
+            return None
+        self._advance(data, at)
+        return arguments
+
+    def _suspend(self, data: bytes, at: int, size_max: int) -> None:
+        """Handle an argument that is incomplete, malformed or beyond the limit."""
+        while True:
+            if self._discard:
+                at = self._skip(data, at)
+            header = _BULK(data, at)
+            if header is None:
+                is_bulk = data[at : at + 1] == b"$"
+                problem = "invalid bulk length" if is_bulk else "expected '$'"
+                self._await_header(data, at, problem)
+                return
+            length = int(header[1])
+            if self._size + length <= size_max:
+                break
+            self._size += length
+            at, self._discard = header.end(), length + 2
+        lacking = header.end() + length + 2 - len(data)
+        if lacking <= 0:
+            raise ProtocolError("a bulk string is longer than its header says")
+        self._keep(data, at, lacking)
+
+    def _skip(self, data: bytes, at: int) -> int:
+        """Discard what has arrived of an argument, and return the position behind that."""
+        skipped = min(self._discard, len(data) - at)
+        self._discard -= skipped
+        if not self._discard:
+            self._missing -= 1
+            if not self._missing:
+                self._advance(data, at + skipped)
+                raise CommandTooLarge(self._count, self._size)
+        return at + skipped
+
+    def _parse_inline(self, data: bytes, at: int) -> list[bytes] | None:
+        end = data.find(b"\n", at, at + INLINE_BYTES_MAX)
+        if end < 0:
+            if len(data) - at >= INLINE_BYTES_MAX:
+                raise ProtocolError("too big inline request")
+            self._keep(data, at, 1)
+            return None
+        line = data[at:end]
+        if _HTTP(line):
+            raise ProtocolError("this port speaks the Redis protocol, not HTTP")
+        if b'"' in line or b"'" in line:
+            raise ProtocolError("quotes in inline commands are not supported; use a Redis client")
+        self._advance(data, end + 1)
+        words = line.split()
+        if len(words) > ARGUMENTS_MAX:
+            raise CommandTooLarge(len(words), len(line))
+        return words
+
+    def _await_header(self, data: bytes, at: int, problem: str) -> None:
+        if not _PARTIAL(data, at) or (self._missing and data[at : at + 1] == b"*"):
+            raise ProtocolError(problem)
+        self._keep(data, at, 1)
+
+    def _keep(self, data: bytes, at: int, wanted: int) -> None:
+        """Keep the unparsed input until ``wanted`` more bytes have arrived."""
+        self._data, self._at, self._wanted = data[at:], 0, wanted
+
+    def _advance(self, data: bytes, at: int) -> None:
+        """Go on to the next command, and release the memory of the last one."""
+        self._arguments = []
+        self._data, self._at, self._wanted = (data, at, 1) if at < len(data) else (b"", 0, 1)

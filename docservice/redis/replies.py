@@ -1,0 +1,118 @@
+"""Encodes the replies of the Redis protocol, and turns every exception into an error reply.
+
+Rules
+-----
+1. An error starts with the word by which Redis clients classify it. ``TRYAGAIN`` means that nothing
+   was changed and that the same command may succeed later.
+2. An error never contains a key, a value or a token. Other input is shortened and escaped.
+"""
+
+from typing import Final
+
+from docservice.authentication import ScopeMissing, TokenMissing, TooManyTokens, Unauthorized
+from kvnode.errors import KeyDeleted, KeyReused, StoreError
+
+OK: Final = b"+OK\r\n"
+#: By the version of the protocol, the reply for a missing value.
+NULLS: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
+NEEDS_TLS: Final = b"-ERR this port requires TLS; use a URL that starts with rediss://\r\n"
+INTERNAL: Final = "internal"
+_QUOTED_BYTES_MAX: Final = 40
+
+
+class CommandError(Exception):
+    """The command is rejected.
+
+    Args:
+        code: Labels the error in metrics.
+        message: The complete error, starting with a word such as ``ERR``.
+    """
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+def invalid(problem: str) -> CommandError:
+    return CommandError("invalid-command", f"ERR {problem}")
+
+
+def unsupported(problem: str) -> CommandError:
+    return CommandError("unsupported", f"ERR {problem}")
+
+
+def wrong_arity(name: str) -> CommandError:
+    return invalid(f"wrong number of arguments for '{name}' command")
+
+
+def short_of_memory() -> CommandError:
+    return CommandError(
+        "short-of-memory",
+        "OOM clients have used up the memory for requests (http.memory_bytes_max); nothing was "
+        "changed, try again later",
+    )
+
+
+def quoted(argument: bytes) -> str:
+    """Quote the name of a command or an option."""
+    ellipsis = "..." if len(argument) > _QUOTED_BYTES_MAX else ""
+    return repr(argument[:_QUOTED_BYTES_MAX])[1:] + ellipsis
+
+
+def integer(number: int) -> bytes:
+    return b":%d\r\n" % number
+
+
+def bulk(value: bytes) -> bytes:
+    return b"$%d\r\n%b\r\n" % (len(value), value)
+
+
+def array(replies: list[bytes]) -> bytes:
+    return b"".join([b"*%d\r\n" % len(replies), *replies])
+
+
+def mapping(replies: dict[bytes, bytes], protocol: int) -> bytes:
+    pairs = [part for name, reply in replies.items() for part in (bulk(name), reply)]
+    return b"%%%d\r\n%b" % (len(replies), b"".join(pairs)) if protocol == 3 else array(pairs)
+
+
+def text(lines: bytes, protocol: int) -> bytes:
+    return b"=%d\r\ntxt:%b\r\n" % (len(lines) + 4, lines) if protocol == 3 else bulk(lines)
+
+
+def code_of(error: Exception) -> str:
+    """Return the code of an error, which is INTERNAL if the error is unexpected."""
+    return error.code if isinstance(error, CommandError | StoreError) else INTERNAL
+
+
+def error_reply(error: Exception) -> bytes:
+    # A line break would end the reply early, and the rest would pass for the next reply.
+    return b"-%b\r\n" % " ".join(_message(error).split()).encode(errors="backslashreplace")
+
+
+def _message(error: Exception) -> str:
+    match error:
+        case CommandError():
+            message = str(error)
+        case TokenMissing():
+            message = "NOAUTH Authentication required. Use a Stele token as the password."
+        case Unauthorized():
+            message = f"NOAUTH {error} Authenticate again with a valid token."
+        case ScopeMissing():
+            message = f"NOPERM {error}"
+        case TooManyTokens():
+            message = "TRYAGAIN too many invalid tokens were sent recently; try again in a second"
+        case KeyReused():
+            message = (
+                "ERR the key already has a different value, and Stele keys are write-once; use a "
+                "new key, or another store for data that changes"
+            )
+        case KeyDeleted():
+            message = f"ERR Stele keys are write-once, and this key was already used: {error}"
+        case StoreError() if error.outcome != "not_applied":
+            message = f"ERR outcome unknown, the command may have taken effect: {error}"
+        case StoreError():
+            message = f"{'TRYAGAIN' if error.retryable else 'ERR'} {error}"
+        case _:
+            message = "ERR internal error, the command may have taken effect; see the server's log"
+    return message

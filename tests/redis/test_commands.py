@@ -1,0 +1,228 @@
+"""What test_differential.py cannot compare: the differences from Redis, and failures."""
+
+import asyncio
+import hashlib
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from docservice import objects
+from docservice.client.arguments import is_key
+from docservice.redis import keyspace
+from docservice.redis.arguments import HASHED, stele_key
+from kvnode.errors import KeyReused, Unavailable, WriteTimeout
+from kvnode.store import ReadOptions, WriteOptions
+from kvnode.topology.settings import HttpSettings, RedisSettings
+from kvnode.views.rates import Traffic
+from tests.redis.support import NIL, OK, PONG, bulk, command, serving, until
+
+
+async def test_an_overwrite_is_an_error_and_changes_nothing(wire):
+    assert await wire.call("SET", "k", "first") == OK
+    for words in (["SET", "k", "2"], ["SETEX", "k", 9, "2"], ["PSETEX", "k", 9000, "2"]):
+        assert b"different value, and Stele keys are write-once" in await wire.call(*words)
+    assert await wire.call("GET", "k") == bulk("first")
+
+
+async def test_the_same_value_again_succeeds_and_the_first_ttl_holds(wire):
+    assert await wire.call("SET", "k", "v", "EX", 100) == OK
+    assert await wire.pipeline([["SET", "k", "v", "EX", 5], ["SET", "k", "v"]]) == [OK, OK]
+    assert await wire.call("TTL", "k") == b":100\r\n"
+
+
+async def test_a_ttl_is_rounded_up_to_seconds(served, wire):
+    assert await wire.call("SET", "k", "v", "PX", 1001) == OK
+    assert await wire.call("PTTL", "k") == b":2000\r\n"
+    served.http.clock.now_ms += 1999
+    assert await wire.pipeline([["GET", "k"], ["TTL", "k"]]) == [bulk("v"), b":0\r\n"]
+    served.http.clock.now_ms += 1
+    replies = await wire.pipeline([["GET", "k"], ["TTL", "k"], ["DEL", "k"]])
+    assert replies == [NIL, b":-2\r\n", b":0\r\n"]
+
+
+@pytest.mark.parametrize("options", [[], ["NX"]])
+async def test_a_deleted_or_expired_key_cannot_be_set(served, wire, options):
+    await wire.pipeline([["SET", "gone", "v"], ["DEL", "gone"], ["SETEX", "old", 1, "v"]])
+    served.http.clock.now_ms += 1000
+    for key, why in (("gone", b"deleted"), ("old", b"expired")):
+        reply = await wire.call("SET", key, "v", *options)
+        assert reply.startswith(b"-ERR Stele keys are write-once")
+        assert why in reply
+
+
+async def test_deleting_an_absent_key_writes_nothing(served, wire):
+    assert await wire.pipeline([["DEL", "k"], ["GETDEL", "k"]]) == [b":0\r\n", NIL]
+    assert served.http.store.records == {}
+
+
+async def test_a_delete_erases_the_value(served, wire):
+    await wire.pipeline([["SET", "k", "secret"], ["DEL", "k"]])
+    (record,) = served.http.store.records.values()
+    assert record.create is None
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("APPEND k x", "INCR k", "EXPIRE k 5", "PERSIST k", "GETEX k EX 5", "MSET a 1", "KEYS *"),
+        *("FLUSHALL", "SET k v XX", "SET a v GET", "SET a v KEEPTTL", "SET a v EXAT 9999999999"),
+        *("SET a v EX 9999999999", "SELECT 1", "CLIENT TRACKING ON", "CLIENT REPLY OFF"),
+    ],
+)
+async def test_an_unsupported_command_is_an_error_and_writes_nothing(served, wire, line):
+    await wire.call("SET", "k", "v")
+    assert (await wire.call(*line.split())).startswith(b"-ERR ")
+    assert len(served.http.store.writes) == 1
+    assert await wire.call("PING") == PONG
+
+
+@pytest.mark.parametrize(("end", "reply"), [("EXEC", b"-EXECABORT"), ("DISCARD", OK)])
+async def test_no_command_of_a_transaction_runs(served, wire, end, reply):
+    multi, inner, last, after = await wire.pipeline([["MULTI"], ["SET", "k", 1], [end], ["PING"]])
+    assert multi == inner
+    assert multi.startswith(b"-ERR Stele does not support transactions")
+    assert last.startswith(reply)
+    assert (after, served.http.store.writes) == (PONG, [])
+
+
+async def test_input_cannot_forge_a_reply(wire):
+    for words in ([b"x\r\n+OK\xff" * 99], ["CLIENT", "a\r\n+OK"], ["CLIENT", "SETINFO", "\n", ""]):
+        error, pong = await wire.pipeline([words, ["PING"]])
+        assert (error[:4], pong) == (b"-ERR", PONG)
+        assert error[:-2].decode().isprintable()
+        assert len(error) < 400
+
+
+@given(st.binary(max_size=300) | st.text().map(str.encode))
+def test_every_key_has_a_stele_key_that_no_other_key_has(key):
+    mapped = stele_key(key)
+    assert is_key(mapped)
+    assert mapped.encode() == key or stele_key(mapped.encode()) != mapped
+
+
+@pytest.mark.parametrize("key", [b"a/b:c", b"k" * 255, b"k" * 256, b"\xff", b""])
+async def test_http_reads_the_same_document(served, wire, key):
+    assert await wire.call("SET", key, b"\x00\xff") == OK
+    is_valid = key in (b"a/b:c", b"k" * 255)
+    name = key.decode() if is_valid else HASHED + hashlib.sha256(key).hexdigest()
+    assert (await served.http.call("GET", f"/objects/{name}")).body == b"\x00\xff"
+
+
+async def test_a_value_beyond_the_limit_is_an_error_and_the_connection_stays(wire):
+    fits, over, huge = (["SET", size, bytes(size)] for size in (2048, 2049, 3_000_000))
+    replies = await wire.pipeline([fits, over, huge, ["MGET", *range(1001)], ["PING"]])
+    assert (replies[0], replies[-1]) == (OK, PONG)
+    assert all(b"documents.content_bytes_max" in reply for reply in replies[1:3])
+    assert replies[3] == b"-ERR the command has 1,001 arguments; the limit is 1,000\r\n"
+
+
+async def test_mget_is_limited_in_bytes():
+    async with serving(content_bytes_max=1_000_000) as served, await served.connect() as wire:
+        value = b"\xff" * 1_000_000
+        assert await wire.call("SET", "k", value) == OK
+        assert await wire.call("MGET", *"k" * 16) == b"*16\r\n" + bulk(value) * 16
+        assert b"send fewer keys" in await wire.call("MGET", *"k" * 1000)
+        capacity = served.http.capacity
+        capacity.held_bytes_max = 4_000_000
+        assert (await wire.call("MGET", *"kkk")).startswith(b"-OOM ")
+        assert capacity.held_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("failure", "start"),
+    [
+        (Unavailable("1 replica\r\ncan be reached"), b"-TRYAGAIN 1 replica can be reached\r\n"),
+        (WriteTimeout("1 of 2"), b"-ERR outcome unknown"),
+        (ZeroDivisionError("private"), b"-ERR internal error"),
+    ],
+)
+async def test_a_failure_of_the_store_is_never_a_success_or_a_miss(served, wire, failure, start):
+    served.http.store.failure = failure
+    lines = ["SET a 1", "SET b 1 NX", "GET c", "MGET a b", "EXISTS a", "TTL a", "GETDEL a", "DEL a"]
+    for reply in await wire.pipeline([line.split() for line in lines]):
+        assert reply.startswith(start)
+        assert b"private" not in reply
+    is_unexpected = isinstance(failure, ZeroDivisionError)
+    assert len(served.http.faults) == len(lines) * is_unexpected
+
+
+async def test_a_del_that_fails_halfway_does_not_claim_that_nothing_changed(served, wire):
+    await wire.call("SET", "a", 1)
+    store = served.http.store
+    take = store.take
+
+    async def take_once(*arguments):
+        taken = await take(*arguments)
+        store.failure = Unavailable("no majority")
+        return taken
+
+    store.take = take_once
+    assert await wire.call("DEL", "a", "b") == (
+        b"-ERR only 1 of the keys were deleted: no majority\r\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("regions", "settings", "reads", "everywhere"),
+    [
+        ("a", {}, ReadOptions(2, False), (False, False)),
+        ("ab", {}, ReadOptions(2, False), (True, True)),
+        ("ab", {"write_consistency": "quorum"}, ReadOptions(2, False), (False, True)),
+        ("a", {"read_consistency": "one"}, ReadOptions(1, True), (False, False)),
+    ],
+)
+async def test_consistency_follows_the_settings(regions, settings, reads, everywhere):
+    async with serving(regions=regions, redis=RedisSettings(**settings)) as served:
+        store = served.http.store
+        assert await served.call("GET", "a") == NIL
+        assert store.asked == reads
+        for name, each_region in zip(("SET", "SETNX"), everywhere, strict=True):
+            await served.call(name, name, "v")
+            assert store.asked == WriteOptions(2, False, each_region, keyed=True)
+        before = store.arrived
+        assert await served.call("GET", "SET") == bulk("v")
+        is_local = reads.quorum == 1 and served.http.own is not None
+        assert store.arrived == before + (not is_local)
+
+
+@pytest.mark.parametrize(("options", "reply"), [(["NX"], NIL), (["EX", 5], OK)])
+async def test_a_set_that_lost_the_vote_waits_until_the_winner_is_stored(
+    served, wire, monkeypatch, options, reply
+):
+    put, store = objects.put, served.http.store
+    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](KeyReused()))
+    wire.send(command("SET", "k", "v", *options))
+    await until(lambda: store.arrived >= 2)
+    monkeypatch.setattr(keyspace.objects, "put", put)
+    assert await served.call("SET", "k", "v") == OK
+    assert await wire.reply() == reply
+
+
+async def test_set_nx_does_not_claim_that_a_key_exists_whose_winner_never_finished(monkeypatch):
+    monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](KeyReused()))
+    async with serving(http=HttpSettings(request_timeout_ms=20)) as served:
+        assert (await served.call("SET", "k", "v", "NX")).startswith(b"-TRYAGAIN another SET")
+
+
+async def test_equal_values_in_one_millisecond_have_one_winner(served):
+    replies = await asyncio.gather(*(served.call("SETNX", "k", "v") for _ in range(4)))
+    assert sorted(replies) == [b":0\r\n"] * 3 + [b":1\r\n"]
+
+
+async def test_commands_are_counted_under_a_fixed_set_of_labels(served, wire):
+    lines = ["SET k 1", "SET k 2", "GET k", "DEL k", "PING", "MADE-UP"]
+    await wire.pipeline([line.split() for line in lines])
+    served.http.store.failure = Unavailable("")
+    await wire.call("GET", "k")
+    samples = [sample for family in served.metrics.collect() for sample in family.samples]
+    counted = {
+        tuple(sample.labels.values()): sample.value
+        for sample in samples
+        if sample.name in ("stele_redis_commands_total", "stele_redis_connections") and sample.value
+    }
+    labels = ["", "set ok", "set key-reused", "get ok", "get unavailable", "del ok", "ping ok"]
+    assert counted == {tuple(label.split()): 1 for label in [*labels, "other unsupported"]}
+    total = served.metrics.added_to(Traffic(requests=1, reads=1, buckets={"+Inf": 1}))
+    counts = total.requests, total.creates, total.reads, total.deletes, total.errors
+    assert (counts, total.buckets["+Inf"]) == ((6, 2, 3, 1, 1), 6)

@@ -1,0 +1,223 @@
+"""Pipelining, backpressure, limits, deadlines and draining."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from docservice.redis.connection import BACKLOG_BYTES, STALLED_BACKLOG_BYTES
+from kvnode.topology.settings import HttpSettings
+from tests.redis.support import NIL, OK, PONG, RedisWire, bulk, command, serving, until
+from tests.support import http
+from tests.support.http import PATIENCE_S
+
+MIB = 1024 * 1024
+
+
+@pytest.fixture
+async def served(is_encrypted):
+    async with serving(content_bytes_max=100_000) as running:
+        yield running
+
+
+async def held_at_the_store(served, wire, *commands, arriving=1):
+    """Send commands that the store does not finish until the returned event is set."""
+    store = served.http.store
+    store.gate, before = asyncio.Event(), store.arrived
+    wire.send(b"".join(command(*words) for words in commands))
+    await until(lambda: store.arrived >= before + arriving)
+    assert store.arrived == before + arriving
+    return store.gate
+
+
+def connection_of(served):
+    (connection,) = served.http.listener.connections
+    return connection
+
+
+async def test_a_pipeline_replies_as_if_its_commands_ran_one_by_one(served, wire):
+    random, store = Random(1), served.http.store
+    reached = store._reached
+
+    async def reached_late(*arguments):
+        for _ in range(random.randrange(6)):
+            future = asyncio.get_running_loop().create_future()
+            future.get_loop().call_soon(future.set_result, None)
+            await future
+        await reached(*arguments)
+
+    store._reached = reached_late
+    shapes = ["SET {} v", "SETNX {} w", "GET {}", "GET {}", "GETDEL {}", "MGET {} {}", "DEL {} {}"]
+    shapes += ["HELLO 3", "HELLO 2", "ECHO 1"]
+    plan = [
+        (random.choice(shapes), at // 9 + random.randrange(3), at // 9 + random.randrange(3))
+        for at in range(400)
+    ]
+    together, alone = (
+        [["HELLO", 2], *(shape.format(f"{name}{a}", f"{name}{b}").split() for shape, a, b in plan)]
+        for name in "xy"
+    )
+    assert await wire.pipeline(together) == [await wire.call(*words) for words in alone]
+
+
+async def test_commands_on_different_keys_run_concurrently_up_to_a_limit(served, wire):
+    gate = await held_at_the_store(served, wire, *(["GET", n] for n in range(100)), arriving=64)
+    gate.set()
+    assert [await wire.reply() for _ in range(100)] == [NIL] * 100
+
+
+async def test_a_pipeline_waits_instead_of_taking_the_memory_of_others(served, wire):
+    capacity = served.http.capacity
+    capacity.held_bytes_max = 500_000
+    gate = await held_at_the_store(served, wire, *(["GET", n] for n in range(9)), arriving=3)
+    assert capacity.held_bytes < 250_000
+    gate.set()
+    assert [await wire.reply() for _ in range(9)] == [NIL] * 9
+    assert not any(capacity.refused_count.values())
+
+
+async def test_reading_pauses_while_commands_wait_and_no_deadline_runs(served, wire):
+    gate = await held_at_the_store(served, wire, ["GET", "k"], ["GET", "k"])
+    wire.send(command("ECHO", bytes(50_000)) * 40)
+    await until(lambda: not connection_of(served).transport.is_reading())
+    assert BACKLOG_BYTES < served.http.capacity.held_bytes < MIB
+    served.http.let_pass(60)
+    gate.set()
+    assert [await wire.reply() for _ in range(42)] == [NIL] * 2 + [bulk(bytes(50_000))] * 40
+    assert await wire.call("PING") == PONG
+    assert served.http.capacity.held_bytes == 0
+
+
+async def test_a_client_may_send_a_whole_pipeline_before_it_reads(served, wire):
+    await wire.call("SET", "k", bytes(100_000))
+    wire.pause()
+    wire.send(command("GET", "k") * 200 + command("ECHO", bytes(100_000)) * 60)
+    await until(lambda: served.http.capacity.held_bytes > 6_000_000)
+    wire.resume()
+    for _ in range(260):
+        assert await wire.reply() == bulk(bytes(100_000))
+
+
+async def test_a_client_that_never_reads_holds_limited_memory_for_a_limited_time(served, wire):
+    capacity = served.http.capacity
+    wire.pause()
+    wire.send(command("ECHO", bytes(100_000)) * 300)
+    await until(lambda: capacity.held_bytes > STALLED_BACKLOG_BYTES)
+    assert not connection_of(served).transport.is_reading()
+    assert capacity.held_bytes < STALLED_BACKLOG_BYTES + MIB
+    served.http.let_pass(11)
+    await until(lambda: not served.http.listener.connections)
+    assert capacity.held_bytes == 0
+    wire.abort()
+
+
+async def test_a_command_without_room_gets_an_error(served, wire):
+    served.http.capacity.held_bytes_max = 10_000
+    wire.send(command("SET", "k", bytes(90_000))[:-9])
+    assert (await wire.reply()).startswith(b"-OOM ")
+    assert await wire.ends()
+
+
+async def test_half_a_command_times_out_but_an_idle_connection_stays(served, wire):
+    assert await wire.call("PING") == PONG
+    served.http.let_pass(86_400)
+    wire.send(command("PING") + command("SET", "k", "value")[:-3])
+    assert await wire.reply() == PONG
+    served.http.let_pass(6)
+    held = served.http.capacity.held_bytes
+    wire.send(b"e")
+    await until(lambda: served.http.capacity.held_bytes > held)
+    served.http.let_pass(6)
+    assert await wire.rest() == b"-ERR the command did not arrive within 10 s\r\n"
+    assert served.http.store.writes == []
+
+
+@pytest.mark.parametrize(
+    ("ending", "last"),
+    [
+        (b"QUIT\r\n", OK),
+        (b"*1\r\n:1\r\n", b"-ERR Protocol error: expected '$'\r\n"),
+        (b"POST / HTTP/1.1\r\n", b"-ERR Protocol error: this port speaks the Redis protocol, not"),
+    ],
+)
+async def test_earlier_commands_are_answered_and_later_ones_never_run(served, wire, ending, last):
+    gate = await held_at_the_store(served, wire, ["SET", "early", "v"])
+    wire.send(ending + b"SET late v\r\n")
+    await until(lambda: connection_of(served)._is_closing)
+    gate.set()
+    assert (await wire.rest()).startswith(OK + last)
+    assert len(served.http.store.writes) == 1
+
+
+async def test_a_client_that_closes_its_side_gets_all_replies():
+    async with serving() as served, await served.connect() as wire:
+        wire.send(b"SET k v\r\n\r\n" + b"GET k\n" * 300 + b"GET inco")
+        wire.half_close()
+        assert await wire.rest() == OK + bulk("v") * 300
+
+
+async def test_after_a_disconnect_a_started_command_finishes_and_no_other_starts(served, wire):
+    gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GETDEL", "k"])
+    connection_of(served).transport.abort()
+    await until(lambda: served.metrics.connection_count == 0)
+    gate.set()
+    await until(lambda: not served.http.listener.connections)
+    assert await served.call("GET", "k") == bulk("v")
+
+
+async def test_both_protocols_share_the_connection_limit(is_encrypted):
+    async with (
+        serving(http=HttpSettings(connections_max=1)) as served,
+        await served.connect() as idle,
+    ):
+        assert await idle.call("PING") == PONG
+        assert (await served.http.call("GET", "/objects/k")).status == 503
+        assert await served.call("PING") == b"-ERR max number of clients reached\r\n"
+        served.http.let_pass(3)
+        assert await served.call("PING") == PONG
+        assert await idle.ends()
+
+
+async def test_commands_beyond_the_request_limit_are_rejected():
+    async with serving(http=HttpSettings(requests_max=1)) as served, await served.connect() as wire:
+        gate = await held_at_the_store(served, wire, ["GET", "a"], ["SET", "b", "v"], ["PING"])
+        gate.set()
+        assert [(await wire.reply())[:7] for _ in range(3)] == [NIL, b"-TRYAGA", PONG]
+
+
+async def test_a_draining_node_sends_clients_away_between_commands(served, wire):
+    listener = served.http.listener
+    assert await wire.call("PING") == PONG
+    listener.leave_while(lambda: True)
+    served.http.let_pass(0)
+    gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GET", "k"])
+    assert (listener.staying(5), listener.in_flight) == (["127.0.0.1"], 1)
+    served.http.let_pass(2)
+    gate.set()
+    assert await wire.rest() == OK + bulk("v")
+
+
+async def test_stopping_finishes_the_commands_that_were_received(served, wire):
+    gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GETDEL", "k"])
+    stopping = asyncio.create_task(served.http.listener.stop(PATIENCE_S))
+    await until(lambda: served.http.listener.draining)
+    gate.set()
+    assert await wire.rest() == OK + bulk("v")
+    wire.abort()
+    await stopping
+
+
+@pytest.mark.parametrize("line", ["SET k v", "GET k", "DEL a b"])
+async def test_stopping_cuts_off_commands_after_the_grace_period(served, wire, line):
+    await held_at_the_store(served, wire, line.split(), arriving=1 + line.startswith("DEL"))
+    await served.http.listener.stop(0)
+    assert not await wire.answers()
+    served.http.store.gate.set()
+
+
+async def test_plain_text_on_a_tls_port_gets_an_explanation(monkeypatch):
+    monkeypatch.setattr(http, "ENCRYPTED", True)
+    async with serving() as served:
+        streams = await asyncio.open_connection("127.0.0.1", served.port)
+        async with RedisWire(*streams) as wire:
+            assert b"rediss://" in await wire.call("PING")

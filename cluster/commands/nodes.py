@@ -28,7 +28,7 @@ from cluster.local.admin import Answers, first_answer, order, unreachable
 from cluster.local.jobs import follow_jobs
 from cluster.local.startup import Starting, initialise_nodes, wait_until_ready
 from cluster.local.vardir import VarDirectory
-from kvnode.topology.settings import ClusterSettings
+from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.cluster import EdgeView, NodeState, NodeView
 from kvnode.views.nodes import JobView, Readiness
 from kvnode.views.words import Finding, found, grouped, listed, worded
@@ -88,6 +88,24 @@ def welcome(settings: ClusterSettings, edge: EdgeView | None) -> list[Shown]:
         f"  curl -i {first}/documents -H 'Content-Type: application/json' "
         """-d '{"content": "Hello, Stele"}'""",
         f"  curl -i {last}/documents/ID",
+        *_redis_welcome(settings),
+    ]
+
+
+def _redis_welcome(settings: ClusterSettings) -> list[Shown]:
+    scheme = "rediss" if settings.secure else "redis"
+    urls = {
+        node.id: f"{scheme}://{host_and_port(node.host, port)}"
+        for node in settings.node
+        if (port := settings.redis.port(node.http_port)) is not None
+    }
+    if not urls:
+        return []
+    return [
+        "\nA write-once subset of the Redis protocol:",
+        FittingTable(("node", "Redis URL"), list(urls.items())),
+        f"\n  redis-cli -u {urls[settings.node[0].id]} SET greeting 'Hello, Stele'",
+        f"  redis-cli -u {urls[settings.node[-1].id]} GET greeting",
     ]
 
 

@@ -163,7 +163,7 @@ def newcomer(
     host = host or its[-1].host
     there = [node for node in settings.node if node.host == host]
     taken = {port for node in there for port in node.ports}
-    taken |= {port for _, port, _ in of_edge(settings)}
+    taken |= {port for _, port, _ in (*of_redis(settings, there), *of_edge(settings))}
     # The ports are the same on every host. Several nodes on one get ports that follow each other.
     by_port = attrgetter("http_port")
     last = max((node for node in there if node in its), key=by_port, default=None)
@@ -173,6 +173,7 @@ def newcomer(
         ports
         for step in chain([planned], count())
         if taken.isdisjoint(ports := [port + step for port in first.ports])
+        and settings.redis.port(ports[0]) not in taken
     )
     node = NodeSettings(
         id=name,
@@ -195,8 +196,16 @@ def of_nodes(nodes: Iterable[NodeSettings]) -> Iterator[Listening]:
             yield node.host, getattr(node, name), f"{name} of node {node.id}"
 
 
+def of_redis(settings: ClusterSettings, nodes: Iterable[NodeSettings]) -> Iterator[Listening]:
+    """The Redis ports of nodes, if that protocol is enabled."""
+    for node in nodes:
+        port = settings.redis.port(node.http_port)
+        if port is not None:
+            yield node.host, port, f"the Redis port of node {node.id}"
+
+
 def of_edge(settings: ClusterSettings) -> Iterator[Listening]:
-    """The same of the edge, if there is to be one."""
+    """The ports of the edge, if there is to be one."""
     if settings.edge.port:
         for one in listeners(settings):
             yield settings.edge.host, one.port, one.name
@@ -322,6 +331,12 @@ def _complaints_about_nodes(settings: ClusterSettings) -> Iterator[str]:
             yield f"{name} = {port} is no port; choose edge.port and edge.admin_port anew."
         elif (other := taken.setdefault((host, port), name)) != name:
             yield f"{other} and {name} are both {port}; give each listener its own port."
+    for host, port, name in of_redis(settings, settings.node):
+        problem = f"redis.port_offset = {settings.redis.port_offset} makes {name} {port}"
+        if not 1 <= port <= PORT_MAX:
+            yield f"{problem}, which is not from 1 to {PORT_MAX}; choose another offset."
+        elif (host, port) in taken:
+            yield f"{problem}, which is also {taken[host, port]}; choose another offset."
 
 
 def _complaints_about_openness(settings: ClusterSettings) -> Iterator[str]:

@@ -22,7 +22,7 @@ from typing import Final
 from rich.console import Console
 
 from cluster.config.nodefile import Identity, read_secret
-from cluster.config.topology import number_of, of_edge, of_nodes, overridden, plan_cluster
+from cluster.config.topology import number_of, of_edge, of_nodes, of_redis, overridden, plan_cluster
 from cluster.errors import CommandError, UsageError, interruptible
 from cluster.local import balancer, processes, startup
 from cluster.local.admin import Barred, NoAnswer, readiness
@@ -67,7 +67,8 @@ def up(
             settings = plan_cluster(cluster_id=own.cluster_id, config=config, **_DEFAULTS | chosen)
             edge = of_edge(settings) if balancer.find_envoy() else ()
             processes.refuse_busy(
-                [*of_nodes(settings.node), *edge], "choose other ports with --port-base N"
+                [*of_nodes(settings.node), *of_redis(settings, settings.node), *edge],
+                "choose other ports with --port-base N",
             )
             with console.status(f"creating {len(settings.node)} databases"):
                 initialise = partial(startup.initialise_nodes, var, settings.node)
@@ -284,6 +285,8 @@ def _prepare(var: VarDirectory, settings: ClusterSettings, names: Sequence[str])
     nodes, otherwise = named(var, names), f"change the port in {var.cluster_file}"
     refuse_strangers(var, nodes)
     processes.refuse_busy(of_nodes(nodes), otherwise)
+    offset = f"change redis.port_offset in {var.cluster_file}"
+    processes.refuse_busy(of_redis(settings, nodes), offset)
     if EDGE not in names:
         return
     if not settings.edge.port:

@@ -27,6 +27,7 @@ import msgspec
 from cluster.config.tomlfile import explain, line_of, parsed, read_text
 from cluster.edge.policy import listeners
 from cluster.errors import UsageError
+from kvnode.topology.formats import NEWEST_FORMAT
 from kvnode.topology.settings import (
     NODES_MAX,
     PARTITIONS_MAX,
@@ -129,8 +130,9 @@ def planned(settings: ClusterSettings, config: Path | None) -> ClusterSettings:
     while partitions < PARTITIONS_MAX and partitions < _PARTITIONS_A_NODE * max(sizes):
         partitions *= 2
     replication = ReplicationSettings(copies=copies, partitions=partitions)
+    plan = msgspec.structs.replace(settings, replication=replication, initial_format=NEWEST_FORMAT)
     # What was typed is checked here, before anything else is.
-    found = validated(msgspec.structs.replace(settings, replication=replication), "the plan")
+    found = validated(plan, "the plan")
     return overridden(found, config) if config else found
 
 

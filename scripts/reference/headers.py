@@ -1,0 +1,56 @@
+"""The reference of HTTP headers and query parameters, from the OpenAPI description."""
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from docservice.http.openapi import openapi_json
+from scripts.reference.markdown import paragraph, table
+
+_METHODS: Final = ("get", "head", "post", "put", "delete")
+_INTRODUCTION: Final = """
+The headers and query parameters of the [HTTP API](../api.md). Each node also serves them at `/docs`
+and `/openapi.json`. A secure cluster requires `Authorization: Bearer TOKEN`
+([tokens](../security.md#tokens)).
+"""
+
+
+def blocks() -> list[str]:
+    """Return the page's headings, paragraphs and tables."""
+    description = json.loads(openapi_json(secure=True))
+
+    def resolved(value: dict[str, Any]) -> dict[str, Any]:
+        if "$ref" not in value:
+            return value
+        *_, section, name = value["$ref"].split("/")
+        return dict(description["components"][section][name])
+
+    # By location, then by name and meaning, the paths that use it.
+    uses: dict[str, dict[tuple[str, str], list[str]]] = {}
+    for path, item in description["paths"].items():
+        for operation in (item[method] for method in _METHODS if method in item):
+            fields = [*item.get("parameters", ()), *operation.get("parameters", ())]
+            fields += [
+                resolved(header) | {"name": name, "in": "response"}
+                for response in operation["responses"].values()
+                for name, header in resolved(response).get("headers", {}).items()
+            ]
+            for field in map(resolved, fields):
+                key = field["name"], field.get("description", "")
+                uses.setdefault(field["in"], {}).setdefault(key, []).append(path)
+    return [
+        "# Header reference",
+        paragraph(_INTRODUCTION),
+        *("## Request headers", _table(uses["header"], description["paths"])),
+        *("## Response headers", _table(uses["response"], description["paths"])),
+        *("## Query parameters", _table(uses["query"], description["paths"])),
+    ]
+
+
+def _table(uses: Mapping[tuple[str, str], list[str]], all_paths: Iterable[str]) -> str:
+    def where(paths: list[str]) -> str:
+        is_everywhere = set(paths) == set(all_paths)
+        return "all" if is_everywhere else ", ".join(f"`{path}`" for path in dict.fromkeys(paths))
+
+    rows = [(f"`{name}`", meaning, where(paths)) for (name, meaning), paths in uses.items()]
+    return table(("name", "meaning", "paths"), sorted(rows, key=lambda row: row[0].lower()))

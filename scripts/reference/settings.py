@@ -1,0 +1,43 @@
+"""The settings reference, from the same texts as the comments in a cluster file."""
+
+import json
+from typing import Final
+
+from cluster.config.clusterfile import WHY
+from kvnode.topology.settings import ClusterSettings
+from kvnode.views.formatting import duration, size
+from scripts.reference.markdown import paragraph, table
+
+#: From this value on, a number of seconds or bytes is also shown in a larger unit.
+_CONVERTED_MIN: Final = 120
+_INTRODUCTION: Final = """
+Every setting of the cluster file: `VAR/cluster.toml` in a local cluster, and each host's node file
+in a secure one. Nodes read the file when they start, so restart them after an edit. `stele config
+check FILE` validates a file. A name ends in its unit: `_s` is seconds, `_ms` milliseconds and
+`_bytes` bytes.
+"""
+
+
+def blocks() -> list[str]:
+    """Return the page's headings, paragraphs and tables."""
+    page = ["# Settings reference", paragraph(_INTRODUCTION)]
+    for name, defaults in ClusterSettings(cluster_id="0" * 32, node=()).tables.items():
+        rows = [
+            (f"`{name}.{key}`", _default(key, value), WHY[f"{name}.{key}"])
+            for key, value in defaults.items()
+        ]
+        page += [f"## `[{name}]`", table(("setting", "default", "meaning"), rows)]
+    return page
+
+
+def _default(key: str, value: object) -> str:
+    if value is None:
+        return "unset"
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return f"`{json.dumps(value)}`"
+    shown = f"`{value:.15g}`"
+    if value >= _CONVERTED_MIN and "bytes" in key:
+        return f"{shown} ({size(value)})"
+    return (
+        f"{shown} ({duration(value)})" if value >= _CONVERTED_MIN and key.endswith("_s") else shown
+    )

@@ -1,0 +1,89 @@
+"""The troubleshooting page, from the catalog of findings and the Prometheus alert rules."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from kvnode.views.catalog import SECTIONS, Code
+from kvnode.views.findings import describe, found
+from kvnode.views.rejections import REMEDIES, Rejection
+from kvnode.views.templates import FindingType, Values
+from scripts.reference.markdown import paragraph, table
+
+RULES: Final = Path(__file__).parents[2] / "deploy" / "prometheus" / "rules.yml"
+#: The values with which findings are shown.
+_EXAMPLE: Final = Values(
+    kind="REASON", why="REASON", reasons="REASONS", others=["a2", "a3"], names=["b1", "b2"],
+    fullest="a3", slowest="b2", region="b", zones=["z1", "z2"], host="HOST", hosts="HOSTS",
+    port=10101, ports=[9101, 9102], log="LOG", directory="DIR", root="var", keys="KEYS",
+    phase="PHASE", count=2, copies=3, replaced=1, pushed=2, pulled=2, left=1, fullness=0.6,
+    apart_s=3.0, commit_s=0.5, for_s=600.0, jump_s=7_200.0, lag_s=20.0, left_s=600.0, most_s=5.0,
+    at_ms=1_767_225_600_000, since_ms=1_767_225_600_000,
+)  # fmt: skip
+_INTRODUCTION: Final = """
+Start with `stele doctor`. It lists each problem, worst first, with a command that you can paste.
+This page explains every [finding](#findings) that it reports and every [Prometheus alert](#alerts).
+`stele doctor -o json` shows each finding's `code`. Names and numbers below are examples.
+"""
+_FIRST_AID: Final = (
+    ("a node, disk or host is lost", "[Replacing a disk, node or host](lost-disk.md)"),
+    ("a region is lost", "[Losing a region](lost-region.md)"),
+    ("creates return 507: disk full", "[Disks](what-happens-when.md#disks)"),
+    ("requests return 503 or 504", "[What 503 and 504 mean](api.md#what-503-and-504-mean)"),
+    ("requests return 401 or 403", "[Rejected requests](security.md#refusals)"),
+    ("the nodes run without the native core", "[Installation](install.md#when-there-is-no-core)"),
+)
+
+
+def blocks() -> list[str]:
+    """Return the page's headings, paragraphs and tables."""
+    page = ["# Troubleshooting", paragraph(_INTRODUCTION), table(("situation", "see"), _FIRST_AID)]
+    page.append("## Findings")
+    for title, entries in SECTIONS.items():
+        rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
+        page += [f"### {title}", table(("code", "severity", "symptom", "cause", "fix"), rows)]
+    fixes = [
+        (kind.name.lower().replace("_", " "), _sentence(fix)) for kind, fix in REMEDIES.items()
+    ]
+    return [
+        *page,
+        "### Rejected connections",
+        "The fix for `barred` and `hellos` depends on the reason in the message.",
+        table(("problem", "fix"), fixes),
+        "## Alerts",
+        "[Monitoring](monitoring.md#prometheus) shows how to install these rules.",
+        table(("alert", "severity", "symptom", "cause and fix"), _alert_rows()),
+    ]
+
+
+def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
+    message = describe(found(code, "a1", **_EXAMPLE))
+    advice = _sentence(message.do) or "None needed."
+    if message.do == REMEDIES[Rejection.OTHER]:
+        advice = "See [rejected connections](#rejected-connections)."
+    yield f"`{code}`", entry.severity.value, message.what, entry.cause, advice
+    for kind in entry.advice_by_kind:
+        values = _EXAMPLE.copy()
+        values["kind"] = kind
+        yield "", "", f"with kind `{kind}`", "", _sentence(describe(found(code, "a1", **values)).do)
+
+
+def _sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}." if text else ""
+
+
+def _alert_rows() -> Iterator[tuple[str, ...]]:
+    """Read the alerts with patterns, because Stele does not depend on a YAML parser."""
+    for rule in RULES.read_text(encoding="utf-8").split("- alert: ")[1:]:
+        (severity,) = re.findall(r"severity: (\w+)", rule)
+        (summary,), (advice,) = (
+            re.findall(rf'(?m)^ +{key}: "(.*)"$', rule) for key in ("summary", "do")
+        )
+        yield f"`{rule.split()[0]}`", severity, _placeholders(summary), _placeholders(advice)
+
+
+def _placeholders(template: str) -> str:
+    """Replace ``{{ $labels.node }}`` by NODE, and ``{{ $value }}`` by N."""
+    named = re.sub(r"\{\{ \$labels\.(\w+) \}\}", lambda label: label[1].upper(), template)
+    return re.sub(r"\{\{ \$value.*?\}\}", "N", named)

@@ -1,0 +1,8 @@
+"""Runs unpatched third-party programs against the Redis port and ``/objects``.
+
+__main__.py    ``make programs``: runs all scenarios, and kills a node in the middle of them
+setting.py     installs the programs, and starts a cluster behind HAProxy
+scenarios.py   what each program does before and after the kill
+clients/       small applications of redis-py, node-redis and Django
+benchmark.py   ``make redis-bench``: redis-benchmark beside Valkey, and CPU time beside HTTP
+"""

@@ -31,7 +31,7 @@ const PRINTABLE_ASCII = /^[ -~]+$/;
 const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
 // A document that a call has returned may be passed to get, delete and take as it is.
 const DOCUMENT_FIELDS = [
-  ...["content", "content_base64", "attributes", "status"],
+  ...["content", "encoding", "attributes", "status"],
   ...["created_at", "delete_at", "checksum", "replayed"],
 ];
 
@@ -123,7 +123,7 @@ export class Stele {
 
   /**
    * Read a document: `{ id }` or `{ key }`. The result has the fields of the HTTP API, so `content`
-   * is missing if the bytes are not valid UTF-8. It also has `data` (a Uint8Array) and `mediaType`.
+   * is base64 if `encoding` says so. It also has `data` (a Uint8Array) and `mediaType`.
    */
   async get(name, options = {}) {
     const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
@@ -614,7 +614,7 @@ function contentField(content, bytes) {
       if (error.name !== "TypeError") throw error; // A TypeError means that it is not text.
     }
   }
-  return { content_base64: toBase64(bytes) };
+  return { content: toBase64(bytes), encoding: "base64" };
 }
 
 function jsonBytes(value) {
@@ -666,15 +666,13 @@ function namedOperation(op, name, keyCode) {
 function bulkOperation(given, index) {
   try {
     if (given?.op === "create") {
-      const fields = ["content", "content_base64", "idempotency_key", "ttl_seconds", "attributes"];
+      const fields = ["content", "encoding", "idempotency_key", "ttl_seconds", "attributes"];
       checkFields(given, "a create", ["op", ...fields]);
-      if (given.content != null && given.content_base64 != null) {
-        throw new TypeError("give content or content_base64, not both");
+      if (given.encoding != null && given.encoding !== "base64") {
+        throw new TypeError('encoding must be "base64", or be left out');
       }
       return createOperation(
-        given.content_base64 == null
-          ? given.content
-          : fromBase64(checkText(given.content_base64, "content_base64")),
+        given.encoding ? fromBase64(checkText(given.content, "content")) : given.content,
         given.idempotency_key,
         given.ttl_seconds,
         checkAttributes(given.attributes),
@@ -719,14 +717,13 @@ function isCreated(value) {
 }
 
 function isDocument(value) {
-  return isCreated(value) && typeof (value.content ?? value.content_base64) === "string";
+  return isCreated(value) && typeof value.content === "string";
 }
 
 /** Add `data` and `mediaType`. They are not enumerable, so the document's JSON stays the API's. */
 function withAccessors(document) {
   let data;
-  const decode = () =>
-    document.content == null ? fromBase64(document.content_base64) : bytesOf(document.content);
+  const decode = () => (document.encoding === "base64" ? fromBase64 : bytesOf)(document.content);
   return Object.defineProperties(document, {
     data: { get: () => (data ??= decode()) },
     mediaType: { value: document.attributes?.media_type ?? null },

@@ -5,14 +5,14 @@ completely before anything is sent, other iterables while they are sent.
 """
 
 import re
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from math import isfinite
 from secrets import token_hex
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 from urllib.parse import quote
 from uuid import UUID
 
@@ -107,21 +107,23 @@ class Answer(msgspec.Struct, frozen=True):
     maybe_applied: bool = False
 
 
-class _DocumentBody(msgspec.Struct, frozen=True):
+class _DocumentBody(msgspec.Struct):
     id: str
     created_at: datetime
     delete_at: datetime | None
     checksum: str
-    content: str | None = None
-    content_base64: bytes | None = None
+    content: str
+    encoding: Literal["base64"] | None = None
     attributes: dict[str, Any] | None = None
+    data: bytes = b""
 
     def __post_init__(self) -> None:
-        if self.content is None and self.content_base64 is None:
-            raise ValueError("the document has neither content nor content_base64")
+        if self.encoding is not None:
+            # The decoder reports a ValueError as an invalid response.
+            self.data = b64decode(self.content, validate=True)
 
     def document(self) -> Document:
-        if self.content is not None and not self.attributes:
+        if self.encoding is None and not self.attributes:
             return Document(
                 id=self.id,
                 content=self.content,
@@ -131,7 +133,7 @@ class _DocumentBody(msgspec.Struct, frozen=True):
             )
         return ExtendedDocument(
             id=self.id,
-            content=self.content if self.content is not None else self.content_base64 or b"",
+            content=self.content if self.encoding is None else self.data,
             created_at=self.created_at,
             delete_at=self.delete_at,
             checksum=self.checksum,
@@ -160,10 +162,10 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     ``refused`` is the server's error for an invalid key. Raises ProblemError.
     """
     ttl_seconds = document.ttl_seconds
-    field, content = _content_field(document.content)
+    content = _content_fields(document.content)
     key = document.key or token_hex(_KEY_BYTES)
     _check_key(key, refused)
-    operation: Operation = {"op": "create", field: content, "idempotency_key": key}
+    operation: Operation = {"op": "create", **content, "idempotency_key": key}
     if document.attributes:
         operation["attributes"] = document.attributes
     elif document.media_type is not None:
@@ -177,22 +179,22 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     return operation
 
 
-def _content_field(content: str | bytes) -> tuple[str, str]:
-    """Return the JSON field for some content, and its value. Raises ContentTooLarge."""
+def _content_fields(content: str | bytes) -> dict[str, str]:
+    """Return the JSON fields for some content. Raises ContentTooLarge."""
     if isinstance(content, str) and len(content) <= CONTENT_BYTES_MAX:
-        return "content", content
+        return {"content": content}
     data = content.encode() if isinstance(content, str) else content
     if len(data) > arguments.CONTENT_BYTES_MAX:
         limit = f"no cluster accepts more than {arguments.CONTENT_BYTES_MAX:,}"
         raise refusal(ContentTooLarge, f"content is {len(data):,} bytes; {limit}")
     if isinstance(content, str):
         if len(msgspec.json.encode(content)) <= _ESCAPED_BYTES_MAX:
-            return "content", content
+            return {"content": content}
     elif len(data) <= CONTENT_BYTES_MAX:
         # Older nodes accept only text.
         with suppress(UnicodeDecodeError):
-            return "content", data.decode()
-    return "content_base64", b64encode(data).decode()
+            return {"content": data.decode()}
+    return {"content": b64encode(data).decode(), "encoding": "base64"}
 
 
 def erasing(operation: Operation, erase: object) -> Operation:

@@ -10,6 +10,7 @@ from datetime import date, datetime
 from hashlib import sha256
 from math import inf, nan
 
+import msgspec
 import pytest
 import stele.testing
 
@@ -497,6 +498,165 @@ def test_a_rejected_session_is_dropped_once(client, proxy):
     proxy.otherwise = problem("invalid-session")
     assert client.get({"id": created["id"]}).code == "invalid-session"
     assert len(proxy.requests) == 5
+
+
+# Bytes and attributes
+
+CONTENTS = {
+    "binary": bytes(range(256)),
+    "empty": b"",
+    "text as bytes": "é\0".encode(),
+    "byte order mark": b"\xef\xbb\xbftext",
+    "encoded surrogate": b"\xed\xa0\x80",
+}
+
+
+@pytest.mark.parametrize("data", CONTENTS.values(), ids=CONTENTS)
+@pytest.mark.parametrize("media_type", [None, "image/png"])
+def test_bytes_and_media_type_round_trip(client, data, media_type):
+    attributes = {"media_type": media_type} if media_type else None
+    created = [client.create(data, media_type=media_type)]
+    created += client.create_many([{"content": data, "attributes": attributes}])
+    assert {item["checksum"] for item in created} == {sha256(data).hexdigest()}
+    ids = [item["id"] for item in created]
+    for document in (
+        client.get({"id": ids[1]}),
+        *client.get_many(ids),
+        client.take({"id": ids[0]}),
+    ):
+        assert (document["data"], document["media_type"]) == (data, media_type)
+
+
+def test_a_text_document_is_sent_and_returned_as_older_releases_do(client, proxy):
+    created = client.create(b"text", media_type=None, attributes={})
+    assert proxy.requests[0].body == b'{"content":"text"}'
+    assert client.get({"id": created["id"]}).keys() - {"data", "media_type", "status"} == {
+        *("id", "content", "created_at", "delete_at", "checksum")
+    }
+
+
+def test_attributes_are_passed_on_unchanged(client, proxy):
+    attributes = {"future": [1, {"nested": None}], "media_type": "a/b"}
+    assert client.create("text", attributes=attributes).code == "invalid-document"
+    assert json.loads(proxy.requests[0].body)["attributes"] == attributes
+    assert client.create("text", attributes=attributes, media_type="c/d").code == "argument"
+    document = client.get({"id": client.create("text")["id"]})
+    del document["data"]
+    proxy.script.append(response(200, json.dumps(document | {"attributes": attributes}).encode()))
+    assert client.get({"id": ID})["attributes"] == attributes
+
+
+@pytest.mark.parametrize("size", [2049, 20_000, 1_000_001])
+def test_content_over_the_clusters_limit_is_content_too_large(client, size):
+    assert failure(client.create("x" * size)) == ("content-too-large", "not_applied")
+    too_large, created = client.create_many([{"content": "x" * size}, {"content": "x"}])
+    assert (failure(too_large), created["replayed"]) == (
+        ("content-too-large", "not_applied"),
+        False,
+    )
+
+
+def test_bulk_requests_are_split_by_bytes(client, proxy):
+    def reject_each(request):
+        result = {"status": 413, "problem": CATALOGUE["content-too-large"]}
+        results = [result] * len(json.loads(request.body)["operations"])
+        return response(200, msgspec.json.encode({"results": results}))
+
+    proxy.otherwise = reject_each
+    contents = ["x" * 400_000] * 3 + ["\0" * 1_000_000]
+    assert len(client.create_many([{"content": content} for content in contents])) == 4
+    sizes = sorted(len(request.body) // 100_000 for request in proxy.requests)
+    assert sizes == [4, 8, 13]
+
+
+def test_the_rest_of_a_full_response_is_requested_again_without_using_retries(client, proxy):
+    """30 rounds are more than the retry budget allows."""
+    texts = [f"text {number}" for number in range(30)]
+    ids = [item["id"] for item in client.create_many([{"content": text} for text in texts])]
+    proxy.script += [fail_operations(None, *["response-full"] * left) for left in range(29, 0, -1)]
+    assert [document["content"] for document in client.get_many(ids)] == texts
+    assert len(proxy.requests) == 1 + 30
+
+
+def test_a_full_response_without_progress_is_an_ordinary_retry(driver, proxy):
+    driver.connect(proxy.url, deadline_s=0.2)
+    proxy.otherwise = fail_operations("response-full")
+    result = driver.get_many([ID])
+    # On a slow machine, the deadline may cut a try short.
+    assert failure(result[0] if isinstance(result, list) else result)
+    assert len(proxy.requests) <= 1 + 22
+
+
+# Erasure and read-once
+
+
+def test_an_erasing_delete_reaches_the_server_even_after_a_delete(client, proxy, key):
+    document_id = client.create("text", key=key)["id"]
+    assert client.delete({"id": document_id}, erase=False) is None
+    assert client.delete({"id": document_id}, erase=True) is None
+    assert client.delete({"key": key}, erase=True, consistency="all") is None
+    assert client.delete_many([document_id], erase=True) == [None]
+    assert client.delete_many([document_id], erase=False) == [None]
+    _, plain, by_id, by_key, erasing_bulk, plain_bulk = proxy.requests
+    assert (plain.target, by_id.target) == (
+        f"/documents/{document_id}",
+        f"{plain.target}?erase=true",
+    )
+    assert by_key.target.endswith("&erase=true&consistency=all")
+    operation = {"op": "delete", "id": document_id}
+    assert json.loads(erasing_bulk.body)["operations"] == [operation | {"erase": True}]
+    assert json.loads(plain_bulk.body)["operations"] == [operation]
+
+
+def test_one_of_eight_racing_takes_gets_the_document(client, proxy, key):
+    assert failure(client.take({"key": key})) == ("not-found", "not_applied")
+    created = client.create("secret", key=key)
+    names = [{"key": key}, {"id": created["id"]}] * 4
+    results = client.concurrently(*[("take", name, {}) for name in names])
+    outcomes = [item.code if isinstance(item, Failure) else item["content"] for item in results]
+    assert sorted(outcomes) == ["deleted"] * 7 + ["secret"]
+    assert client.get({"key": key}).code == "deleted"
+    # With this header, a load balancer would retry the take.
+    assert "idempotency-key" not in proxy.requests[0].headers
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        *(faults.hang_up, faults.reset, faults.cut_headers, faults.cut_body, faults.garbage),
+        *(page(200), page(502), page(504)),
+    ],
+    ids=lambda fault: getattr(fault, "__name__", None) or fault[9:12].decode(),
+)
+def test_a_take_without_a_usable_response_is_never_retried(client, proxy, fault):
+    """The create leaves an idle connection, on which HTTP libraries may resend by themselves."""
+    created = client.create("secret")
+    proxy.script.append(fault)
+    assert failure(client.take({"id": created["id"]})) == ("take-outcome-unknown", "unknown")
+    assert len(proxy.requests) == 2
+
+
+def test_a_take_is_retried_only_after_a_retryable_problem_that_took_nothing(driver, proxy):
+    for code, listed in CATALOGUE.items():
+        driver.connect(proxy.url)
+        proxy.script.append(problem(code))
+        expected = ("not-found" if listed.retryable else code, "not_applied")
+        if listed.outcome != "not_applied":
+            expected = ("take-outcome-unknown", "unknown")
+        assert failure(driver.take({"id": ID})) == expected, code
+
+
+def test_a_take_fails_over_when_it_cannot_connect(driver, proxy, closed_port):
+    driver.connect(proxy.url)
+    created = [driver.create("secret") for _ in range(4)]
+    driver.connect([closed_port, proxy.url])
+    assert [driver.take({"id": item["id"]})["content"] for item in created] == ["secret"] * 4
+
+
+def test_a_take_waits_for_its_response_until_the_deadline(driver, proxy):
+    driver.connect(proxy.url, try_timeout_s=5)
+    assert driver.take({"id": ID}).code == "not-found"
+    assert int(proxy.requests[-1].headers["stele-timeout-ms"]) > 5000
 
 
 @needs_node

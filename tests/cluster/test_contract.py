@@ -1,6 +1,8 @@
 """The API's contract: ``stele.testing.server()`` and a real cluster pass the same tests."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import datetime
 from urllib.parse import quote
 
@@ -132,6 +134,54 @@ def test_responses_have_the_headers_of_the_api(url):
     assert call("GET", document, headers={"If-None-Match": etag}).status == 304
     assert (call("HEAD", document).status, call("PUT", document, {}).status) == (200, 405)
     assert call("GET", f"{document}?r=4").json["code"] == "invalid-consistency"
+
+
+# Bytes, erasure and read-once
+
+
+def test_bytes_and_media_type_are_stored(client, key):
+    data = bytes(range(256)) * 8
+    created = client.create(data, key=key, media_type="image/png")
+    assert client.create(data, key=key, attributes={"media_type": "image/png"}).replayed
+    with pytest.raises(stele.KeyReused):
+        client.create(data, key=key, media_type="image/gif")
+    [text] = client.create_many([stele.NewDocument("é".encode(), media_type="text/plain")])
+    binary, typed = client.get_many([created.id, text.id])
+    assert binary == client.get(key=key)
+    assert (binary.data, binary.attributes) == (data, {"media_type": "image/png"})
+    assert (typed.content, typed.data, typed.media_type) == ("é", "é".encode(), "text/plain")
+
+
+@pytest.mark.parametrize("content", ["x" * 2049, b"\xff" * 2049, "x" * 1_000_000], ids=len)
+def test_content_over_the_default_limit_is_rejected(client, content):
+    with pytest.raises(stele.ContentTooLarge):
+        client.create(content)
+    assert [type(result) for result in client.create_many([content])] == [stele.ContentTooLarge]
+
+
+def test_an_erasing_delete_works_on_live_and_on_deleted_documents(client, key):
+    live, deleted, in_bulk = client.create_many([stele.NewDocument("a", key=key), "b", "c"])
+    client.delete(deleted.id)
+    client.delete(key=key, erase=True)
+    client.delete(deleted.id, erase=True)
+    assert client.delete_many([in_bulk.id], erase=True) == [None]
+    results = client.get_many([live.id, deleted.id, in_bulk.id], how=stele.How("quorum"))
+    assert [type(result) for result in results] == [stele.Deleted] * 3
+
+
+def test_exactly_one_racing_take_gets_the_document(client, key):
+    def take(_):
+        with suppress(stele.Deleted):
+            return client.take(key=key).data
+
+    with pytest.raises(stele.NotFound):
+        client.take(key=key)
+    created = client.create(b"\xffsecret", key=key)
+    with ThreadPoolExecutor(8) as threads:
+        assert [*filter(None, threads.map(take, range(8)))] == [b"\xffsecret"]
+    for call_again in (client.get, client.take):
+        with pytest.raises(stele.Deleted):
+            call_again(created.id)
 
 
 # Keys

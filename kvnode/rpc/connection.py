@@ -9,6 +9,9 @@ Rules
 3. If a peer does not read what is sent, requests to it fail at once. They are not queued without a
    bound.
 4. A dead link is noticed even if no request is on it (``kvnode.rpc.silence``).
+5. A message that is too large for a frame fails its request, and the connection goes on.
+6. Large replies are not queued without a bound either, because a small request can ask for one.
+   The peer is told that the reply was dropped, and treats the request as if it had been lost.
 """
 
 import asyncio
@@ -19,7 +22,14 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 import msgspec
 
 from kvnode.ports import Clock
-from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, Message, ProtocolError, encode_frame
+from kvnode.rpc.frames import (
+    FRAME_BYTES_MAX,
+    FrameDecoder,
+    FrameTooLarge,
+    Message,
+    ProtocolError,
+    encode_frame,
+)
 from kvnode.rpc.handshake import OF_NODES, Handshake
 from kvnode.rpc.operations import BAD_ANSWER, OPEN_REQUESTS_MAX, Fields, Op, fault_in
 from kvnode.rpc.silence import HEARTBEAT_S, Heartbeats, Quiet, Silence
@@ -33,6 +43,12 @@ if TYPE_CHECKING:
 FLUSH_BYTES: Final = 256 * 1024
 #: Unsent bytes beyond which requests are refused.
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
+#: Unsent bytes beyond which replies larger than _SMALL_REPLY_BYTES are dropped.
+UNSENT_REPLY_BYTES_MAX: Final = 32 * 1024 * 1024
+_SMALL_REPLY_BYTES: Final = 4096
+#: The codes of a request that does not fit in a frame, and of one whose reply was not sent.
+TOO_LARGE: Final = "too-large"
+REPLY_DROPPED: Final = "reply-dropped"
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 _SWEEP_TICK_S: Final = 0.05
 _MESSAGE_OVERHEAD_BYTES: Final = 64
@@ -240,7 +256,14 @@ class Connection(asyncio.Protocol):
         self.send([op, number, timeout_ms, *fields], size_bytes)
 
     def reply(self, request_id: int, fields: Fields, size_bytes: int) -> None:
-        self.send([_REPLY, request_id, *fields], size_bytes)
+        if (
+            size_bytes > _SMALL_REPLY_BYTES
+            and self._transport is not None
+            and self._transport.get_write_buffer_size() > UNSENT_REPLY_BYTES_MAX
+        ):
+            self.fail(request_id, REPLY_DROPPED, "too many bytes of replies wait to be sent")
+        else:
+            self.send([_REPLY, request_id, *fields], size_bytes)
 
     def fail(self, request_id: int, code: str, detail: str, *extra: object) -> None:
         self.send([_FAILED, request_id, code, detail, *extra], 0)
@@ -296,10 +319,27 @@ class Connection(asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._outgoing and self._transport is not None:
-            self._transport.write(encode_frame(self._outgoing))
+            try:
+                frames = encode_frame(self._outgoing)
+            except FrameTooLarge:
+                frames = b"".join(map(self._own_frame, self._outgoing))
+            self._transport.write(frames)
             self.wrote_s = self._clock.monotonic_s()
         self._outgoing = []
         self._outgoing_bytes = 0
+
+    def _own_frame(self, message: Message) -> bytes:
+        """Return a frame for one message, or fail the message's request; see rule 5."""
+        try:
+            return encode_frame([message])
+        except FrameTooLarge as error:
+            if message[0] in (_REPLY, _FAILED):
+                return encode_frame([[_FAILED, message[1], REPLY_DROPPED, str(error)]])
+            assert message[0] > _PULSE, "messages of the handshake are small"
+            asked = cast("_OpenRequest | None", self._open.pop(message[1]))
+            if asked is not None:
+                self._loop.call_soon(asked.on_outcome, Lost(TOO_LARGE, str(error), sent=False))
+            return b""
 
     def _receive(self, message: Message) -> None:
         op = message[0]
@@ -336,7 +376,10 @@ class Connection(asyncio.Protocol):
         on_outcome = asked.on_outcome
         if failed:
             _, _, code, detail, *extra = message
-            on_outcome(Lost(str(code), str(detail), sent=False, extra=extra))
+            if code == REPLY_DROPPED:
+                on_outcome(Lost("unreachable", f"its reply was dropped: {detail}", sent=True))
+            else:
+                on_outcome(Lost(str(code), str(detail), sent=False, extra=extra))
             return
         fields = message[2:]
         fault = fault_in(asked.answered_as, fields)

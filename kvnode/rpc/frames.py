@@ -38,27 +38,35 @@ class ProtocolError(Exception):
     """The other side broke the protocol; the connection must be closed."""
 
 
+class FrameTooLarge(Exception):
+    """Messages do not fit in one frame. Nothing was sent."""
+
+
 def _refuse_extension(code: int, _: bytes) -> None:
     raise ProtocolError(f"msgpack extension type {code}")
 
 
 def encode_frame(messages: list[Any]) -> bytes:
-    """Return one frame. The caller must keep its payload below FRAME_BYTES_MAX."""
+    """Return one frame. Raises FrameTooLarge."""
     payload: bytes = _pack(messages)
-    assert len(payload) <= FRAME_BYTES_MAX, "frame above its cap"
+    if len(payload) > FRAME_BYTES_MAX:
+        raise FrameTooLarge(f"{len(payload)} bytes exceed the frame limit of {FRAME_BYTES_MAX}")
     return _HEADER.pack(len(payload), crc32c.crc32c(payload)) + payload
 
 
 class FrameDecoder:
     """Reads the messages of all frames from a stream of bytes."""
 
-    __slots__ = ("_at", "_buffer", "payload_bytes_max")
+    __slots__ = ("_at", "_buffer", "_chunks", "_missing_bytes", "payload_bytes_max")
 
     def __init__(self, payload_bytes_max: int = HELLO_BYTES_MAX) -> None:
         #: The limit on a payload. It may be raised between two frames.
         self.payload_bytes_max = payload_bytes_max
         self._buffer = b""
         self._at = 0
+        #: What has arrived of a long frame. It is joined once, not copied again for each chunk.
+        self._chunks: list[bytes] = []
+        self._missing_bytes = 0
 
     @property
     def in_frame(self) -> bool:
@@ -66,6 +74,12 @@ class FrameDecoder:
         return self._at < len(self._buffer)
 
     def feed(self, received: bytes) -> None:
+        if self._missing_bytes > 0:
+            self._missing_bytes -= len(received)
+            self._chunks.append(received)
+            if self._missing_bytes > 0:
+                return
+            received, self._chunks = b"".join(self._chunks), []
         left = self._buffer[self._at :]
         self._buffer = left + received if left else received
         self._at = 0
@@ -85,9 +99,14 @@ class FrameDecoder:
             raise ProtocolError(f"frame of {size} bytes, allowed are {self.payload_bytes_max}")
         stop = start + size
         if len(self._buffer) < stop:
+            if not self._chunks:
+                self._missing_bytes = stop - len(self._buffer)
             return None
-        self._at = stop
-        return _decode_payload(self._buffer[start:stop], crc)
+        payload, self._at = self._buffer[start:stop], stop
+        if stop == len(self._buffer):
+            # An idle connection must not hold on to its last frame.
+            self._buffer, self._at = b"", 0
+        return _decode_payload(payload, crc)
 
 
 def _decode_payload(payload: bytes, crc: int) -> list[Message]:

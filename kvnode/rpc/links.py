@@ -19,17 +19,18 @@ Rules
 7. A link that nobody has used for REST_S is closed. The side that dials proposes it. The other one
    refuses while it waits for an answer, or has its own reasons to stay linked. From the proposal or
    the consent on, requests wait as in rule 6, so none is sent on a link that is about to close.
-8. The number of requests that wait for a peer has a bound.
+8. The requests that wait for a peer are limited in number and in bytes.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from kvnode.rpc.connection import Connection, Lost, OnOutcome, Outcome
+from kvnode.rpc.connection import UNSENT_BYTES_MAX, Connection, Lost, OnOutcome, Outcome
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.timers import DeadlineSweep
@@ -176,6 +177,8 @@ class Resting:
         self._kept: frozenset[NodeId] = frozenset()
         #: The requests to each peer that is needed, and when it is given up.
         self._needed: dict[NodeId, tuple[DeadlineSweep, asyncio.TimerHandle]] = {}
+        #: The size of the requests that were queued for each of them.
+        self._queued_bytes: Counter[NodeId] = Counter()
         #: Connections that this side has proposed to close, and that are served until then.
         self._ending: dict[Connection, None] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -245,11 +248,12 @@ class Resting:
     def ask(self, peer: NodeId, request: Waiting) -> None:
         self.need(peer)
         waiting, _ = self._needed[peer]
-        if len(waiting) >= WAITING_MAX:
+        if len(waiting) >= WAITING_MAX or self._queued_bytes[peer] > UNSENT_BYTES_MAX:
             lost = Lost("overloaded", "too many requests wait for a connection", sent=False)
             self._loop.call_soon(request.on_outcome, lost)
         else:
             waiting.add(request)
+            self._queued_bytes[peer] += request.size_bytes
 
     def end(self, peer: NodeId, link: Connection | None) -> None:
         """Note that a peer no longer rests.
@@ -262,6 +266,7 @@ class Resting:
             return
         waiting, timer = self._needed.pop(peer)
         timer.cancel()
+        del self._queued_bytes[peer]
         for entry in waiting.drain():
             assert isinstance(entry, Waiting)
             if link is None:

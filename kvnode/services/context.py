@@ -7,6 +7,7 @@ Several of them also bring records to the owners of their documents, and ask the
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from enum import Enum, auto
 from math import inf
 from typing import Final, NoReturn, Protocol
@@ -14,7 +15,7 @@ from typing import Final, NoReturn, Protocol
 import msgspec
 
 from kvnode.codec import verify
-from kvnode.errors import CorruptRecord, StaleCopy
+from kvnode.errors import CorruptRecord, StaleCopy, UnsupportedFormat
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.replica.cluster_state import Incarnation
@@ -162,6 +163,24 @@ class NodePart:
         owners, fields = self._other_owners(document_id), [document_id, None]
         return {one: self._asker.send(one, Op.FETCH, fields) for one in owners}
 
+    def _entrust(self, document_id: DocumentId, encoded: bytes) -> bool:
+        """Keep a record as a hint for another owner. Returns whether the original may be removed.
+
+        That has to happen in the same batch.
+        """
+        if is_corrupt(document_id, encoded):
+            return True
+        ring, hold = self._rings.by_region[self._region], self._replica.hints.hold
+        owners = ring.voters(partition_of(document_id, ring.partitions))
+        # An owner is passed over if its hint for the document can't be read or merged.
+        for owner in sorted(owners, key=self._is_up, reverse=True):
+            with suppress(UnsupportedFormat):
+                if owner != self._node and hold(
+                    owner, document_id, encoded, lambda _: None, capped=False
+                ):
+                    return True
+        return False
+
     def _judged_by(self, document_id: bytes) -> tuple[int, int]:
         """What an answer about a document rests on. If it has changed since, the answer is void.
 
@@ -215,8 +234,23 @@ def record_in(answer: Outcome) -> bytes | None:
 
 
 def is_sound(document_id: bytes, encoded: bytes) -> bool:
+    """Whether a record is intact, and of a version that this release reads."""
     try:
         verify(document_id, encoded)
-    except CorruptRecord:
+    except (CorruptRecord, UnsupportedFormat):
         return False
     return True
+
+
+def is_unsupported(document_id: bytes, encoded: bytes) -> bool:
+    """Whether a record is intact and of a later release. It must never be dropped or replaced."""
+    return not (is_sound(document_id, encoded) or is_corrupt(document_id, encoded))
+
+
+def is_corrupt(document_id: bytes, encoded: bytes) -> bool:
+    try:
+        with suppress(UnsupportedFormat):
+            verify(document_id, encoded)
+    except CorruptRecord:
+        return True
+    return False

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.codec import Family, encode
 from kvnode.record import Create, Record, Tombstone
-from kvnode.replica.hashtree import Span, digest_of, digests_from_bytes, tail_of
+from kvnode.replica.hashtree import Span, digests_from_bytes, tail_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import exchange
@@ -54,13 +54,13 @@ async def test_a_place_lists_its_sound_records_in_the_order_of_their_keys(seed, 
     found = {}
     for place in [Span(0, 1), Span(1, 1), Span(LEAVES - 1, 1), *forest.all_buckets()]:
         entries, after = {}, b""
-        while some := reader.page(place, after):
+        while some := reader.within(place, after, None)[0]:
             assert len(some) <= page
             entries |= some
             after = list(some)[-1]
         ids = list(entries)
         assert ids == sorted(ids, key=record_key)
-        assert entries == {one: digest_of(one, sound[one]) for one in ids}
+        assert entries == {one: sound[one] for one in ids}
         assert not isinstance(place, Span) or {place.first}.issuperset(map(tail_of, ids))
         assert not found.keys() & set(ids)
         found |= dict.fromkeys(ids)
@@ -73,8 +73,9 @@ async def test_a_place_lists_its_sound_records_in_the_order_of_their_keys(seed, 
                 if (not first or record_key(one) > record_key(first))
                 and (upto is None or record_key(one) <= record_key(upto))
             ]
-            within = reader.within(place, first, upto)
-            assert list(within.items()) == [(one, sound[one]) for one in expected]
+            within, stopped_at = reader.within(place, first, upto)
+            assert list(within.items()) == [(one, sound[one]) for one in expected[:page]]
+            assert stopped_at == (expected[page - 1] if len(expected) >= page else None)
     assert found.keys() == sound.keys()
 
 

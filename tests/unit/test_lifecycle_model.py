@@ -23,7 +23,7 @@ import kvnode.replica.replica
 from kvnode.codec import Family, decode, encode, lifetime_of
 from kvnode.errors import StaleCopy, Untrusted
 from kvnode.record import NEVER_MS, Create, Record, Tombstone, merge
-from kvnode.replica.hashtree import HashForest, LeafLog, Span, tail_of
+from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of, tail_of
 from kvnode.replica.lifecycle import Lifecycle, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.operations import FetchResult
@@ -386,8 +386,9 @@ def _exchange(here, there):
     buckets = ours.buckets(0, first_expiring) | theirs.buckets(0, first_expiring)
     found = Difference()
     for place in [*leaves, *buckets]:
-        pages = ours.within(place, b"", None), theirs.page(place, b"")
-        found.add(*pages, push=push, pull=pull)
+        here_page, there_page = (side.within(place, b"", None)[0] for side in (ours, theirs))
+        digests = {one: digest_of(one, encoded) for one, encoded in there_page.items()}
+        found.add(here_page, digests, push=push, pull=pull)
     for document_id, encoded in found.push.items():
         held = there.merge_verified(document_id, encoded, vouched=True)
         if held is not None and pull:

@@ -15,15 +15,17 @@ Rules (for the phases see ``kvnode.topology.layout``)
    an old copy of its disk, becomes hints for a present owner, as do the copies of rule 4. The node
    does not vouch for hints, so a record that may have been purged goes into quarantine there.
 6. All of this can be begun again at any time, and steps that were done are found to be done.
+7. A record of a later release stays on this disk, because no comparison shows who else has it.
 """
 
 from collections.abc import Callable
 from typing import Final
 
+from kvnode.ports import PAGE_BYTES
 from kvnode.replica.quarantine import HeldCopy, State
-from kvnode.services.context import NodePart, ServiceContext, Work, is_sound
+from kvnode.services.context import NodePart, ServiceContext, Work, is_unsupported
 from kvnode.services.repair.ledger import ComparisonLedger
-from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
+from kvnode.topology.ids import NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, Phase
 
 #: Records that one unit of work removes.
@@ -52,6 +54,8 @@ class Transfer(NodePart):
         self._leftovers: list[PartitionId] | None = None
         #: Whether the quarantine may hold undecided copies that other owners must decide about.
         self._copies_left = True
+        #: By partition, the id up to which only records of rule 7 are left.
+        self._kept_up_to: dict[PartitionId, bytes] = {}
         self.review()
 
     @property
@@ -69,7 +73,7 @@ class Transfer(NodePart):
             self._moved = {one: layout.old[one] for one in layout.gained_by(self._node)}
         elif layout.phase is Phase.RETIRE:
             self._moved = {one: layout.new[one] for one in layout.lost_by(self._node)}
-        self._leftovers, self._copies_left = None, True
+        self._leftovers, self._copies_left, self._kept_up_to = None, True, {}
 
     def progress(self) -> tuple[int, int]:
         """How many of this node's partitions the phase has finished, and how many there are."""
@@ -105,8 +109,8 @@ class Transfer(NodePart):
         """Some undecided copies in quarantine that other owners must decide about."""
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
         found: list[HeldCopy] = []
-        after = b""
-        while quarantine.counts[State.ASKED] and len(found) < _UNIT:
+        after, size_bytes = b"", 0
+        while quarantine.counts[State.ASKED] and len(found) < _UNIT and size_bytes < PAGE_BYTES:
             copies = quarantine.copies(after, _UNIT)
             if not copies:
                 break
@@ -117,6 +121,7 @@ class Transfer(NodePart):
                 if one.state is State.ASKED
                 and not self._replica.owns(partition_of(one.document_id, partitions))
             ]
+            size_bytes = sum(len(one.encoded) for one in found)
         return found
 
     def _missing(self, partition: PartitionId) -> list[NodeId]:
@@ -174,21 +179,18 @@ class Transfer(NodePart):
 
     async def _give_some(self, partition: PartitionId, *, entrusted: bool = True) -> Work:
         """Remove some records, if entrusted only once an owner has them. OVER: none was left."""
-        found = self._replica.records.some_of(partition, _UNIT)
-        gone = [one for one, encoded in found if not entrusted or self._entrust(one, encoded)]
-        self._replica.records.forget(gone)
+        records, after = self._replica.records, self._kept_up_to.get(partition, b"")
+        found = records.in_span(records.forest.span_of(partition), after, _UNIT)
+        later = [one for one, encoded in found if is_unsupported(one, encoded)]
+        rest = [pair for pair in found if pair[0] not in later]
+        gone = [one for one, encoded in rest if not entrusted or self._entrust(one, encoded)]
+        if later and not rest:
+            self._kept_up_to[partition] = later[-1]
+            self._log.warning("record.unsupported", partition=partition, records=len(later))
+        records.forget(gone)
         self._note_removed(partition, len(gone))
         await self._replica.durable()
-        return Work.BUSY if found else Work.OVER
-
-    def _entrust(self, document_id: DocumentId, encoded: bytes) -> bool:
-        """Keep a record for an owner. Returns whether it may be removed, in the same batch."""
-        if not is_sound(document_id, encoded):
-            return True
-        ring, hold = self._rings.by_region[self._region], self._replica.hints.hold
-        owners = ring.voters(partition_of(document_id, ring.partitions))
-        # An owner is passed over if its hint for the document can't be read.
-        return any(
-            hold(owner, document_id, encoded, lambda _: None, capped=False)
-            for owner in sorted(owners, key=self._is_up, reverse=True)
-        )
+        if found:
+            return Work.BUSY
+        self._kept_up_to.pop(partition, None)
+        return Work.OVER

@@ -32,16 +32,24 @@ from typing import Final
 
 import msgspec
 
-from kvnode.codec import verify
-from kvnode.errors import CorruptRecord
+from kvnode.codec import RECORD_BYTES_MAX, verify
+from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.log import Sampler
 from kvnode.replica.outbox import OutboxEntry, OwedRegionComparison
 from kvnode.rpc.batches import RECORDS_MAX, Packer
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Fields, Op, traced
-from kvnode.services.context import Backoff, NodePart, ServiceContext, Work, deliver, wake
+from kvnode.services.context import (
+    Backoff,
+    NodePart,
+    ServiceContext,
+    Work,
+    deliver,
+    is_unsupported,
+    wake,
+)
 from kvnode.services.repair.ledger import ComparisonLedger
-from kvnode.topology.ids import DocumentId, NodeId, partition_of
+from kvnode.topology.ids import DocumentId, NodeId, format_document_id, partition_of
 from kvnode.tracing import CONTEXTS_MAX, TRACE_ID_BYTES, OpenSpan
 
 #: Batches that are under way at once.
@@ -66,7 +74,15 @@ class _Batch(msgspec.Struct):
     last: OutboxEntry | None = None
 
 
-class Shipping(NodePart):
+class _OutboxPart(NodePart):
+    def _set_aside(self, document_id: DocumentId, record: bytes) -> None:
+        """Keep a record of a later release that only the outbox has, so that its entry can go."""
+        if not self._entrust(document_id, record):
+            self._replica.quarantine.hold(document_id, record)
+        self._log.warning("record.unsupported", document=format_document_id(document_id))
+
+
+class Shipping(_OutboxPart):
     def __init__(self, context: ServiceContext, region: str) -> None:
         super().__init__(context)
         self.name = f"shipping to {region}"
@@ -134,8 +150,11 @@ class Shipping(NodePart):
             entries := self._outbox.read(after, self._settings.regions.batch_bytes_max)
         ):
             for entry in entries:
-                batch.last = entry
                 record = self._record_of(entry)
+                if record is not None and batch.size_bytes + len(record) > RECORD_BYTES_MAX:
+                    yield batch
+                    batch = _Batch()
+                batch.last = entry
                 if record is not None:
                     batch.records[entry.document_id, record] = None
                     batch.size_bytes += len(record)
@@ -160,6 +179,10 @@ class Shipping(NodePart):
             has_expired = self._replica.serves(partition)
         except CorruptRecord:
             has_expired = False
+        except UnsupportedFormat:
+            has_expired = False
+            if entry.record is not None:
+                self._set_aside(entry.document_id, entry.record)
         if not has_expired:
             self._outbox.owe(self._target_region, partition, entry.coordinated_ms)
         return None
@@ -214,7 +237,7 @@ def _end(spans: Sequence[OpenSpan], answered: "asyncio.Future[Outcome]") -> None
         span.end(answer.code if isinstance(answer, Lost) else "")
 
 
-class RegionRepair(NodePart):
+class RegionRepair(_OutboxPart):
     name = "settling"
 
     def __init__(self, context: ServiceContext, ledger: ComparisonLedger) -> None:
@@ -248,7 +271,12 @@ class RegionRepair(NodePart):
         """Drop the oldest entries. Returns whether there were any to drop."""
         entries = self._outbox.oldest(_SHED_BYTES)
         # What only the outbox has must first arrive at an owner.
-        sole = [(one, one.record) for one in entries if one.record is not None]
+        sole = []
+        for one in entries:
+            if one.record is not None and is_unsupported(one.document_id, one.record):
+                self._set_aside(one.document_id, one.record)
+            elif one.record is not None:
+                sole.append((one, one.record))
         rows = [(self._owner_of(one.document_id), one.document_id, record) for one, record in sole]
         outcomes = await deliver(self._merges, rows, self._deadline_s())
         for (entry, _), held in zip(sole, outcomes, strict=True):

@@ -20,7 +20,11 @@ Rules
    ids in the order of their keys, a page at a time.
 6. Digests of hash trees include records that are not durable yet; listings don't. A difference that
    is due to this alone is gone at the next comparison.
-7. No listing contains damaged records, so their place differs until they have been replaced.
+7. No listing contains damaged records, so their place differs until they have been replaced. The
+   same holds for records of a later release, which stay. What can't be merged into those does not
+   count as lost, or their partition would never be rebuilt or handed over.
+8. Pages and batches are limited in bytes too. A page that ends early for its size says so. Only
+   records of version 2 can make it that large, so no peer of an earlier release gets such a page.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
 """
@@ -30,13 +34,21 @@ from collections import deque
 from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from itertools import islice, takewhile
 from typing import Final
 
 import msgspec
 
-from kvnode.codec import DELETED, EXPIRING, LASTING, Family, lifetime_of, verify
-from kvnode.errors import CorruptRecord, StoreError
+from kvnode.codec import (
+    DELETED,
+    EXPIRING,
+    LASTING,
+    V1_RECORD_BYTES_MAX,
+    Family,
+    lifetime_of,
+    verify,
+)
+from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import Span, digest_of, digests_from_bytes, digests_to_bytes
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
@@ -49,10 +61,14 @@ from kvnode.topology.ids import DocumentId, NodeId
 Place = Span | Bucket
 #: Entries of one page. An answer of this size is below a tenth of a frame's limit.
 PAGE_ENTRIES: Final = 2000
+#: How many bytes of records are read for one page; see rule 8.
+LISTED_BYTES: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
 #: Nodes of the hash trees that one request may ask about.
 SPANS_MAX: Final = 4096
 #: Records that are under way to or from the peer at once.
 _BATCH_RECORDS: Final = 128
+#: The first batch of fetches where records may be large. Their size is not known in advance.
+_FIRST_FETCHES: Final = 8
 #: Pages that are requested in advance.
 _PAGES_AHEAD: Final = 16
 #: Nodes of the hash trees that one request asks about.
@@ -124,8 +140,10 @@ class TreeReader:
         place, after = fields
         if after:
             check_id(after)
-        rows = [list(one) for one in self.page(self.place_from_wire(place), after).items()]
-        connection.reply(request_id, [rows], 32 * len(rows))
+        found, stopped_at = self.within(self.place_from_wire(place), after, None)
+        rows = [[one, digest_of(one, encoded)] for one, encoded in found.items()]
+        is_cut = stopped_at is not None and len(rows) < PAGE_ENTRIES
+        connection.reply(request_id, [rows, True] if is_cut else [rows], 32 * len(rows))
 
     def children(self, spans: Iterable[Span]) -> list[bytes]:
         forest = self._records.forest
@@ -156,18 +174,24 @@ class TreeReader:
         check_bucket(second)
         return Bucket(Family(kind), first, second)
 
-    def page(self, place: Place, after: bytes) -> dict[DocumentId, int]:
-        """The next digests of a place behind the id ``after``, at most PAGE_ENTRIES."""
-        listed = islice(self._listed(place, after), PAGE_ENTRIES)
-        return {document_id: digest_of(document_id, encoded) for document_id, encoded in listed}
+    def within(
+        self, place: Place, after: bytes, upto: bytes | None
+    ) -> tuple[dict[DocumentId, bytes], DocumentId | None]:
+        """One page of a place's records behind ``after``, up to and with ``upto`` (None: the end).
 
-    def within(self, place: Place, after: bytes, upto: bytes | None) -> dict[DocumentId, bytes]:
-        """The records of a place behind ``after``, up to and with ``upto`` (None: to the end)."""
-        listed = self._listed(place, after)
-        if upto is None:
-            return dict(listed)
-        last = record_key(upto)
-        return dict(takewhile(lambda one: record_key(one[0]) <= last, listed))
+        Also returns the last id if the page is full, so that more may follow.
+        """
+        last = None if upto is None else record_key(upto)
+        found: dict[DocumentId, bytes] = {}
+        size_bytes = 0
+        for document_id, encoded in self._listed(place, after):
+            if last is not None and record_key(document_id) > last:
+                break
+            found[document_id] = encoded
+            size_bytes += len(encoded)
+            if len(found) == PAGE_ENTRIES or size_bytes >= LISTED_BYTES:
+                return found, document_id
+        return found, None
 
     def _listed(self, place: Place, after: bytes) -> Iterator[tuple[DocumentId, bytes]]:
         behind: bytes | None = after
@@ -178,29 +202,29 @@ class TreeReader:
     def some(
         self, place: Place, after: bytes, limit: int
     ) -> tuple[list[tuple[DocumentId, bytes]], int, bytes | None]:
-        """Read at most ``limit`` records of a place behind the id ``after``.
+        """Read at most ``limit`` records of a place, or about PAGE_BYTES, behind ``after``.
 
         Returns the sound ones that belong there, how many were read, and behind which id to go on;
         None at the end.
         """
-        rows: Sequence[tuple[DocumentId, bytes | None]]
         if isinstance(place, Span):
             rows = self._records.in_span(place, after, limit)
         else:
-            listed = self._records.in_bucket(place, after, limit)
-            rows = [(one, self._read(one)) for one, _ in listed]
-        found = [
-            (document_id, encoded)
-            for document_id, encoded in rows
-            if encoded is not None and self._belongs(place, document_id, encoded)
-        ]
-        return found, len(rows), rows[-1][0] if len(rows) == limit else None
+            rows, size_bytes = [], 0
+            for document_id, _ in self._records.in_bucket(place, after, limit):
+                rows.append((document_id, self._read(document_id)))
+                size_bytes += len(rows[-1][1])
+                if size_bytes >= PAGE_BYTES:
+                    break
+        found = [one for one in rows if self._belongs(place, *one)]
+        return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
-    def _read(self, document_id: bytes) -> bytes | None:
+    def _read(self, document_id: bytes) -> bytes:
+        """The durable record; empty if it is missing or can't be read."""
         try:
-            return self._records.durable(document_id)
+            return self._records.durable(document_id) or b""
         except CorruptRecord:
-            return None
+            return b""
 
     def _belongs(self, place: Place, document_id: bytes, encoded: bytes) -> bool:
         if not is_sound(document_id, encoded):
@@ -224,6 +248,11 @@ class Difference(msgspec.Struct):
 
     def __len__(self) -> int:
         return len(self.push) + len(self.pull) + len(self.aside)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it is time to reconcile."""
+        return len(self) >= _BATCH_RECORDS or sum(map(len, self.push.values())) >= PAGE_BYTES
 
     def add(
         self,
@@ -288,6 +317,8 @@ class Exchange(NodePart):
         self._purged_up_to: int | None = None
         #: Partitions that were not compared to the end because the allowance was used up.
         self.unfinished: list[int] = []
+        #: How many records the next batch fetches.
+        self._fetches = _FIRST_FETCHES if self._replica.format.allows_v2 else _BATCH_RECORDS
 
     async def run(self, partitions: Sequence[int], first_expiring: int) -> None:
         """Compare and repair partitions. The attributes say which were done. Raises PeerLost."""
@@ -337,14 +368,17 @@ class Exchange(NodePart):
         async with aclosing(self._pages(places)) as pages:
             async for ours, theirs in pages:
                 found.add(ours, theirs, push=push, pull=pull)
-                if len(found) < _BATCH_RECORDS:
+                if not found.is_full:
                     continue
                 whole &= await self._reconcile(partition, found, pull=pull)
-                found = Difference()
-                if self._is_used_up():
+                if found.pull or self._is_used_up():
                     self.unfinished.append(partition)
                     return False
-        return await self._reconcile(partition, found, pull=pull) and whole
+                found = Difference()
+        whole &= await self._reconcile(partition, found, pull=pull)
+        if found.pull:
+            self.unfinished.append(partition)
+        return whole
 
     async def _pages(
         self, places: deque[Place]
@@ -356,11 +390,18 @@ class Exchange(NodePart):
                 place = places.popleft()
                 ahead.append((place, b"", self._send(Op.PAGE, [place_to_wire(place), b""])))
             place, after, asked = ahead.popleft()
-            (rows,) = _answer(await asked)
+            rows, *is_cut = _answer(await asked)
             theirs = {DocumentId(check_id(one)): digest for one, digest in rows}
             self._count(_ENTRY_BYTES * len(theirs))
-            upto = next(reversed(theirs)) if len(theirs) == PAGE_ENTRIES else None
-            yield self._reader.within(place, after, upto), theirs
+            upto = list(theirs)[-1] if is_cut or len(theirs) == PAGE_ENTRIES else None
+            ours, stopped_at = self._reader.within(place, after, upto)
+            # This side may have more than a page where the peer has little.
+            while stopped_at is not None:
+                last = record_key(stopped_at)
+                yield ours, {one: theirs.pop(one) for one in [*theirs] if record_key(one) <= last}
+                await asyncio.sleep(0)
+                ours, stopped_at = self._reader.within(place, stopped_at, upto)
+            yield ours, theirs
             if upto is not None:
                 asked = self._send(Op.PAGE, [place_to_wire(place), upto])
                 ahead.appendleft((place, upto, asked))
@@ -394,19 +435,26 @@ class Exchange(NodePart):
         return places
 
     async def _reconcile(self, partition: int, found: Difference, *, pull: bool) -> bool:
-        """Merge records that differ, on both sides. Returns whether nothing was lost."""
+        """Merge records that differ, on both sides. Returns whether nothing was lost.
+
+        Large records may use up the allowance. Those that were not fetched stay in ``found``.
+        """
         whole = True
-        for batch in _batches(list(found.push)):
+        for batch in _batches(found.push):
             if self._replica.untrusted[partition]:
                 raise PeerLost("this side was untrusted meanwhile")
-            whole &= await self._push({one: found.push[one] for one in batch}, pull=pull)
+            whole &= await self._push(batch, pull=pull)
         for document_id in found.aside:
             self.outcomes.quarantined += self._replica.set_aside_late(document_id)
         # Reads see the disk, and the partition may be trusted next.
         if found.aside:
             await self._replica.durable()
-        for batch in _batches(found.pull):
-            whole &= await self._pull(batch)
+        stop_bytes = self.outcomes.size_bytes + LISTED_BYTES
+        while found.pull:
+            if self.outcomes.size_bytes > stop_bytes and self._is_used_up():
+                return False
+            ids, found.pull = found.pull[: self._fetches], found.pull[self._fetches :]
+            whole &= await self._pull(ids)
         return whole
 
     async def _push(self, records: dict[DocumentId, bytes], *, pull: bool) -> bool:
@@ -418,7 +466,7 @@ class Exchange(NodePart):
         )
         for document_id, held in zip(records, outcomes, strict=True):
             if isinstance(held, Lost):
-                whole = False
+                whole &= held.code == UnsupportedFormat.code
                 continue
             self.outcomes.pushed += 1
             if held is not None and pull:
@@ -431,13 +479,15 @@ class Exchange(NodePart):
             (document_id, self._asker.send(self._peer, Op.FETCH, [document_id, None]))
             for document_id in ids
         ]
-        whole = True
+        whole, before_bytes = True, self.outcomes.size_bytes
         for document_id, future in asked:
             found = await future
             if isinstance(found, Lost):
                 whole = False
             elif found[0] == FetchResult.FOUND:
                 whole &= self._take(document_id, found[1])
+        fitting = len(ids) * PAGE_BYTES // max(1, self.outcomes.size_bytes - before_bytes)
+        self._fetches = max(1, min(fitting, 2 * self._fetches, _BATCH_RECORDS))
         await self._replica.durable()
         return whole
 
@@ -450,6 +500,8 @@ class Exchange(NodePart):
             verify(document_id, encoded)
             self._replica.admit()
             self._replica.merge_verified(document_id, encoded, vouched=True)
+        except UnsupportedFormat:
+            return True
         except StoreError:
             # The record is damaged or the disk does not keep up. The next exchange finds it again.
             return False
@@ -473,9 +525,17 @@ class Exchange(NodePart):
         return self._asker.send(self._peer, op, fields, size_bytes)
 
 
-def _batches(ids: Sequence[DocumentId]) -> Iterator[Sequence[DocumentId]]:
-    for start in range(0, len(ids), _BATCH_RECORDS):
-        yield ids[start : start + _BATCH_RECORDS]
+def _batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[DocumentId, bytes]]:
+    batch: dict[DocumentId, bytes] = {}
+    size_bytes = 0
+    for document_id, encoded in records.items():
+        batch[document_id] = encoded
+        size_bytes += len(encoded)
+        if len(batch) == _BATCH_RECORDS or size_bytes >= PAGE_BYTES:
+            yield batch
+            batch, size_bytes = {}, 0
+    if batch:
+        yield batch
 
 
 def _answer(found: Outcome) -> Fields:

@@ -7,7 +7,8 @@ Rules
 2. Targets don't wait for each other: each has its own batch under way, and all share the budget.
 3. Hints are taken in rounds, so those that a target refuses hold up no others. When nothing of a
    batch arrives, the target is left alone, each time for twice as long.
-4. A hint whose bytes are damaged on this disk is dropped and counted.
+4. A hint whose bytes are damaged on this disk is dropped and counted. One of a later release is
+   sent as it is, and stays until a node accepts it.
 5. A hint whose window has passed is dropped as soon as an owner has its document. If no owner was
    up for the write, hints are all that is left of it, and stay however old they are. The hints of a
    target that is down are looked through when the oldest of them has expired.
@@ -25,11 +26,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvnode.codec import decode
-from kvnode.errors import CorruptRecord
+from kvnode.errors import CorruptRecord, UnsupportedFormat
+from kvnode.ports import is_last_page
 from kvnode.record import merge
 from kvnode.replica.hints import Fate, decode_hint
 from kvnode.rpc.connection import Lost
-from kvnode.services.context import Backoff, NodePart, ServiceContext, Work, deliver, is_sound
+from kvnode.services.context import Backoff, NodePart, ServiceContext, Work, deliver, is_corrupt
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 
 #: Hints in one batch.
@@ -171,7 +173,7 @@ class Handoff(NodePart):
             is_old = hints.expired(held_at_ms, confirmed_ms)
             is_moved = target not in self._rings.owners_in(self._region, partition)
             fate: Fate = "expired" if is_old and not is_moved else "delivered"
-            if not is_sound(document_id, record):
+            if is_corrupt(document_id, record):
                 # It is checked here, because a target's "corrupt record" may mean its own copy.
                 fate = "corrupt"
             if fate == "corrupt" or ((is_old or is_moved) and self._is_here(document_id, record)):
@@ -189,7 +191,7 @@ class Handoff(NodePart):
                 kept += 1
                 lane.review = lane.review or is_moved
         else:
-            if len(found) < BATCH_HINTS:
+            if is_last_page(found, BATCH_HINTS):
                 lane.after = b""
         self._tell(target, dropped, kept)
         if kept and not batch:
@@ -209,7 +211,7 @@ class Handoff(NodePart):
         try:
             held = self._replica.get(document_id)
             return held is not None and merge(held[0], decode(document_id, record)) is held[0]
-        except CorruptRecord:
+        except (CorruptRecord, UnsupportedFormat):
             return False
 
     async def _deliver(self, target: NodeId, batch: list[_Sent]) -> None:

@@ -9,15 +9,21 @@ Rules
    under way. So the digest leaves out records where the disk can't be read, and anti-entropy
    fetches them again. The buckets come after the leaves: a damaged record counted in one digest,
    and its replacement may belong to another.
+4. A record of a later release is left alone, and so is the digest that includes it.
+5. A large bucket is read in several units. Its digest is corrected only if it has not changed.
 """
 
 from array import array
 from typing import Final
 
+import msgspec
+from msgspec.structs import replace
+
 from kvnode.codec import LASTING, lifetime_of, verify
-from kvnode.errors import CorruptRecord, StoreError
+from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
+from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import DIGEST_BYTES, Span, digest_of, tail_of
-from kvnode.services.context import NodePart, ServiceContext, Work, is_sound, record_in
+from kvnode.services.context import NodePart, ServiceContext, Work, is_corrupt, is_sound, record_in
 from kvnode.storage.keys import LEAVES, Bucket
 from kvnode.topology.ids import DocumentId, format_document_id
 
@@ -30,6 +36,16 @@ _UNIT_RECORDS: Final = 48
 _Page = list[tuple[DocumentId, bytes]]
 
 
+class _BucketCheck(msgspec.Struct):
+    """How far a bucket has been read."""
+
+    bucket: Bucket
+    #: The bucket's digest in the hash trees when the check began.
+    listed: int
+    digest: int = 0
+    after: bytes = b""
+
+
 class Scrub(NodePart):
     name = "scrub"
 
@@ -38,6 +54,8 @@ class Scrub(NodePart):
         self.interval_s = context.settings.antientropy.interval_s
         self._tail = 0
         self._buckets: list[Bucket] = []
+        #: The check that the next unit goes on with.
+        self._unfinished: _BucketCheck | None = None
         self.passes = 0
         self.corrupt_count = 0
         self.healed_count = 0
@@ -49,11 +67,13 @@ class Scrub(NodePart):
     async def run_once(self) -> Work:
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
             return Work.THROTTLED
-        if self._buckets:
-            left = _UNIT_RECORDS
-            while self._buckets and left > 0:
-                left -= 1 + self._check_bucket(self._buckets.pop())
-            return Work.BUSY if self._buckets else self._pass_ends()
+        if self._buckets or self._unfinished:
+            check, self._unfinished = self._unfinished, None
+            if check is None:
+                await self._check_buckets()
+            else:
+                self._check_bucket(check)
+            return Work.BUSY if self._buckets or self._unfinished else self._pass_ends()
         damaged: list[DocumentId] = []
         first = self._tail
         size_bytes = self._read_some(damaged)
@@ -70,28 +90,43 @@ class Scrub(NodePart):
         self.passes += 1
         return Work.IDLE
 
-    def _check_bucket(self, bucket: Bucket) -> int:
+    async def _check_buckets(self) -> None:
+        left, forest = _UNIT_RECORDS, self._replica.records.forest
+        while self._buckets and left > 0 and self._unfinished is None:
+            bucket = self._buckets.pop()
+            left -= 1 + self._check_bucket(_BucketCheck(bucket, forest.digest_of_bucket(bucket)))
+        if self._unfinished is not None:
+            # Writes that the digest includes may not have been on disk yet, so start again.
+            self._unfinished = replace(self._unfinished, digest=0, after=b"")
+            await self._replica.durable()
+
+    def _check_bucket(self, check: _BucketCheck) -> int:
         """Check a bucket's digest, if its records are sound. Returns how many were read."""
-        records = self._replica.records
-        digest, after, count = 0, b"", 0
-        while page := records.in_bucket(bucket, after, _UNIT_RECORDS):
-            count += len(page)
+        records, bucket = self._replica.records, check.bucket
+        if records.forest.digest_of_bucket(bucket) != check.listed:
+            return 0
+        count = size_bytes = 0
+        while page := records.in_bucket(bucket, check.after, _UNIT_RECORDS):
             for document_id, _ in page:
+                if size_bytes >= PAGE_BYTES:
+                    self._unfinished = check
+                    return count
+                count, check.after = count + 1, document_id
                 try:
                     encoded = records.durable(document_id)
                     if encoded is None:
                         continue
                     verify(document_id, encoded)
-                except CorruptRecord:
-                    # It must be replaced before the digest can be checked.
+                except (CorruptRecord, UnsupportedFormat):
+                    # The digest can't be computed without it.
                     return count
                 lifetime = lifetime_of(encoded)
+                size_bytes += len(encoded)
                 self._budget.spend(self.name, len(encoded))
                 lasting = lifetime.family is LASTING
                 if not lasting and records.forest.bucket(document_id, lifetime) == bucket:
-                    digest ^= digest_of(document_id, encoded)
-            after = page[-1][0]
-        if records.correct_bucket(bucket, digest):
+                    check.digest ^= digest_of(document_id, encoded)
+        if records.correct_bucket(bucket, check.digest):
             self._log.warning("bucket.corrected", partition=bucket.partition)
         return count
 
@@ -105,7 +140,12 @@ class Scrub(NodePart):
         for document_id, encoded in page:
             size_bytes += len(encoded)
             if not is_sound(document_id, encoded):
-                damaged.append(document_id)
+                if is_corrupt(document_id, encoded):
+                    damaged.append(document_id)
+                else:
+                    self._log.warning(
+                        "record.unsupported", document=format_document_id(document_id)
+                    )
                 unsure[tail_of(document_id)] = None
                 continue
             if lifetime_of(encoded).family is LASTING:
@@ -121,7 +161,7 @@ class Scrub(NodePart):
         in_span = self._replica.records.in_span
         stop = min(first + _UNIT_LEAVES, LEAVES)
         page = in_span(Span(first, stop - first), b"", _UNIT_RECORDS)
-        if len(page) < _UNIT_RECORDS:
+        if is_last_page(page, _UNIT_RECORDS):
             return page, stop
         # The last leaf may go on behind the page.
         last = tail_of(page[-1][0])

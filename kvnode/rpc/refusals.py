@@ -27,6 +27,14 @@ def is_about_name(reason: str) -> bool:
     return reason.endswith((UNKNOWN, TAKEN, REPLACED))
 
 
+def outdated_release(peer: str, supported: int, required: int) -> str:
+    """Return the reason for refusing a peer whose release can't use the cluster's format."""
+    return (
+        f"cluster format is {required} since `stele upgrade finalize`, and the release of {peer} "
+        f"supports only {supported}: upgrade {peer}"
+    )
+
+
 class _Refused(NamedTuple):
     reason: str = ""
     noted_s: float = -inf

@@ -20,6 +20,7 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY, own_incarnation_key
 from kvnode.storage.notes import Note
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
+from kvnode.topology.settings import ClusterSettings
 
 #: The kind of note that holds a start on a full disk: number(8) id(8).
 _START: Final = "start"
@@ -33,6 +34,12 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     partitions: int
     incarnation: int = 0
     format: int = NEWEST_FORMAT
+
+    @classmethod
+    def new(cls, settings: ClusterSettings, node: str) -> "Identity":
+        """Return the identity of an empty database."""
+        partitions = settings.replication.partitions
+        return cls(settings.cluster_id, node, partitions, format=settings.initial_format)
 
     def encode(self) -> bytes:
         fields = [self.cluster_id, self.node, self.partitions, self.incarnation]

@@ -9,9 +9,38 @@ The number only grows (``kvnode.services.membership.upgrade``). A release runs a
 ``OLDEST_FORMAT`` to ``NEWEST_FORMAT``, so it can share a cluster with the release before it.
 """
 
-from typing import Final
+from typing import Final, Literal
+
+import msgspec
 
 OLDEST_FORMAT: Final = 4
 #: The first format that allows record version 2 and TAKE.
 RECORD_V2_FORMAT: Final = 5
 NEWEST_FORMAT: Final = 5
+
+#: "ready": its release supports the newest format. "outdated": it does not. "down": unknown.
+Readiness = Literal["ready", "outdated", "down"]
+
+
+class Participant(msgspec.Struct, frozen=True):
+    """A member of the cluster, or another connected process such as a document service."""
+
+    id: str
+    #: Empty for a document service.
+    region: str
+    state: Readiness
+    #: The format that it uses; None if it is down or has no database.
+    format: int | None
+
+
+class UpgradeView(msgspec.Struct, frozen=True):
+    """What ``/admin/upgrade`` and ``stele upgrade`` report."""
+
+    format: int
+    #: The newest format that the responding node's release supports.
+    newest_format: int
+    finalized: bool
+    nodes: list[Participant]
+
+    def named(self, state: Readiness) -> list[str]:
+        return [node.id for node in self.nodes if node.state == state]

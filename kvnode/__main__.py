@@ -184,7 +184,7 @@ def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> N
     settings, log = process.settings, process.log
     own = node_named(settings, arguments.node)
     directory, storage = arguments.directory, settings.storage
-    identity = Identity(settings.cluster_id, own.id, settings.replication.partitions)
+    identity = Identity.new(settings, own.id)
     disk = DiskGuard(
         directory, ballast_bytes=storage.ballast_bytes, low_bytes=storage.disk_low_bytes
     )

@@ -24,7 +24,7 @@ from docservice.http.headers import consistency_in
 from docservice.http.server.messages import RequestRefused
 from docservice.session import InvalidToken, Session, Tokens, gone, shown
 from kvnode.codec import decode, encode
-from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock
+from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock, UnsupportedFormat
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.batches import PLAIN, RECORDS_MAX, ZLIB, pairs_of, unpack
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
@@ -155,7 +155,7 @@ HELLO = [2, PROTOCOL_VERSION, CLUSTER_ID, "a2", [list(one) for one in RINGS.vers
 PARSERS = {
     "record": Parser(
         lambda body: decode(ID, with_crc(body)),
-        (CorruptRecord,),
+        (CorruptRecord, UnsupportedFormat),
         [encode(ID, record)[4:] for record in RECORDS],
     ),
     "record as it is": Parser(

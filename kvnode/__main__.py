@@ -241,16 +241,14 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             stop=node.request_stop,
             jobs=node.jobs,
             pages=lambda operators: (
-                Console(
-                    node, process.metrics.traffic, process.events, traces, typing, operators
-                ).add_routes
+                Console(node, process.traffic, process.events, traces, typing, operators).add_routes
             ),
             directory=arguments.directory,
             counts=calls,
             own=node.coordinator,
         ) as data:
             draining = node.background.draining
-            draining.requests = lambda: (int(process.metrics.traffic().requests), data.in_flight)
+            draining.requests = lambda: (int(process.traffic().requests), data.in_flight)
             draining.clients = data.staying
             data.leave_while(lambda: draining.stage is not DrainState.SERVING)
             await node.run()

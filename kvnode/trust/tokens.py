@@ -1,23 +1,23 @@
-"""Tokens say what a client may do. The cluster signs them, and any of its processes can check them.
+"""Signs and verifies the bearer tokens that authorise clients.
 
 Rules
 -----
-1. Everything that a request needs is in its token, so checking one asks nobody. Only revocations
-   and quotas are kept elsewhere.
-2. The key is derived from the cluster's secret and its id. So all nodes have it, and a token of one
-   cluster is worth nothing in another.
-3. A token is checked with the one algorithm of its key, whatever its header claims. A token without
-   a signature is refused like one with a wrong signature.
-4. A token is too long, or it is parsed: nothing of it is decoded before its length is checked.
-5. A refusal never quotes the token.
+1. A token is self-contained, so any process can verify it alone. Only revocations and quotas are
+   stored elsewhere.
+2. The signing key is derived from the cluster's secret and id. All nodes therefore have it, and a
+   token is invalid in any other cluster.
+3. A token is verified with its key's algorithm, whatever its header claims. An unsigned token is
+   rejected like one with a wrong signature.
+4. A token's length is checked before any part of it is decoded.
+5. An error message never quotes the token.
 
 Sources: RFC 7519 (JWT), RFC 8037 (Ed25519 in JWT), RFC 8693 section 4.2 (``scope``), RFC 8725 (best
 practices), RFC 5869 (HKDF).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final, Protocol
 
 import jwt
 import msgspec
@@ -31,9 +31,6 @@ from jwt.types import Options
 from kvnode.topology.settings import AuthSettings
 from kvnode.trust.identity import is_name
 from kvnode.views.formatting import moment
-
-if TYPE_CHECKING:
-    from kvnode.trust.provider import IdentityProvider
 
 PublicKey = Ed25519PublicKey | EllipticCurvePublicKey | RSAPublicKey
 
@@ -61,6 +58,8 @@ _Seconds = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX_S)]
 
 
 class Scope(StrEnum):
+    """A permission that a token can grant."""
+
     CREATE = "create"
     READ = "read"
     DELETE = "delete"
@@ -71,6 +70,8 @@ class Scope(StrEnum):
 
 
 class Grant(msgspec.Struct, frozen=True):
+    """The identity, permissions and lifetime of a token."""
+
     #: Under this name a token is revoked.
     name: str
     #: Whose documents these are. The default tenant has the empty name.
@@ -96,7 +97,7 @@ class Reason(StrEnum):
 
 
 class Rejected(Exception):
-    """The token permits nothing. The text is a sentence for whoever has sent it."""
+    """The token is invalid. The message is a sentence for the client."""
 
     def __init__(self, reason: Reason, text: str, name: str = "") -> None:
         super().__init__(text)
@@ -106,7 +107,7 @@ class Rejected(Exception):
 
 
 class Unchecked(Exception):
-    """It can't be found out now what a token permits. The text says why, without a full stop."""
+    """The token cannot be verified at the moment. The message says why, without a full stop."""
 
 
 class _Claims(msgspec.Struct):
@@ -116,17 +117,29 @@ class _Claims(msgspec.Struct):
     nbf: _Seconds = 0
 
 
+class ExternalIssuer(Protocol):
+    """Verifies tokens that the cluster did not sign (``kvnode.trust.provider``)."""
+
+    #: Callbacks for when the issuer's keys change.
+    changed: list[Callable[[], None]]
+
+    def verify(self, token: str, header: Mapping[str, Any], now_s: float) -> Grant:
+        """Return a token's grant. Raises Rejected or Unchecked."""
+
+
 class Signer:
+    """Issues the cluster's own tokens."""
+
     def __init__(self, secret: bytes, cluster_id: str) -> None:
         self._key = _key_of(secret, cluster_id)
         self._issuer = _ISSUER + cluster_id
 
     def sign(self, grant: Grant) -> str:
-        """Make the token of a grant.
+        """Issue the token for a grant.
 
         Raises:
-            ValueError: A name is none (``is_name``), the grant permits nothing, or it does so for
-                longer than TOKEN_LIFE_S.
+            ValueError: A name is invalid (``is_name``), the grant has no scope, or its lifetime
+                exceeds TOKEN_LIFE_S.
         """
         if not is_name(grant.name):
             raise ValueError(f"{grant.name!r} is not a valid token name; {_NAMES}")
@@ -139,7 +152,7 @@ class Signer:
         return self.sign_again(grant)
 
     def sign_again(self, grant: Grant) -> str:
-        """Make another token for the bearer of one, whatever names its issuer gives people."""
+        """Sign a grant without validating its names, which may come from an identity provider."""
         claims = {
             "iss": self._issuer,
             "aud": AUDIENCE,
@@ -154,14 +167,14 @@ class Signer:
 
 
 class Verifier:
-    def __init__(
-        self, secret: bytes, cluster_id: str, other: "IdentityProvider | None" = None
-    ) -> None:
+    """Verifies the cluster's own tokens, and passes all others to ``other``."""
+
+    def __init__(self, secret: bytes, cluster_id: str, other: ExternalIssuer | None = None) -> None:
         self._key = _key_of(secret, cluster_id).public_key()
         self._issuer = _ISSUER + cluster_id
         self._expected = AuthSettings(issuer=self._issuer, audience=AUDIENCE)
         self._other = other
-        #: Called when a token may be worth something else than before.
+        #: Callbacks for when earlier verification results may have become invalid.
         self.changed: list[Callable[[], None]] = other.changed if other is not None else []
 
     def verify(self, token: str, now_s: float) -> Grant:
@@ -260,7 +273,7 @@ def _scopes(claim: object) -> frozenset[Scope]:
 
 
 def malformed(fault: str = "") -> Rejected:
-    """Make the refusal of a text that is no token, or of one whose claims have a fault."""
+    """Build the error for a text that is not a JWT, or for a token with an invalid claim."""
     text = f"The token is malformed: {fault}." if fault else "The token is not a valid JWT."
     return Rejected(Reason.MALFORMED, text)
 

@@ -1,7 +1,8 @@
-"""``CommandError``, by which every command of ``stele`` ends that can't do what it was asked to.
+"""``CommandError``, which a ``stele`` command raises when it fails.
 
-Ctrl-C, SIGTERM and a closed terminal are a KeyboardInterrupt, which may come between any two lines.
-That costs nothing, for each step leaves what the next command can go on from, as after a power cut.
+Ctrl-C, SIGTERM and a closed terminal all raise KeyboardInterrupt, possibly between any two lines.
+That is safe, because every step leaves a state from which the next command can continue, just as
+after a power cut.
 """
 
 from collections.abc import Iterator
@@ -14,13 +15,13 @@ EXIT_UNREACHABLE: Final = 3
 
 
 class CommandError(Exception):
-    """The message is one whole sentence for whoever has typed the command.
+    """A failed command. The message is shown to the user, and states the problem and the fix.
 
-    Any call may raise one; docstrings name it where a caller can do something about it.
-    A subclass is worth its name only where some caller has to tell it from others.
+    Any call may raise it; docstrings mention it only where a caller can handle it. Add a subclass
+    only if a caller must distinguish it.
     """
 
-    #: What the command ends with, unless the error says otherwise.
+    #: The default exit code.
     code: ClassVar[int] = EXIT_DEGRADED
 
     def __init__(self, message: str = "", exit_code: int | None = None) -> None:
@@ -29,13 +30,13 @@ class CommandError(Exception):
 
 
 class UsageError(CommandError):
-    """What was typed is wrong, or what a file or a directory has."""
+    """An argument, a file or a directory is invalid."""
 
     code = EXIT_USAGE
 
 
 class Interrupted(CommandError):
-    """The message says what goes on without the command, or what was done."""
+    """The user interrupted the command. The message says what was done and what continues."""
 
     code = 130
 
@@ -44,7 +45,7 @@ class Interrupted(CommandError):
 def interruptible(
     told: str = "the processes that this command had started were stopped",
 ) -> Iterator[None]:
-    """Say this when the command is interrupted here."""
+    """Turn a KeyboardInterrupt in this context into ``Interrupted`` with this message."""
     try:
         yield
     except KeyboardInterrupt:

@@ -1,21 +1,18 @@
-"""What is wrong with a cluster, as far as no single node can know it.
+"""Diagnoses the problems that no single node can see.
 
-``diagnose`` puts that together with what nodes find of themselves. All of it is data, of which
-``kvnode.views.words`` makes sentences that end with something to do.
+``diagnose`` combines them with the findings that nodes report about themselves.
 
 Rules
 -----
-1. A node that lost its database, or set it aside as damaged, does not trust its copies until it
-   has compared them with another owner. If no other owner is up and trusts its own, it waits for
-   ever.
-2. What is wrong with a whole region is said once, and not of each of its nodes. Nodes that are cut
-   off from the same others are one finding too.
-3. A node runs if it answers here, or if some other node is connected to it.
-4. The network is a cause: hints that wait, copies that are not compared and nodes without a quorum
-   are its effects. So it comes first.
-5. Each host has a file of its own, and some settings mean nothing unless all agree: a node that
-   does not know the identity provider refuses its users. Bounds that depend on the machine may
-   differ.
+1. A node that lost its database, or set it aside as corrupt, fences its partitions until it has
+   rebuilt them from another replica. If no unfenced replica is up, it waits indefinitely.
+2. A problem of a whole region is reported once, not for each of its nodes. Nodes that are cut off
+   from the same peers also share one finding.
+3. A node counts as running if it responds here, or if another node is connected to it.
+4. Network problems are listed first, because they cause pending hints, late repairs and lost
+   quorums.
+5. Each host has its own cluster file, and some settings work only if all nodes agree: a node
+   without the identity provider rejects its users. Machine-specific limits may differ.
 """
 
 from collections import Counter
@@ -35,23 +32,23 @@ from kvnode.views.nodes import NodeStatus
 
 #: The owners of each partition of a region.
 Owners = Sequence[Sequence[str]]
-#: By node, the others that it doesn't reach, or that don't reach it.
+#: For each node, the peers to which it has no connection in either direction.
 _Apart = Mapping[str, frozenset[str]]
-#: What ``GET /admin/settings`` tells: the tables of a node's file by name.
+#: The response to ``GET /admin/settings``: the tables of a node's cluster file, by name.
 Tables = Mapping[str, Mapping[str, Any]]
 
-#: Backups are made daily, and one may take two hours longer than the one before.
+#: Backups run daily, and one may take two hours longer than the previous one.
 _BACKUP_OLD_S: Final = 26 * 3600.0
-#: Two nodes that don't reach each other are reported after this time. Others take less to connect.
+#: Two disconnected nodes are reported after this time. A normal reconnect is faster.
 APART_S: Final = 3.0
 #: An outbox for another region is reported once this share of it is used.
 _FULLNESS: Final = 0.5
-#: A change of owners is reported as stuck after this long without progress.
+#: A layout change is reported as stuck after this long without progress.
 LAYOUT_STUCK_S: Final = 300.0
 #: Tables that may depend on the machine (rule 5).
 _OWN: Final = frozenset({"storage", "http", "trace", "log", "edge"})
-#: Names of files. Each host may have its own, but all or none must have one. The last may also be a
-#: URL, which is the same for all.
+#: Settings that are file paths. The paths may differ, but either all hosts or none must set them.
+#: ``jwks`` may also be a URL, which must be the same everywhere.
 _FILES: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
 
 
@@ -61,11 +58,11 @@ def diagnose(
     owners: Mapping[str, Owners] | None = None,
     besides: Sequence[Finding] = (),
 ) -> list[Finding]:
-    """All findings, worst first.
+    """Return all findings, worst first.
 
     Args:
-        owners: The owners of each partition, by region; None: all nodes trust their copies.
-        besides: What else is known.
+        owners: The replicas of each partition, by region. May be None if no node is fenced.
+        besides: Findings from other sources, to be sorted in.
     """
     copies = list(_copies(owners or {}, views))
     stuck = {name for one in copies for name in one.nodes}
@@ -81,7 +78,7 @@ def diagnose(
         *layout_findings(views),
         *_zones(settings, views),
         *_hints(views),
-        # A cluster on this host alone is for trying things out.
+        # A local cluster is for experiments, and needs no backups.
         *_backups(views if settings.secure else []),
     ]
     order = list(Severity)
@@ -89,14 +86,14 @@ def diagnose(
 
 
 def _nodes(views: Sequence[NodeView], stuck: Container[str]) -> Iterator[Finding]:
-    """What is wrong with each node. Those that are down come first, for others may wait for them.
+    """Yield each node's findings. Nodes that are down come first, because others wait for them.
 
     Args:
-        stuck: Nodes that can't be rebuilt. If nothing else is wrong with them, that was said.
+        stuck: Nodes that cannot be rebuilt. That is already reported, so it is not repeated here.
     """
     told = {*gone_regions(views), *silent_regions(views)}
     order = [*reversed(NodeState)]
-    # Several nodes may find the same of another one.
+    # Several nodes may report the same finding about another node.
     of_others: dict[tuple[str, ...], Finding] = {}
     for view in sorted(views, key=lambda one: order.index(one.state)):
         if view.node.region in told:
@@ -110,9 +107,9 @@ def _nodes(views: Sequence[NodeView], stuck: Container[str]) -> Iterator[Finding
 
 
 def _copies(owners_of: Mapping[str, Owners], views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Untrusted copies: first those that wait for ever (rule 1), then those that are rebuilt."""
+    """Report fenced partitions: first those that are stuck (rule 1), then those being rebuilt."""
     gone = gone_regions(views)
-    # A region that was given up rebuilds nothing, and is no source for the others.
+    # A region that was declared gone rebuilds nothing, and is no source for the others.
     said = {v.node.id: v.status for v in views if v.status and v.status.region not in gone}
     untrusted = {name: set(status.fenced) for name, status in said.items()}
     rings = [owners for region, owners in owners_of.items() if region not in gone]
@@ -130,7 +127,7 @@ def _copies(owners_of: Mapping[str, Owners], views: Sequence[NodeView]) -> Itera
         yield found(code, *(silent or owners), count=len(partitions), fullest=fullest)
     for name, its in untrusted.items():
         rebuilt, layout = its.difference(*waits.values()), said[name].layout
-        # A change of owners has yet to copy these to the node.
+        # Partitions that a layout change has yet to copy to the node are fenced too.
         is_filled = layout and layout.own.phase == "fill"
         if len(rebuilt) > (layout.total - layout.done if layout and is_filled else 0):
             yield found("rebuild", name, count=len(rebuilt))
@@ -165,7 +162,7 @@ def _zones(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Fin
 
 
 def _backups(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """A note if the latest backup is old, or if there is none."""
+    """Report a backup that is too old or missing."""
     said = [view.status for view in views if view.status]
     ages_s = [one.backup_age_s for one in said if one.backup_age_s is not UNSET]
     known_s = [age_s for age_s in ages_s if isinstance(age_s, float)]
@@ -175,11 +172,11 @@ def _backups(views: Sequence[NodeView]) -> Iterator[Finding]:
         yield found("no-backup", "documents")
 
 
-# Nodes that refuse each other, or run and don't reach each other
+# Nodes that reject each other, or are running but disconnected
 
 
 def _refusing(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """One finding for each node that refuses others or is refused, most refusals first."""
+    """Attribute failed handshakes to as few nodes as possible, with one finding for each."""
     pairs: dict[tuple[str, str], str] = {}
     for view in views:
         for peer, reason in view.status.refused.items() if view.status else ():
@@ -194,17 +191,17 @@ def _refusing(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def lost(status: NodeStatus) -> dict[str, float]:
-    """How long a node has not been connected to others."""
+    """Return, for each disconnected peer of a node, the seconds since the disconnection."""
     if status.apart is not UNSET:
         return status.apart
-    # An older release tells it of its own region, without the time.
+    # An older release reports only its own region, and no durations.
     return {one.id: inf for one in status.members if not one.connected}
 
 
 def _apart(views: Sequence[NodeView]) -> _Apart:
-    """The nodes that run and don't reach each other.
+    """Return the nodes that are running but cannot reach each other.
 
-    Those of regions that don't reach each other at all are left out: that is another finding.
+    Pairs of regions that are completely cut off are omitted, because they get their own finding.
     """
     region_of = {view.node.id: view.node.region for view in views}
     said = {
@@ -225,8 +222,8 @@ def _apart(views: Sequence[NodeView]) -> _Apart:
                 peer in running
                 and for_s >= APART_S
                 and between not in cut
-                # Nodes that refuse each other are another finding, and a region that was given up
-                # is left alone on purpose.
+                # Rejected handshakes get their own finding, and a region that was declared gone is
+                # disconnected on purpose.
                 and peer not in status.refused
                 and between.isdisjoint(status.gone)
             ):
@@ -253,7 +250,10 @@ def _unreached(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def _groups(apart: _Apart) -> Iterator[tuple[list[str], list[str]]]:
-    """Nodes, and those that they don't reach. Both are the same if none reaches any other."""
+    """Yield pairs of node groups that cannot reach each other.
+
+    A group is paired with itself if its own nodes cannot reach each other.
+    """
     alike: dict[frozenset[str], list[str]] = {}
     for node, others in apart.items():
         alike.setdefault(others | {node}, []).append(node)
@@ -272,14 +272,14 @@ def _groups(apart: _Apart) -> Iterator[tuple[list[str], list[str]]]:
                 yield these, those
 
 
-# Links between two regions, and changes of owners within one
+# Links between regions, and layout changes
 
 
 def silent_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
-    """The nodes of each region of which none can be reached from here, though others' can.
+    """Return the nodes of each region that is unreachable from here, unless all regions are.
 
-    One thing is wrong there, and not one for each node. Nodes on hosts that refuse the connection
-    are down, and are left out.
+    Such a region gets one finding instead of one per node. A refused connection does not count,
+    because it shows that the host is reachable and the node is down.
     """
     states: dict[str, dict[str, NodeState]] = {}
     for view in views:
@@ -293,7 +293,7 @@ def silent_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
 
 
 def cut_pairs(views: Sequence[NodeView]) -> dict[frozenset[str], list[Pair]]:
-    """What is known of each two regions that don't reach each other."""
+    """Return the replication state of each pair of regions that cannot reach each other."""
     cut: dict[frozenset[str], list[Pair]] = {}
     for pair in region_pairs(views):
         if pair.cut_off_since_ms is not None:
@@ -302,7 +302,7 @@ def cut_pairs(views: Sequence[NodeView]) -> dict[frozenset[str], list[Pair]]:
 
 
 def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Findings about the links between regions, from what each node says of the other regions."""
+    """Report problems between regions, based on each node's view of the other regions."""
     silent, cut = silent_regions(views), cut_pairs(views)
     for region, names in silent.items():
         its = [pair for pairs in cut.values() for pair in pairs if pair.target == region]
@@ -356,7 +356,7 @@ def _given_up(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[
 
 
 def layout_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
-    """At most one finding for each region whose owners are changing."""
+    """Yield one finding for each region with a layout change in progress."""
     said = [view.status.layout for view in views if view.status and view.status.layout]
     for region in dict.fromkeys(one.region for one in said):
         its = [one for one in said if one.region == region and one.node in one.own.ids]
@@ -390,7 +390,7 @@ def _changing(newest: LayoutView, its: Sequence[LayoutView], answering: Sequence
 
 
 def settings_findings(said: Mapping[str, Tables]) -> Iterator[Finding]:
-    """One finding for each node that differs from most others."""
+    """Yield one finding for each node whose settings differ from the majority's."""
     known = {name: _comparable(tables) for name, tables in said.items()}
     shared = set[tuple[str, str]].intersection(*map(set, known.values())) if known else set()
     odd: dict[str, list[str]] = {}

@@ -1,4 +1,4 @@
-"""The commands of ``stele``, a module for each subject; ``cluster.__main__`` lists them.
+"""The commands of ``stele``, one module per subject. ``cluster.__main__`` registers them.
 
     nodes.py      up, down, clean, start, stop, restart, replace, repair, drain, trust, recover
     status.py     status, doctor            looking.py    ring, owners, hints, traces, trace
@@ -8,9 +8,9 @@
     hosts.py      cluster, run, unit, add, renew, operator, token, tenant
     planning.py   capacity, config, edge, prometheus
 
-    options.py    what they share: options, and how a result is printed
-    tables.py     what they print for people: tables, events and findings
-    streams.py    standard streams that are closed, or whose reader has gone
+    options.py    shared options, and the printing of results
+    tables.py     tables, events and findings for the terminal
+    streams.py    handles closed standard streams and broken pipes
 
-The rule: a command says what it did, in words or as JSON, and its exit code agrees with that.
+Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.
 """

@@ -1,7 +1,4 @@
-"""The commands by which nodes join and leave a region, and regions the cluster.
-
-``layout``, ``leave`` and ``forget`` are about nodes, ``region`` gives up regions that are lost.
-"""
+"""Commands that change membership: ``layout``, ``leave``, ``forget`` and ``region``."""
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -49,7 +46,7 @@ from kvnode.views.layout import (
 from kvnode.views.nodes import JobView, RegionsView
 
 _WATCH_S: Final = 1.0
-#: Within this time, nodes that can reach each other have told each other that a region is lost.
+#: Connected nodes spread a region's new state among themselves within this time.
 _HEARD_WITHIN_S: Final = 5.0
 _POLL_S: Final = 0.2
 _Share = TypeVar("_Share", bound=MemberShare)
@@ -246,7 +243,7 @@ def _end(call: Invocation, region: str, epoch: int, *, wait: bool) -> None:
 
 
 def _weights(typed: list[str]) -> tuple[dict[NodeId, float], float | None]:
-    """The weights that were typed: those of members by name, and the one of new nodes."""
+    """Parse ``--weight`` into the weights of named members and the weight of new nodes."""
     weights: dict[NodeId, float] = {}
     of_new = None
     for one in typed:
@@ -281,7 +278,10 @@ def _known(settings: ClusterSettings, region: str) -> str:
 
 
 def _where_staged(settings: ClusterSettings, region: str | None) -> NodeSettings:
-    """The node at which the change of a region is staged; None: of the only one with a change."""
+    """Return the node that holds a region's staged change.
+
+    Without a region, choose the only region that has a staged change.
+    """
     regions = [_known(settings, region)] if region else settings.region_names
     firsts = [jobs.first_member(settings, one) for one in regions]
     if len(firsts) == 1:
@@ -304,9 +304,9 @@ def _where_staged(settings: ClusterSettings, region: str | None) -> NodeSettings
 def _print(
     call: Invocation, view: LayoutView, views: Sequence[LayoutView], *, every: bool = False
 ) -> None:
-    """Print the state of a region as ``view`` has it.
+    """Print a region's layout according to ``view``.
 
-    ``views`` are of all nodes that answer. The node at which changes begin knows what is staged.
+    ``views`` has the views of all responding nodes. Only the first member knows the staged change.
     """
     own = view.own
     call.screen.print(_shares(own.members, view.region, {}, every=every))
@@ -454,7 +454,7 @@ def _spread(
 
 
 def _unaware(settings: ClusterSettings, said: Answers[RegionsView]) -> list[str]:
-    """The nodes that have not heard of the change after a short time, as far as others know."""
+    """Wait briefly for a region's new state to spread, and return the nodes that lack it."""
     told = [node for node in settings.node if node.id in said.given]
     deadline_s = time.monotonic() + _HEARD_WITHIN_S
     while True:

@@ -1,4 +1,4 @@
-"""The commands that go on until the reader ends them: events, logs, top."""
+"""Commands that keep running until the user stops them: ``events``, ``logs`` and ``top``."""
 
 import json
 import os
@@ -38,7 +38,7 @@ from kvnode.views.cluster import EDGE
 from kvnode.views.nodes import LogLine
 from kvnode.views.rates import Traffic, together
 
-#: The pause between two looks for events.
+#: The polling interval for events and logs.
 _LOOK_S: Final = 0.5
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
@@ -50,17 +50,17 @@ class _Line(NamedTuple):
     node: str
     place: int
     text: str
-    #: None for a line that is no event, such as one of a traceback or of the load balancer.
+    #: None if the line is not a JSON event, such as a traceback or a line of the load balancer.
     event: dict[str, Any] | None
 
 
 def _lines(node: str, texts: Sequence[str]) -> Iterator[_Line]:
-    """Lines with their times. One without a time has that of the line before it."""
+    """Parse log lines. A line without a timestamp inherits that of the previous line."""
     at_s = 0.0
     for place, text in enumerate(texts):
         event = None
         with suppress(ValueError):
-            # The load balancer's lines begin so.
+            # The load balancer's timestamp format.
             at_s = datetime.strptime(text[:24], "%Y-%m-%dT%H:%M:%S.%f%z").timestamp()
         with suppress(ValueError, TypeError, KeyError):
             value = json.loads(text)
@@ -80,7 +80,7 @@ def _print(found: Mapping[str, Sequence[str]], call: Invocation, since_s: float 
         elif line.event:
             call.screen.print(event_line(line.node, line.event), soft_wrap=True)
         else:
-            # Below the words of events.
+            # Align the text with that of events.
             call.say(f"{'':12} {line.node:<4} {printable(line.text)}")
 
 
@@ -117,7 +117,7 @@ def follow_events(
 def _news(
     nodes: Sequence[NodeSettings], last: dict[str, str], silent: dict[str, None]
 ) -> dict[str, list[str]]:
-    """By node, the events since the last look. ``last`` and ``silent`` are kept up to date."""
+    """Fetch each node's events since the last poll, and update ``last`` and ``silent``."""
 
     def ask(node: NodeSettings, timeout_s: float) -> list[LogLine]:
         return admin.events(node, timeout_s, last.get(node.id, ""))
@@ -190,7 +190,7 @@ def show_logs(
 
 
 class _Reading(NamedTuple):
-    """What one node has answered until a moment, or between two, and what it holds then."""
+    """A node's traffic, up to a moment or within an interval, and its document and hint counts."""
 
     at_s: float
     traffic: Traffic
@@ -308,7 +308,7 @@ def _cells(its: Sequence[_Reading]) -> list[str]:
 
 @contextmanager
 def _keys() -> Iterator[Callable[[float], str]]:
-    """Give a function that waits for a key and returns it; without a terminal no key ever comes."""
+    """Yield a function that waits for a key press. Without a terminal, it always times out."""
     terminals = [sys.stdin.fileno()] if sys.stdin.isatty() else []
     before = [termios.tcgetattr(one) for one in terminals]
 

@@ -1,4 +1,4 @@
-"""The commands that show what nodes hold and did: ring, owners, hints, traces, trace."""
+"""Commands that inspect data and requests: ring, owners, hints, traces and trace."""
 
 import json
 import re
@@ -25,7 +25,7 @@ from kvnode.views.nodes import OwnersView, RegionRing, RingView
 from kvnode.views.traces import TracesView, together
 
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
-#: The name of a trace begins like this when another process began it, such as a document service.
+#: A trace has this name prefix if it started in another process, such as a document service.
 _ANOTHERS: Final = "rpc."
 
 
@@ -46,7 +46,7 @@ def show_ring(
     def ask(node: NodeSettings, timeout_s: float) -> RingView:
         found = admin.ring(node, timeout_s)
         for one in found.all_regions.values():
-            # Nearly all nodes say the same, which is kept once.
+            # Nearly all nodes return the same ring, so keep only one copy of it in memory.
             one.owners = owners.setdefault(one.digest, one.owners)
         return found
 
@@ -68,7 +68,7 @@ def show_ring(
             f"{listed(others)} use a different ring; restart them with the same cluster file"
         )
     is_short = any(one.under_replicated for one in [*rings.values(), *regions.values()])
-    # The answer of a node has the rings of other regions besides.
+    # A node's response also contains the other regions' rings, which would be duplicates here.
     own = {name: msgspec.to_builtins(one) | {"other_regions": {}} for name, one in regions.items()}
     value = {"regions": own, "disagreeing": others}
     call.finish(value, *shown, exit_code=is_short or bool(others))
@@ -248,7 +248,7 @@ def _tell_more(call: Invocation, found: TracesView, wanted: str) -> None:
 def _life(
     nodes: Sequence[NodeSettings], document: str, tenant: str
 ) -> tuple[list[dict[str, Any]], OwnersView]:
-    """What the nodes know of a document even if no request for it was traced: events and copies."""
+    """Return a document's events and replicas, which exist even if no request was traced."""
     owners = first_answer(nodes, admin.owners(document, tenant))
     ids = {document, owners.stored_id}
     events = [

@@ -1,7 +1,7 @@
-"""What the commands share: the options of nearly all, and how a result is printed.
+"""The options that most commands share, and the printing of results.
 
-A command takes an ``Invocation`` first, or a ``Result`` if it is about no cluster. ``as_typed``
-gives it the options of that.
+A command's first parameter is an ``Invocation``, or a ``Result`` if it needs no cluster.
+``as_typed`` replaces that parameter with the corresponding command-line options.
 """
 
 import inspect
@@ -39,17 +39,19 @@ _WIDTH_WITHOUT_TERMINAL: Final = 1_000
 
 
 class Output(StrEnum):
+    """The values of ``--output``."""
+
     TABLE = "table"
     JSON = "json"
 
 
 def console(*, beside: bool = False) -> Console:
-    """The console for words that people read; if ``beside`` a result for programs, on stderr."""
+    """Return the console for messages. With ``beside``, it uses stderr to keep stdout for JSON."""
     stream = sys.stderr if beside else sys.stdout
     return Console(
         stderr=beside,
         width=None if stream.isatty() else _WIDTH_WITHOUT_TERMINAL,
-        # The place docs.csv:100: would become a picture.
+        # Otherwise rich would turn the location docs.csv:100: into an emoji.
         emoji=False,
     )
 
@@ -58,10 +60,10 @@ OutputOption = Annotated[Output, typer.Option("-o", "--output", help="Output for
 
 
 class Result:
-    """Tells what a command did: people in words and tables, programs by one value as JSON.
+    """Prints a command's result, as text and tables or as one JSON value.
 
-    In a sentence, and in that of an error, a command stands as for any cluster: `stele status`.
-    Here it is written for the one that was typed.
+    Messages contain commands for the default cluster, such as `stele status`. This class rewrites
+    them for the cluster that the user chose.
     """
 
     var = VarDirectory(DEFAULT_ROOT)
@@ -71,12 +73,13 @@ class Result:
         self.screen = console(beside=self.is_json)
 
     def say(self, text: str) -> None:
+        """Print a progress message."""
         say(self.screen, self.var.pasteable(text))
 
     def finish(self, value: object, *shown: Shown, exit_code: int = 0) -> None:
-        """Print what was found, for people or for programs, and end the command.
+        """Print the result, and exit if ``exit_code`` is not 0.
 
-        ``value`` is a struct or what JSON can hold, and ``shown`` the same in tables and sentences.
+        ``value`` is the result for JSON output, and ``shown`` is the same as tables and text.
         """
         if self.is_json:
             print_json(value)
@@ -87,7 +90,7 @@ class Result:
             raise typer.Exit(int(exit_code))
 
     def write(self, value: object, text: str) -> None:
-        """Print a text that is the result itself or, for programs, the value."""
+        """Print ``text`` verbatim, or ``value`` for JSON output."""
         if self.is_json:
             print_json(value)
         else:
@@ -109,7 +112,7 @@ def path(typed: str) -> Path:
 
 
 def _meant(context: typer.Context, var: Path) -> Path:
-    """The cluster that is named behind the command, or else the one before it."""
+    """Return the cluster given after the command, or else the one given before it."""
     source = context.get_parameter_source("var")
     is_typed = source is not None and source.name == "COMMANDLINE"
     return var if is_typed or context.obj is None else Path(context.obj)
@@ -129,7 +132,7 @@ VarOption = Annotated[
 
 
 class Invocation(Result):
-    """The same for a command that is about one cluster."""
+    """A ``Result`` for a command that acts on a cluster."""
 
     def __init__(self, var: VarOption = DEFAULT_ROOT, output: OutputOption = Output.TABLE) -> None:
         super().__init__(output)
@@ -145,7 +148,7 @@ class Invocation(Result):
         zones: Sequence[str] | None = None,
         names: Sequence[str] | None = None,
     ) -> Sequence[NodeSettings]:
-        """The nodes that were chosen by options; all, if none was typed."""
+        """Return the nodes that match the filter options; all nodes if there are none."""
         nodes = named(self.var, names) if names else self.settings.node
         found = [
             node
@@ -159,7 +162,7 @@ class Invocation(Result):
 
 
 def as_typed(command: Callable[..., None]) -> Callable[..., None]:
-    """The command as typer reads it, with options in place of its ``Result`` or ``Invocation``."""
+    """Wrap a command for typer, replacing its ``Result`` or ``Invocation`` with options."""
     first, *others = inspect.signature(command).parameters.values()
     kind = first.annotation
     if not (isinstance(kind, type) and issubclass(kind, Result)):
@@ -260,7 +263,7 @@ def check_id(document: str) -> None:
 
 
 def address_of(typed: str, option: str) -> tuple[str, int]:
-    """The parts of HOST:PORT, without the brackets of IPv6."""
+    """Split HOST:PORT, and strip the brackets of an IPv6 address."""
     host, _, port = typed.rpartition(":")
     if not (host and port.isascii() and port.isdigit() and 0 < int(port) <= PORT_MAX):
         raise UsageError(
@@ -272,9 +275,9 @@ def address_of(typed: str, option: str) -> tuple[str, int]:
 def watch(
     look: Callable[[], object], every_s: float, pause: Callable[[float], object] = time.sleep
 ) -> None:
-    """Look again and again, until Ctrl-C or until nobody reads what is printed.
+    """Call ``look`` repeatedly, until Ctrl-C or until standard output has no reader.
 
-    ``pause`` waits for so long. Anything true that it returns ends the command.
+    ``pause`` waits between calls. If it returns a true value, the loop stops.
     """
     with suppress(KeyboardInterrupt):
         while streams.is_read():
@@ -285,9 +288,9 @@ def watch(
 
 @contextmanager
 def redrawn() -> Iterator[Callable[[RenderableType], None]]:
-    """Give a function that prints something in place of what it has printed before.
+    """Yield a function that redraws its previous output in place.
 
-    In a pipe or a simple terminal it is printed below that.
+    In a pipe or a dumb terminal, the function appends instead.
     """
     screen = console()
     if screen.is_terminal and not screen.is_dumb_terminal:
@@ -297,15 +300,15 @@ def redrawn() -> Iterator[Callable[[RenderableType], None]]:
         yield screen.print
 
 
-#: Told how many more steps are done, and how many documents these were if a step is none itself.
+#: Takes the number of completed steps and, if a step is not one document, the number of documents.
 Advance = Callable[..., None]
 
 
 @contextmanager
 def bars(screen: Console) -> Iterator[Callable[[str, int], Advance]]:
-    """Give a function that begins a progress bar, of its name and the number of steps.
+    """Yield a function that starts a progress bar, given its name and number of steps.
 
-    It has the rate of documents, and the time that is left. Without a terminal nothing is shown.
+    The bar shows documents per second and the remaining time. It is hidden without a terminal.
     """
     columns = *Progress.get_default_columns(), TextColumn("{task.fields[rate]:>10}")
     hidden = not screen.is_terminal

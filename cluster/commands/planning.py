@@ -1,7 +1,7 @@
-"""The commands that plan a cluster, and write configuration for the programs beside it.
+"""Commands for planning and configuration.
 
-``capacity`` says how many hosts a load needs, ``config`` whether a cluster file is sound, ``edge``
-configures Envoy or HAProxy, and ``prometheus`` Prometheus.
+``capacity`` sizes a cluster, ``config`` validates a cluster file, ``edge`` configures Envoy or
+HAProxy, and ``prometheus`` configures Prometheus.
 """
 
 import json
@@ -28,9 +28,9 @@ from kvnode.trust.identity import ANY_NODE
 
 _GB: Final = 1e9
 _ANY_CLUSTER_ID: Final = "0" * 32
-#: As many as the largest number of copies needs.
+#: Enough nodes for the largest replication factor.
 _ENOUGH_NODES: Final = 9
-#: The port of statistics if the cluster file has none. Envoy's own examples have this one.
+#: The statistics port if the cluster file sets none. Envoy's own examples use it.
 _STATISTICS_PORT: Final = 9901
 _BACKUP_METRIC: Final = "stele_backup_complete_timestamp_seconds"
 _PROMETHEUS: Final = """\
@@ -229,9 +229,9 @@ def list_targets(call: Invocation, file: FileOption = None) -> None:
 
 
 def prometheus_targets(settings: ClusterSettings) -> list[dict[str, Any]]:
-    """The operations listeners of all nodes, in the form of ``file_sd_configs``.
+    """Return the operations ports of all nodes in the format of ``file_sd_configs``.
 
-    Metrics about other regions have a label ``region``, so that of a node's own is ``node_region``.
+    Metrics use the label ``region`` for remote regions, so a node's own region is ``node_region``.
     """
     return [
         {
@@ -264,9 +264,9 @@ def configure_prometheus(
 
 
 def prometheus_configuration(settings: ClusterSettings, authority: str, token: str) -> str:
-    """The text of prometheus.yml for a cluster.
+    """Return prometheus.yml for a cluster.
 
-    A secure one has files: of its authority's certificate, and with a token for its metrics.
+    ``authority`` and ``token`` are the paths of a secure cluster's CA certificate and token.
     """
     if not settings.secure:
         return _PROMETHEUS

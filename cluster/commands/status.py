@@ -1,4 +1,4 @@
-"""The commands that say whether all is well: status, doctor."""
+"""Commands that report the cluster's health: ``status`` and ``doctor``."""
 
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -45,9 +45,9 @@ from kvnode.views.formatting import duration, listed, size
 from kvnode.views.nodes import NodeStatus
 
 _WATCH_S: Final = 1.0
-#: So many sentences fit a screen below the table.
+#: This many findings fit on one screen below the table.
 _SENTENCES_MAX: Final = 10
-#: Of more pairs of regions, those that are behind are shown.
+#: With more pairs of regions than this, only lagging pairs are shown.
 _PAIRS_MAX: Final = 6
 _COLOURS: Final = {
     NodeState.READY: "green",
@@ -59,10 +59,12 @@ _COLOURS: Final = {
 
 
 class Look(NamedTuple):
+    """A snapshot of the cluster's health."""
+
     views: Sequence[NodeView]
     edge: EdgeView | None
     findings: Sequence[Finding]
-    #: Nodes that were not looked at, because others were chosen.
+    #: Nodes that the filter options may have excluded.
     others: Container[str] = ()
 
     @property
@@ -92,7 +94,7 @@ def show_status(
 
 
 def _current(call: Invocation, *, thoroughly: bool = False) -> Look:
-    """Look at a cluster. If the operator's file was old, it has where all nodes are now."""
+    """Survey the cluster, first updating the operator file if it lacks current addresses."""
     seen = look(call, thoroughly=thoroughly)
     answering = [view.node for view in seen.views if view.status]
     is_whole = len(answering) == len(seen.views) and not unnamed(seen.views)
@@ -105,7 +107,7 @@ def _current(call: Invocation, *, thoroughly: bool = False) -> Look:
 def look(
     call: Invocation, nodes: Sequence[NodeSettings] | None = None, *, thoroughly: bool = False
 ) -> Look:
-    """Look at a cluster, or at some nodes; if ``thoroughly``, at settings and certificates, too."""
+    """Survey the cluster or some nodes. ``thoroughly`` also checks settings and certificates."""
     settings = call.settings
     views = survey.look(call.var, settings.node if nodes is None else nodes, whole=call.is_json)
     edge = balancer.look(call.var, settings)
@@ -113,7 +115,7 @@ def look(
         besides = [*_besides(call.var, settings, views)] if thoroughly else []
         findings = survey.examine(call.var, settings, views, edge, besides)
         return Look(views, edge, findings)
-    # What is between nodes is not known of a part of them.
+    # Problems between nodes cannot be diagnosed from a subset of them.
     own = [one for view in views for one in ([view.trouble] if view.trouble else view.findings)]
     return Look(views, edge, own, [node.id for node in settings.node])
 
@@ -122,7 +124,7 @@ def _besides(
     var: VarDirectory, settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
     if answering := [view.node for view in views if view.status]:
-        # If all are of an older release, none tells.
+        # Nodes of older releases do not report their settings.
         with suppress(Unreachable):
             yield from settings_findings(Answers(answering, admin.settings).given)
     if settings.secure:
@@ -131,9 +133,9 @@ def _besides(
 
 
 def print_state(call: Invocation, *shown: Shown, is_late: bool = False) -> None:
-    """End a command that changes processes. Programs get what ``status -o json`` prints.
+    """Finish a command that starts or stops processes. Its JSON output is that of ``status``.
 
-    ``is_late`` says whether something is not as it was asked for yet.
+    ``is_late`` sets exit code 1, because the requested state has not been reached yet.
     """
     state = status_value(call.var, look(call)) if call.is_json else None
     call.finish(state, *shown, exit_code=is_late)
@@ -217,7 +219,7 @@ def _nodes(var: VarDirectory, views: Sequence[NodeView], *, every: bool) -> Fitt
             "ring": alone(_share),
             "hints": told(lambda its: f"{sum(h.count for o in its for h in o.hints.values()):,}"),
             "disk free": told(lambda its: size(min(one.storage.disk_free_bytes for one in its))),
-            # Of many nodes, few were asked for members that are well.
+            # In a large cluster, only a few nodes were queried for their healthy members.
             "members": alone(lambda one: _members(one, len(views) <= MANY)),
         },
         every=every,

@@ -1,15 +1,15 @@
-"""What commands print for people: tables that fit the screen, findings and events.
+"""Prints tables, findings and events for the terminal.
 
 Rules
 -----
-1. A table does not show a column that is empty in all rows.
-2. On a screen that is too narrow, spare columns are left out, the least important first, until the
-   rest fits. Nothing is ever cut off.
-3. Remarks, a last column of words, are wrapped beside the others. Other cells are wrapped only when
-   the screen is too narrow even without the spare columns.
-4. Text that others have written is printed without control characters, which a terminal would obey.
-5. Up to MANY nodes, each has a row of its own. Beyond that there is one for each zone, unless
-   ``--all`` or a choice of nodes asks for more. Whatever is wrong is said all the same.
+1. A column that is empty in all rows is omitted.
+2. On a narrow screen, optional columns are omitted, least important first, until the table fits.
+   Text is never truncated.
+3. A final text column wraps. Other cells wrap only if the table is still too wide without its
+   optional columns.
+4. Control characters in untrusted text are escaped, because a terminal would execute them.
+5. Up to MANY nodes get one row each. Larger clusters get one row per zone, unless ``--all`` or a
+   filter is given. Problems are reported either way.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -37,7 +37,7 @@ _GAP: Final = 2
 _GROUPS_MAX: Final = 24
 
 _LEVELS: Final = {"error": "red", "warning": "yellow"}
-#: Fields of an event that stand at the front of its line, or are its colour.
+#: Event fields that are shown as the line's prefix or colour.
 _FRONT: Final = ("node", "event", "level", "timestamp")
 
 #: As wide as the column of severities, which stands before each finding.
@@ -53,13 +53,15 @@ _Item = TypeVar("_Item")
 
 
 def printable(text: str) -> str:
-    """The same text, with escapes for characters that can't be printed; see rule 4."""
+    """Escape the unprintable characters of a text; see rule 4."""
     if text.isprintable():
         return text
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
 class FittingTable:
+    """A table that adapts to the terminal's width. Takes the fields of ``tables.Table``."""
+
     def __init__(
         self,
         head: Sequence[str],
@@ -131,9 +133,9 @@ def by_node(
     """A table with a row for each node, or for each zone if there are many (rule 5).
 
     Args:
-        place: The id, region and zone of an item.
-        columns: By heading, what stands there for one node, or for several.
-        words: The columns that hold no numbers.
+        place: Returns the id, region and zone of an item.
+        columns: For each heading, a function that formats the cell for one or several nodes.
+        words: The headings of the text columns.
     """
     numbers = ["nodes", *(name for name in columns if name not in words)]
     if every or len(items) <= MANY:

@@ -1,15 +1,15 @@
-"""A cluster, as its operator sees it: its directory, its processes here, and what it is asked.
+"""Manages a cluster from the operator's machine: its directory, local processes and admin API.
 
-    vardir.py       the directory of one cluster
-    launch.py       does the work of ``up``, ``down``, ``start`` and ``stop``
-    startup.py      has processes started, and waits until they serve
-    supervisor.py   keeps them running, in the background or as ``stele run``
-    processes.py    finds and stops them, and checks that their ports are free
-    logfiles.py     reads their logs, and follows them through rotation
+    vardir.py       the cluster directory
+    launch.py       implements ``up``, ``down``, ``start`` and ``stop``
+    startup.py      starts processes, and waits until they are ready
+    supervisor.py   restarts crashed processes, in the background or as ``stele run``
+    processes.py    finds and stops processes, and checks that their ports are free
+    logfiles.py     reads logs, and follows them through rotation
     balancer.py     runs Envoy as one more process
-    admin.py        connections to nodes, here or on other hosts, and what they are asked
-    survey.py       asks every node what ``status`` and ``doctor`` need
-    jobs.py         watches repairs, drains and changes of owners
+    admin.py        the client for the admin API of local and remote nodes
+    survey.py       collects the data for ``status`` and ``doctor``
+    jobs.py         follows repairs, drains and layout changes
 
-The rule: everything that can be refused is refused before anything is changed.
+Invariant: a command finishes all its validation before it changes anything.
 """

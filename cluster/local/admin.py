@@ -1,16 +1,16 @@
-"""Connections to nodes, plain or with TLS, and what their operations listeners are asked.
+"""The client for the nodes' admin API, with or without TLS.
 
 Rules
 -----
-1. Whatever asks a node goes through ``answering``, and most of it through ``post``. A question is a
-   value, which is put to one node, to one after the other, or to all at once.
-2. A request names the cluster that it is meant for, and so does the answer. A node of another
-   cluster on the same port does nothing, and is reported as AnotherCluster.
-3. How a cluster is reached stands in the file that names its nodes. ``opened`` reads it and lets
-   the settings of each node carry the credentials, so what asks a node need not know of them.
-4. A node is who its certificate says. One that answers where another is looked for is refused.
-5. Clients of the documents may see a certificate of the operator's own. Then its host name counts,
-   as for any browser.
+1. Every request goes through ``answering``, most of them by way of ``get`` or ``post``. A request
+   is a value (``Ask``) that can be sent to one node, to nodes in turn, or to all concurrently.
+2. Requests and responses name their cluster. A node of another cluster on the same port ignores the
+   request, and is reported as AnotherCluster.
+3. The cluster file holds the credentials. ``opened`` attaches them to each node's settings, so
+   callers need not handle them.
+4. A node's certificate establishes its identity. A different node at its address is rejected.
+5. The HTTP API may use a certificate that the operator supplied. Its host name is then verified, as
+   in a browser.
 """
 
 import asyncio
@@ -57,12 +57,11 @@ from kvnode.views.nodes import (
 from kvnode.views.rejections import remedy
 from kvnode.views.traces import TracesView
 
-#: For questions to many nodes.
+#: The timeout of requests that go to many nodes.
 TIMEOUT_S: Final = 5.0
-#: So many nodes are asked at the same time. If more hang, the others are asked after them.
+#: This many nodes are queried concurrently. If that many hang, the rest must wait.
 _AT_ONCE_MAX: Final = 128
-#: In clusters with more nodes, not each one is asked what it knows of all others, and people are
-#: shown a summary.
+#: Larger clusters are summarised, and only some of their nodes are queried about all members.
 MANY: Final = 30
 _ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 #: A longer cluster id in an answer is cut off before it gets into a message.
@@ -72,11 +71,11 @@ _BARS: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
 _REASON_LENGTH_MAX: Final = 200
 _Answer = TypeVar("_Answer")
 _Item = TypeVar("_Item")
-#: Asks one node, with a timeout in seconds. Raises NoAnswer, and Declined if it changes something.
+#: Sends a request to one node, with a timeout in seconds. Raises NoAnswer or Declined.
 Ask = Callable[[NodeSettings, float], _Answer]
 
 
-#: Where the settings of a node carry its ``_Keys``. It is no key of the cluster file.
+#: The attribute of a node's settings that holds its ``_Keys``. It is not in the cluster file.
 _KEYS: Final = "keys"
 
 
@@ -88,13 +87,13 @@ class _Keys(NamedTuple):
 
 
 class Stranger(OSError):
-    """Another node answers than the one that was called. The message says which."""
+    """A different node responded than the one that was called. The message names both."""
 
 
 def opened(file: Path, *, even_expired: bool = False) -> ClusterSettings:
-    """The settings in a cluster file, whose nodes can be reached from here.
+    """Read a cluster file, and attach the credentials for reaching its nodes.
 
-    Nodes whose certificate has ended are believed only if ``even_expired``.
+    With ``even_expired``, nodes are trusted even if their certificates have expired.
     """
     settings, trust = read_cluster_file(file), read_trust(file)
     if trust is not None:
@@ -119,7 +118,7 @@ def opened(file: Path, *, even_expired: bool = False) -> ClusterSettings:
 
 
 def like(node: NodeSettings, **changes: object) -> NodeSettings:
-    """The settings of another listener of the same cluster, which is reached in the same way."""
+    """Copy a node's settings with some changes, keeping its credentials."""
     other = msgspec.structs.replace(node, **changes)
     if _KEYS in node.__dict__:
         other.__dict__[_KEYS] = node.__dict__[_KEYS]
@@ -131,7 +130,7 @@ def is_secure(node: NodeSettings) -> bool:
 
 
 def for_clients(node: NodeSettings) -> ssl.SSLContext | None:
-    """What a client of the node's documents needs; None if the cluster is plain."""
+    """Return the TLS context for a node's HTTP API, or None if the cluster has no TLS."""
     keys = cast("_Keys | None", node.__dict__.get(_KEYS))
     return None if keys is None else keys.clients
 
@@ -150,10 +149,10 @@ def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTP
 
 
 class Hung(TimeoutError):
-    """The connection was made, and then nothing came in time."""
+    """The connection was established, but the response timed out."""
 
 
-#: By the error of a request, the code of what is wrong. The first that fits counts.
+#: The finding code for each type of request error. The first match counts.
 _TROUBLES: Final[Mapping[type[Exception], Code]] = {
     ConnectionRefusedError: "down",
     Stranger: "moved",
@@ -166,7 +165,7 @@ _TROUBLES: Final[Mapping[type[Exception], Code]] = {
 
 
 def trouble(node: NodeSettings, error: BaseException | None) -> Finding:
-    """What is wrong with a node on another host, by what came of a request to it."""
+    """Return the finding for a remote node, given the error of a request to it."""
     codes = (code for kind, code in _TROUBLES.items() if isinstance(error, kind))
     code: Code = next(codes, "silent")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
@@ -176,7 +175,7 @@ def trouble(node: NodeSettings, error: BaseException | None) -> Finding:
 
 
 class _ToNode(http.client.HTTPSConnection):
-    """A connection that ends when another node answers than the one that was called (rule 4)."""
+    """A connection that verifies the node's identity (rule 4)."""
 
     def __init__(
         self, node: NodeSettings, port: int, timeout_s: float, context: ssl.SSLContext
@@ -197,15 +196,15 @@ class _ToNode(http.client.HTTPSConnection):
 
 
 class Declined(CommandError):
-    """The node refuses what it was asked to do. The message says why, without a full stop."""
+    """The node rejected the request. The message is its reason, without a full stop."""
 
 
 class NoAnswer(Exception):
-    """The node does not answer, is too slow, or its answer can't be read."""
+    """The node is unreachable, timed out, or sent an invalid response."""
 
 
 class AnotherCluster(NoAnswer):
-    """A node of another cluster answers, and has done nothing. The message names both clusters."""
+    """A node of another cluster responded, and ignored the request."""
 
     def __init__(self, node: NodeSettings, found: str) -> None:
         super().__init__(
@@ -215,9 +214,9 @@ class AnotherCluster(NoAnswer):
 
 
 class Barred(NoAnswer):
-    """The node is there, and this operator and the node don't trust each other.
+    """The node is reachable, but it and the operator do not trust each other.
 
-    ``reason`` follows the node's name, and ``kvnode.views.words.remedy`` knows what helps.
+    ``reason`` follows the node's name. ``kvnode.views.rejections.remedy`` has the fix for it.
     """
 
     def __init__(self, node: NodeSettings, reason: str) -> None:
@@ -235,9 +234,9 @@ def answering(
     body: bytes | None = None,
     over: http.client.HTTPConnection | None = None,
 ) -> Iterator[http.client.HTTPResponse]:
-    """Send a request, and give the answer, which is to be read within the context.
+    """Send a request and yield the response, which must be read inside the context.
 
-    What fails within it is NoAnswer, too. ``over`` is a connection that is to stay open.
+    Read errors inside the context also raise NoAnswer. ``over`` is a connection to reuse.
     """
     connection = over or connect(node, node.ops_port, timeout_s)
     keep = False
@@ -275,13 +274,14 @@ def answering(
 
 
 def get(path: str, answer: type[_Answer]) -> Ask[_Answer]:
+    """Build a GET request whose JSON response has the type ``answer``."""
     return post(path, answer, method="GET")
 
 
 def post(
     path: str, answer: type[_Answer], body: object = None, method: str = "POST"
 ) -> Ask[_Answer]:
-    """The same for a request that has a node do something."""
+    """Build a request with an optional JSON body, whose JSON response has the type ``answer``."""
     sent = None if body is None else msgspec.json.encode(body)
 
     def ask(node: NodeSettings, timeout_s: float) -> _Answer:
@@ -308,12 +308,12 @@ access = get("/admin/tokens", AccessView)
 
 
 def node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:
-    """The node's view of itself and of others; if ``brief``, only of those that aren't well."""
+    """Fetch a node's status. With ``brief``, healthy members are omitted."""
     return get(f"/admin/status{'?brief' if brief else ''}", NodeStatus)(node, timeout_s)
 
 
 def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
-    """The tables of the node's file. Nodes of older releases don't tell, and raise NoAnswer."""
+    """Fetch a node's settings by table. Raises NoAnswer for nodes of older releases."""
     ask = get("/admin/settings", dict[str, dict[str, dict[str, Any]]])
     return ask(node, timeout_s)["tables"]
 
@@ -321,7 +321,7 @@ def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
 def glance(
     node: NodeSettings, timeout_s: float, after: str = "", *, brief: bool = False
 ) -> Snapshot:
-    """All that the node shows now, with the events after one with this id."""
+    """Fetch a node's snapshot, with the events after the event id ``after``."""
     query = f"?after={after}{'&brief' if brief else ''}"
     return get(f"/ui/glance{query}", Snapshot)(node, timeout_s)
 
@@ -340,12 +340,12 @@ def traces(which: str) -> Ask[TracesView]:
 
 
 def owners(document_id: str, tenant: str) -> Ask[OwnersView]:
-    """What every node holds of a document. Without a tenant, the id is that which nodes know."""
+    """Build the request for a document's replicas. Without a tenant, the id is the stored id."""
     return get(_of_tenant(tenant, "owners", document_id), OwnersView)
 
 
 def recover(document_id: str, tenant: str, by: str) -> Ask[RecoveredView]:
-    """Make a new document of a deleted one. ``by`` says who asks, where the node can't know it."""
+    """Build the request to recover a deleted document. ``by`` names the user, for the log."""
     return post(_of_tenant(tenant, "recover", document_id), RecoveredView, {"by": by})
 
 
@@ -367,7 +367,7 @@ def limit(tenant: str, quota: Quota) -> Ask[AccessView]:
 
 
 def bring_access(entries: Sequence[Entry]) -> Ask[dict[str, Any]]:
-    """Bring the node what another cluster knew of tokens and tenants."""
+    """Build the request that restores tokens and tenant quotas from a backup."""
     return post("/admin/access", dict[str, Any], entries)
 
 
@@ -375,7 +375,7 @@ def bring_access(entries: Sequence[Entry]) -> Ask[dict[str, Any]]:
 
 
 class Unreachable(CommandError):
-    """No node answers."""
+    """No node responds."""
 
     code = EXIT_UNREACHABLE
 
@@ -388,7 +388,7 @@ def at_once(do: Callable[[_Item], _Answer], items: Sequence[_Item]) -> list[_Ans
 async def side_by_side(
     do: Callable[[_Item], Awaitable[None]], items: Iterable[_Item], at_once: int
 ) -> None:
-    """Do something for all items, for so many at the same time. The first error ends it."""
+    """Process all items, ``at_once`` at a time. The first error cancels the rest."""
     left = iter(items)
 
     async def take_turns() -> None:
@@ -404,7 +404,7 @@ async def side_by_side(
 
 
 class Answers(Generic[_Answer]):
-    """The answers of several nodes, which are asked at the same time. Raises Unreachable."""
+    """Queries several nodes concurrently. Raises Unreachable if none responds."""
 
     def __init__(self, nodes: Sequence[NodeSettings], ask: Ask[_Answer]) -> None:
         self.given: dict[str, _Answer] = {}
@@ -421,6 +421,7 @@ class Answers(Generic[_Answer]):
 
 
 def first_answer(nodes: Sequence[NodeSettings], ask: Ask[_Answer]) -> _Answer:
+    """Query the nodes in turn, and return the first response. Raises Unreachable."""
     missing: list[NoAnswer] = []
     for node in nodes:
         found = attempt(node, ask)
@@ -437,12 +438,12 @@ def order(
     body: object = None,
     method: str = "POST",
 ) -> _Answer:
-    """Have a node do something now. Raises Unreachable, Declined."""
+    """Send an admin action to one node. Raises Unreachable or Declined."""
     return first_answer([node], post(f"/admin/{path}", answer, body, method))
 
 
 def unreachable(nodes: Sequence[NodeSettings], *reasons: NoAnswer) -> Unreachable:
-    """The error for nodes of which none answers, with the reason if that is another cluster."""
+    """Build the error for nodes that all failed, naming a wrong cluster or wrong credentials."""
     for reason in reasons:
         if isinstance(reason, AnotherCluster):
             return Unreachable(

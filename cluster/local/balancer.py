@@ -1,8 +1,7 @@
 """Runs Envoy, the load balancer, as one more process of a local cluster.
 
-Its configuration is written anew at each start, from the cluster file. The nodes stand in files of
-their own, which Envoy reads again whenever one is replaced, so nodes can be added and removed while
-it runs.
+Its configuration is generated from the cluster file at each start. The node lists are separate
+files that Envoy reloads when they are replaced, so nodes can join and leave while it runs.
 """
 
 import errno
@@ -24,9 +23,9 @@ from kvnode.views.cluster import EDGE, EdgeView, NodeState
 from kvnode.views.findings import found
 from kvnode.views.nodes import Readiness
 
-#: Envoy's reason against a node that serves without being ready, which counts only if no node is.
+#: Envoy's flag for a node that serves but is not ready. It is used only while no node is ready.
 _DEGRADED: Final = "failed_active_degraded_check"
-#: Threads that serve. They are few, because a local cluster shares its machine.
+#: Envoy's worker threads. There are few, because a local cluster shares its machine.
 _CONCURRENCY: Final = 2
 _TIMEOUT_S: Final = 2.0
 #: How long Envoy may keep a line before it writes it to the log.
@@ -71,7 +70,7 @@ def edge_command(var: VarDirectory) -> list[str]:
 
 
 def update_edge(var: VarDirectory, settings: ClusterSettings) -> None:
-    """Tell the edge, if there is one, that the nodes in the cluster file have changed."""
+    """Update the load balancer's node lists from the cluster file, if it has been started."""
     if settings.edge.port and var.edge_file.exists():
         _write_nodes(var, settings)
 
@@ -83,7 +82,7 @@ def _write_nodes(var: VarDirectory, settings: ClusterSettings) -> None:
 
 
 def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]:
-    """The command that runs Envoy, which opens its log again at SIGUSR1; None: standard error."""
+    """Return Envoy's command line. It logs to ``log``, which SIGUSR1 reopens, or else to stderr."""
     return [
         str(envoy),
         *("--config-path", str(file.resolve())),
@@ -95,7 +94,7 @@ def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]
 
 
 def look(var: VarDirectory, settings: ClusterSettings) -> EdgeView | None:
-    """The state of the edge; None if the cluster has none, or has never started it."""
+    """Return the load balancer's state, or None if it is disabled or was never started."""
     if not settings.edge.port:
         return None
     process, url = processes.find(var, EDGE), edge_url(settings)

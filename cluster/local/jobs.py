@@ -1,10 +1,10 @@
-"""Watches long work of nodes: changes of owners, repairs and drains.
+"""Follows the nodes' long-running jobs: layout changes, repairs and drains.
 
 Rules
 -----
-1. A change of owners begins at one node of its region. Each node of the region knows which.
-2. Watching changes nothing. The nodes go on by themselves when the command ends, and several
-   commands can watch the same work.
+1. A layout change starts at its region's first member. Every node of the region knows which.
+2. Following a job does not affect it. The job continues when the command exits, and several
+   commands can follow the same job.
 """
 
 import time
@@ -24,14 +24,13 @@ from kvnode.views.formatting import listed
 from kvnode.views.layout import LayoutView, in_words, moved
 from kvnode.views.nodes import JobView
 
-#: Between two looks at the same work.
 _POLL_S: Final = 0.2
-#: What is being done, how much of it is done, and of how much.
+#: A description, the units completed, and the total.
 Work = tuple[str, int, int]
 
 
 def _watch(console: Console, rest: str, look: Callable[[], Work | None]) -> None:
-    """Show how far work is until ``look`` finds none. ``rest`` says how to see the rest of it."""
+    """Show a progress bar until ``look`` returns None. ``rest`` is the advice after Ctrl-C."""
     shown = Progress(console=console, transient=True, disable=not console.is_terminal)
     with interruptible(f"the nodes continue in the background; {rest}"), shown:
         task = shown.add_task("")
@@ -46,7 +45,7 @@ def look(settings: ClusterSettings, region: str) -> LayoutView:
 
 
 def newest(views: Sequence[LayoutView]) -> LayoutView:
-    """The view with the newest layout, of those that nodes of one region gave; members go first."""
+    """Return the view with the newest layout, preferring the views of members."""
     members = [view for view in views if view.node in view.own.ids]
     return max(members or views, key=lambda view: (view.own.epoch, len(view.own.members)))
 
@@ -54,7 +53,7 @@ def newest(views: Sequence[LayoutView]) -> LayoutView:
 def all_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
     """The views of all nodes of a region that answer. Raises Unreachable if none does.
 
-    If there are many nodes, only one with the newest layout tells of other members and regions.
+    In a large region, only one node with the newest layout is queried for the full view.
     """
     nodes = settings.region_nodes(region)
     if len(nodes) <= MANY:
@@ -66,12 +65,12 @@ def all_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
 
 
 def first_member(settings: ClusterSettings, region: str) -> NodeSettings:
-    """The node at which changes of a region begin. Raises Unreachable, UsageError."""
+    """Return the node that starts a region's layout changes. Raises Unreachable or UsageError."""
     return node_named(settings, look(settings, region).begins_at)
 
 
 def follow(settings: ClusterSettings, region: str, after: int, console: Console) -> LayoutView:
-    """Watch a change of owners until the region is stable at an epoch beyond ``after``."""
+    """Follow a layout change until the region is stable at an epoch later than ``after``."""
 
     def work() -> Work | None:
         views = all_views(settings, region)
@@ -91,9 +90,9 @@ def follow_jobs(
     console: Console,
     doing: Callable[[JobView], str],
 ) -> list[str]:
-    """Follow jobs to their end, and return the nodes that ceased to answer.
+    """Follow jobs until they finish, and return the nodes that stopped responding.
 
-    ``jobs`` has their last known state, and ``doing`` says what one does or waits for.
+    ``jobs`` is updated with their latest state. ``doing`` describes a job for the progress bar.
     """
     lost = list[str]()
 

@@ -1,21 +1,20 @@
-"""The processes of a cluster on this host: started, found again by later commands, and stopped.
+"""Starts, finds and stops a cluster's processes on this machine.
 
-A supervisor (``cluster.local.supervisor``) starts them, and starts again what ends by itself. It is
-asked by files in ``VAR/run``, and by SIGUSR2 to look at them.
+A supervisor (``cluster.local.supervisor``) starts them, and restarts those that crash. Commands
+control it by creating files in ``VAR/run`` and sending it SIGUSR2.
 
 Rules
 -----
-1. ``run/NAME.pid`` is there for as long as a process is to run. A command makes it, and removes it
-   before it stops the process. The supervisor writes the process id into it.
-2. A process is the node whose database it has open: LevelDB locks the file LOCK, and the kernel
-   tells who holds a lock. While it has none open, the node is known by its pid file, and so is the
-   edge. Pids are used again, so the command line must name the node's directory, too.
-3. To stop a process takes no supervisor. When that was killed, its nodes go on, and all commands
-   find them.
-4. Each process runs in a session of its own, so neither Ctrl-C nor the end of a terminal reaches
-   it.
-5. What runs in another container or on another machine does not count as stopped: the command
-   refuses to go on.
+1. ``run/NAME.pid`` exists as long as the process should run. A command creates it, and removes it
+   before stopping the process. The supervisor writes the pid into it.
+2. A node's process is identified by its database lock: LevelDB locks the file LOCK, and the kernel
+   reports the lock's holder. The pid file identifies the load balancer, and a node that has no
+   database open. Because pids are reused, the command line must also name the node's directory.
+3. Stopping a process needs no supervisor. If the supervisor was killed, its nodes keep running and
+   all commands still find them.
+4. Each process has its own session, so neither Ctrl-C nor a closed terminal affects it.
+5. A process in another container or on another machine does not count as stopped. The command fails
+   instead.
 """
 
 import fcntl
@@ -41,12 +40,12 @@ from cluster.local.vardir import VarDirectory
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
 _FLOCK: Final = struct.Struct("hhqqi0q")
 _POLL_S: Final = 0.02
-#: The kernel frees at once what a killed process held, unless a disk hangs.
+#: A killed process releases its resources immediately, unless a disk hangs.
 _GONE_AFTER_KILL_S: Final = 5.0
 _SHOWN_WITHIN_S: Final = 5.0
 #: How many lines at the end of a log are searched for one that is not blank.
 _LOG_TAIL_LINES: Final = 100
-#: For looking into a database that was put aside.
+#: The time limit for inspecting a database that was set aside.
 _LOOK_WITHIN_S: Final = 60.0
 
 
@@ -72,18 +71,20 @@ def refuse_busy(listening: Iterable[Listening], otherwise: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Process:
+    """A running node or load balancer, which need not be a child of this process."""
+
     pid: int
     #: The node's directory, or the edge's configuration, as its command line names it.
     place: Path
 
     def is_alive(self) -> bool:
-        """Whether it runs. One that has ended and still has its database open counts, too."""
+        """Return whether the process runs, or is exiting and still holds its database lock."""
         return os.fsencode(self.place) in command_of(self.pid) or (
             holder(self.place / "LOCK") == self.pid
         )
 
     def poll(self) -> int | None:
-        """As ``Popen.poll``, for a process of whose end no more is known."""
+        """Like ``Popen.poll``, but the exit code is unknown and reported as 0."""
         return None if self.is_alive() else 0
 
     def age_s(self) -> float:
@@ -119,10 +120,10 @@ def _stat(pid: int) -> list[bytes]:
 
 
 def command_of(pid: int) -> list[bytes]:
-    """The command line of a process; empty if it has ended, even if nobody reaps it.
+    """Return a process's command line, or an empty list if it has exited or is a zombie.
 
-    When a process begins to run another program, the kernel shows no command line for some
-    milliseconds. Threads of the kernel never have one, and no memory either.
+    During exec, the kernel shows no command line for a few milliseconds, so this retries. Kernel
+    threads never have one, and are recognised by having no memory.
     """
     deadline_s = time.monotonic() + _SHOWN_WITHIN_S
     while not (command := _file(pid, "cmdline")):
@@ -171,10 +172,10 @@ def noted(var: VarDirectory, name: str) -> int | None:
 
 
 def supervisor(var: VarDirectory) -> int | None:
-    """The process that keeps the nodes running; None if there is none. Raises OutOfReach.
+    """Return the supervisor's pid, or None if there is none. Raises OutOfReach.
 
-    One in the background that another installation has started is ended. The nodes go on, and get
-    the code of whoever starts them.
+    A background supervisor from another installation is killed, so that nodes started from now on
+    run this installation's code. Its nodes keep running.
     """
     pid = holder(var.supervisor_lock)
     command = command_of(pid) if pid else []
@@ -187,7 +188,7 @@ def supervisor(var: VarDirectory) -> int | None:
 
 
 def running(var: VarDirectory) -> dict[str, Process]:
-    """All processes of this directory, by name, also of nodes that its cluster file has no more."""
+    """Return the cluster's processes by name, including nodes no longer in the cluster file."""
     names = sorted({*var.wanted(), *var.node_names()})
     return {name: process for name in names if (process := find(var, name)) is not None}
 
@@ -199,7 +200,7 @@ def run_command(var: VarDirectory, node: str) -> list[str]:
 
 
 def recoverable(var: VarDirectory, node: str) -> tuple[str, ...]:
-    """The databases that a node has put aside and can take back; none if that is not known.
+    """Return the databases that a node has set aside and can take back; empty if unknown.
 
     ``kvnode.replica.takeback`` decides which.
     """
@@ -258,7 +259,7 @@ def stop(
     """
     found = {name: process for name in names if (process := find(var, name)) is not None}
     for process in found.values():
-        # Whatever is another user's is refused before anything is changed.
+        # Fail on another user's process before anything is changed.
         process.send_signal(0)
     for name in names:
         var.pid_file(name).unlink(missing_ok=True)

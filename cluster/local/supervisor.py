@@ -1,20 +1,20 @@
-"""Keeps the nodes of this host running: the work of ``stele run``, also behind ``stele up``.
+"""Keeps this machine's nodes running. Implements ``stele run``, and backs ``stele up``.
 
 Rules
 -----
-1. A process that ends is started again after a pause, as systemd does with a service.
-2. Signals go on to all processes. After one that stops them, the supervisor ends when all have. The
-   end of its terminal is such a signal, unless ``nohup`` has started it.
-3. When the supervisor is killed, the nodes go on. systemd and containers end them with it. The next
-   one takes over what runs.
-4. In a directory of ``stele up``, a pid file says that a process is to run
-   (``cluster.local.processes``), and SIGUSR2 that one is waited for. Only one supervisor at a time
-   has the lock there.
-5. On a host of a secure cluster, a node without a database gets an empty one. In a new cluster that
-   is right. When the disk was lost, the node's peers remember it, and it is rebuilt from them
-   before it answers (``kvnode.services.membership.checkin``).
-6. A single node there takes the place of this process, so whoever has started it (systemd, a
-   container, a terminal) has to do with the node itself.
+1. A process that exits is restarted after a delay, like a systemd service.
+2. Signals are forwarded to all processes. After a stop signal, the supervisor exits once they all
+   have. A closed terminal counts as a stop signal, unless ``nohup`` is in use.
+3. If the supervisor is killed, the nodes keep running, except under systemd or in a container. The
+   next supervisor adopts them.
+4. In a directory of ``stele up``, a pid file means that a process should run
+   (``cluster.local.processes``), and SIGUSR2 means that a command is waiting for it. A lock allows
+   only one supervisor per directory.
+5. On a host of a secure cluster, a node without a database gets an empty one. That is correct for a
+   new cluster. If the disk was lost, the node's peers detect it, and the node is rebuilt before it
+   serves (``kvnode.services.membership.checkin``).
+6. If such a host has a single node, the node replaces this process by exec, so that systemd, a
+   container runtime or a terminal controls it directly.
 """
 
 import asyncio
@@ -44,11 +44,11 @@ from kvnode.views.cluster import EDGE
 #: run for longer than that.
 _AGAIN_S: Final = 2.0
 _AGAIN_MAX_S: Final = 60.0
-#: How often it looks at processes that another supervisor has started: nobody tells of their end.
+#: The polling interval for adopted processes, whose exit causes no SIGCHLD here.
 _LOOK_S: Final = 1.0
 _STOPPING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _OTHERS: Final = (signal.SIGHUP, signal.SIGUSR1)
-#: What rotates logs and renews certificates. It ends a Python that doesn't yet know what to do.
+#: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
 _FOR_NODES: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -58,9 +58,9 @@ Running = subprocess.Popen[bytes] | processes.Process
 
 @contextmanager
 def held_back() -> Iterator[None]:
-    """Have nodes that start within this context get their signals when they are ready.
+    """Block these signals in nodes that start inside this context, until they have handlers.
 
-    ``kvnode.process`` lets them through.
+    ``kvnode.process`` unblocks them.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _FOR_NODES)
     try:
@@ -73,11 +73,11 @@ def held_back() -> Iterator[None]:
 class Supervisor:
     """Keeps processes running."""
 
-    #: The names of those that are to run now.
+    #: Returns the names of the processes that should run now.
     wanted: Callable[[], Collection[str]]
-    #: Starts one, or takes it over. It is told how the last process ended, if it did.
+    #: Starts or adopts a process, given its name and how its predecessor exited.
     start: Callable[[str, str], Running]
-    #: Whether it goes on when none is wanted any more.
+    #: Whether the supervisor keeps running when no process is wanted.
     stays: bool = True
     _running: dict[str, Running] = field(default_factory=dict)
     #: How a process has ended, and when it is started again.
@@ -89,9 +89,9 @@ class Supervisor:
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def run(self, ready: Callable[[], None] = lambda: None) -> int:
-        """Run all until a signal stops them. Returns 0, or 1 if one ended with an error then.
+        """Supervise until a stop signal. Returns 1 if a process then exits with an error, else 0.
 
-        ``ready`` is called when signals are heeded.
+        ``ready`` is called once the signal handlers are installed.
         """
         loop = asyncio.get_running_loop()
         ends = sys.stderr.isatty() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
@@ -123,7 +123,7 @@ class Supervisor:
         self._changed.set()
 
     def _start_at_once(self) -> None:
-        """Start what is wanted without a pause: somebody waits for it."""
+        """Restart wanted processes without a delay, because a command is waiting."""
         self._look()
         self._due_s.clear()
         self._pause_s.clear()
@@ -137,7 +137,7 @@ class Supervisor:
                 self._failed = self._stopping and (self._failed or code != 0)
                 how = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
                 if isinstance(process, processes.Process):
-                    # Only the process that has started it is told.
+                    # Only a process's parent learns its exit status.
                     how = "exit status unknown"
                 self._again_later(name, how)
 
@@ -156,7 +156,7 @@ class Supervisor:
             try:
                 self._running[name] = self.start(name, self._ended.get(name, ""))
             except (OSError, CommandError) as error:
-                # There may be memory, or a disk, after a while.
+                # Retry: memory or a disk may become available.
                 print(f"cannot start {name}: {error}", file=sys.stderr, flush=True)
                 self._again_later(name, str(error))
 
@@ -170,7 +170,7 @@ class Supervisor:
 
 
 def restarted(name: str, how: str) -> str:
-    """The line for the log of a process that is started again, with how it has ended."""
+    """Return the log line for a restart, including how the process exited."""
     told = {
         "event": "process.restarted",
         "level": "warning",
@@ -197,12 +197,12 @@ def _start(var: VarDirectory, name: str, ended: str) -> Running:
         with held_back():
             child = processes.spawn(processes.run_command(var, name), log)
     try:
-        # Not made anew: a command that has just removed it wants the process to be gone.
+        # Do not create the file: if a command has just removed it, the process must stop.
         noted = var.pid_file(name).open("r+b", buffering=0)
     except OSError:
         child.kill()
         return child
-    # A full disk has no place for it. Then the node is found by its database.
+    # This fails on a full disk. The node is then found by its database lock.
     with noted, suppress(OSError):
         noted.write(f"{child.pid}\n".encode())
         noted.truncate()
@@ -222,7 +222,7 @@ def supervise(var: VarDirectory, *, stays: bool) -> int:
 
 
 def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
-    """Run the nodes of a host, and return the exit code. A single node takes this one's place."""
+    """Run a host's nodes and return the exit code. With a single node, exec it instead."""
     settings, trust = read_cluster_file(file), read_trust(file)
     if trust is None or trust.credentials[0].kind != "node":
         raise UsageError(
@@ -240,7 +240,7 @@ def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
     new = [
         word for name, its in nodes.items() if not has_database(directory / name) for word in its
     ]
-    # What goes wrong is said on standard error, as by the nodes themselves.
+    # The subprocess reports its errors on stderr, as the nodes do.
     if new and (code := subprocess.call(processes.python("kvnode.storage", *which, *new))):  # noqa: S603
         return code
     commands = {

@@ -1,11 +1,11 @@
-"""Asks all nodes of a cluster for their state, and finds out what is wrong with it.
+"""Queries all nodes of a cluster for their state, and collects the findings.
 
 Rules
 -----
-1. All nodes are asked at the same time, with one short deadline. So several nodes that hang cost no
-   more time than one.
-2. A node that answers is running. What this host knows of its process comes on top of that.
-3. What nodes say of their own region counts before what others say of it.
+1. All nodes are queried concurrently with one short deadline, so several hanging nodes take no
+   longer than one.
+2. A node that responds is running. Local process information only supplements that.
+3. A region's own nodes take precedence over other nodes as a source about that region.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -54,9 +54,9 @@ class ClusterState(Enum):
 def look(
     var: VarDirectory, nodes: Sequence[NodeSettings], *, whole: bool = False
 ) -> list[NodeView]:
-    """Ask every node for its status, and if ``whole``, for all that it knows of each other one.
+    """Fetch every node's status. ``whole`` requests full member lists even in a large cluster.
 
-    Raises Unreachable if another cluster is on all their ports.
+    Raises Unreachable if another cluster occupies all the nodes' ports.
     """
     reasons: list[NoAnswer] = []
     brief = len(nodes) > MANY and not whole
@@ -65,7 +65,7 @@ def look(
     if any(isinstance(one, AnotherCluster) for one in reasons) and len(reasons) == len(nodes):
         raise unreachable(nodes, *reasons)
     if brief:
-        # One node of each region tells what it knows of all others.
+        # One node per region provides the full member list.
         with suppress(Unreachable):
             told = Answers(_knowing(views), node_status).given
             views = [replace(view, status=told.get(view.node.id, view.status)) for view in views]
@@ -119,12 +119,12 @@ def _with_hearsay(
     members: Mapping[str, Sequence[str]],
     gone: Sequence[str],
 ) -> NodeView:
-    """The view of a node that does not answer, with what others know of it."""
+    """Complete the view of an unresponsive node with what its peers report."""
     name, region = view.node.id, view.node.region
     if view.status:
         return view
     if region in gone:
-        # Nobody waits for the nodes of a region that was given up.
+        # The nodes of a region that was declared gone are not expected to respond.
         return replace(view, state=NodeState.OUTSIDE, trouble=None)
     if name not in members.get(region, [name]):
         return replace(view, state=NodeState.OUTSIDE, trouble=found("outside", name, region=region))
@@ -152,7 +152,7 @@ def members(views: Sequence[NodeView]) -> dict[str, list[str]]:
 
 
 def unnamed(nodes: Sequence[NodeView]) -> list[str]:
-    """Members that the cluster file doesn't name: it is older than they are."""
+    """Return the members that joined after the cluster file was written."""
     names, gone = {view.node.id for view in nodes}, gone_regions(nodes)
     return [
         name
@@ -200,7 +200,7 @@ def examine(
     edge: EdgeView | None = None,
     besides: Sequence[Finding] = (),
 ) -> list[Finding]:
-    """All that is wrong, worst first: with nodes, between them, and on the disks of this host."""
+    """Return all findings, worst first: about nodes, links between them, and local disks."""
     are_untrusted = any(view.status and view.status.fenced for view in views)
     owners = _owners(settings, views) if are_untrusted else None
     return diagnose(settings, views, owners, [*besides, *_disks(var, views), *_edge(edge, views)])
@@ -258,11 +258,11 @@ def _disks(var: VarDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
 
 
 def standstill(var: VarDirectory, settings: ClusterSettings) -> str:
-    """Why running nodes will wait for ever, and what to type; empty if they won't."""
+    """Return why running nodes can never become ready, with the fix; "" if they can."""
     findings = examine(var, settings, look(var, settings.node))
     if not any(one.code.startswith("copies-") for one in findings):
         return ""
-    # To trust a node gives up what could be taken back.
+    # Recovery comes first, because `stele trust` would abandon the recoverable data.
     return _said(var, findings, "recoverable") or _said(var, findings, "copies-")
 
 

@@ -1,7 +1,7 @@
-"""VAR, the directory of one cluster: where its files are, how it is made and removed.
+"""VAR, the directory of a cluster: its files, its creation and its removal.
 
-A cluster on this host has these files. One on other hosts has ``operator.stele`` instead, by which
-its nodes are reached (``cluster.hosts``), and VAR may be the path of that file itself.
+A local cluster has the files below. A cluster on other hosts has ``operator.stele`` instead
+(``cluster.hosts``), and VAR may then be the path of that file.
 
     cluster.toml                  the nodes and every setting
     cluster.secret                the cluster secret, mode 0600
@@ -16,16 +16,15 @@ its nodes are reached (``cluster.hosts``), and VAR may be the path of that file 
 
 Rules
 -----
-1. VAR holds a cluster if and only if it has cluster.toml. While a cluster is created, that file is
-   called cluster.toml.unfinished; it is renamed when everything else is in place. After an
-   interruption the next command begins again. No node can have run before, so nothing is lost.
-2. Only the files above are ever removed. In a directory that holds anything else, no cluster is
-   created, and what Stele did not make is not removed. A mistyped VAR must not cost a home
-   directory.
-3. Commands that change VAR exclude each other by a lock on the directory itself. The kernel
-   releases it however the command ends.
-4. Processes of other hosts are not started or stopped from here. ``refuse_remote`` says
-   what to type instead.
+1. VAR holds a cluster if and only if it has cluster.toml. During creation that file is named
+   cluster.toml.unfinished, and it is renamed last. After an interruption the next command starts
+   over, which loses nothing because no node has run yet.
+2. Only the files above are ever removed, and no cluster is created in a directory that holds
+   anything else. A mistyped VAR must not destroy a home directory.
+3. Commands that change VAR take a lock on the directory. The kernel releases it however the command
+   exits.
+4. Processes on other hosts are not started or stopped from here. ``refuse_remote`` prints the
+   command to use instead.
 """
 
 import fcntl
@@ -57,7 +56,7 @@ _REWRITTEN_FILE: Final = "cluster.toml.rewritten"
 DEFAULT_ROOT: Final = Path("var")
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 OPERATOR_FILE: Final = "operator.stele"
-#: Of files by which a cluster is reached. One that isn't secure needs no more than cluster.toml.
+#: Suffixes of files that give access to a cluster. Without TLS, cluster.toml is enough.
 _ENDINGS: Final = (".stele", ".toml")
 _REPLACED: Final = "replaced-"
 _CONTENTS: Final = (
@@ -68,15 +67,14 @@ _CONTENTS: Final = (
 
 @dataclass(frozen=True)
 class VarDirectory:
-    """``root`` is written as the operator typed it, and so are the paths in messages."""
+    """A cluster directory. ``root`` keeps the user's spelling, which messages then use."""
 
     root: Path
 
     def command(self, words: str) -> str:
-        """How to type a command, such as ``stele start a2``, for this VAR.
+        """Rewrite a command such as ``stele start a2`` for this cluster, quoted for a shell.
 
-        It is quoted for a shell, and begins with a program that works here: ``stele`` need not be
-        on PATH.
+        The result names the program by a path that works here, since ``stele`` may not be on PATH.
         """
         program, root = stele_program(), shlex.quote(str(self.root))
         if self.remote:
@@ -86,7 +84,7 @@ class VarDirectory:
 
     @cached_property
     def _nodes(self) -> Sequence[NodeSettings]:
-        """As far as they are known. There may be hundreds of sentences about a large cluster."""
+        """The cluster's nodes. Cached, because a large cluster may have hundreds of findings."""
         try:
             return read_cluster_file(self.cluster_file).node
         except UsageError:
@@ -97,7 +95,7 @@ class VarDirectory:
 
     @property
     def remote(self) -> bool:
-        """Whether the nodes run on hosts of their own, and are only asked from here."""
+        """Whether the nodes run on other hosts, and can only be queried from here."""
         return self.cluster_file != self.root / _CLUSTER_FILE
 
     @property
@@ -115,14 +113,14 @@ class VarDirectory:
         return self.root / "nodes" / node
 
     def node_names(self) -> list[str]:
-        """Of all directories there, whatever the cluster file says."""
+        """Return the names of all node directories, whether or not the cluster file has them."""
         nodes = self.root / "nodes"
         return sorted(path.name for path in nodes.iterdir()) if nodes.is_dir() else []
 
     def put_aside(self, node: str, at: str) -> Path | None:
-        """Put aside what a node has, and return its new path; None if that is nothing.
+        """Move a node's files into a subdirectory and return it, or None if there are no files.
 
-        It stays within the node's directory, which may be a mounted disk.
+        The files stay inside the node's directory, because that may be a mount point.
         """
         directory = self.node_directory(node)
         held = _held(directory) if directory.exists() else []
@@ -162,7 +160,7 @@ class VarDirectory:
         return self.root / "run" / "edge.json"
 
     def place(self, name: str) -> Path:
-        """What the command line of a node, or of the edge, names as its own."""
+        """Return the path by which a process's command line identifies it."""
         return (self.edge_file if name == EDGE else self.node_directory(name)).resolve()
 
     def has_cluster(self) -> bool:
@@ -174,7 +172,7 @@ class VarDirectory:
         return admin.opened(self.cluster_file)
 
     def rewrite(self, wanted: ClusterSettings) -> None:
-        """Change the nodes in the cluster file, and leave what else is written there."""
+        """Update the nodes in the cluster file, preserving the rest of its text."""
         before = read_cluster_file(self.cluster_file).node
         text = with_nodes(read_text(self.cluster_file), before, wanted.node)
         # The file may be a link, as to a repository. It stays one.
@@ -202,7 +200,7 @@ class VarDirectory:
         """Exclude other commands that change VAR. ``make`` makes the directory if there is none."""
         self.refuse_remote("stele restart NODE")
         if make:
-            # What is in its way, ``changing`` says.
+            # If this fails, ``changing`` reports the error.
             with suppress(OSError):
                 self.root.mkdir(parents=True, exist_ok=True)
         elif not self.root.is_dir():
@@ -234,9 +232,9 @@ class VarDirectory:
         """Create a new cluster in VAR.
 
         Args:
-            initialise: Makes the directories of all nodes; it is given the path of a cluster file.
-                When it raises, ``create`` can be called again.
-            secret: That of the cluster whose place this one takes, if there is one.
+            initialise: Creates the nodes' databases, given the path of a cluster file. If it
+                raises, ``create`` can be called again.
+            secret: The secret of the cluster that this one replaces, if any.
         """
         assert not self.has_cluster()
         unfinished = self.root / _UNFINISHED_FILE
@@ -274,7 +272,7 @@ class VarDirectory:
             )
 
     def remove(self) -> list[Path]:
-        """Remove the cluster, and return what stays, because Stele did not make it."""
+        """Remove the cluster, and return the remaining paths, which Stele did not create."""
         if not self.has_cluster() and not (self.root / _UNFINISHED_FILE).exists():
             raise UsageError(
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."
@@ -299,7 +297,7 @@ class VarDirectory:
 
 
 def _held(directory: Path) -> list[Path]:
-    """What people and programs have put into a directory."""
+    """List a directory, without the entries that belong to the file system itself."""
     return sorted(path for path in directory.iterdir() if path.name not in OF_THE_DISK)
 
 
@@ -316,7 +314,7 @@ def shown_path(path: Path) -> str:
 
 
 def stele_program() -> str:
-    """How to type the ``stele`` that runs now: by its name alone, if the shell finds it so."""
+    """Return the shell command for this ``stele``: its bare name if PATH finds it, else a path."""
     own = Path(sys.executable).with_name("stele")
     if not own.exists():
         return f"{shlex.quote(sys.executable)} -m cluster"

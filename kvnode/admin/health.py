@@ -1,7 +1,7 @@
-"""Checks the health of a node: one check for each thing that can be wrong with it.
+"""The health checks of a node, one for each thing that can go wrong.
 
-What makes a node unready is a text, for load balancers and people. All else is a finding
-(``kvnode.views.words``), unless only ``kvnode.doctor`` can tell whose fault it is.
+Readiness checks produce a text for ``/readyz``. The other checks produce findings
+(``kvnode.views.findings``), except where only ``kvnode.doctor`` can tell which node is at fault.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,23 +26,23 @@ MEMBERSHIP: Final = "membership"
 #: Every request takes longer by the lag of the event loop. The lag is an average over the latest
 #: wake-ups, so a single short stall is not reported.
 LAG_TOLD_S: Final = 1.0
-#: A disk is reported as slow when a write takes this long on average. A sound one takes 0.1 s at
-#: its worst moments.
+#: A disk is reported as slow when a write takes this long on average. A healthy disk peaks at 0.1
+#: s.
 _COMMIT_SLOW_S: Final = 0.3
 #: A purge is reported as stuck after waiting this long for a node.
 PURGE_STUCK_S: Final = 300.0
-#: A comparison is reported when it is this many rounds of anti-entropy late, and this long.
+#: Anti-entropy is reported as late after this many missed rounds, and at least this many seconds.
 _ROUNDS_LATE: Final = 3
 _LATE_S: Final = 60.0
-#: If a node's silence is shorter than it has been out of reach, by this much, others have heard it.
+#: If gossip about a peer is this much more recent than the disconnection, other nodes reach it.
 _HEARD_S: Final = 1.0
 #: After a shorter downtime of the whole cluster, removals are not delayed enough to mention it.
 _DOWNTIME_TOLD_S: Final = 3_600.0
 INSECURE: Final = describe(found("openness", "")).what
-#: With these checks failing, a node still does all that the nodes that are up can do together, and
-#: answers 503 to the rest. So it is better than none.
+#: If only these checks fail, the node still serves whatever the running nodes can serve together,
+#: and returns 503 for the rest. A load balancer may use it while no node is ready.
 _SERVES_WITH: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
-#: What these checks find takes nothing from the node's reserve.
+#: These checks do not indicate reduced redundancy or headroom.
 _NOTES: Final = frozenset({"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"})
 _DRAINING: Final = {
     DrainState.SERVING: "",
@@ -53,23 +53,28 @@ _DRAINING: Final = {
 
 
 class Weight(Enum):
-    #: Most requests would fail, or their answers could not be trusted, so the node is not ready.
+    """How a failing check affects the node."""
+
+    #: Most requests would fail or return unreliable results, so the node is not ready.
     UNREADY = "unready"
-    #: The node serves requests, with less in reserve than it should have.
+    #: The node serves requests, with reduced redundancy or headroom.
     WARNING = "warning"
     #: Nothing is wrong with the node, but an operator should know.
     NOTE = "note"
 
 
 class Check(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of one health check."""
+
     name: str
     weight: Weight
-    #: What is wrong, to be read behind the node's name; empty if nothing is.
+    #: The problem, as a text that follows the node's name; empty if the check passes.
     trouble: str
     findings: Sequence[Finding] = ()
 
 
 def check(node: Node) -> list[Check]:
+    """Run all health checks of a node."""
     joining = sum(node.placement.answers[one] for one in node.checkin.joining)
     untrusted = sum(node.placement.answers[one] for one in node.background.ledger.untrusted())
     is_gone = node.replica.region_states.is_own_gone
@@ -100,7 +105,7 @@ def _checked(node: Node, name: str, found_: Sequence[Finding]) -> Check:
 
 
 def findings(node: Node) -> dict[str, list[Finding]]:
-    """What this node finds while it serves, by the name of the check."""
+    """Return the findings that a running node detects itself, by the name of the check."""
     own, replica, background = node.own.id, node.replica, node.background
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
     copied_ms, met = replica.incarnations.copied_ms, len(replica.conflicts)
@@ -147,6 +152,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
 
 
 def troubles(checks: list[Check], weight: Weight) -> list[str]:
+    """Return the texts of the failing checks with this weight."""
     return [one.trouble for one in checks if one.trouble and one.weight is weight]
 
 
@@ -157,7 +163,7 @@ def serves(checks: list[Check]) -> bool:
 
 
 def membership(node: Node) -> str:
-    """Why a node takes no part in its region now, or empty if it does."""
+    """Return why a node is not an active member of its region, or "" if it is."""
     if node.layouts.takes_part:
         return ""
     if node.own.node_id in node.layouts.own.leaving:
@@ -209,7 +215,7 @@ def apart_s(node: Node, peer: NodeId) -> float:
 
 
 def _apart(node: Node) -> str:
-    """Report members from which others have heard since the last connection to them ended."""
+    """Report members that are disconnected from this node, but that other nodes still reach."""
     if not node.layouts.is_member:
         return ""
     membership, now_s = node.gossip.membership, node.clock.monotonic_s()
@@ -254,9 +260,9 @@ def _layout(node: Node) -> str:
 
 
 def _clock(node: Node) -> Iterator[Finding]:
-    """Report a clock that differs much from those of most other nodes.
+    """Report a clock that is far from the clocks of most peers.
 
-    Then this clock is the wrong one, or, of two nodes, either may be.
+    This node's clock is then the wrong one. With only two nodes, it may be either.
     """
     guard, most_s = node.replica.clock_guard, node.settings.lifecycle.clock_skew_max_s
     far = guard.far

@@ -49,6 +49,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class ClockGuard:
+    """Judges this process's wall clock by its peers' clocks and by monotonic time."""
+
     def __init__(self, clock: Clock, settings: LifecycleSettings) -> None:
         self._clock = clock
         self._tolerance_s = max(settings.clock_skew_max_s, TOLERANCE_MIN_S)

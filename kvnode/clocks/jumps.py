@@ -17,6 +17,8 @@ import msgspec
 
 
 class Jump(msgspec.Struct):
+    """A jump of the wall clock that has not been confirmed yet."""
+
     #: The wall clock minus the time that is confirmed; negative after a jump back.
     size_ms: int = 0
     #: The part of ``size_ms`` that is waiting for confirmation, and how long it has waited.

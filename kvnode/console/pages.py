@@ -2,15 +2,14 @@
 
 Rules
 -----
-1. The page is sent complete, with the present state. Its Content-Security-Policy allows scripts,
-   styles and images from this origin only, and none within the page. The page may also connect to
-   other nodes, to find one that answers when this one does not.
-2. Once a second ``/ui/live`` sends the sections whose HTML has changed, as server-sent events. A
-   reader that takes nothing for STALLED_S is disconnected, and its browser connects again.
-3. Requests for documents go through the node's own data listener, like those of any client.
-   ``kvnode.admin.listener`` refuses requests from pages of other sites, and forms that they send.
-4. Operators of a secure cluster sign in with a token. ``kvnode.admin.operators`` says what their
-   browser gets for it.
+1. The page is sent fully rendered. Its Content-Security-Policy allows scripts, styles and images
+   only from this origin, and none inline. The page may also connect to other nodes, for failover.
+2. Once a second, ``/ui/live`` sends the sections whose HTML has changed, as server-sent events. A
+   client that reads nothing for STALLED_S is disconnected, and its browser reconnects.
+3. Document requests go through the node's own HTTP API, like those of any client.
+   ``kvnode.admin.listener`` rejects cross-site requests and form submissions.
+4. In a secure cluster, operators sign in with a token. ``kvnode.admin.operators`` defines the
+   session that their browser receives.
 """
 
 import asyncio
@@ -85,11 +84,13 @@ _FILES: Final = {
     "script.js": "text/javascript",
     "icon.svg": "image/svg+xml",
 }
-#: An answer has this many of the newest traces, and as many of the slowest.
+#: A snapshot has this many of the newest traces, and as many of the slowest.
 _TRACES_MAX: Final = 8
 
 
 class SignIn:
+    """Serves the sign-in form of a secure cluster, and sets and clears the session cookie."""
+
     def __init__(self, operators: Operators, node: str) -> None:
         self._operators = operators
         page = files("kvnode.console").joinpath("signin.html").read_text(encoding="utf-8")
@@ -128,7 +129,7 @@ class SignIn:
 
 
 class Console:
-    """The console of one node. Without ``operators`` everybody may use it."""
+    """The console of one node. Without ``operators``, it needs no authentication."""
 
     def __init__(
         self,
@@ -302,9 +303,9 @@ class Console:
 def snapshot(
     node: "Node", traffic: Traffic, events: EventRing, after: str | None, *, brief: bool = False
 ) -> dict[str, Any]:
-    """Answer ``/ui/glance``, with the events ``after`` the one with this id.
+    """Build the response to ``/ui/glance``, with the events after the event id ``after``.
 
-    Consoles of older releases need more than a ``Snapshot`` has.
+    It has more fields than ``Snapshot``, because consoles of older releases need them.
     """
     # The newest and the slowest by the span that ended last, which usually spans the whole request.
     known, (position, _) = node.tracer.store.traces(), events.resume(after)

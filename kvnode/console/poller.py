@@ -1,23 +1,23 @@
-"""The poller asks all nodes for a snapshot each second, as long as a console page is open.
+"""Polls all nodes for a snapshot each second, as long as a console page is open.
 
-``overview`` combines the answers into the picture of the cluster that the console shows.
+``overview`` combines the snapshots into the view of the cluster that the console shows.
 
 Rules
 -----
-1. All nodes are asked at the same time, this one included, at most once per second. The deadline is
-   shorter than that. Polling ends LINGER_S after the last page was closed.
-2. Of more than ASKED_MAX nodes, so many are asked each second: first those with which something
-   seems wrong, then those that were not asked for longest. Their answers are brief
-   (``kvnode.admin.views``). Rates are those of all nodes, as far as they are known, scaled up.
-3. Of so many nodes it takes a while to put the answers together. The pause grows with that, so that
-   clients of this node keep nearly all of it, but not so long that a page takes the node for lost.
-4. Memory is bounded: the last EVENTS_KEPT events are kept, and the steps of the last hour. Nodes
-   record those steps themselves (``History``), so that the plots of a new page are full.
+1. All nodes, including this one, are polled concurrently, at most once per second and with a
+   shorter deadline. Polling stops LINGER_S after the last page was closed.
+2. At most ASKED_MAX nodes are polled each second: first those with a problem, then those polled
+   least recently. In such a large cluster the responses are brief (``kvnode.admin.views``), and
+   rates are extrapolated from the nodes that have reported.
+3. Combining the responses of many nodes takes noticeable CPU time. The pause grows with it, to
+   leave the node's time to its clients, but never so much that a page fails over.
+4. Memory is limited to the last EVENTS_KEPT events and the steps of the last hour. Nodes record
+   those steps themselves (``History``), so a newly opened page has full plots.
 5. Readers have no queue. Each tick wakes all of them, and they take the newest state.
-6. A node's state, and what is wrong, are those of ``stele status`` and ``stele doctor``. One that
-   was not asked yet is as well as its peers have said lately.
-7. Steps end at whole multiples of STEP_S on the wall clock, so that the same step of all nodes
-   covers about the same time. A node that was held up tells of a longer one, and seems no busier.
+6. Node states and findings are the same as in ``stele status`` and ``stele doctor``. A node that
+   has not been polled yet gets the state that its peers reported recently.
+7. Steps end at multiples of STEP_S on the wall clock, so the same step covers about the same time
+   on all nodes. A node that was delayed reports a longer step, so its rates are not inflated.
 """
 
 import asyncio
@@ -53,11 +53,13 @@ ASKED_MAX: Final = 30
 _PAUSE_FOR_WORK: Final = 20
 _PAUSE_MAX_S: Final = 2.0
 EVENTS_KEPT: Final = 2_000
-#: What was said longer ago may be over.
+#: Older reports about a peer may be out of date.
 _LATELY_S: Final = 3.0
 
 
 class Point(NamedTuple):
+    """One point in time on the console's plots."""
+
     at_s: float
     #: The rates of all nodes together, or None before any node was asked twice.
     rates: Rates | None
@@ -66,7 +68,7 @@ class Point(NamedTuple):
 
 
 class History:
-    """What one node has answered in the last hour."""
+    """One node's traffic and replication lag over the last hour."""
 
     def __init__(self) -> None:
         self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
@@ -87,6 +89,8 @@ class History:
 
 
 class Event(NamedTuple):
+    """A parsed log event of some node."""
+
     timestamp: str
     node: str
     level: str
@@ -95,16 +99,18 @@ class Event(NamedTuple):
 
 
 class Seen(msgspec.Struct):
+    """The poller's state for one node."""
+
     node: NodeSettings
     #: The latest answer, or None if the node does not answer.
     snapshot: Snapshot | None = None
     #: Why there is no answer. None if there is one, or if the node was not asked yet.
     trouble: Finding | None = None
-    #: What ``overview`` made of it.
+    #: The node's state, as ``overview`` derived it.
     view: NodeView | None = None
     #: The URL of its console, without a path.
     origin: str = ""
-    #: Whether a page may go on at this node when its own one is gone.
+    #: Whether a page may fail over to this node.
     is_refuge: bool = True
     last_event: str = ""
     last_step: int = 0
@@ -127,13 +133,15 @@ class Seen(msgspec.Struct):
 
     @property
     def why(self) -> str:
-        """Why the node is not ready, or what it warns of. Empty if all is well."""
+        """Why the node is not ready, or its warnings. Empty if it is healthy."""
         if self.view and self.view.trouble:
             return describe(self.view.trouble).what
         return ", ".join(self.snapshot.status.warnings) if self.snapshot else ""
 
 
 class Overview(msgspec.Struct, frozen=True):
+    """The state of the whole cluster after one round of polling."""
+
     regions: dict[str, list[Seen]]
     #: For each partition of a region, how many of its owners are up.
     up: dict[str, list[int]]
@@ -194,10 +202,10 @@ def _view(one: Seen, doubted: set[str]) -> NodeView:
 
 
 class Poller:
-    """Asks all nodes, and keeps what they have answered.
+    """Polls all nodes, and keeps their latest responses.
 
     Args:
-        contexts: Those of this node, which the others ask for its certificate; None: all is plain.
+        contexts: This node's TLS contexts, which authenticate it to its peers; None without TLS.
         placed: Returns the settings of a node at the address where it is now.
     """
 
@@ -243,7 +251,7 @@ class Poller:
 
     @property
     def origins(self) -> list[str]:
-        """The origins of consoles at which a page can go on, for a Content-Security-Policy.
+        """The origins to which a page may fail over, for its Content-Security-Policy.
 
         Consoles at IPv6 addresses are left out, because such a policy can't name them.
         """
@@ -283,7 +291,7 @@ class Poller:
         ticked.set()
 
     def _review(self) -> None:
-        """Follow members that come, go and move. The cluster file overrides layouts."""
+        """Track members that join, leave or move. The cluster file overrides layouts."""
         known = {node.node_id: node for node in self._settings.node}
         members = [one for layout in self._rings.layouts.values() for one in layout.members]
         before, self._seen = self._seen, {}
@@ -300,8 +308,8 @@ class Poller:
 
     async def _run(self) -> None:
         for seen in self._seen.values():
-            # The rates since the last page was closed would be averages over a long time, and what
-            # was said then may no longer be true.
+            # Rates since the last page was closed would be averages over a long time, and the old
+            # snapshots may be out of date.
             seen.answered_s, seen.traffic = self._clock.monotonic_s(), None
             seen.snapshot = seen.trouble = None
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
@@ -331,7 +339,7 @@ class Poller:
         try:
             known = {"after": seen.last_event}
             if seen.is_refuge:
-                # These are few, and spread over the cluster: their past stands for that of all.
+                # These nodes are few and evenly spread, so their history is a sample of all nodes.
                 known["step"] = str(seen.last_step)
             if len(self._seen) > ASKED_MAX:
                 known["brief"] = ""
@@ -344,7 +352,7 @@ class Poller:
         except TimeoutError:
             pass
         except (aiohttp.ClientError, ValueError) as error:
-            # Neither the answer nor the node's address need be sound.
+            # The response or the node's address may be invalid.
             why = str(error)
         seen.snapshot = seen.grown = seen.traffic = None
         seen.trouble = found(code, seen.node.id, why=why)
@@ -381,7 +389,7 @@ class Poller:
     def _point(
         self, at_s: float, parts: Sequence[tuple[Traffic, float]], lags: Iterable[float]
     ) -> Point:
-        """What some nodes have answered, each within its own time, stands for the whole cluster."""
+        """Extrapolate the cluster's rates from the traffic and elapsed time of some nodes."""
         rates = None
         if parts:
             share = len(parts) / len(self._seen) if len(self._seen) > ASKED_MAX else 1.0

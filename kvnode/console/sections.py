@@ -107,7 +107,7 @@ def findings(found: Sequence[Finding], typing: CommandStyle | None = None) -> st
 def nodes(seen: Overview) -> str:
     """Show a tile for each node, region by region.
 
-    Of many, only the first that are not well have one. Below them are the names of all, by zone.
+    In a large cluster only some unhealthy nodes get a tile, and all nodes are listed by zone.
     """
     is_crowded, drawn = sum(map(len, seen.regions.values())) > ASKED_MAX, ""
     for region, its in seen.regions.items():
@@ -305,7 +305,7 @@ def lifecycle(seen: Overview) -> str:
 
 
 def inspected(found: OwnersView, traces: Sequence[TraceView], happened: Sequence[Event]) -> str:
-    """Show what each node holds of a document, its traces, and of all events those that name it."""
+    """Render a document's replicas, its traces, and the events that mention it."""
     ids = {found.id, found.stored_id}
     also = f" Its stored id is {found.stored_id}." if found.stored_id else ""
     named = [one for one in happened if not ids.isdisjoint(map(str, one.fields.values()))]
@@ -372,7 +372,7 @@ def _none(text: str) -> str:
 
 
 def table(shown: Table, none: str = "") -> str:
-    """Build a table, without columns in which nothing stands; or say that there is none.
+    """Render a table without its empty columns, or the text ``none`` if it has no rows.
 
     Each cell also names its column, because narrow screens stack the cells.
     """

@@ -1,16 +1,15 @@
-"""Who may talk to a secure cluster, and how each side proves it.
+"""Authentication in a secure cluster: TLS certificates and bearer tokens.
 
-    identity.py       who somebody is and where, as certificates say it
-    authority.py      the cluster's own certificate authority
-    contexts.py       what TLS needs, for each kind of link
-    certificates.py   what a process shows to others, until when, and how it takes newer ones
-    listener.py       accepts TLS connections, and says why a connection was refused
-    tokens.py         what a client may do, signed by the cluster
-    provider.py       the same, signed by an identity provider
+    identity.py       the identity and addresses that a certificate asserts
+    authority.py      the cluster's certificate authority
+    contexts.py       the TLS contexts for each kind of connection
+    certificates.py   a process's certificates: expiry warnings, reloading and renewal
+    listener.py       accepts TLS connections, and reports why a handshake failed
+    tokens.py         the cluster's own tokens, and the claims that all tokens have
+    provider.py       the tokens of an identity provider
 
-``cluster.config.nodefile`` keeps certificates and keys in the files of nodes and operators. A
-cluster without such files is plain: its nodes listen on loopback addresses, and whoever reaches
-them may do everything.
+``cluster.config.nodefile`` stores certificates and keys in node and operator files. A cluster
+without them has no authentication, and listens on loopback.
 
-The rule: a peer is who its certificate says, whatever its address is and whatever it claims.
+Invariant: a peer's identity comes from its certificate, never from its address or its claims.
 """

@@ -1,13 +1,12 @@
-"""The certificate authority of one cluster: who gets a certificate, and what it says.
+"""The certificate authority of one cluster.
 
 Rules
 -----
-1. A certificate says by a URI who its owner is: ``stele://CLUSTER/node/a1``. The host names and
-   addresses beside it are for clients that know no more than the address that they have called.
-   They also tell a host that was replaced from its successor (``kvnode.trust.identity``).
-2. An authority signs for one cluster only. So whoever has a certificate of it belongs to the
-   cluster.
-3. Certificates begin a day early, because clocks differ.
+1. A certificate identifies its subject by a URI: ``stele://CLUSTER/node/a1``. Its host names and
+   addresses are for clients that verify only the address they called. They also distinguish a
+   replaced host from its successor (``kvnode.trust.identity``).
+2. A CA signs for only one cluster, so any certificate from it proves membership.
+3. Certificates are valid from a day before they are issued, to tolerate clock skew.
 
 Source: RFC 5280 (certificates); RFC 9525 (which names a client compares); SPIFFE, the X.509-SVID
 (an identity as a URI).
@@ -36,7 +35,7 @@ from kvnode.trust.identity import (
 )
 
 AUTHORITY_DAYS: Final = 20 * 365
-#: Browsers of Apple take no certificate that lasts longer than 825 days.
+#: Apple's browsers reject certificates that are valid for more than 825 days.
 CREDENTIALS_DAYS: Final = 820
 _OWN_HOST: Final = ("localhost", "127.0.0.1", "::1")
 #: The longest common name of RFC 5280.
@@ -60,6 +59,7 @@ class Authority(Hidden, msgspec.Struct, frozen=True):
         days: float = CREDENTIALS_DAYS,
         listen: str = "",
     ) -> Credentials:
+        """Issue a certificate with a new private key."""
         key = ec.generate_private_key(ec.SECP256R1())
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
         subject = uri_of(Subject(kind, cluster_id, name))
@@ -85,7 +85,7 @@ class Authority(Hidden, msgspec.Struct, frozen=True):
 
 
 def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
-    """Make the authority of a new cluster. ``name`` is for people who read its certificate."""
+    """Create the CA of a new cluster. ``name`` goes into its common name."""
     key = ec.generate_private_key(ec.SECP256R1())
     own = _name(f"{name} {cluster_id[:8]}")
     usage = x509.KeyUsage(
@@ -134,7 +134,7 @@ def made_s(certificate: str) -> float:
 
 
 def expires_s(certificate: str) -> float:
-    """Return when a certificate ends, in seconds since 1970. Raises ValueError if it is none."""
+    """Return a certificate's expiry as Unix time. Raises ValueError if it cannot be parsed."""
     return x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc.timestamp()
 
 

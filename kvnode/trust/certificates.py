@@ -1,12 +1,11 @@
-"""``Certificates``: what a process shows to others, until when, and how it takes newer ones.
+"""A process's certificates: their expiry warnings, reloading and renewal.
 
 Rules
 -----
-1. A new certificate counts for later connections. Those that exist go on.
-2. Files are read again when they have changed, and when a person says so (SIGHUP). Certificate and
-   key may be replaced one after the other, so a pair that doesn't fit together may only be half of
-   a change.
-3. What can't be used changes nothing: the process goes on with what it has, and says so.
+1. A new certificate applies to new connections. Existing connections stay open.
+2. Files are reloaded when they change, and on SIGHUP. A certificate and its key may be replaced one
+   after the other, so a mismatched pair may be a change in progress.
+3. Unusable files change nothing: the process keeps its current certificate, and logs a warning.
 """
 
 import ssl
@@ -24,11 +23,11 @@ from kvnode.trust.contexts import NodeContexts
 from kvnode.trust.identity import Credentials, Subject
 from kvnode.views.expiry import EndingCertificate, ending
 
-#: How often files are looked at.
+#: How often the files are checked for changes.
 LOOK_INTERVAL_S: Final = 10.0
 _DAY_S: Final = 86_400
-#: By certificate, what is said of its end, and how long before. Programs that renew those of public
-#: authorities do so a few weeks before the end, and are not to be reported while they are in time.
+#: For each certificate, the start of its warning and the warning period. Tools that renew public
+#: certificates do so a few weeks before expiry, and must not trigger a warning.
 _TOLD: Final = {
     "node": ("has a certificate", 30 * _DAY_S),
     "authority": ("has a CA certificate", 30 * _DAY_S),
@@ -37,6 +36,8 @@ _TOLD: Final = {
 
 
 class Shown(NamedTuple):
+    """The certificates that a process presents."""
+
     own: Credentials
     #: What clients of the document API see instead, with its key; empty: the same.
     certificate: str = ""
@@ -47,12 +48,12 @@ class Certificates:
     """The certificates of one process, and the contexts that use them.
 
     Args:
-        read: Returns what is to be shown now. It may raise OSError or ValueError.
-        save: Puts renewed credentials where ``read`` finds them. It may raise the same.
+        read: Loads the current certificates. It may raise OSError or ValueError.
+        save: Stores renewed credentials where ``read`` finds them. It may raise the same errors.
 
     Raises:
-        OSError: A file can't be read. Its subclass ssl.SSLError: a certificate can't be used.
-        ValueError: A file makes no sense, or its certificate is somebody else's.
+        OSError: A file cannot be read, or (as ssl.SSLError) a certificate cannot be loaded.
+        ValueError: A file is invalid, or its certificate has another subject.
     """
 
     def __init__(
@@ -74,14 +75,14 @@ class Certificates:
         self._subject = Subject(self._shown.own.kind, cluster_id, self._shown.own.name)
         self._check(self._shown.own)
         self.contexts = NodeContexts(authority, *self._shown)
-        #: Says what is wrong with the keys of the identity provider, if its tokens count as well.
+        #: Returns the warning about the identity provider's keys, if there is a provider.
         self.provider_trouble: Callable[[], str] = lambda: ""
-        #: Why the files have nothing newer that can be used; empty if that is not so.
+        #: Why the last reload failed; empty if it succeeded.
         self._refused = ""
 
     @property
     def fingerprint(self) -> bytes:
-        """The SHA-256 of the certificate that clients see, by which this process knows itself."""
+        """The SHA-256 of the HTTP API's certificate, which the console pins."""
         seen = self._shown.certificate or self._shown.own.certificate
         return x509.load_pem_x509_certificate(seen.encode()).fingerprint(SHA256())
 
@@ -99,6 +100,7 @@ class Certificates:
         return made_s(self._shown.own.certificate)
 
     def look(self) -> None:
+        """Reload the files if they have changed."""
         seen = self._stamps()
         if seen != self._seen:
             self._seen = seen
@@ -117,11 +119,11 @@ class Certificates:
             self._log.warning("certificate.refused", detail=detail)
 
     def renew(self, certificate: str, key: str) -> None:
-        """Take newer credentials of this process, and keep them.
+        """Install and save a renewed certificate and key.
 
         Raises:
-            ValueError: They can't be used.
-            OSError: They can't be kept. Nothing has changed then.
+            ValueError: They are invalid.
+            OSError: They cannot be saved. The previous certificate then stays in use.
         """
         before = self._shown
         own = Credentials(before.own.kind, before.own.name, certificate, key, before.own.listen)
@@ -140,7 +142,7 @@ class Certificates:
         self._log.info("certificate.renewed", detail="new connections use it")
 
     def ending(self, now_s: float) -> list[EndingCertificate]:
-        """Return what ends soon, or has ended, and what can't take its place."""
+        """Return warnings about certificates that expire soon, and about a failed reload."""
         found = []
         for of, end_s in self.ends_s.items():
             has, warned_s = _TOLD[of]
@@ -151,7 +153,7 @@ class Certificates:
         return [one for one in found if one is not None]
 
     def trouble(self, now_s: float) -> str:
-        """The same as one text; empty if nothing ends soon."""
+        """Return the certificate warnings as one text, which is empty if there are none."""
         return ", ".join(one.what for one in self.ending(now_s))
 
     def _use(self, shown: Shown) -> None:
@@ -175,7 +177,7 @@ class Certificates:
             )
 
     def _stamps(self) -> list[tuple[int, int, int]]:
-        """Tell files apart that were changed or replaced. One that is missing is different too."""
+        """Return a value per file that changes when the file is modified, replaced or removed."""
         stamps = []
         for path in self._files:
             try:

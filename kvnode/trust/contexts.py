@@ -1,13 +1,13 @@
-"""What TLS needs for each kind of link: certificates to show, and whom to believe.
+"""Builds the TLS contexts for each kind of connection.
 
 Rules
 -----
-1. Nodes and operators are verified by the cluster's authority, and named by their certificate
-   (``kvnode.trust.authority``). The address that was called says nothing about them.
-2. A listener takes a new certificate without a restart (``kvnode.trust.certificates``).
+1. Nodes and operators are verified against the cluster's CA, and identified by their certificate
+   (``kvnode.trust.authority``). Host names are not checked.
+2. A listener switches to a new certificate without a restart (``kvnode.trust.certificates``).
 
-A context keeps the certificate of each type of key, and ``load_cert_chain`` would replace only one
-of the same type. So a listener has a context that hands each connection on to the newest one.
+A context holds one certificate per key type, and ``load_cert_chain`` replaces only that of the same
+type. So a listener's context instead hands each connection over to the newest context.
 """
 
 import ssl
@@ -37,17 +37,17 @@ class NodeContexts:
         self, authority: str, own: Credentials, certificate: str = "", key: str = ""
     ) -> None:
         self._authority = authority
-        #: Those of listeners for connections from now on; and that for calls to other nodes, to be
-        #: looked up anew for each call.
+        #: The listeners' contexts for new connections, and the context for dialling other nodes.
+        #: Read ``dial_nodes`` for each connection, because a renewal replaces it.
         *self._newest, self.dial_nodes = self._made(own, certificate, key)
-        #: To be given to listeners, once. Nodes must show who they are, operators may do so or send
-        #: a token, and clients of the document API send tokens.
+        #: The contexts to give to the listeners, once. Nodes must present a certificate, operators
+        #: may present one or send a token, and clients of the HTTP API send tokens.
         self.accept_nodes, self.operations, self.clients = self._newest
         for place, context in enumerate(self._newest):
             context.sni_callback = partial(self._hand_on, place)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
-        """Show others from now on. If it raises as above, nothing has changed."""
+        """Switch to new certificates. Raises like the constructor, and then changes nothing."""
         *self._newest, self.dial_nodes = self._made(own, certificate, key)
 
     def _hand_on(
@@ -84,14 +84,14 @@ def to_nodes(
 ) -> ssl.SSLContext:
     """Return the context for calls to the HTTP listeners of nodes.
 
-    Whoever has a certificate of the authority as a node is believed, whatever its address is; see
-    rule 1. The caller must compare the name if it matters which node answers.
+    Any node certificate from the CA is accepted, whatever the address (rule 1). The caller must
+    check the name if it matters which node responds.
 
     Args:
-        own: What to show to the nodes, for operators.
-        even_expired: Whether a certificate may have ended, so that the node can be given a newer
-            one. Its file has the cluster's secret too, which counts for longer: whoever has found
-            the file has nothing to gain by this.
+        own: The operator's client certificate.
+        even_expired: Accept an expired certificate, so that it can be renewed. An attacker with an
+            old node file gains nothing from this, because the file also has the cluster secret,
+            which does not expire.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -105,7 +105,7 @@ def to_nodes(
 
 
 def _load(context: ssl.SSLContext, certificate: str, key: str) -> None:
-    """Have a context show a certificate. OpenSSL reads it from a file only."""
+    """Load a certificate and key into a context. OpenSSL can only read them from a file."""
     with NamedTemporaryFile("w", prefix="stele-", encoding="utf-8") as file:
         file.write(f"{key}\n{certificate}")
         file.flush()
@@ -113,5 +113,5 @@ def _load(context: ssl.SSLContext, certificate: str, key: str) -> None:
 
 
 def _refuse_password() -> str:
-    """Called for a key with a password. OpenSSL would ask the terminal, and all would wait."""
+    """Reject an encrypted key. Otherwise OpenSSL would block on a password prompt."""
     raise ValueError("the key is password-protected, so a node cannot load it; remove the password")

@@ -1,4 +1,4 @@
-"""Who somebody is in a secure cluster, as certificates say it (``kvnode.trust.authority``)."""
+"""The identity that a certificate asserts in a secure cluster (``kvnode.trust.authority``)."""
 
 import ipaddress
 import re
@@ -8,21 +8,21 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-#: Who can have a certificate. A service answers clients without documents of its own.
+#: The kinds of certificate subjects. A service is a standalone document service without a disk.
 Kind = Literal["node", "service", "operator"]
 #: A name that is in the certificates of all nodes, for load balancers that can't compare the URI.
 ANY_NODE: Final = "node.stele.internal"
-#: Where a node listens whose host has a name. The name may lead to addresses of IPv6 too, so this
-#: means all of both kinds then.
+#: The listen address of a node that has a host name. The name may also resolve to IPv6, so this
+#: then means all addresses of both families.
 ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes ask everybody who they are)
-#: Certificates begin so long before they are made, because clocks differ.
+#: Certificates are backdated by this much, to tolerate clock skew.
 EARLY_S: Final = 86_400
 _SCHEME: Final = "stele"
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 
 
 class Hidden:
-    """A value whose text shows no secret, in case that it gets into a log or a message."""
+    """A mixin that keeps secrets out of ``repr``, in case the value is logged."""
 
     __slots__ = ()
 
@@ -42,6 +42,8 @@ class Credentials(Hidden, msgspec.Struct, frozen=True):
 
 
 class Subject(NamedTuple):
+    """The identity in a certificate's URI."""
+
     kind: str
     cluster_id: str
     name: str
@@ -82,11 +84,10 @@ def subject_of(peer: Mapping[str, Any] | None) -> Subject | None:
 
 
 class Place(NamedTuple):
-    """Where a node is, as its certificate says, and since when.
+    """A node's addresses and issue time, according to its certificate.
 
-    A node that is replaced on another host gets a new file. The host that was lost still has the
-    old one if it comes back, with a certificate that is valid. These two facts tell it from its
-    successor.
+    A node that is replaced on another host gets a new certificate. If the lost host comes back, its
+    old certificate is still valid, and only these two facts distinguish it from its successor.
     """
 
     #: Its names and addresses. That from the cluster file comes first.

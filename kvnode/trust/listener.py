@@ -1,15 +1,15 @@
-"""Accepts TLS connections, and knows why it has refused one.
+"""A TLS server that reports why a handshake failed.
 
-The servers of asyncio and uvloop drop a connection without a word if its handshake fails. Here each
-refusal has a reason, and somebody who speaks plain text gets an answer in plain text.
+The servers of asyncio and uvloop drop a connection silently if its handshake fails. This one gives
+a reason for each failure, and sends a plaintext response to a client that does not use TLS.
 
 Rules
 -----
-1. A protocol is made when the handshake has succeeded. Until then nobody has proved anything.
-2. A handshake has a deadline. There is a bound on handshakes under way. When it is reached, new
-   connections wait in the kernel, for all clients may come back at the same time after a restart.
-   But a handshake that has already taken YIELDS_AFTER_S is ended, to let the next one in.
-3. If the process has no file descriptor left, accepting pauses for a moment, as in asyncio.
+1. A connection's protocol is created only after the handshake has succeeded.
+2. Handshakes have a deadline, and their number is limited. At the limit, new connections wait in
+   the kernel's backlog, because all clients may reconnect at once after a restart. However, a
+   handshake older than YIELDS_AFTER_S is aborted to admit the next one.
+3. If the process runs out of file descriptors, accepting pauses briefly, as in asyncio.
 """
 
 import asyncio
@@ -26,8 +26,8 @@ import msgspec
 #: The first byte of a TLS connection. Neither HTTP nor the protocol of nodes begins with it.
 TLS_BEGINS: Final = b"\x16"
 
-#: Why a connection can't be made, in words for operators. They follow the other side's name, and
-#: ``kvnode.views.words`` knows what helps against each.
+#: Reasons for a failed connection, which follow the peer's name. Released nodes and commands parse
+#: these texts (``kvnode.views.rejections``), so do not reword them.
 EXPIRED: Final = "its certificate has expired"
 NOT_YET: Final = "its certificate is not valid yet"
 FOREIGN: Final = "its certificate is not of this cluster"
@@ -72,7 +72,7 @@ NEEDS_TLS: Final = (
 
 
 class SecureServer(msgspec.Struct, eq=False):
-    """Listens on all addresses of a host."""
+    """A TLS server on all addresses of a host."""
 
     new_protocol: Callable[[], asyncio.Protocol]
     context: ssl.SSLContext
@@ -119,7 +119,7 @@ class SecureServer(msgspec.Struct, eq=False):
         for task in (*self._accepting, *self._handshakes):
             task.cancel()
         for one in self.sockets:
-            # The task would do so later, when the number may be another file's.
+            # The task would do this later, when the descriptor may already be reused.
             self._loop.remove_reader(one)
             one.close()
         self.sockets = []
@@ -166,9 +166,9 @@ class SecureServer(msgspec.Struct, eq=False):
             self.on_refused(address, reason)
 
     async def _shake_hands(self, stream: socket.socket) -> str | None:
-        """Returns None when a protocol has the connection, or why it was refused.
+        """Run the handshake. Returns None on success, or else the reason for the failure.
 
-        The reason is empty if nobody has spoken, as when a load balancer looks who listens.
+        The reason is empty if the client sent nothing, as in a load balancer's TCP health check.
         """
         async with asyncio.timeout(HANDSHAKE_S):
             first = await self._first_byte(stream)

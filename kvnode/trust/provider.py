@@ -1,17 +1,16 @@
-"""Tokens of an identity provider, such as the one with which a company signs in.
+"""Verifies the tokens of an external identity provider.
 
 Rules
 -----
-1. A key has one algorithm, which follows from its type. Only algorithms with a public key are
-   taken, because everybody can read the provider's keys.
-2. A token must name the issuer and the audience of the settings. A provider signs for many
-   services, and a token for another one permits nothing here.
-3. A scope is named as in the cluster's own tokens, or with ``stele:`` before it, where the provider
-   shares its scopes among services. Other scopes are ignored.
-4. While the provider does not show its keys, a token with an unknown one may be right. Then its
-   sender is to come again.
-5. A token without a tenant is of the default tenant. One with a tenant whose name the cluster can't
-   have is refused.
+1. A key's type determines its algorithm. Only asymmetric algorithms are accepted, because the
+   provider's keys are public.
+2. A token must have the configured issuer and audience. A provider signs for many services, and a
+   token for another service grants nothing here.
+3. Scopes have the same names as in the cluster's own tokens, optionally prefixed with ``stele:``
+   for providers that share scopes among services. Other scopes are ignored.
+4. While the provider's keys cannot be fetched, a token with an unknown key may be valid, so the
+   client is told to retry.
+5. A token without a tenant belongs to the default tenant. An invalid tenant name is rejected.
 
 Sources: RFC 7517 (keys as JSON), RFC 8725 sections 3.1 and 3.9 (algorithms and audiences).
 """
@@ -35,7 +34,7 @@ _RSA_BITS_MIN: Final = 2048
 
 
 class UnusableKeys(Exception):
-    """The text has no key with which a token could be checked. The message is a sentence."""
+    """The key set has no usable key. The message is a sentence."""
 
 
 class _Key(msgspec.Struct, frozen=True):
@@ -45,6 +44,8 @@ class _Key(msgspec.Struct, frozen=True):
 
 
 class IdentityProvider:
+    """Holds a provider's public keys, and verifies its tokens with them."""
+
     def __init__(self, settings: AuthSettings) -> None:
         self._settings = settings
         self._published = b""

@@ -1,14 +1,13 @@
-"""The cluster as the answers of its nodes show it: each process, and how far regions are.
+"""Derives node states and the replication lag between regions from the nodes' responses.
 
 Rules
 -----
-1. Every watermark that a node reports is true (``kvnode.replica.watermarks``), so the latest
-   one reported in a region holds for the region. A node that has just started reports less, and
-   takes nothing back.
-2. Writes that wait are in the outboxes of the nodes that coordinated them. Their number is the sum
-   over the nodes of that region that answer; what the others hold is not known.
-3. A region is cut off from another if none of its nodes that answer reaches a node there. It has
-   been since the last of them lost its connections.
+1. Every reported watermark is correct (``kvnode.replica.watermarks``), so the latest one in a
+   region holds for the whole region. A node that has just started reports an earlier one.
+2. Queued writes are in the outboxes of the nodes that coordinated them. Their count is the sum over
+   the region's responding nodes; the other nodes' queues are unknown.
+3. A region is cut off from another if none of its responding nodes reaches a node there. That state
+   starts when the last of them loses its connections.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,12 +23,14 @@ from kvnode.views.nodes import DrainState, NodeStatus, RegionSeen
 
 #: Name of the load balancer among the processes of a local cluster; no node may have it.
 EDGE: Final = "edge"
-#: A region may be this far behind another one before operators are told. Large regions take
-#: some seconds to agree on how far they are (``kvnode.services.regions.watermark_tree``).
+#: Replication lag above this is reported. A large region takes a few seconds to agree on its
+#: watermark (``kvnode.services.regions.watermark_tree``).
 BEHIND_S: Final = 15.0
 
 
 class ProcessSeen(Protocol):
+    """A node's process, if it runs on the machine of the command."""
+
     @property
     def pid(self) -> int: ...
 
@@ -37,10 +38,10 @@ class ProcessSeen(Protocol):
 
 
 class NodeState(Enum):
-    """Whether a node, or the edge, can serve; from best to worst."""
+    """The state of a node or of the load balancer, from best to worst."""
 
     READY = "ready"
-    #: It is no member of its region: it was not let in yet, or it has left.
+    #: Not a member of its region: it has not joined yet, or it has left.
     OUTSIDE = "outside"
     NOT_READY = "not ready"
     #: Its operations listener does not answer, though the process or its host may run.
@@ -49,6 +50,8 @@ class NodeState(Enum):
 
 
 class NodeView(msgspec.Struct, frozen=True):
+    """One node, as a command or the console sees it."""
+
     node: NodeSettings
     state: NodeState
     #: The node's answer to ``GET /admin/status``; None if it gave none.
@@ -59,18 +62,19 @@ class NodeView(msgspec.Struct, frozen=True):
 
     @property
     def findings(self) -> list[Finding]:
-        """What the node finds wrong while it serves."""
+        """The findings that the node reports itself."""
         if self.status is None:
             return []
         if self.status.findings is not UNSET:
             return self.status.findings
-        # An older release has sentences alone.
+        # An older release reports only texts.
         return [found("warning", self.node.id, why=why) for why in self.status.warnings]
 
 
 def answered(
     node: NodeSettings, status: NodeStatus, process: ProcessSeen | None = None
 ) -> NodeView:
+    """Build the view of a node that has responded with its status."""
     if status.ready:
         return NodeView(node, NodeState.READY, status, process=process)
     state, trouble = NodeState.NOT_READY, found("not-ready", node.id, reasons=status.reasons)
@@ -87,6 +91,8 @@ def answered(
 
 
 class EdgeView(msgspec.Struct, frozen=True):
+    """The load balancer of a local cluster, as a command sees it."""
+
     url: str
     #: It is not ready if it runs and no node takes requests.
     state: NodeState
@@ -102,6 +108,8 @@ def gone_regions(views: Sequence[NodeView]) -> list[str]:
 
 
 class Pair(msgspec.Struct, frozen=True):
+    """The state of replication from one region to another."""
+
     source: str
     target: str
     #: All that was written in ``source`` before this time is in ``target``; None: no node there
@@ -122,15 +130,15 @@ class Pair(msgspec.Struct, frozen=True):
 
     @property
     def is_behind(self) -> bool:
-        """Whether ``target`` lacks more than what is always on its way."""
+        """Whether ``target`` lags by more than the normal replication delay."""
         is_late = self.lag_s is None or self.lag_s > BEHIND_S
         return is_late or self.cut_off_since_ms is not None or self.comparisons_owed > 0
 
 
 def region_pairs(views: Sequence[NodeView]) -> list[Pair]:
-    """For each pair of regions that take part, how far the writes of one have reached the other."""
+    """Return the replication state for each ordered pair of active regions."""
     gone = gone_regions(views)
-    # By region and node, what is said of the other regions.
+    # By region and node, that node's view of the other regions.
     said: dict[str, dict[str, Mapping[str, RegionSeen]]] = {}
     for view in views:
         if view.node.region not in gone:

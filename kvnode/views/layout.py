@@ -1,6 +1,6 @@
-"""A change of owners as operators see it: its progress, what is staged, and what would move.
+"""The admin API's view of a layout change: its progress, the staged changes, and the plan.
 
-Nodes answer with these values, and tools read them. ``kvnode.topology.layout`` explains layouts.
+``kvnode.topology.layout`` explains layouts.
 """
 
 from collections import Counter
@@ -42,6 +42,8 @@ class MemberShare(msgspec.Struct, frozen=True):
 
 
 class RegionLayout(msgspec.Struct, frozen=True):
+    """A region's members and the phase of its layout change."""
+
     region: str
     epoch: int
     phase: str
@@ -90,13 +92,13 @@ class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LayoutView(msgspec.Struct):
-    """Answer of ``GET /admin/layout``."""
+    """Response to ``GET /admin/layout``."""
 
     node: str
     region: str
     #: The only node at which a change of this region can begin.
     begins_at: str
-    #: Why this node can't take requests: it was not let in yet, or it leaves. Empty: it can.
+    #: Why this node is not an active member: it is joining or leaving. Empty if it is active.
     outside: str
     regions: dict[str, RegionLayout]
     #: Replicas that the whole change of this region moves.
@@ -107,7 +109,7 @@ class LayoutView(msgspec.Struct):
     total: int
     #: Members that have not finished the phase: by node id, what is missing.
     waits_for: dict[str, str]
-    #: What this node has yet to hand on, in words.
+    #: Descriptions of the data that this node has yet to hand over.
     held_back: list[str]
     #: Nodes of other regions that may not know this region's layout yet.
     unaware: list[str]
@@ -121,7 +123,7 @@ class LayoutView(msgspec.Struct):
 
 
 class PlanView(msgspec.Struct, frozen=True):
-    """Answer of ``POST /admin/layout/plan``: what a commit would do. It changes nothing."""
+    """Response to ``POST /admin/layout/plan``: what a commit would do. It changes nothing."""
 
     region: str
     #: Epoch of the layout that would be changed. The commit must name it.
@@ -174,7 +176,7 @@ def planned(before: Layout, first: Layout) -> PlanView:
 
 
 def unrelieved(view: PlanView) -> str:
-    """Why joining nodes take no load off some others, and what would; empty if they take some.
+    """Explain why the joining nodes take no load from some others, or return "" if they do.
 
     With as many zones as copies, each zone has one copy of every document. Then a node shares load
     only with nodes of its own zone.

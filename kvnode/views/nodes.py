@@ -1,7 +1,7 @@
-"""The answers of a node's operations listener, as typed values.
+"""The responses of a node's admin API, as typed values.
 
-Nodes fill them in, and commands and the console read them. The names of the fields are those of the
-JSON. An answer of an older node may lack a field, which then has its default.
+Field names are those of the JSON. A response from an older node may lack a field, which then has
+its default.
 """
 
 from collections.abc import Sequence
@@ -17,9 +17,9 @@ from kvnode.views.layout import LayoutView
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import TraceView
 
-#: Most events in one answer. Whoever has none yet needs several to get all of them.
+#: The limit on events per response. A new reader needs several requests to get all events.
 EVENTS_MAX: Final = 500
-#: Of a name in the DNS.
+#: The maximum length of a DNS name.
 HOST_LENGTH_MAX: Final = 253
 #: Envoy sends requests to nodes whose health check has this header only if no other node is left.
 DEGRADED_HEADER: Final = "x-envoy-degraded"
@@ -37,7 +37,7 @@ class DrainState(Enum):
 
 
 class Readiness(msgspec.Struct):
-    """Answer of ``GET /readyz``."""
+    """Response to ``GET /readyz``."""
 
     ready: bool
     reasons: list[str] = []
@@ -46,6 +46,8 @@ class Readiness(msgspec.Struct):
 
 
 class RingShare(msgspec.Struct):
+    """A node's share of its region's ring."""
+
     epoch: int
     partitions: int
     #: Partitions of which the node keeps a copy.
@@ -53,6 +55,8 @@ class RingShare(msgspec.Struct):
 
 
 class MemberView(msgspec.Struct):
+    """One node's view of another member."""
+
     id: str
     state: str
     connected: bool = True
@@ -76,6 +80,8 @@ class MemberView(msgspec.Struct):
 
 
 class HintsKept(msgspec.Struct):
+    """The hints that a node holds for one target."""
+
     count: int
     bytes: int
     #: Age of the oldest hint.
@@ -85,9 +91,11 @@ class HintsKept(msgspec.Struct):
 
 
 class StorageState(msgspec.Struct):
+    """The free space and write latency of a node's disk."""
+
     disk_free_bytes: int
     disk_low: bool
-    #: How long it takes lately to have a write for good; 0: nothing was written.
+    #: The recent time for a durable write; 0 if nothing was written.
     commit_s: float = 0.0
 
 
@@ -134,7 +142,7 @@ class RegionSeen(msgspec.Struct):
 
 
 class NodeStatus(msgspec.Struct):
-    """Answer of ``GET /admin/status``."""
+    """Response to ``GET /admin/status``."""
 
     node: str
     region: str
@@ -190,7 +198,7 @@ class NodeStatus(msgspec.Struct):
 
 
 class HintsView(msgspec.Struct):
-    """Answer of ``GET /admin/hints``."""
+    """Response to ``GET /admin/hints``."""
 
     #: By the id of the node that the hints are for.
     targets: dict[str, HintsKept]
@@ -205,7 +213,7 @@ class HintsView(msgspec.Struct):
 
 
 class RegionsView(msgspec.Struct):
-    """Answer of ``GET /admin/regions``."""
+    """Response to ``GET /admin/regions``."""
 
     #: Regions that an operator has given up (``stele region gone``).
     gone: list[str] = []
@@ -229,6 +237,8 @@ class VetoView(msgspec.Struct):
 
 
 class Comparison(msgspec.Struct):
+    """The progress of anti-entropy repair with one peer."""
+
     last_complete_s: float | None
     partitions_left: int
     partitions: int
@@ -247,7 +257,7 @@ class ClockView(msgspec.Struct):
 
 
 class LifecycleView(msgspec.Struct):
-    """Answer of ``GET /admin/lifecycle``."""
+    """Response to ``GET /admin/lifecycle``."""
 
     contradicted: int
     vetoes: list[VetoView]
@@ -273,7 +283,7 @@ class LifecycleView(msgspec.Struct):
 
 
 class QuarantineView(msgspec.Struct):
-    """Answer of ``GET /admin/quarantine``."""
+    """Response to ``GET /admin/quarantine``."""
 
     asked: int
     orphans: int
@@ -282,6 +292,8 @@ class QuarantineView(msgspec.Struct):
 
 
 class NodeShare(msgspec.Struct):
+    """One node's entry in a ``RegionRing``."""
+
     id: str
     zone: str
     weight: float
@@ -290,6 +302,8 @@ class NodeShare(msgspec.Struct):
 
 
 class RegionRing(msgspec.Struct):
+    """The assignment of a region's partitions to its nodes."""
+
     region: str
     epoch: int
     digest: str
@@ -305,7 +319,7 @@ class RegionRing(msgspec.Struct):
 
 
 class RingView(RegionRing):
-    """Answer of ``GET /admin/ring``: the ring of the node's own region, and those of the others."""
+    """A document's replicas: ``GET /admin/owners/ID``, or the same path under a tenant."""
 
     other_regions: dict[str, RegionRing] = {}
 
@@ -343,7 +357,7 @@ class ReplicaView(msgspec.Struct):
 
 
 class OwnersView(msgspec.Struct):
-    """Answer of ``GET /admin/owners/ID`` and ``GET /admin/tenants/NAME/owners/ID``."""
+    """Response to ``GET /admin/owners/ID`` and ``GET /admin/tenants/NAME/owners/ID``."""
 
     id: str
     partition: int
@@ -354,7 +368,7 @@ class OwnersView(msgspec.Struct):
 
 
 class RecoveredView(msgspec.Struct):
-    """Answer of ``POST /admin/recover/ID`` and ``POST /admin/tenants/NAME/recover/ID``."""
+    """Response to ``POST /admin/recover/ID`` and ``POST /admin/tenants/NAME/recover/ID``."""
 
     #: The new document.
     id: str
@@ -363,7 +377,7 @@ class RecoveredView(msgspec.Struct):
 
 
 class JobView(msgspec.Struct):
-    """Answer of ``POST /admin/NAME`` and ``GET /admin/jobs/ID``."""
+    """Response to ``POST /admin/NAME`` and ``GET /admin/jobs/ID``."""
 
     id: str
     state: str
@@ -400,7 +414,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """Answer of ``GET /ui/glance``, for which the console and commands ask each second."""
+    """Response to ``GET /ui/glance``, for which the console and commands ask each second."""
 
     status: NodeStatus
     hints: HintsView
@@ -416,11 +430,11 @@ class Snapshot(msgspec.Struct, frozen=True):
     steps: list[Step] = []
 
 
-# What operators have said of tokens, tenants and addresses
+# Tokens, tenant quotas and node addresses
 
 
 class Token(msgspec.Struct):
-    """A token that a node has signed. Nobody can show it again."""
+    """A newly issued token. Nodes do not store it, so it is shown only once."""
 
     token: str
     name: str
@@ -428,7 +442,7 @@ class Token(msgspec.Struct):
 
 
 class Quota(msgspec.Struct, frozen=True):
-    """What a tenant may use up at each node; 0 means that there is no bound."""
+    """A tenant's rate limits on each node (0 = unlimited)."""
 
     requests_per_s: float = 0
     bytes_per_s: float = 0
@@ -438,6 +452,8 @@ Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 
 
 class Address(msgspec.Struct, frozen=True):
+    """The host and ports of a node that was added or has moved."""
+
     host: Annotated[str, msgspec.Meta(min_length=1, max_length=HOST_LENGTH_MAX)]
     http_port: Port
     rpc_port: Port
@@ -445,13 +461,15 @@ class Address(msgspec.Struct, frozen=True):
 
 
 class Revoked(msgspec.Struct):
-    """Tokens of this name that were issued up to a moment are void."""
+    """A revocation of all tokens with this name that were issued up to ``until``."""
 
     name: str
     until: str
 
 
 class Issued(msgspec.Struct):
+    """A summary of the tokens that were issued under one name."""
+
     name: str
     tenant: str
     allow: list[str]
@@ -461,6 +479,8 @@ class Issued(msgspec.Struct):
 
 
 class AccessView(msgspec.Struct):
+    """Response to ``GET /admin/tokens``."""
+
     issued: list[Issued] = []
     revoked: list[Revoked] = []
     #: By tenant.

@@ -1,11 +1,11 @@
-"""Rates and percentiles between two looks at what a node has answered.
+"""Computes request rates and latency percentiles from two readings of a node's counters.
 
 Rules
 -----
-1. Counters only grow. If one is smaller than before, the process was restarted in between, and all
-   that it counts happened since.
-2. A percentile is as exact as its histogram bucket. Within a bucket, durations are assumed to be
-   spread evenly; above the last finite bound, that bound is the answer.
+1. Counters only grow. A smaller value means that the process restarted between the readings, so
+   everything that it counts happened since the first.
+2. A percentile is only as precise as its histogram bucket. Durations are assumed to be uniform
+   within a bucket. Above the last finite bound, that bound is returned.
 """
 
 from collections.abc import Iterable, Sequence
@@ -20,6 +20,8 @@ _COUNTS: Final = ("requests", "creates", "reads", "deletes", "errors")
 
 
 class Rates(NamedTuple):
+    """Requests per second and latency percentiles over an interval."""
+
     requests_per_s: float
     creates_per_s: float
     reads_per_s: float

@@ -1,4 +1,4 @@
-"""What nodes hold and did, as tables that the console and commands show alike."""
+"""The tables that both the console and the commands display."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from heapq import nlargest
@@ -10,26 +10,26 @@ from kvnode.views.formatting import duration, moment, size
 from kvnode.views.nodes import HintsView, OwnersView, ReplicaView
 from kvnode.views.traces import TraceView, by_cause
 
-#: Of more rows, those that matter most are shown.
+#: A longer table shows only this many of its most important rows.
 ROWS_MAX: Final = 20
 _CHECKSUM_DIGITS: Final = 8
 _REPLICA: Final = (
     *("node", "region", "role", "holds", "created", "expires", "deleted", "purged after"),
     *("checksum", "remarks"),
 )
-#: Attributes of spans that their name says already.
+#: Span attributes that are omitted, because the span's name already shows them.
 _SAID: Final = ("peer", "document", "http.request.method", "http.route")
 
 
 class Table(NamedTuple):
-    """Rows below their headings. An empty text is a cell without a value."""
+    """Rows of text with column headings. An empty string is an empty cell."""
 
-    #: Of columns of words, then of numbers. Behind them there may be one with sentences.
+    #: Text columns come first, then numeric columns, then optionally one column of remarks.
     head: Sequence[str]
     rows: Sequence[Sequence[str]]
     #: Headings of columns of numbers.
     numbers: Sequence[str] = ()
-    #: Headings of columns that a narrow screen can do without, the least important first.
+    #: Headings of the columns that a narrow screen may omit, least important first.
     spare: Sequence[str] = ()
     #: How many rows were left out.
     more: int = 0
@@ -43,13 +43,13 @@ def most(
     spare: Sequence[str] = (),
     limit: int = ROWS_MAX,
 ) -> Table:
-    """A table of the rows that matter most by their numbers, if there are many."""
+    """Build a table from (weight, row) pairs, keeping the ``limit`` heaviest rows."""
     shown = rows if len(rows) <= limit else nlargest(limit, rows, key=itemgetter(0))
     return Table(head, [row for _, row in shown], numbers, spare, len(rows) - len(shown))
 
 
 def replicas(found: OwnersView) -> Table:
-    """What each node holds of a document. Nodes that have nothing to do with it are left out."""
+    """Tabulate a document's record on each node, omitting nodes that are not involved."""
     return Table(
         _REPLICA,
         [
@@ -88,6 +88,7 @@ def _remarks(one: ReplicaView) -> list[str]:
 
 
 def hints(given: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
+    """Tabulate the pending hints, by holder and target."""
     rows = [
         (
             kept.count,
@@ -105,6 +106,7 @@ def hints(given: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
 
 
 def regions(pairs: Sequence[Pair]) -> Table:
+    """Tabulate the replication lag between regions."""
     numbers = ("lag", "queued", "outbox", "to repair")
     return most(
         ("from", "to", "replicated up to", *numbers),
@@ -126,6 +128,7 @@ def regions(pairs: Sequence[Pair]) -> Table:
 
 
 def traces(found: Iterable[TraceView]) -> Table:
+    """Tabulate traces, one per row."""
     return Table(
         ("trace", "started", "request", "nodes", "document", "took", "spans", "failed"),
         [
@@ -147,6 +150,7 @@ def traces(found: Iterable[TraceView]) -> Table:
 
 
 def spans(trace: TraceView) -> Table:
+    """Tabulate the spans of a trace, each indented under its parent."""
     rows = []
     for depth, span in by_cause(trace.spans):
         peer = span.attributes.get("peer")

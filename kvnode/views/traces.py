@@ -7,6 +7,8 @@ from msgspec.structs import replace
 
 
 class SpanView(msgspec.Struct):
+    """One span of a trace."""
+
     #: 16 hexadecimal digits.
     span_id: str
     #: It may be missing in the list: it is a client's or another process's then, or was forgotten.
@@ -43,7 +45,7 @@ class TraceView(msgspec.Struct, omit_defaults=True):
 
 
 class TracesView(msgspec.Struct):
-    """Answer of ``GET /admin/traces``."""
+    """Response to ``GET /admin/traces``."""
 
     node: str
     traces: list[TraceView]

@@ -11,7 +11,7 @@ Rules
 3. A partition of which nothing is known is read from one owner, page by page. In any other case
    lists of ids and digests are compared, and one node is asked what all owners have of the ids that
    differ. So a copy that lacks a deletion never takes it back. Nor does a region that has not heard
-   of it: what is deleted in the backup stays so until the deletion may be forgotten.
+   of it: what is deleted or erased in the backup stays so until the deletion may be forgotten.
 4. What is in the backup and on none of the nodes that were read was purged, if most owners in each
    region say so. A line tells that. But a document that was not deleted in the backup is *lost* if
    its owners have forgotten no deletion since: their disks may be old copies. It stays in the
@@ -34,10 +34,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.backup.index import Index, Records
-from cluster.backup.manifest import BackupError, of_another_cluster
+from cluster.backup.index import ERASED, Index, Records
+from cluster.backup.manifest import of_another_cluster
 from cluster.backup.nodes import Nodes, Silent
-from cluster.backup.reading import Backup
+from cluster.backup.reading import Backup, decode_line
+from cluster.backup.storage import BackupError
+from kvnode.codec import VERSION
 from kvnode.topology.ids import format_document_id, partition_of
 from kvnode.views.backup import (
     DELETED,
@@ -61,6 +63,9 @@ _DIGEST_BYTES: Final = 8
 _PLACES_MAX: Final = 1024
 #: By how much the times in records may be off: they come from the clocks of nodes.
 CLOCKS_MS: Final = 10_000
+#: Stands for "alive at some time" when the backup has no complete layer. It is later than 1970 by
+#: more than any request timeout, and earlier than any deletion.
+_LONG_AGO_MS: Final = 86_400_000
 #: Partitions of a live cluster that are compared at once.
 _GROUP: Final = 16
 #: How many missing documents are named.
@@ -84,6 +89,8 @@ class Comparison:
         self._loaded: dict[Place, Records] = {}
         #: Ids of deletions in the places that were loaded.
         self._deleted: set[bytes] = set()
+        #: Those of them that are erasures.
+        self._erased: set[bytes] = set()
         self._changed: set[Place] = set()
         #: The first buckets that are not over, by partition and family.
         self._first: Counter[tuple[int, int]] = Counter()
@@ -206,6 +213,9 @@ class Comparison:
                 self._loaded[place] = {}
                 self._changed.add(place)
                 del known[place]
+                if place.family == DELETED and self.index.count(marks := _marks_of(place)):
+                    self._loaded[marks] = {}
+                    self._changed.add(marks)
 
     def _counts(self, place: Place) -> bool:
         return place.number >= self._first[place.partition, place.family]
@@ -223,7 +233,9 @@ class Comparison:
             places = [Place(partition, LASTING, partition * width, width)]
             places += [one for one in self._places(tree) if one.family != LASTING]
             with self._noting(node):
-                async for rows in self._pages(node, AskPage(places, lines=True)):
+                async for rows in self._pages(
+                    node, AskPage(places, lines=True, record_version=VERSION)
+                ):
                     for row in rows:
                         self._take(row)
 
@@ -258,7 +270,11 @@ class Comparison:
         gone: defaultdict[bytes, list[Place]] = defaultdict(list)
         for place, lacked in self._lacked.items():
             read = self.read[place.partition]
-            alive_ms = 0 if place.family == DELETED else self.index.known_until(place.partition)
+            # Purged content is removed from the backup, so a cluster that has lost its disks must
+            # not be mistaken for one that has purged, even without a complete layer.
+            alive_ms = max(self.index.known_until(place.partition), _LONG_AGO_MS)
+            if place.family == DELETED:
+                alive_ms = 0
             for document_id in [one for one, count in lacked.items() if count >= len(read) > 0]:
                 gone[document_id].append(place)
                 if document_id not in self._found:
@@ -268,7 +284,11 @@ class Comparison:
             with self._noting(node):
                 purged |= await self._settle(node, ids, alive_ms)
         for document_id, places in gone.items():
-            if document_id in purged and any(place.family != DELETED for place in places):
+            # A key may have been used again, for a document that has expired and has no line.
+            is_replaced = document_id in self._expired and self._found[document_id] not in places
+            if (is_replaced or document_id in purged) and any(
+                place.family != DELETED for place in places
+            ):
                 line = Line(format_document_id(document_id), purged=True)
                 self.write(self._partition(document_id), msgspec.json.encode(line))
             now = self._found.get(document_id)
@@ -298,9 +318,12 @@ class Comparison:
         Returns the ids of which there is nothing any more.
         """
         absent: set[bytes] = set()
-        for start in range(0, len(unlike), IDS_MAX):
+        start = 0
+        while start < len(unlike):
             ids = unlike[start : start + IDS_MAX]
-            answer = await self.nodes.ask(node, AskRecords([*ids], alive_ms), Rows)
+            answer = await self.nodes.ask(node, AskRecords([*ids], alive_ms, VERSION), Rows)
+            ids = ids[: len(ids) - answer.skipped]
+            start += len(ids)
             absent.update(answer.absent)
             self.lost.update(answer.lost)
             for row in answer.rows:
@@ -323,6 +346,7 @@ class Comparison:
             self._loaded[place] = self.index.records(place)
             if place.family == DELETED:
                 self._deleted.update(self._loaded[place])
+                self._erased.update(self._records(_marks_of(place)))
         return self._loaded[place]
 
     def _has(self, row: Row) -> bool:
@@ -333,8 +357,12 @@ class Comparison:
         place = self._place(row)
         if place.family != DELETED and row.id in self._deleted:
             return
+        is_erased = place.family == DELETED and decode_line(row.line).erased
+        is_known = self._has(row)
+        if row.id in self._erased and not (is_erased or is_known):
+            return
         self._found[row.id] = place
-        if self._has(row):
+        if is_known:
             return
         if place.family == EXPIRING and self._has_expired(row):
             # Its digest is still needed, for the other owners have it as well.
@@ -344,6 +372,10 @@ class Comparison:
         self.write(place.partition, row.line)
         if self._counts(place):
             self._put(place, row.id, row.digest)
+            if is_erased:
+                self._erased.add(row.id)
+                self._records(_marks_of(place))[row.id] = 0
+                self._changed.add(_marks_of(place))
 
     def _has_expired(self, row: Row) -> bool:
         """Whether a document that the backup does not have can no longer be read by clients."""
@@ -352,7 +384,7 @@ class Comparison:
             self._place(row)
         ):
             return False
-        return msgspec.json.decode(row.line, type=Line).expires_at_ms <= now_ms
+        return decode_line(row.line).expires_at_ms <= now_ms
 
     def _put(
         self, place: Place, document_id: bytes, digest: int | None, *, changed: bool = True
@@ -371,6 +403,11 @@ class Comparison:
         known[place] = known.get(place, 0) ^ before ^ (digest or 0)
         if changed:
             self._changed.add(place)
+
+
+def _marks_of(bucket: Place) -> Place:
+    """Return the place that lists the erased documents of a DELETED bucket."""
+    return replace(bucket, family=ERASED)
 
 
 class Compared(msgspec.Struct):
@@ -400,13 +437,13 @@ async def compare(
         report: Told how many more partitions were compared.
     """
     manifest, found = backup.manifest, Compared()
-    if reason := of_another_cluster(backup.directory, manifest, nodes.about):
+    if reason := of_another_cluster(backup.storage, manifest, nodes.about):
         raise BackupError(f"{reason}; name the one that was backed up, with --cluster.")
-    index = Index(backup.directory, manifest.layers)
+    index = Index(backup.storage, manifest.layers)
     known_to_ms = manifest.complete_to_ms - CLOCKS_MS
 
     def judge(_: int, text: bytes) -> None:
-        line = msgspec.json.decode(text, type=Line)
+        line = decode_line(text)
         if line.purged:
             found.purged += 1
         elif max(line.created_at_ms, line.deleted_at_ms or 0) >= known_to_ms:

@@ -10,6 +10,8 @@ Rules
    list of the records there. So the newest entry of a place counts, and older ones are void.
 2. The digest of a place is the XOR of the digests of its records (``kvnode.replica.hashtree``).
 3. A place without records says that it has none any more.
+4. Places of the family ERASED exist in backups only. They list the erased documents of the DELETED
+   bucket with the same number, so that a stale replica can't bring their content back.
 
     file    := count(4) place*count record*
     place   := family(1) partition(2) number(8) digest(8) records(4)
@@ -17,77 +19,101 @@ Rules
 """
 
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import reduce
 from operator import xor
-from os import SEEK_END
-from pathlib import Path
 from typing import Final, NamedTuple
 
-from cluster.backup.manifest import BackupError, Layer, known_until
-from kvnode.views.backup import DELETED, LASTING, Place
+from cluster.backup.manifest import File, Layer, known_until
+from cluster.backup.storage import BackupError, Storage
+from kvnode.views.backup import DELETED, EXPIRING, LASTING, Place
 
+#: See rule 4.
+ERASED: Final = 3
 _COUNT: Final = struct.Struct(">I")
 _PLACE: Final = struct.Struct(">BHQQI")
 _RECORD: Final = struct.Struct(">16sQ")
 
-#: The digests of some records, by id.
+#: Record digests by document id.
 Records = dict[bytes, int]
 
 
 class _Entry(NamedTuple):
+    """The state of one place in one index file."""
+
     digest: int
     records: int
-    path: Path
+    file: str
     offset: int
+    #: The entry that this one supersedes.
+    previous: "_Entry | None" = None
 
 
 class Index:
-    """What a backup has, as of its last layer. Raises BackupError for a damaged file."""
+    """The records that a backup holds, as of its last layer. Raises BackupError if corrupt."""
 
-    def __init__(self, directory: Path, layers: Sequence[Layer]) -> None:
+    def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
+        self._storage = storage
         self._partitions: dict[int, dict[Place, _Entry]] = {}
         self.known_until = known_until(layers)
-        for part in (part for one in layers if one.kind == "records" for part in one.parts):
-            self._read(directory / part.index.name, part.index.bytes)
-
-    def _read(self, path: Path, size: int) -> None:
-        try:
-            with path.open("rb") as stream:
-                (count,) = _COUNT.unpack(stream.read(_COUNT.size))
-                rows = list(_PLACE.iter_unpack(stream.read(count * _PLACE.size)))
-                found = stream.seek(0, SEEK_END)
-        except (OSError, struct.error) as error:
-            raise _useless(path, f"can't be read ({error})") from error
-        offset = _COUNT.size + count * _PLACE.size
-        for family, partition, number, digest, records in rows:
-            place = Place(partition, family, number)
-            entry = _Entry(digest, records, path, offset)
-            self._partitions.setdefault(partition, {})[place] = entry
-            offset += records * _RECORD.size
-        if found != size or offset != size:
-            raise _useless(path, "is damaged")
+        for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
+            for place, entry in _read_entries(storage, part.index):
+                entries = self._partitions.setdefault(place.partition, {})
+                previous = entries.get(place)
+                entries[place] = entry._replace(previous=previous) if previous else entry
 
     def digests(self, partition: int) -> dict[Place, int]:
-        """The digests of all places of a partition that are not empty."""
-        known = self._partitions.get(partition, {})
-        return {place: entry.digest for place, entry in known.items() if entry.records}
+        """Return the digests of a partition's non-empty places, as in the nodes' hash trees."""
+        return {
+            place: entry.digest
+            for place, entry in self._partitions.get(partition, {}).items()
+            if entry.records and place.family != ERASED
+        }
 
     def places(self, partitions: Iterable[int]) -> dict[Place, Records]:
-        known = [place for one in partitions for place in sorted(self._partitions.get(one, ()))]
-        return {place: self.records(place) for place in known}
+        """Return all places of some partitions with their records, in order."""
+        return {
+            place: self.records(place)
+            for partition in partitions
+            for place in sorted(self._partitions.get(partition, ()))
+        }
+
+    def buckets(self, partition: int, changed_in: Collection[str] | None = None) -> list[Place]:
+        """Return a partition's buckets, empty ones included.
+
+        Args:
+            changed_in: If given, only the buckets whose newest entry is in one of these files.
+        """
+        return [
+            place
+            for place, entry in self._partitions.get(partition, {}).items()
+            if place.family in (EXPIRING, DELETED)
+            and (changed_in is None or entry.file in changed_in)
+        ]
+
+    def count(self, place: Place) -> int:
+        """Return the number of records in a place."""
+        return next((entry.records for entry in self._entries(place)), 0)
 
     def records(self, place: Place) -> Records:
-        """The records of a place. Raises BackupError if they don't match its digest."""
+        """Return the records of a place. Raises BackupError if they don't match its digest."""
+        entry = next(self._entries(place), None)
+        return {} if entry is None else _read_records(self._storage, entry)
+
+    def history(self, place: Place) -> Iterator[tuple[str, Records]]:
+        """Yield each index file that has a place, newest first, with the records it lists there."""
+        for entry in self._entries(place):
+            yield entry.file, _read_records(self._storage, entry)
+
+    def files_listing(self, place: Place) -> list[str]:
+        """Return the index files that list at least one record in a place."""
+        return [entry.file for entry in self._entries(place) if entry.records]
+
+    def _entries(self, place: Place) -> Iterator[_Entry]:
         entry = self._partitions.get(place.partition, {}).get(place)
-        if entry is None:
-            return {}
-        with entry.path.open("rb") as stream:
-            stream.seek(entry.offset)
-            found = dict(_RECORD.iter_unpack(stream.read(entry.records * _RECORD.size)))
-        if len(found) != entry.records or digest_of(found) != entry.digest:
-            raise _useless(entry.path, "is damaged")
-        return found
+        while entry is not None:
+            yield entry
+            entry = entry.previous
 
     def counts(self, first_expiring: int = 0) -> tuple[int, int]:
         """Count the documents, of expiring ones those from this bucket on, and the deletions."""
@@ -96,9 +122,45 @@ class Index:
             for place, entry in places.items():
                 if place.family == DELETED:
                     deletions += entry.records
-                elif place.family == LASTING or place.number >= first_expiring:
+                elif place.family == LASTING or (
+                    place.family == EXPIRING and place.number >= first_expiring
+                ):
                     documents += entry.records
         return documents, deletions
+
+
+def read_places(storage: Storage, file: File) -> Iterator[tuple[Place, Records]]:
+    """Yield the places of one index file with their records. Raises BackupError."""
+    for place, entry in _read_entries(storage, file):
+        yield place, _read_records(storage, entry)
+
+
+def _read_entries(storage: Storage, file: File) -> list[tuple[Place, _Entry]]:
+    try:
+        (count,) = _COUNT.unpack(storage.read_at(file.name, 0, _COUNT.size))
+        table = storage.read_at(file.name, _COUNT.size, min(count * _PLACE.size, file.bytes))
+        rows = list(_PLACE.iter_unpack(table))
+        has_size = len(storage.read_at(file.name, max(0, file.bytes - 1), 2)) == 1
+    except (FileNotFoundError, struct.error) as error:
+        raise _unusable(storage, file.name, f"can't be read ({error})") from error
+    entries, offset = [], _COUNT.size + count * _PLACE.size
+    for family, partition, number, digest, records in rows:
+        place = Place(partition, family, number)
+        entries.append((place, _Entry(digest, records, file.name, offset)))
+        offset += records * _RECORD.size
+    if not has_size or offset != file.bytes:
+        raise _unusable(storage, file.name, "is corrupt")
+    return entries
+
+
+def _read_records(storage: Storage, entry: _Entry) -> Records:
+    if not entry.records:
+        return {}
+    packed = storage.read_at(entry.file, entry.offset, entry.records * _RECORD.size)
+    records = dict(_RECORD.iter_unpack(packed))
+    if len(records) != entry.records or digest_of(records) != entry.digest:
+        raise _unusable(storage, entry.file, "is corrupt")
+    return records
 
 
 def digest_of(records: Records) -> int:
@@ -123,8 +185,8 @@ class IndexWriter:
         return _COUNT.pack(len(self)) + self._places + self._records
 
 
-def _useless(path: Path, why: str) -> BackupError:
+def _unusable(storage: Storage, name: str, why: str) -> BackupError:
     return BackupError(
-        f"{path} {why}, so nothing can be added to this backup; begin a new one in another "
-        "directory."
+        f"{storage}/{name} {why}, so nothing can be added to this backup; start a new backup in "
+        "another location."
     )

@@ -6,23 +6,18 @@ Times are milliseconds since 1970, and counts are numbers of lines unless they s
 import hashlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, Literal
+from typing import IO, Final, Literal
 
 import msgspec
 
-from cluster.errors import EXIT_USAGE, CommandError
-from kvnode.storage.disk import replace_file
+from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
+from cluster.backup.storage import Storage
 from kvnode.views.backup import About, Entry
 
 MANIFEST: Final = "manifest.json"
-LINES_ENDING: Final = ".jsonl.zst"
-INDEX_ENDING: Final = ".index"
-#: Another meaning of a field or of a line needs a new number.
-VERSION: Final = 1
-
-
-class BackupError(CommandError):
-    code = EXIT_USAGE
+#: The newest format version that this release reads. A backup has the lowest version that holds its
+#: lines, so older releases can use it until it has a record of version 2.
+VERSION: Final = 2
 
 
 class File(msgspec.Struct, frozen=True):
@@ -43,6 +38,11 @@ class Part(msgspec.Struct, frozen=True):
     data: File
     #: Ids and digests of the places that changed (``cluster.backup.index``).
     index: File
+    #: The newest record version among the lines.
+    record_version: int = 1
+    #: The earliest time at which a document here may expire or be purged, so that its content must
+    #: be removed. 0: never. None: unknown, because an older release wrote the manifest.
+    review_at_ms: int | None = None
 
 
 class Layer(msgspec.Struct, frozen=True):
@@ -64,6 +64,8 @@ class Layer(msgspec.Struct, frozen=True):
     #: How many documents are gone from the cluster though nobody can have deleted them. They stay
     #: in the backup.
     lost: int = 0
+    #: Whether the content that this layer makes obsolete was removed from the earlier layers.
+    erasure_applied: bool = False
 
     @property
     def is_sure(self) -> bool:
@@ -107,22 +109,24 @@ class Manifest(msgspec.Struct, frozen=True):
         return [file for layer in self.layers for file in layer.files()]
 
 
-def of_another_cluster(directory: Path, manifest: Manifest, about: About) -> str:
+def of_another_cluster(storage: Storage, manifest: Manifest, about: About) -> str:
     """Say that a backup is not one of this cluster, as part of a sentence; "" if it is."""
     ours = (manifest.cluster_id, manifest.partitions, manifest.bucket_ms, manifest.secret_id)
     if ours == (about.cluster_id, about.partitions, about.bucket_ms, about.secret_id):
         return ""
     return (
-        f"{directory} has a backup of cluster {manifest.cluster_id}, and this is cluster "
+        f"{storage} has a backup of cluster {manifest.cluster_id}, and this is cluster "
         f"{about.cluster_id} or was created anew"
     )
 
 
-def file_in(directory: Path, name: str) -> File:
-    """Describe a file as it is now. Raises OSError."""
-    with (directory / name).open("rb") as stream:
-        digest = hashlib.file_digest(stream, "sha256").hexdigest()
-        return File(name, stream.tell(), digest)
+def describe_file(name: str, file: IO[bytes]) -> File:
+    """Return the size and SHA-256 of an open file."""
+    file.seek(0)
+    digest = hashlib.sha256()
+    while block := file.read(1024 * 1024):
+        digest.update(block)
+    return File(name, file.tell(), digest.hexdigest())
 
 
 def known_until(layers: Sequence[Layer]) -> Callable[[int], int]:
@@ -135,16 +139,17 @@ def known_until(layers: Sequence[Layer]) -> Callable[[int], int]:
     return lambda partition: max((ms for ms, but in whole if partition not in but), default=0)
 
 
-def read_manifest(directory: Path) -> Manifest | None:
-    """Read the manifest of a directory; None if there is none. Raises BackupError."""
-    path = directory / MANIFEST
+def read_manifest(storage: Storage) -> Manifest | None:
+    """Return the manifest of a backup, or None if there is none. Raises BackupError."""
+    path = f"{storage}/{MANIFEST}"
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=Manifest)
+        with storage.open(MANIFEST) as stream:
+            found = msgspec.json.decode(stream.read(), type=Manifest)
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BackupError(f"{path} is no manifest of a backup: {error}.") from error
-    if found.version != VERSION:
+    if not 1 <= found.version <= VERSION:
         raise BackupError(
             f"{path} has version {found.version} of the format, and this release reads {VERSION}; "
             "use a newer stele."
@@ -155,7 +160,9 @@ def read_manifest(directory: Path) -> Manifest | None:
     return found
 
 
-def write_manifest(directory: Path, manifest: Manifest) -> None:
-    """Replace the manifest, which makes a new layer a part of the backup."""
-    content = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
-    replace_file(directory / MANIFEST, content + b"\n")
+def write_manifest(storage: Storage, manifest: Manifest) -> Manifest:
+    """Replace the manifest, which commits the files that it names. Returns it with its version."""
+    versions = (part.record_version for layer in manifest.layers for part in layer.parts)
+    manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))
+    storage.replace(MANIFEST, msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n")
+    return manifest

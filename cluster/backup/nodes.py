@@ -14,6 +14,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from functools import partial
+from statistics import median_low
 from typing import Final, TypeVar
 
 import msgspec
@@ -46,8 +47,15 @@ class Nodes(AbstractContextManager["Nodes"]):
         self._nodes = {node.id: node for node in settings.node}
         answers = Answers(settings.node, ask_about)
         access = joined(*(one.access for one in answers.given.values()))
-        #: What one of them has said of the cluster.
-        self.about = replace(next(iter(answers.given.values())), access=access)
+        given = answers.given.values()
+        #: The cluster's description. Its clock decides what has expired and is removed from the
+        #: backup, so one node's wrong clock must not count.
+        self.about = replace(
+            next(iter(given)),
+            access=access,
+            now_ms=median_low(about.now_ms for about in given),
+            record_version=max(about.record_version for about in given),
+        )
         #: Why nodes gave no answer, by name.
         self.failed = {name: str(error) for name, error in answers.missing.items()}
         for name in self.about.members.keys() - self._nodes.keys():

@@ -2,105 +2,180 @@
 
 Rules
 -----
-1. Layers are read side by side, one partition after the other, because each is in that order. So
-   memory is needed for the documents of one partition only.
-2. The last line of an id counts. A line that says "purged" takes the document out.
+1. Each layer is in partition order, so layers are read side by side, a partition at a time. Memory
+   holds the ids of one partition and a limited amount of its content; the rest is spooled to disk.
+2. The last line of an id wins. A line marked ``purged`` removes the document.
+3. Readers take no lock, and a backup run deletes the files that it has replaced. A reader that
+   misses a file continues with the new manifest.
 """
 
 import heapq
 import shutil
 import tarfile
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from io import BufferedReader
-from itertools import groupby
+from itertools import chain, groupby
 from lzma import LZMAError
 from operator import itemgetter
 from pathlib import Path
-from typing import Final
+from tempfile import TemporaryFile
+from typing import IO, Final
 
 import msgspec
 
-from cluster.backup.manifest import (
-    MANIFEST,
-    BackupError,
-    File,
-    Layer,
-    Manifest,
-    file_in,
-    read_manifest,
-)
+from cluster.backup.locations import Location, storage_at
+from cluster.backup.manifest import MANIFEST, File, Manifest, describe_file, read_manifest
+from cluster.backup.storage import BackupError, Storage
 from cluster.zstd import zstd
-from kvnode.topology.ids import parse_document_id, partition_of
+from kvnode.topology.ids import DocumentId, parse_document_id, partition_of
 from kvnode.views.backup import Line
 
-#: How what zstd has compressed begins. The module ``tarfile`` knows it from Python 3.14 on.
+#: The magic number of zstd. The module ``tarfile`` recognises it only from Python 3.14 on.
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
+#: How much of one partition's lines is held in memory.
+_PARTITION_BYTES_MAX: Final = 16 * 1024 * 1024
+
+decode_line: Final = msgspec.json.Decoder(Line).decode
 
 
 @dataclass(frozen=True)
 class Backup:
-    """A backup in a directory. ``open_backup`` makes it."""
+    """A backup that is open for reading; see ``open_backup``."""
 
-    directory: Path
+    storage: Storage
     manifest: Manifest
+    #: Whether a backup run may replace files meanwhile (rule 3).
+    is_shared: bool = False
 
     def newest(self) -> Iterator[Line]:
         """Yield the newest state of each document, deleted and expired ones included."""
-        for _, states in self.by_partition():
-            yield from (line for line in states if not line.purged)
+        for _, lines in self.by_partition():
+            yield from (line for line in lines if not line.purged)
 
-    def by_partition(self) -> Iterator[tuple[int, Iterable[Line]]]:
-        """Yield the last line of each id, by partition. Raises BackupError."""
-        layers = [self._lines(layer) for layer in self.manifest.layers]
-        # Of equal partitions, ``merge`` takes those of the earlier layer first.
-        ordered = heapq.merge(*layers, key=itemgetter(0))
-        for partition, rows in groupby(ordered, key=itemgetter(0)):
-            yield partition, {line.id: line for _, line in rows}.values()
+    def by_partition(self) -> Iterator[tuple[int, Iterator[Line]]]:
+        """Yield each partition with the last line of each of its ids. Raises BackupError.
 
-    def _lines(self, layer: Layer) -> Iterator[tuple[int, Line]]:
-        decode = msgspec.json.Decoder(Line).decode
-        for part in layer.parts:
-            path = self.directory / part.data.name
+        The lines of a partition are valid only until the next partition is requested.
+        """
+        manifest, first = self.manifest, 0
+        while True:
             try:
-                with zstd.open(path, "rb") as stream:
-                    for text in stream:
-                        line = decode(text)
-                        document_id = parse_document_id(line.id)
-                        if document_id is None:
-                            raise BackupError(f"{path} is damaged: {line.id!r} is no id.")
-                        yield partition_of(document_id, self.manifest.partitions), line
-            except (OSError, EOFError, zstd.ZstdError, msgspec.MsgspecError) as error:
-                why = getattr(error, "strerror", None) or error
-                raise BackupError(
-                    f"{path} can't be read ({why}); `stele backup verify` shows more."
-                ) from error
+                for partition, lines in self._partitions(manifest, first):
+                    first = partition + 1
+                    yield partition, lines
+            except BackupError:
+                if (newer := self._replacement_of(manifest)) is None:
+                    raise
+                manifest = newer
+            else:
+                return
 
     def faults(self) -> Iterator[tuple[File, str]]:
-        """Compare each file with the manifest. Yields every file, with "" if it is sound."""
-        for file in self.manifest.files():
-            yield file, _fault_in(self.directory, file)
+        """Check each file against the manifest. Yields every file, with "" if it is intact."""
+        manifest, checked = self.manifest, set[File]()
+        files = manifest.files()[::-1]
+        while files:
+            fault = check_file(self.storage, file := files.pop())
+            if fault and (newer := self._replacement_of(manifest)):
+                manifest = newer
+                files = [file for file in reversed(manifest.files()) if file not in checked]
+                continue
+            checked.add(file)
+            yield file, fault
+
+    def _replacement_of(self, manifest: Manifest) -> Manifest | None:
+        """Return the current manifest if a backup run has replaced files of this one."""
+        current = read_manifest(self.storage) if self.is_shared else None
+        if current is None or current.cluster_id != manifest.cluster_id:
+            return None
+        return None if {*manifest.files()} <= {*current.files()} else current
+
+    def _partitions(self, manifest: Manifest, first: int) -> Iterator[tuple[int, Iterator[Line]]]:
+        layers = [
+            chain.from_iterable(
+                [
+                    read_lines(self.storage, part.data, manifest.partitions)
+                    for part in layer.parts
+                    if part.last_partition >= first
+                ]
+            )
+            for layer in manifest.layers
+        ]
+        # Within a partition, ``merge`` yields the lines of earlier layers first.
+        ordered = heapq.merge(*layers, key=itemgetter(0))
+        with TemporaryFile() as spool:
+            for partition, rows in groupby(ordered, key=itemgetter(0)):
+                if partition >= first:
+                    yield partition, _last_of_each_id(rows, spool)
 
 
-def _fault_in(directory: Path, file: File) -> str:
+def _last_of_each_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes]) -> Iterator[Line]:
+    """Consume the rows of one partition, and return an iterator over the last line of each id."""
+    #: A line, or its offset in the spool.
+    last: dict[str, Line | int] = {}
+    size = 0
+    spool.seek(0)
+    for _, line, text in rows:
+        size += len(text)
+        if size <= _PARTITION_BYTES_MAX:
+            last[line.id] = line
+        else:
+            last[line.id] = spool.tell()
+            spool.write(text.rstrip() + b"\n")
+
+    def read_back(offset: int) -> Line:
+        spool.seek(offset)
+        return decode_line(spool.readline())
+
+    return (read_back(line) if isinstance(line, int) else line for line in last.values())
+
+
+def read_lines(storage: Storage, file: File, partitions: int) -> Iterator[tuple[int, Line, bytes]]:
+    """Yield the partition, the value and the JSON of each line in a file. Raises BackupError."""
     try:
-        found = file_in(directory, file.name)
+        with storage.open(file.name) as compressed, zstd.open(compressed, "rb") as stream:
+            for text in stream:
+                line = decode_line(text)
+                yield partition_of(document_id_of(line), partitions), line, text
+    except (OSError, EOFError, zstd.ZstdError, ValueError) as error:
+        why = getattr(error, "strerror", None) or error
+        raise BackupError(
+            f"{storage}/{file.name} can't be read ({why}); check it with `stele backup verify`."
+        ) from error
+
+
+def document_id_of(line: Line) -> DocumentId:
+    """Return the id of a line as bytes. Raises ValueError."""
+    document_id = parse_document_id(line.id)
+    if document_id is None:
+        raise ValueError(f"{line.id!r} is not a document id")
+    return document_id
+
+
+def check_file(storage: Storage, file: File) -> str:
+    """Return how a file differs from its entry in the manifest, or "" if it is intact."""
+    try:
+        with storage.open(file.name) as stream:
+            found = describe_file(file.name, stream)
     except OSError as error:
         return f"can't be read ({error.strerror or error})"
     if found.bytes != file.bytes:
         return f"has {found.bytes:,} bytes instead of {file.bytes:,}"
-    return "" if found == file else "has another SHA-256 than it was written with"
+    return "" if found == file else "does not match its SHA-256"
 
 
-def open_backup(directory: Path) -> Backup:
-    manifest = read_manifest(directory)
+def open_backup(location: Location) -> Backup:
+    """Open the backup in a directory or at an S3 URL. Raises BackupError."""
+    storage = storage_at(location)
+    manifest = read_manifest(storage)
     if manifest is None:
         raise BackupError(
-            f"{directory} has no {MANIFEST}: it is no backup, or its first run has not ended."
+            f"{storage} has no {MANIFEST}: it is not a backup, or its first run has not finished."
         )
-    return Backup(directory, manifest)
+    return Backup(storage, manifest, is_shared=True)
 
 
 def unpack(stream: BufferedReader, directory: Path) -> Backup:

@@ -26,8 +26,8 @@ from cluster.local.admin import side_by_side
 from kvnode.topology.ids import parse_document_id, partition_of
 from kvnode.views.backup import LINES_MAX, Batch, Line, Restored
 
-#: With escapes in JSON, a batch of so many characters is still shorter than a node accepts.
-_CHARACTERS_MAX: Final = 128 * 1024
+#: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
+_BATCH_BYTES: Final = 256 * 1024
 #: Batches on their way to one node. While one is on its way to the disk, the next one is read.
 _AHEAD: Final = 2
 _AT_ONCE_MAX: Final = 16
@@ -83,14 +83,18 @@ def batches(
     length = 0
     for item in found:
         place = tuple(owners[_partition(item.line, len(owners))]), item.complete_to_ms
-        characters = len(item.line.content or "")
-        is_full = len(lines) == LINES_MAX or length + characters > _CHARACTERS_MAX
+        line = item.line
+        size = len(msgspec.json.encode(line))
+        if size > _BATCH_BYTES and not line.encoding:
+            # JSON escapes can make text six times as long, and Base64 only a third longer.
+            line = line.in_base64(line.data)
+        is_full = len(lines) == LINES_MAX or length + size > _BATCH_BYTES
         if lines and (is_full or place != last):
             yield last[0], Batch(lines, last[1])
             lines, length = [], 0
         last = place
-        lines.append(item.line)
-        length += characters
+        lines.append(line)
+        length += size
     if lines:
         yield last[0], Batch(lines, last[1])
 

@@ -11,43 +11,39 @@ Rules
 4. What a run has written belongs to the backup as soon as it is durable, and the partitions that
    the run has yet to read are doubtful. So a run that was broken off needs no mending: the next
    one finds what the backup lacks, as ever.
-5. The directory may be on a share. NFS locks only files that are open for writing, and other hosts
-   don't see that a directory is locked.
+5. A run ends by removing the content that the cluster no longer holds (``cluster.backup.erasing``).
+6. Files that the manifest does not name may hold such content, so a run removes them at once:
+   before it starts, and after each step that replaces files.
 """
 
 import asyncio
-import fcntl
-import os
-import shutil
-import time
+import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from datetime import UTC, datetime
 from itertools import count
-from pathlib import Path
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.comparing import Comparison
+from cluster.backup.erasing import apply_erasure
 from cluster.backup.index import Index
+from cluster.backup.locations import Location, storage_at
 from cluster.backup.manifest import (
-    VERSION,
-    BackupError,
-    File,
+    MANIFEST,
     Layer,
     Manifest,
-    Part,
     of_another_cluster,
     read_manifest,
     write_manifest,
 )
 from cluster.backup.nodes import Nodes
+from cluster.backup.storage import LAYER_ENDING, LAYER_ENDINGS, BackupError, Locked, Storage
 from cluster.backup.writing import Group, LayerWriter, merge, mergeable
-from kvnode.storage.disk import OF_THE_DISK
-from kvnode.views.backup import TREES_MAX, About, joined
+from kvnode.views.backup import TREES_MAX, V1_CONTENT_BYTES_MAX, About, joined
 
 #: Groups that are read at the same time.
 _AT_ONCE: Final = 4
@@ -59,77 +55,81 @@ _GROUPS_MIN: Final = 16
 _TRIES: Final = 2
 #: For so long a run waits for another one, which is over soon unless it has much to write.
 _WAIT_S: Final = 300.0
-#: How long files stay that are no part of the backup any more. Somebody may still read them.
-_STRAYS_STAY_S: Final = 86_400
-_ENDING: Final = ".records"
-#: What else older releases have written.
-_OLD_ENDINGS: Final = (".deletions", "unfinished.json")
+#: What an interrupted first run may leave behind, also one of an older release.
+_LEFTOVERS: Final = (*LAYER_ENDINGS, "unfinished.json", f"{MANIFEST}.new")
 
 
 class Taken(msgspec.Struct, frozen=True):
+    """The result of one run."""
+
     layer: Layer
     manifest: Manifest
+    #: The size of the new layer.
     lines: int
     bytes: int
+    #: The number of lines whose content was removed from the backup.
+    erased: int
 
 
 async def take(
     nodes: Nodes,
-    directory: Path,
+    location: Location,
     now_ms: Callable[[], int],
     *,
     report: Callable[[int, int], None] = lambda *_: None,
-    closed: Callable[[File], None] = lambda _: None,
 ) -> Taken:
-    """Add a layer to the backup in a directory, or begin one there.
+    """Add a layer to a backup, or start a new backup.
 
     Args:
-        report: Told of each group how many partitions it had, and how many lines were written.
-        closed: Called for each file that is complete.
+        report: Called after each group with its number of partitions and of new lines.
     """
-    async with _alone(directory):
-        before = _manifest_for(directory, nodes.about)
+    storage = storage_at(location)
+    async with _locked(storage):
+        before = _manifest_for(storage, nodes.about)
         before = replace(before, access=joined(before.access, nodes.about.access))
-        _remove_strays(directory, before)
-        index = Index(directory, before.layers)
+        _remove_unused_files(storage, before)
+        index = Index(storage, before.layers)
         started_ms = min(now_ms(), nodes.about.now_ms)
 
         writer: LayerWriter
 
-        def keep(part: Part) -> None:
-            closed(part.data)
-            closed(part.index)
+        def commit_part() -> None:
             unread = range(writer.next_partition, before.partitions)
             layer = replace(writer.layer, doubtful=[*writer.layer.doubtful, *unread])
-            write_manifest(directory, replace(before, layers=[*before.layers, layer]))
+            write_manifest(storage, replace(before, layers=[*before.layers, layer]))
 
-        writer = LayerWriter(
-            directory, _new_name(directory, started_ms), Layer(started_ms, 0), keep
-        )
+        is_first = not before.files()
+        layer = Layer(started_ms, 0, erasure_applied=is_first)
+        writer = LayerWriter(storage, _new_name(before, started_ms), layer, commit_part)
         with writer:
-            await _read(nodes, index, directory, writer, report)
+            await _read(nodes, index, writer, report)
         layer = replace(writer.layer, finished_ms=now_ms())
-        manifest = _with_layer(directory, before, layer)
-    return Taken(layer, manifest, writer.lines, writer.size)
+        manifest, erased = _add_layer(storage, before, layer), 0
+        if not is_first:
+            layers, erased = apply_erasure(storage, manifest, started_ms)
+            manifest = _commit(storage, manifest, layers)
+        manifest = _merge_small_layers(storage, manifest)
+    return Taken(layer, manifest, writer.lines, writer.size, erased)
 
 
 async def _read(
     nodes: Nodes,
     index: Index,
-    directory: Path,
     writer: LayerWriter,
     report: Callable[[int, int], None],
 ) -> None:
     """Read all partitions; see rule 2."""
     total = nodes.about.partitions
-    size = min(TREES_MAX, _GROUP_RECORDS // max(1, nodes.about.records), total // _GROUPS_MIN)
+    # Groups are spooled to disk, so they have fewer records where documents may be large.
+    records = _GROUP_RECORDS * V1_CONTENT_BYTES_MAX // nodes.about.content_bytes_max
+    size = min(TREES_MAX, records // max(1, nodes.about.records), total // _GROUPS_MIN)
     firsts = deque(range(0, total, max(1, size)))
     running: deque[asyncio.Task[Group]] = deque()
     try:
         while firsts or running:
             while firsts and len(running) < _AT_ONCE:
                 partitions = range(firsts.popleft(), firsts[0] if firsts else total)
-                reading = _read_group(nodes, index, directory, partitions)
+                reading = _read_group(nodes, index, writer.storage, partitions)
                 running.append(asyncio.ensure_future(reading))
             group = await running[0]
             running.popleft()
@@ -144,8 +144,8 @@ async def _read(
                 found.close()
 
 
-async def _read_group(nodes: Nodes, index: Index, directory: Path, partitions: range) -> Group:
-    group = Group(directory, partitions.stop)
+async def _read_group(nodes: Nodes, index: Index, storage: Storage, partitions: range) -> Group:
+    group = Group(storage.scratch, partitions.stop)
     comparison = Comparison(nodes, index, partitions, group.write)
     try:
         for _ in range(_TRIES):
@@ -161,92 +161,76 @@ async def _read_group(nodes: Nodes, index: Index, directory: Path, partitions: r
     return group
 
 
-def _manifest_for(directory: Path, about: About) -> Manifest:
-    """The manifest of a directory, or a new one. Raises BackupError."""
-    found = read_manifest(directory)
+def _manifest_for(storage: Storage, about: About) -> Manifest:
+    """Return the manifest of a backup, or a new one for an empty location. Raises BackupError."""
+    found = read_manifest(storage)
     if found is None:
-        # The first run leaves files of its own when it is broken off.
-        ours, names = (_ENDING, *_OLD_ENDINGS), {one.name for one in directory.iterdir()}
-        if any(not one.startswith(".") and not one.endswith(ours) for one in names - OF_THE_DISK):
-            raise BackupError(f"{directory} is not empty and has no backup; name a new directory.")
-        return Manifest(
-            VERSION, about.cluster_id, about.partitions, about.bucket_ms, about.secret_id
-        )
-    if reason := of_another_cluster(directory, found, about):
-        raise BackupError(f"{reason}; name another directory.")
+        names = storage.top_level_names()
+        if any(not name.startswith(".") and not name.endswith(_LEFTOVERS) for name in names):
+            raise BackupError(f"{storage} is not empty and has no backup; choose a new location.")
+        return Manifest(1, about.cluster_id, about.partitions, about.bucket_ms, about.secret_id)
+    if reason := of_another_cluster(storage, found, about):
+        raise BackupError(f"{reason}; choose another location.")
     return found
 
 
-def _with_layer(directory: Path, before: Manifest, layer: Layer) -> Manifest:
-    """Write the manifest with a new layer, and without what that makes void."""
-    # A layer that vouches for everything tells all that empty ones and journals of deletions did.
-    void = [
-        one for one in before.layers if layer.is_sure and (one.kind != "records" or not one.parts)
+def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
+    """Commit a new layer, and drop the layers that it makes redundant."""
+    # A complete layer covers everything that empty layers and journals of deletions recorded.
+    layers = [
+        old for old in before.layers if not layer.is_sure or (old.kind == "records" and old.parts)
     ]
-    layers = [*(one for one in before.layers if one not in void), layer]
-    manifest = _replaced(directory, before, layers)
-    if all(one.kind == "records" for one in layers) and (chosen := mergeable(layers)):
-        name = _new_name(directory, chosen[-1].complete_to_ms)
-        merged, at = merge(directory, manifest, chosen, name), layers.index(chosen[0])
-        layers[at : at + len(chosen)] = [merged]
-        manifest = _replaced(directory, manifest, layers)
+    return _commit(storage, before, [*layers, layer])
+
+
+def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
+    layers = [*manifest.layers]
+    if any(layer.kind != "records" for layer in layers) or not (chosen := mergeable(layers)):
+        return manifest
+    merged = merge(storage, manifest, chosen, _new_name(manifest, chosen[-1].complete_to_ms))
+    at = layers.index(chosen[0])
+    layers[at : at + len(chosen)] = [merged]
+    return _commit(storage, manifest, layers)
+
+
+def _commit(storage: Storage, before: Manifest, layers: Sequence[Layer]) -> Manifest:
+    """Write the manifest with other layers, and remove the files that it no longer names."""
+    now_ms = max(layer.finished_ms for layer in layers)
+    documents, deletions = Index(storage, layers).counts(now_ms // before.bucket_ms)
+    manifest = replace(before, layers=[*layers], documents=documents, deletions=deletions)
+    manifest = write_manifest(storage, manifest)
+    if not {*before.files()} <= {*manifest.files()}:
+        _remove_unused_files(storage, manifest)
     return manifest
 
 
-def _replaced(directory: Path, before: Manifest, layers: Sequence[Layer]) -> Manifest:
-    now_ms = max(one.finished_ms for one in layers)
-    documents, deletions = Index(directory, layers).counts(now_ms // before.bucket_ms)
-    changed = replace(before, layers=[*layers], documents=documents, deletions=deletions)
-    write_manifest(directory, changed)
-    for name in {*_places(before)} - {*_places(changed)}:
-        # Whoever may write there may set the date to that of now, and to no other.
-        os.utime(directory / name)
-    return changed
-
-
-def _new_name(directory: Path, started_ms: int) -> str:
-    """The name of a new layer's directory: when it began, and what it has."""
+def _new_name(manifest: Manifest, started_ms: int) -> str:
+    """Return an unused name for the directory of a layer."""
     started = datetime.fromtimestamp(started_ms / 1000, UTC)
-    names = (f"{started:%Y-%m-%dT%H%M%SZ}-{number}{_ENDING}" for number in count(1))
-    return next(name for name in names if not (directory / name).exists())
+    used = {file.name.partition("/")[0] for file in manifest.files()}
+    names = (f"{started:%Y-%m-%dT%H%M%SZ}-{number}{LAYER_ENDING}" for number in count(1))
+    return next(name for name in names if name not in used)
 
 
-def _places(manifest: Manifest) -> list[str]:
-    return [Path(file.name).parts[0] for file in manifest.files()]
-
-
-def _remove_strays(directory: Path, manifest: Manifest) -> None:
-    """Remove layers that are void, or were never finished."""
-    kept, old_s = _places(manifest), time.time() - _STRAYS_STAY_S
-    for path in [one for one in directory.iterdir() if one.suffix in (_ENDING, *_OLD_ENDINGS)]:
-        if path.name not in kept and path.is_dir() and path.stat().st_mtime < old_s:
-            shutil.rmtree(path)
-
-
-def _lock_in(directory: Path) -> int:
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return os.open(directory / ".records.lock", os.O_RDWR | os.O_CREAT, 0o666)
+def _remove_unused_files(storage: Storage, manifest: Manifest) -> None:
+    storage.remove_layer_files(keep={file.name for file in manifest.files()})
 
 
 @asynccontextmanager
-async def _alone(directory: Path) -> AsyncIterator[None]:
-    """Exclude other runs, and wait for one that is under way; see rule 5. Raises BackupError."""
-    descriptor, loop = _lock_in(directory), asyncio.get_running_loop()
-    until_s = loop.time() + _WAIT_S
-    try:
+async def _locked(storage: Storage) -> AsyncIterator[None]:
+    """Hold the backup's lock, after waiting for a run that is in progress. Raises BackupError."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + _WAIT_S
+    with ExitStack() as held:
         while True:
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                held.enter_context(storage.lock())
                 break
-            except BlockingIOError as error:
-                if loop.time() >= until_s:
-                    raise BackupError(f"Another backup to {directory} is under way.") from error
-            except OSError as error:
-                raise BackupError(
-                    f"{directory} can't be locked ({error.strerror}); mount the share with locks, "
-                    "or back up to a local disk and copy that."
-                ) from error
-            await asyncio.sleep(1.0)
+            except Locked as error:
+                if loop.time() >= deadline_s:
+                    raise BackupError(
+                        f"Another backup to {storage} is in progress; try again when it is done."
+                    ) from error
+            # In S3, two runs that try at the same moment both back off.
+            await asyncio.sleep(1.0 + secrets.randbelow(1000) / 1000)
         yield
-    finally:
-        os.close(descriptor)

@@ -12,27 +12,27 @@ Rules
    however many runs there are.
 4. The merged layer vouches for what the last of the old ones did. So those behind the last one that
    vouches for everything are merged with each other only.
+5. A layer has one line for each id. If a run finds a stale copy first and its erasure later, the
+   content is never written to the backup.
 """
 
-import os
-import shutil
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import Final
+from typing import IO, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.index import Index, IndexWriter, Records
-from cluster.backup.manifest import INDEX_ENDING, LINES_ENDING, Layer, Manifest, Part, file_in
-from cluster.backup.reading import Backup
+from cluster.backup.manifest import File, Layer, Manifest, Part, describe_file
+from cluster.backup.reading import Backup, decode_line
+from cluster.backup.storage import INDEX_ENDING, LINES_ENDING, Storage
 from cluster.zstd import zstd
-from kvnode.storage.disk import sync_directory, write_synced
 from kvnode.views.backup import Place
 
 #: A part is closed when its compressed lines are as long.
@@ -46,59 +46,89 @@ _GROUPS: Final = 64
 
 @dataclass
 class Group:
-    """What was found in some partitions that follow each other, with lines in their order."""
+    """The changes in consecutive partitions. It returns its lines in partition order."""
 
-    #: Where there is space for compressed lines until they are taken.
-    directory: Path
-    #: The first partition behind them.
+    #: The directory in which compressed lines are spooled. None: the system's default.
+    scratch: Path | None
+    #: The first partition after this group.
     next_partition: int
-    #: Those that have changed, each with all its records.
+    #: The places that have changed, each with all its records.
     places: Mapping[Place, Records] = field(default_factory=dict)
     #: See ``Layer``.
     doubtful: Sequence[int] = ()
     unread: Mapping[str, str] = field(default_factory=dict)
     lost: int = 0
-    #: The number of lines.
+    #: The number of lines, not counting superseded ones.
     count: int = 0
+    #: See ``Part``.
+    record_version: int = 1
+    review_at_ms: int = 0
 
     def __post_init__(self) -> None:
-        #: By partition, lines that are not compressed yet.
-        self._waiting: defaultdict[int, bytearray] = defaultdict(bytearray)
-        self._waiting_bytes = 0
-        self._spool = SpooledTemporaryFile(  # noqa: SIM115 (``close`` does it)
-            _FRAME_BYTES, dir=str(self.directory)
+        #: By partition, the lines that are not compressed yet.
+        self._buffers: defaultdict[int, bytearray] = defaultdict(bytearray)
+        self._buffered_bytes = 0
+        self._spool = SpooledTemporaryFile(  # noqa: SIM115 (``close`` closes it)
+            _FRAME_BYTES, dir=str(self.scratch) if self.scratch else None
         )
-        #: By partition, offset and length of each frame in the spool.
+        #: By partition, the offset and length of each frame in the spool.
         self._frames: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+        self._ids: set[str] = set()
+        #: By partition and id, the number of lines that a later line supersedes (rule 5).
+        self._superseded: defaultdict[int, Counter[str]] = defaultdict(Counter)
 
-    def write(self, partition: int, line: bytes) -> None:
-        """Add a line, without its end."""
-        self.count += 1
-        self._waiting[partition] += line + b"\n"
-        self._waiting_bytes += len(line)
-        if self._waiting_bytes >= _FRAME_BYTES:
+    def write(self, partition: int, text: bytes) -> None:
+        """Add a JSON line, without its newline."""
+        line = decode_line(text)
+        if line.id in self._ids:
+            self._superseded[partition][line.id] += 1
+        self._ids.add(line.id)
+        self.count = len(self._ids)
+        self.record_version = max(self.record_version, line.record_version)
+        self.review_at_ms = earliest(self.review_at_ms, line.ends_at_ms)
+        self._buffers[partition] += text + b"\n"
+        self._buffered_bytes += len(text)
+        if self._buffered_bytes >= _FRAME_BYTES:
             self._compress()
 
     def _compress(self) -> None:
-        for partition, lines in self._waiting.items():
+        for partition, lines in self._buffers.items():
             frame = zstd.compress(lines)
             self._frames[partition].append((self._spool.tell(), len(frame)))
             self._spool.write(frame)
-        self._waiting.clear()
-        self._waiting_bytes = 0
+        self._buffers.clear()
+        self._buffered_bytes = 0
 
     def take(self) -> Iterator[bytes]:
-        """Yield the compressed lines in pieces. To be called once."""
+        """Yield the lines as zstd frames, and close the group."""
         if self._frames:
             self._compress()
-            for _, frames in sorted(self._frames.items()):
+            for partition, frames in sorted(self._frames.items()):
                 for offset, length in frames:
                     self._spool.seek(offset)
-                    yield self._spool.read(length)
-        elif self._waiting:
-            # What is short is compressed better as a whole.
-            yield zstd.compress(b"".join(lines for _, lines in sorted(self._waiting.items())))
+                    frame = self._spool.read(length)
+                    if partition in self._superseded:
+                        frame = zstd.compress(self._newest(partition, zstd.decompress(frame)))
+                    yield frame
+        elif self._buffers:
+            # A few lines compress better in one frame than in one for each partition.
+            buffers = sorted(self._buffers.items())
+            yield zstd.compress(b"".join(self._newest(at, bytes(text)) for at, text in buffers))
         self.close()
+
+    def _newest(self, partition: int, lines: bytes) -> bytes:
+        """Drop the superseded lines. A partition's lines must be passed in their order."""
+        superseded = self._superseded.get(partition)
+        if superseded is None:
+            return lines
+        kept = []
+        for text in lines.splitlines(keepends=True):
+            document_id = decode_line(text).id
+            if superseded[document_id]:
+                superseded[document_id] -= 1
+            else:
+                kept.append(text)
+        return b"".join(kept)
 
     def close(self) -> None:
         self._spool.close()
@@ -106,44 +136,52 @@ class Group:
 
 @dataclass
 class LayerWriter(AbstractContextManager["LayerWriter"]):
-    """Writes the files of one layer. Use it as a context, which closes the last part."""
+    """Writes the files of one layer. Leaving its context commits the last part."""
 
-    #: That of the backup.
-    directory: Path
-    #: That of the layer's own directory.
+    storage: Storage
+    #: The name of the layer's directory.
     name: str
-    #: The layer, at first without its parts.
+    #: The layer, with the parts that are committed so far.
     layer: Layer
-    #: Told of each part that is complete; ``layer`` has it then.
-    closed: Callable[[Part], None] = lambda _: None
+    #: Called after a part has been added to ``layer``.
+    on_part: Callable[[], None] = lambda: None
     next_partition: int = 0
-    #: The number of lines, and the length of the files.
+    #: The number of lines, and the total size of the files.
     lines: int = 0
     size: int = 0
 
     def __post_init__(self) -> None:
-        (self.directory / self.name).mkdir()
-        self._begin_part()
+        self._start_part()
 
     def __exit__(self, *_: object) -> None:
-        # It is closed if its end could not be written.
-        if not self._data.closed:
-            self._end_part()
-        if not self.layer.parts:
-            shutil.rmtree(self.directory / self.name)
+        self._commit_part()
 
-    def _begin_part(self) -> None:
-        self._part = f"{self.name}/{len(self.layer.parts):03}"
-        self._data = (self.directory / f"{self._part}{LINES_ENDING}").open("wb")
+    def _start_part(self) -> None:
+        self._stem = f"{self.name}/{len(self.layer.parts):03}"
+        #: None until the part has a change.
+        self._data: IO[bytes] | None = None
         self._index = IndexWriter()
-        #: The first partition of the part, and how many lines there were before it.
-        self._first, self._before = self.next_partition, self.lines
+        self._first_partition, self._lines_before = self.next_partition, self.lines
+        self._record_version, self._review_at_ms = 1, 0
 
     def add(self, group: Group) -> None:
-        """Add what was found in some partitions. They follow those that were added last."""
-        self._data.writelines(group.take())
+        """Add the next group of partitions."""
+        # If the group is written only in part, nothing is left to commit.
+        data, self._data = self._data, None
+        try:
+            if group.count or group.places:
+                data = data or self.storage.create(self._stem + LINES_ENDING)
+                data.writelines(group.take())
+        except BaseException:
+            if data is not None:
+                data.close()
+            raise
+        finally:
+            group.close()
         self.lines += group.count
         self._index.add(group.places)
+        self._record_version = max(self._record_version, group.record_version)
+        self._review_at_ms = earliest(self._review_at_ms, group.review_at_ms)
         self.layer = replace(
             self.layer,
             doubtful=[*self.layer.doubtful, *group.doubtful],
@@ -151,31 +189,46 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
             lost=self.layer.lost + group.lost,
         )
         self.next_partition = group.next_partition
-        if self._data.tell() >= PART_BYTES:
-            self._end_part()
-            self._begin_part()
+        self._data = data
+        if data is not None and data.tell() >= PART_BYTES:
+            self._commit_part()
+            self._start_part()
 
-    def _end_part(self) -> None:
-        """Close the files of a part. Empty ones don't count."""
-        lines = self.lines - self._before
-        with self._data:
-            if not lines:
-                # Not even an empty text is without a frame.
-                self._data.write(zstd.compress(b""))
-            self._data.flush()
-            os.fsync(self._data.fileno())
-        if not (lines or len(self._index)):
-            (self.directory / f"{self._part}{LINES_ENDING}").unlink()
+    def _commit_part(self) -> None:
+        file, self._data = self._data, None
+        if file is None:
             return
-        write_synced(self.directory / f"{self._part}{INDEX_ENDING}", self._index.content())
-        sync_directory(self.directory / self.name)
-        data, index = (
-            file_in(self.directory, f"{self._part}{one}") for one in (LINES_ENDING, INDEX_ENDING)
-        )
+        lines = self.lines - self._lines_before
+        with file:
+            if not lines:
+                # A zstd file needs at least one frame.
+                file.write(zstd.compress(b""))
+            data = commit_file(self.storage, self._stem + LINES_ENDING, file)
+        index = write_file(self.storage, self._stem + INDEX_ENDING, self._index.content())
         self.size += data.bytes + index.bytes
-        part = Part(self._first, self.next_partition - 1, lines, data, index)
+        partitions = self._first_partition, self.next_partition - 1
+        part = Part(*partitions, lines, data, index, self._record_version, self._review_at_ms)
         self.layer = replace(self.layer, parts=[*self.layer.parts, part])
-        self.closed(part)
+        self.on_part()
+
+
+def commit_file(storage: Storage, name: str, file: IO[bytes]) -> File:
+    """Make a new file durable, and return its entry for the manifest."""
+    described = describe_file(name, file)
+    storage.commit(name, file)
+    return described
+
+
+def write_file(storage: Storage, name: str, content: bytes) -> File:
+    """Write a new file durably, and return its entry for the manifest."""
+    with storage.create(name) as file:
+        file.write(content)
+        return commit_file(storage, name, file)
+
+
+def earliest(a_ms: int, b_ms: int) -> int:
+    """Return the earlier of two times, where 0 means never."""
+    return min(a_ms, b_ms) or max(a_ms, b_ms)
 
 
 def mergeable(layers: Sequence[Layer]) -> list[Layer]:
@@ -199,16 +252,16 @@ def _mergeable(layers: Sequence[Layer]) -> list[Layer]:
     return chosen
 
 
-def merge(directory: Path, manifest: Manifest, layers: Sequence[Layer], name: str) -> Layer:
+def merge(storage: Storage, manifest: Manifest, layers: Sequence[Layer], name: str) -> Layer:
     """Write one layer, in a new directory, that says what several say that follow each other."""
-    index, backup = Index(directory, layers), Backup(directory, replace(manifest, layers=[*layers]))
+    index, backup = Index(storage, layers), Backup(storage, replace(manifest, layers=[*layers]))
     size = max(1, manifest.partitions // _GROUPS)
     states = groupby(backup.by_partition(), key=lambda found: found[0] // size)
     following = next(states, None)
-    with LayerWriter(directory, name, replace(layers[-1], parts=[])) as writer:
+    with LayerWriter(storage, name, replace(layers[-1], parts=[])) as writer:
         for number, first in enumerate(range(0, manifest.partitions, size)):
             partitions = range(first, min(first + size, manifest.partitions))
-            group = Group(directory, partitions.stop, index.places(partitions))
+            group = Group(storage.scratch, partitions.stop, index.places(partitions))
             if following is not None and following[0] == number:
                 for partition, newest in following[1]:
                     for line in newest:

@@ -5,14 +5,14 @@ and does not exit with 0.
 """
 
 import asyncio
-import os
+import shlex
 import sys
 import tarfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory, gettempdir
+from tempfile import gettempdir
 from typing import Annotated, Final
 
 import typer
@@ -20,9 +20,11 @@ from rich.console import Console
 
 from cluster.backup.comparing import compare
 from cluster.backup.exporting import exists
-from cluster.backup.manifest import INDEX_ENDING, MANIFEST, File, Layer, Manifest
+from cluster.backup.locations import is_url, storage_at
+from cluster.backup.manifest import Layer, Manifest
 from cluster.backup.nodes import Nodes
 from cluster.backup.reading import open_backup
+from cluster.backup.storage import Storage, TarStream
 from cluster.backup.taking import Taken, take
 from cluster.commands.options import Invocation, bars, console, note
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
@@ -46,7 +48,8 @@ def backup(
     words: Annotated[
         list[str],
         typer.Argument(
-            metavar="[verify] TARGET", help="A directory; - writes a tar file to standard output."
+            metavar="[verify] TARGET",
+            help="A directory, s3://BUCKET/PREFIX, or - to write a tar file to standard output.",
         ),
     ],
     deletions: Annotated[bool, typer.Option("--deletions", hidden=True)] = False,  # noqa: ARG001
@@ -62,16 +65,16 @@ def backup(
     verifying = len(words) == 2 and words[0] == _VERIFY
     if not verifying and (len(words) != 1 or live):
         raise UsageError("write `stele backup TARGET`, or `stele backup verify TARGET [--live]`.")
-    target = Path(words[-1])
     if verifying:
-        _verify(call, target, live=live)
+        _verify(call, storage_at(words[-1]), live=live)
         return
     began_s, settings = time.monotonic(), call.settings
     if words[-1] == _STREAM:
         # Standard output has the backup, and words stand beside it.
         call.is_json, call.screen = False, console(beside=True)
-        taken = _stream(settings, call.screen)
+        target, taken = _stream(settings, call.screen)
     else:
+        target = storage_at(words[-1])
         with writing(target, f"when that is mended, {_GOES_ON}"):
             taken = run(settings, target, call.screen, told=_GOES_ON)
     layer = taken.layer
@@ -82,10 +85,12 @@ def backup(
             admin.first_answer(settings.node, bring)
         except (admin.Declined, admin.Unreachable) as error:
             note(f"stele: `stele doctor` will not know of this backup: {error}")
-    _tell(call, taken, "the stream" if words[-1] == _STREAM else words[-1], began_s)
+    if taken.erased and (warning := target.retention_warning()):
+        note(f"stele: {warning}.")
+    _tell(call, taken, str(target) if words[-1] == _STREAM else words[-1], began_s)
 
 
-def _stream(settings: ClusterSettings, screen: Console) -> Taken:
+def _stream(settings: ClusterSettings, screen: Console) -> tuple[Storage, Taken]:
     """Write a whole backup to standard output, as a tar file."""
     if sys.stdout.isatty():
         raise UsageError("standard output is a terminal; write `stele backup - > FILE`.")
@@ -94,27 +99,18 @@ def _stream(settings: ClusterSettings, screen: Console) -> Taken:
             # ``sys.stdout`` would not tell that its reader has gone (``cluster.commands.streams``).
             open(sys.stdout.fileno(), "wb", closefd=False) as pipe,
             writing(Path(gettempdir()), TEMPORARY),
-            TemporaryDirectory(prefix="stele-backup-") as place,
-            tarfile.open(fileobj=pipe, mode="w|") as stream,
+            tarfile.open(fileobj=pipe, mode="w|") as archive,
         ):
-            directory = Path(place)
-
-            def send(file: File) -> None:
-                path = directory / file.name
-                stream.add(path, file.name)
-                if not file.name.endswith(INDEX_ENDING):
-                    # The space is needed for the next files.
-                    os.truncate(path, 0)
-
-            taken = run(settings, directory, screen, closed=send)
-            stream.add(directory / MANIFEST, MANIFEST)
-            return taken
+            stream = TarStream(archive)
+            taken = run(settings, stream, screen)
+            stream.finish()
+            return stream, taken
     except BrokenPipeError as error:
         raise CommandError("the program that reads the backup has ended before it.") from error
 
 
 @contextmanager
-def writing(where: Path, remedy: str) -> Iterator[None]:
+def writing(where: Path | Storage, remedy: str) -> Iterator[None]:
     """Say which file could not be written, and what to do. Raises CommandError."""
     try:
         yield
@@ -125,18 +121,11 @@ def writing(where: Path, remedy: str) -> Iterator[None]:
         raise CommandError(f"{error.filename or where}: {why}; {remedy}.") from error
 
 
-def run(
-    settings: ClusterSettings,
-    directory: Path,
-    screen: Console,
-    *,
-    closed: Callable[[File], None] = lambda _: None,
-    told: str = "",
-) -> Taken:
-    """Back up a cluster to a directory. ``closed`` gets each file that is complete."""
+def run(settings: ClusterSettings, storage: Storage, screen: Console, *, told: str = "") -> Taken:
+    """Back up a cluster, with a progress bar. ``told`` is printed after an interruption."""
     with interruptible(told), Nodes(settings) as nodes, bars(screen) as begin:
         report = begin("reading", nodes.about.partitions)
-        return asyncio.run(take(nodes, directory, now_ms, report=report, closed=closed))
+        return asyncio.run(take(nodes, storage, now_ms, report=report))
 
 
 def now_ms() -> int:
@@ -158,6 +147,7 @@ def _tell(call: Invocation, taken: Taken, target: str, began_s: float) -> None:
         "unread": layer.unread,
         "doubtful_partitions": layer.doubtful,
         "lost": layer.lost,
+        "erased": taken.erased,
     }
     rate = taken.lines / seconds
     said = [
@@ -166,21 +156,28 @@ def _tell(call: Invocation, taken: Taken, target: str, began_s: float) -> None:
     ]
     if not layer.doubtful:
         said.append(f"and everything from before {moment(layer.complete_to_ms)} UTC")
+    if taken.erased:
+        said.append(f"removed {taken.erased:,} copies of erased, expired or purged content")
     call.finish(value, *said)
     incomplete = tell_doubts([layer], call.screen)
     if layer.lost:
         note(
             f"stele: {layer.lost:,} documents are gone from the cluster, and nobody has deleted "
             "them; were its disks put back from old copies? The backup keeps them, and "
-            f"`stele restore {shown_path(Path(target))}` brings them back."
+            f"`stele restore {_shown(target)}` brings them back."
         )
     if incomplete or layer.lost:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _verify(call: Invocation, directory: Path, *, live: bool) -> None:
+def _shown(location: str) -> str:
+    """Return a backup's location as it can be pasted into a command."""
+    return shlex.quote(location) if is_url(location) else shown_path(Path(location))
+
+
+def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
     """Check all files and, if ``live``, compare them with the cluster."""
-    found = open_backup(directory)
+    found = open_backup(storage)
     faults = {file.name: fault for file, fault in found.faults() if fault}
     compared, alive, deleted, at_ms = None, 0, 0, now_ms()
     if live and not faults:
@@ -191,7 +188,7 @@ def _verify(call: Invocation, directory: Path, *, live: bool) -> None:
         deleted += line.deleted_at_ms is not None
         alive += exists(line, at_ms)
     value = {
-        "target": str(directory),
+        "target": str(storage),
         "sound": not faults,
         "faults": faults,
         "documents": alive,
@@ -221,7 +218,7 @@ def _verify(call: Invocation, directory: Path, *, live: bool) -> None:
     elif compared and compared.lost:
         wrong = (
             f"the cluster lacks {compared.lost:,} documents that were not deleted there; "
-            f"`stele restore {shown_path(directory)}` brings them back"
+            f"`stele restore {_shown(str(storage))}` brings them back"
         )
     if wrong:
         note(f"stele: {wrong}.")

@@ -14,10 +14,12 @@ from typing import Annotated, Any, Final
 import typer
 
 from cluster.backup.exporting import Form, living, read_back, writing_to
-from cluster.backup.manifest import INDEX_ENDING, Manifest
+from cluster.backup.locations import is_url
+from cluster.backup.manifest import Manifest
 from cluster.backup.nodes import Nodes, ask_about
 from cluster.backup.reading import Backup, open_backup, unpack
 from cluster.backup.restoring import Item, RestoreError, Sending, items
+from cluster.backup.storage import INDEX_ENDING, Directory
 from cluster.commands.backup import TEMPORARY, now_ms, run, tell_doubts, until, vouched, writing
 from cluster.commands.options import Invocation, bars, console, note, path
 from cluster.encodings import Unreadable
@@ -48,6 +50,11 @@ def _in_ms(text: str) -> int:
     return round((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
+def location(typed: str) -> str:
+    """Parse the location of a backup. Help pages show this function's name as the type."""
+    return typed if is_url(typed) else str(path(typed))
+
+
 TimeOption = Annotated[
     int | None,
     typer.Option(metavar="TIME", help="In UTC, as 2026-12-31 or 2026-12-31T23:59.", parser=_in_ms),
@@ -57,9 +64,11 @@ TimeOption = Annotated[
 def restore(
     call: Invocation,
     source: Annotated[
-        Path,
+        str,
         typer.Argument(
-            metavar="SOURCE", help="A directory or a tar file; - is standard input.", parser=path
+            metavar="SOURCE",
+            help="A directory, s3://BUCKET/PREFIX, a tar file, or - for standard input.",
+            parser=location,
         ),
     ],
     gently: Annotated[
@@ -87,6 +96,7 @@ def restore(
     with opened(source) as backup:
         manifest = backup.manifest
         _check_identity(about, manifest, secure=settings.secure, accepted=new_identity)
+        _check_format(about, manifest.version)
         refuse_damaged(backup)
         # Nobody whose token was revoked may read what comes now.
         has_access = _bring_access(settings, manifest.access)
@@ -102,20 +112,22 @@ def load_with_ids(call: Invocation, sources: Sequence[Source], *, patience_s: fl
     """Load files of ``stele export --with-ids``, once all were read. Returns the exit code."""
     began_s = time.monotonic()
     try:
-        count = sum(1 for _ in read_back(sources))
+        versions = Counter(line.record_version for line in read_back(sources))
     except Unreadable as error:
         raise UsageError(f"{error}.") from error
+    _check_format(first_answer(call.settings.node, ask_about), max(versions, default=1))
     found = (Item(line, 0) for line in read_back(sources))
-    total = bring(call, [found], count, patience_s=patience_s)
+    total = bring(call, [found], versions.total(), patience_s=patience_s)
     _tell(call, total, began_s)
     return EXIT_DEGRADED if total.held_back else 0
 
 
 @contextmanager
-def opened(source: Path) -> Iterator[Backup]:
-    """Open the backup in a directory, in a tar file, or that comes from standard input."""
-    if source != _STREAM and not source.is_file():
-        yield open_backup(source)
+def opened(given: str | Path) -> Iterator[Backup]:
+    """Open the backup in a directory, in S3, in a tar file, or on standard input."""
+    source = Path(given)
+    if is_url(str(given)) or (source != _STREAM and not source.is_file()):
+        yield open_backup(given)
         return
     piped: Any = getattr(sys.stdin, "buffer", None)
     if source == _STREAM and (piped is None or sys.stdin.isatty()):
@@ -132,9 +144,22 @@ def refuse_damaged(backup: Backup) -> None:
     for file, fault in backup.faults():
         if fault and not file.name.endswith(INDEX_ENDING):
             raise UsageError(
-                f"{backup.directory / file.name} {fault}, so nothing was restored; use another "
+                f"{backup.storage}/{file.name} {fault}, so nothing was restored; use another "
                 "copy of the backup, or take this part out of manifest.json to restore the rest."
             )
+
+
+def _check_format(about: About, record_version: int) -> None:
+    """Raise CommandError if the cluster can't store these records.
+
+    Nodes check this too, but those of older releases would drop the fields that they don't know.
+    """
+    if record_version > about.record_version:
+        raise CommandError(
+            "the input has erased, binary or large documents, or documents with attributes, and "
+            "this cluster's format is too old for them; nothing was restored. Upgrade every node, "
+            "run `stele upgrade finalize`, and try again."
+        )
 
 
 def _check_identity(about: About, manifest: Manifest, *, secure: bool, accepted: bool) -> None:
@@ -222,9 +247,12 @@ def export(
         ),
     ],
     source: Annotated[
-        Path | None,
+        str | None,
         typer.Option(
-            "--from", metavar="BACKUP", help="A backup, in place of the cluster.", parser=path
+            "--from",
+            metavar="BACKUP",
+            help="Read this backup instead of the cluster.",
+            parser=location,
         ),
     ] = None,
     form: Annotated[
@@ -290,7 +318,7 @@ def _form_of(target: Path) -> Form:
 
 
 @contextmanager
-def _backup(call: Invocation, source: Path | None) -> Iterator[Backup]:
+def _backup(call: Invocation, source: str | None) -> Iterator[Backup]:
     """The backup to be read, or one that is taken of the cluster now."""
     if source is not None:
         with opened(source) as backup:
@@ -298,7 +326,7 @@ def _backup(call: Invocation, source: Path | None) -> Iterator[Backup]:
         return
     with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:
         with writing(Path(directory), TEMPORARY):
-            taken = run(call.settings, Path(directory), call.screen)
+            taken = run(call.settings, Directory(Path(directory)), call.screen)
         if taken.layer.doubtful:
             raise UsageError(
                 "less than a majority of the owners of some documents can be read; try again when "

@@ -48,6 +48,7 @@ from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import is_address
 from kvnode.trust.listener import NEEDS_TLS, SecureServer
 from kvnode.trust.tokens import TOKEN_LENGTH_MAX, Grant
+from kvnode.views.backup import REQUEST_BYTES_MAX
 from kvnode.views.nodes import DEGRADED_HEADER
 
 _GUARDED: Final = ("/admin/", "/ui")
@@ -129,7 +130,9 @@ class AdminListener:
         self._busy: set[object] = set()
         self._server: asyncio.Server | SecureServer | None = None
         streams = EventStreams(operations.events)
-        app = web.Application(middlewares=[self._guard, self._admit])
+        app = web.Application(
+            middlewares=[self._guard, self._admit], client_max_size=REQUEST_BYTES_MAX
+        )
         app.on_shutdown.append(streams.stop)
         app.on_response_prepare.append(self._name_cluster)
         app.add_routes(

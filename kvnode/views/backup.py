@@ -10,8 +10,9 @@ What operators have said of tokens and tenants is in entries, each with a key an
 values for a key the greater one counts. Only nodes look into them (``kvnode.replica.access``).
 """
 
+import base64
 from collections.abc import Iterable
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -25,6 +26,11 @@ IDS_MAX: Final = 128
 ENTRIES_MAX: Final = 1_000
 #: The most lines that a batch may have.
 LINES_MAX: Final = 256
+#: The limit of a request body on the operations listener. It holds a batch with one document of
+#: the largest size in Base64.
+REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
+#: ``kvnode.record.V1_CONTENT_BYTES_MAX``, which views can't import.
+V1_CONTENT_BYTES_MAX: Final = 2048
 #: The key of the entry that says how old the latest backup is.
 BACKUP_KEY: Final = b"b"
 
@@ -49,6 +55,36 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
     delete_at_ms: int = 0
     #: The cluster has forgotten the document, after its deletion. Nothing else is known of it.
     purged: bool = False
+    #: Set if ``content`` is not the text itself. Content that is not UTF-8 needs it.
+    encoding: Literal["base64"] | None = None
+    #: ``Create.attributes``, which backups never interpret. JSON holds bytes in Base64.
+    attributes: bytes = b""
+    #: Whether the deletion erases the content.
+    erased: bool = False
+
+    @property
+    def data(self) -> bytes:
+        """The content's bytes. Raises ValueError if the Base64 is invalid."""
+        text = self.content or ""
+        return base64.b64decode(text, validate=True) if self.encoding else text.encode()
+
+    @property
+    def record_version(self) -> int:
+        """The version of this line's record. Releases before 0.2.0 misread version 2."""
+        is_large = len(self.data) > V1_CONTENT_BYTES_MAX
+        return 2 if self.attributes or self.erased or is_large else 1
+
+    @property
+    def ends_at_ms(self) -> int:
+        """When the document expires or, after an ordinary delete, may be purged. 0: never."""
+        if self.deleted_at_ms is None:
+            return self.expires_at_ms
+        return 0 if self.erased else self.delete_at_ms
+
+    def in_base64(self, data: bytes) -> "Line":
+        """Return this line with ``data`` as its content, in Base64."""
+        text = base64.b64encode(data).decode()
+        return msgspec.structs.replace(self, content=text, encoding="base64")
 
 
 class About(msgspec.Struct, frozen=True):
@@ -72,6 +108,10 @@ class About(msgspec.Struct, frozen=True):
     now_ms: int
     #: What the node knows of tokens and tenants; None: its release does not tell.
     access: list[Entry] | None = None
+    #: The newest record version that the cluster may store.
+    record_version: int = 1
+    #: The setting ``documents.content_bytes_max``.
+    content_bytes_max: int = V1_CONTENT_BYTES_MAX
 
 
 def joined(*books: Iterable[Entry] | None) -> list[Entry] | None:
@@ -132,6 +172,8 @@ class AskPage(msgspec.Struct, tag="page", frozen=True):
     after: bytes = b""
     #: Whether the lines are wanted, or digests alone.
     lines: bool = False
+    #: The newest record version that the sender understands.
+    record_version: int = 1
 
 
 class AskHinted(msgspec.Struct, tag="hinted", frozen=True):
@@ -149,6 +191,9 @@ class AskRecords(msgspec.Struct, tag="records", frozen=True):
     ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_MAX)]
     #: The backup has these documents, and they were not deleted before this time. 0: not known.
     alive_ms: int = 0
+    #: The newest record version that the sender understands. From 2 on it also understands
+    #: ``Rows.skipped``.
+    record_version: int = 1
 
 
 Question = AskTrees | AskPage | AskHinted | AskRecords
@@ -177,6 +222,8 @@ class Rows(msgspec.Struct, frozen=True):
     places: list[Place] = []
     target: str = ""
     after: bytes = b""
+    #: How many of the last ids of ``AskRecords`` were over the byte limit. Request them again.
+    skipped: int = 0
 
 
 def backup_entry(complete_to_ms: int) -> Entry:

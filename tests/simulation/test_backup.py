@@ -12,9 +12,10 @@ from msgspec.structs import replace
 
 from cluster.backup import comparing, taking, writing
 from cluster.backup.comparing import Comparison
-from cluster.backup.manifest import BackupError, write_manifest
+from cluster.backup.manifest import write_manifest
 from cluster.backup.nodes import Silent
 from cluster.backup.reading import open_backup
+from cluster.backup.storage import BackupError, Directory
 from cluster.backup.taking import take
 from kvnode.admin.views import backup
 from kvnode.codec import decode, encode
@@ -329,12 +330,12 @@ async def test_a_directory_that_has_something_else_is_refused(cluster):
         await asyncio.sleep(LATENCY_S)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(taking, "_WAIT_S", 0.0)
-            with pytest.raises(BackupError, match="is under way"):
+            with pytest.raises(BackupError, match="is in progress"):
                 await backed_up(cluster, directory)
         # Another one waits for it, and finds nothing new.
         manifest = (await backed_up(cluster, directory)).manifest
         assert first.done()
-        write_manifest(directory, replace(manifest, cluster_id="another"))
+        write_manifest(Directory(directory), replace(manifest, cluster_id="another"))
         with pytest.raises(BackupError, match="has a backup of cluster another"):
             await backed_up(cluster, directory)
 

@@ -12,8 +12,8 @@ import pytest
 
 from cluster.backup import taking
 from cluster.backup.comparing import Comparison, compare
-from cluster.backup.manifest import BackupError
 from cluster.backup.reading import open_backup
+from cluster.backup.storage import BackupError
 from kvnode.services.backup.reading import Reading
 from kvnode.services.repair.handoff import Handoff
 from kvnode.topology.ids import format_document_id
@@ -56,11 +56,11 @@ async def test_the_manifest_is_only_written_under_the_lock(cluster, monkeypatch)
     """Otherwise a waiting run would delete the new layer's files as strays, or drop the layer."""
     write_manifest, written = taking.write_manifest, []
 
-    def write_if_locked(directory, manifest):
-        with (directory / ".records.lock").open("rb") as lock, pytest.raises(BlockingIOError):
+    def write_if_locked(storage, manifest):
+        with (storage.path / ".records.lock").open("rb") as lock, pytest.raises(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        write_manifest(directory, manifest)
-        written.append(manifest)
+        written.append(write_manifest(storage, manifest))
+        return written[-1]
 
     monkeypatch.setattr(taking, "write_manifest", write_if_locked)
     await cluster.create("a1", "a document", write=3)

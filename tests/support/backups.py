@@ -5,6 +5,7 @@ import hashlib
 import msgspec
 
 from cluster.backup.manifest import VERSION, File, Layer, Manifest, Part, write_manifest
+from cluster.backup.storage import Directory
 from cluster.zstd import zstd
 from kvnode.topology.ids import parse_document_id, partition_of
 
@@ -19,7 +20,9 @@ def write_backup(directory, *layers, cluster_id="5e" * 16, secret_id="", complet
         ordered = sorted(lines, key=lambda line: _partition(line.id))
         text = b"".join(msgspec.json.encode(line) + b"\n" for line in ordered)
         data = _write(directory, f"{number}.jsonl.zst", zstd.compress(text))
-        part = Part(0, _PARTITIONS - 1, len(lines), data, _write(directory, f"{number}.index", b""))
+        index = _write(directory, f"{number}.index", b"")
+        version = max((line.record_version for line in lines), default=1)
+        part = Part(0, _PARTITIONS - 1, len(lines), data, index, version)
         written.append(Layer(complete_to_ms=complete_to_ms, finished_ms=2_000, parts=[part]))
     newest = {line.id: line for lines in layers for line in lines if not line.purged}
     deletions = sum(line.deleted_at_ms is not None for line in newest.values())
@@ -33,7 +36,7 @@ def write_backup(directory, *layers, cluster_id="5e" * 16, secret_id="", complet
         deletions=deletions,
         layers=written,
     )
-    write_manifest(directory, manifest)
+    write_manifest(Directory(directory), manifest)
     return directory
 
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cluster.backup.exporting import Form as Written
 from cluster.backup.exporting import living, read_back, writing_to
 from cluster.backup.manifest import read_manifest, write_manifest
+from cluster.backup.storage import Directory
 from cluster.commands import backup as taking
 from cluster.commands import restore
 from cluster.encodings import Unreadable
@@ -128,9 +129,9 @@ UNREAD = {"b1": "it does not answer", "b2": "No route to host"}
 def backup_with(tmp_path, *lines, access=(), **doubts):
     """A backup whose last run could not read something."""
     directory = write_backup(tmp_path / "backup", lines)
-    found = read_manifest(directory)
+    found = read_manifest(Directory(directory))
     layers = [replace(one, **doubts) for one in found.layers]
-    write_manifest(directory, replace(found, layers=layers, access=access))
+    write_manifest(Directory(directory), replace(found, layers=layers, access=access))
     return directory
 
 
@@ -141,7 +142,7 @@ def brought(monkeypatch):
 
     def first_answer(nodes, ask):
         if ask is restore.ask_about:
-            return SimpleNamespace(secret_id="", cluster_id="5e" * 16)
+            return SimpleNamespace(secret_id="", cluster_id="5e" * 16, record_version=1)
         told.append(ask)
         return None
 

@@ -3,7 +3,6 @@
 import os
 import re
 import sys
-import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -14,10 +13,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster import backup
-from cluster.backup import taking, writing
+from cluster.backup import reading, taking, writing
 from cluster.backup.index import Index, IndexWriter, digest_of
 from cluster.backup.manifest import (
-    BackupError,
     File,
     Layer,
     Manifest,
@@ -27,6 +25,7 @@ from cluster.backup.manifest import (
     write_manifest,
 )
 from cluster.backup.reading import open_backup
+from cluster.backup.storage import BackupError, Directory
 from cluster.backup.writing import LAYERS_MAX, Group, LayerWriter, merge, mergeable
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
 from kvnode.views.backup import Line, Place
@@ -64,7 +63,7 @@ def partition(line):
 def add_layer(directory, manifest, found, places=None):
     """Write a layer, two partitions at a time. Within them, lines keep the order of ``found``."""
     number = len(manifest.layers)
-    with LayerWriter(directory, f"{number}.records", Layer(number, number)) as writer:
+    with LayerWriter(Directory(directory), f"{number}.records", Layer(number, number)) as writer:
         for first in range(0, PARTITIONS, 2):
             group = Group(directory, first + 2, places or {} if first == 0 else {})
             for line in found:
@@ -72,7 +71,7 @@ def add_layer(directory, manifest, found, places=None):
                     group.write(partition(line), msgspec.json.encode(line))
             writer.add(group)
     manifest = replace(manifest, layers=[*manifest.layers, writer.layer])
-    write_manifest(directory, manifest)
+    write_manifest(Directory(directory), manifest)
     return manifest
 
 
@@ -96,6 +95,7 @@ def test_the_last_line_of_an_id_counts(layers, size):
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
         patch.setattr(writing, "_FRAME_BYTES", size)
         patch.setattr(writing, "PART_BYTES", size)
+        patch.setattr(reading, "_PARTITION_BYTES_MAX", size)
         directory, manifest = Path(place), EMPTY
         for found in layers:
             manifest = add_layer(directory, manifest, found)
@@ -124,9 +124,11 @@ def test_merged_layers_say_the_same(layers, data):
         before = {line.id: line for line in open_backup(directory).newest()}
         first = data.draw(st.integers(0, len(layers) - 1))
         last = data.draw(st.integers(first + 1, len(layers)))
-        merged = merge(directory, manifest, manifest.layers[first:last], "merged.records")
+        merged = merge(
+            Directory(directory), manifest, manifest.layers[first:last], "merged.records"
+        )
         layers_now = [*manifest.layers[:first], merged, *manifest.layers[last:]]
-        write_manifest(directory, replace(manifest, layers=layers_now))
+        write_manifest(Directory(directory), replace(manifest, layers=layers_now))
         assert {line.id: line for line in open_backup(directory).newest()} == before
 
 
@@ -169,7 +171,7 @@ def test_a_damaged_file_is_named(tmp_path):
     path.write_bytes(bytes([path.read_bytes()[0] ^ 1]) + path.read_bytes()[1:])
     (tmp_path / index.name).unlink()
     assert [fault for _, fault in open_backup(tmp_path).faults()] == [
-        "has another SHA-256 than it was written with",
+        "does not match its SHA-256",
         "can't be read (No such file or directory)",
     ]
     with pytest.raises(BackupError, match="can't be read"):
@@ -179,17 +181,17 @@ def test_a_damaged_file_is_named(tmp_path):
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        ({"version": 2}, "use a newer stele"),
+        ({"version": 3}, "use a newer stele"),
         ({"layers": "none"}, "is no manifest"),
         ({"layers": [{"complete_to_ms": 0, "finished_ms": 0, "parts": ["x"]}]}, "is no manifest"),
     ],
 )
 def test_a_manifest_that_cannot_be_used_is_refused(tmp_path, change, why):
-    write_manifest(tmp_path, EMPTY)
+    write_manifest(Directory(tmp_path), EMPTY)
     path = tmp_path / "manifest.json"
     path.write_bytes(msgspec.json.encode(msgspec.json.decode(path.read_bytes()) | change))
     with pytest.raises(BackupError, match=why):
-        read_manifest(tmp_path)
+        read_manifest(Directory(tmp_path))
 
 
 def test_no_manifest_leads_out_of_its_directory(tmp_path):
@@ -199,7 +201,7 @@ def test_no_manifest_leads_out_of_its_directory(tmp_path):
         changed = text.replace(manifest.files()[0].name, name)
         (tmp_path / "manifest.json").write_text(changed)
         with pytest.raises(BackupError, match="outside the backup"):
-            read_manifest(tmp_path)
+            read_manifest(Directory(tmp_path))
 
 
 records = st.dictionaries(
@@ -219,15 +221,15 @@ def test_the_newest_entry_of_a_place_counts(layers):
         for changed in layers:
             manifest = add_layer(directory, manifest, [], changed)
             known |= changed
-        index = Index(directory, manifest.layers)
+        index = Index(Directory(directory), manifest.layers)
         held = {key: found for key, found in known.items() if found}
         digests = {**index.digests(0), **index.digests(1)}
         assert digests == {key: digest_of(found) for key, found in held.items()}
         assert {key: index.records(key) for key in held} == held
         assert sum(index.counts()) == sum(map(len, held.values()))
         if layers:
-            merged = [merge(directory, manifest, manifest.layers, "merged.records")]
-            again = Index(directory, merged)
+            merged = [merge(Directory(directory), manifest, manifest.layers, "merged.records")]
+            again = Index(Directory(directory), merged)
             assert again.places(range(PARTITIONS)) == index.places(range(PARTITIONS)) == known
 
 
@@ -238,7 +240,7 @@ def test_nothing_is_added_to_an_index_that_was_cut_short(tmp_path):
     for damaged in (whole[:-1], whole[:9], b"", whole + b"x"):
         path.write_bytes(damaged)
         with pytest.raises(BackupError, match="nothing can be added"):
-            Index(tmp_path, [layer])
+            Index(Directory(tmp_path), [layer])
 
 
 def test_an_empty_index_is_a_whole_file():
@@ -252,20 +254,21 @@ def test_a_journal_of_an_older_release_counts_until_a_run_has_read_everything(tm
     manifest = add_layer(tmp_path, manifest, [Line(IDS[0], deleted_at_ms=9, delete_at_ms=10**14)])
     whole, journal = manifest.layers
     manifest = replace(manifest, layers=[whole, replace(journal, kind="deletions")])
-    taking._with_layer(tmp_path, manifest, Layer(2, 2, **doubt))
+    taking._add_layer(Directory(tmp_path), manifest, Layer(2, 2, **doubt))
     (line,) = open_backup(tmp_path).newest()
     assert (line.deleted_at_ms is not None) is bool(doubt)
 
 
-def test_who_reads_a_backup_may_go_on_while_its_layers_are_merged(tmp_path):
-    """What was replaced stays for a day from then on, however old it is."""
-    manifest = EMPTY
-    for one in IDS[:3]:
-        manifest = add_layer(tmp_path, manifest, [Line(one, "text", 1)])
-    old_s = time.time() - 90 * 86_400
-    for layer in tmp_path.glob("*.records"):
-        os.utime(layer, (old_s, old_s))
+@pytest.mark.parametrize("already_read", [0, 1, 3])
+def test_reader_continues_when_a_run_replaces_files(tmp_path, monkeypatch, already_read):
+    monkeypatch.setattr(writing, "PART_BYTES", 1)
+    storage, manifest = Directory(tmp_path), EMPTY
+    for text in ("old", "new"):
+        manifest = add_layer(tmp_path, manifest, [Line(one, text, 1) for one in IDS])
     reader = open_backup(tmp_path)
-    merged = merge(tmp_path, manifest, manifest.layers, "merged.records")
-    taking._remove_strays(tmp_path, taking._replaced(tmp_path, manifest, [merged]))
-    assert len(list(reader.newest())) == 3
+    lines = reader.newest()
+    found = [next(lines) for _ in range(already_read)]
+    taking._commit(storage, manifest, [merge(storage, manifest, manifest.layers, "merged.records")])
+    assert [path.name for path in tmp_path.glob("*.records")] == ["merged.records"]
+    assert [*found, *lines] == [Line(one, "new", 1) for one in IDS]
+    assert {fault for _, fault in reader.faults()} == {""}

@@ -17,9 +17,10 @@ from hypothesis import strategies as st
 
 import docservice.client as stele
 from cluster.backup import restoring
-from cluster.backup.manifest import VERSION, BackupError, Layer, Manifest
+from cluster.backup.manifest import VERSION, Layer, Manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.restoring import Item, RestoreError, Sending, batches, items
+from cluster.backup.storage import BackupError
 from cluster.commands.restore import opened, refuse_damaged
 from cluster.errors import UsageError
 from cluster.loading import sending
@@ -220,9 +221,9 @@ def test_a_batch_is_never_longer_than_a_node_accepts():
 def test_of_a_damaged_backup_nothing_is_restored(tmp_path):
     backup = open_backup(write_backup(tmp_path / "backup", lines_of(3), lines_of(3, seed=1)))
     refuse_damaged(backup)
-    (backup.directory / "1.index").write_bytes(b"not needed here")
+    (backup.storage.path / "1.index").write_bytes(b"not needed here")
     refuse_damaged(backup)
-    (backup.directory / "2.jsonl.zst").write_bytes(b"")
+    (backup.storage.path / "2.jsonl.zst").write_bytes(b"")
     with pytest.raises(UsageError, match=r"2\.jsonl\.zst has 0 bytes .* nothing was restored"):
         refuse_damaged(backup)
 

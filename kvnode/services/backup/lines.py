@@ -3,7 +3,15 @@
 import hashlib
 
 from kvnode.codec import decode, encode
-from kvnode.record import CHECKSUM_BYTES, FINGERPRINT_BYTES, Create, Record, Tombstone
+from kvnode.record import (
+    ATTRIBUTES_BYTES_MAX,
+    CHECKSUM_BYTES,
+    CONTENT_BYTES_MAX,
+    FINGERPRINT_BYTES,
+    Create,
+    Record,
+    Tombstone,
+)
 from kvnode.rpc.batches import check_time
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
 from kvnode.views.backup import Line
@@ -16,22 +24,31 @@ def line_of(document_id: bytes, encoded: bytes) -> Line:
     record = decode(document_id, encoded)
     create, tombstone = record.create, record.tombstone
     text = format_document_id(document_id)
-    deleted_at_ms = tombstone.deleted_at_ms if tombstone else None
-    delete_at_ms = tombstone.delete_at_ms if tombstone else 0
     if create is None:
-        return Line(text, deleted_at_ms=deleted_at_ms, delete_at_ms=delete_at_ms)
-    fingerprint = create.fingerprint
-    is_usual = hashlib.sha256(create.content).digest() == create.checksum
-    return Line(
+        assert tombstone is not None
+        return Line(
+            text,
+            deleted_at_ms=tombstone.deleted_at_ms,
+            delete_at_ms=tombstone.delete_at_ms,
+            erased=tombstone.erased,
+        )
+    try:
+        content = create.content.decode()
+    except UnicodeDecodeError:
+        content = None
+    is_sha256 = hashlib.sha256(create.content).digest() == create.checksum
+    line = Line(
         text,
-        create.content.decode(),
+        content,
         create.created_at_ms,
         create.expires_at_ms,
-        "" if fingerprint == _NO_FINGERPRINT else fingerprint.hex(),
-        "" if is_usual else create.checksum.hex(),
-        deleted_at_ms,
-        delete_at_ms,
+        "" if create.fingerprint == _NO_FINGERPRINT else create.fingerprint.hex(),
+        "" if is_sha256 else create.checksum.hex(),
+        tombstone.deleted_at_ms if tombstone else None,
+        tombstone.delete_at_ms if tombstone else 0,
+        attributes=create.attributes,
     )
+    return line.in_base64(create.content) if content is None else line
 
 
 def record_of(line: Line) -> tuple[DocumentId, bytes]:
@@ -43,20 +60,36 @@ def record_of(line: Line) -> tuple[DocumentId, bytes]:
         check_time(unix_ms)
     create = tombstone = None
     if line.content is not None:
-        content = line.content.encode()
+        content = _checked_content(line)
         create = Create(
             content,
             line.created_at_ms,
             line.expires_at_ms,
             _digits(line.checksum, CHECKSUM_BYTES) or hashlib.sha256(content).digest(),
             _digits(line.fingerprint, FINGERPRINT_BYTES) or _NO_FINGERPRINT,
+            line.attributes,
         )
     if line.deleted_at_ms is not None:
         check_time(line.deleted_at_ms)
-        tombstone = Tombstone(line.deleted_at_ms, line.delete_at_ms)
+        tombstone = Tombstone(line.deleted_at_ms, line.delete_at_ms, line.erased)
     if line.purged or (create is None and tombstone is None):
         raise ValueError(f"nothing is known of {line.id}")
     return document_id, encode(document_id, Record(create, tombstone))
+
+
+def _checked_content(line: Line) -> bytes:
+    """Return a line's content. Raises ValueError if no record can hold it."""
+    content = line.data
+    if line.erased:
+        raise ValueError(f"{line.id} is erased but has content")
+    if len(content) > CONTENT_BYTES_MAX or len(line.attributes) > ATTRIBUTES_BYTES_MAX:
+        raise ValueError(f"{line.id} is too large for a record")
+    if line.encoding and not line.attributes:
+        try:
+            content.decode()
+        except UnicodeDecodeError:
+            raise ValueError(f"{line.id} has binary content but no attributes") from None
+    return content
 
 
 def _digits(text: str, size: int) -> bytes:

@@ -17,9 +17,10 @@ from functools import reduce
 from typing import Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
-from kvnode.codec import Family, decode, encode, lifetime_of
-from kvnode.errors import CorruptRecord, Malformed
+from kvnode.codec import VERSION, Family, decode, encode, lifetime_of
+from kvnode.errors import CorruptRecord, Malformed, Refused
 from kvnode.record import merge
 from kvnode.replica.hashtree import Span, digest_of, tail_of
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
@@ -35,6 +36,7 @@ from kvnode.views.backup import (
     AskPage,
     AskRecords,
     AskTrees,
+    Line,
     Place,
     Question,
     Row,
@@ -45,6 +47,8 @@ from kvnode.views.backup import (
 
 #: Records that one page reads. That takes a few milliseconds.
 PAGE_RECORDS: Final = 256
+#: A page ends once its records add up to this size.
+PAGE_BYTES: Final = 2 * 1024 * 1024
 _Answer = TypeVar("_Answer")
 
 
@@ -58,10 +62,13 @@ class Reading(NodePart):
         self._turn = asyncio.Lock()
 
     async def answer(self, body: bytes) -> bytes:
-        """Answer a question. Both are msgpack. Raises Malformed."""
+        """Answer a question. Both are msgpack. Raises Malformed, Refused."""
         try:
             question = msgspec.msgpack.decode(body, type=Question)
-            return msgspec.msgpack.encode(await self.ask(question))
+            response = await self.ask(question)
+            if isinstance(question, AskPage | AskRecords) and isinstance(response, Rows):
+                _check_understood(response, question.record_version)
+            return msgspec.msgpack.encode(response)
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
             raise Malformed(f"this is no question for a backup: {error}") from error
 
@@ -76,8 +83,11 @@ class Reading(NodePart):
                 return await self._paced(lambda: self._page(question))
             case AskHinted():
                 return await self._paced(lambda: self._hinted(question))
-            case AskRecords(ids, alive_ms):
-                return await self._all_know([DocumentId(check_id(one)) for one in ids], alive_ms)
+            case AskRecords(raw_ids, alive_ms, record_version):
+                ids = [DocumentId(check_id(raw)) for raw in raw_ids]
+                count = self._count_fitting(ids) if record_version > 1 else len(ids)
+                rows = await self._all_know(ids[:count], alive_ms)
+                return replace(rows, skipped=len(ids) - count)
 
     async def _paced(self, read: Callable[[], _Answer]) -> _Answer:
         """Read a page in its turn, and rest; see rule 1."""
@@ -116,8 +126,10 @@ class Reading(NodePart):
             check_id(after)
         rows: list[Row] = []
         places, left = deque(question.places), PAGE_RECORDS
-        while places and left > 0:
+        size = 0
+        while places and left > 0 and size < PAGE_BYTES:
             found, read, behind = self._reader.some(self._searched(places[0]), after, left)
+            size += sum(len(encoded) for _, encoded in found)
             rows += [self._row(one, encoded, lines=question.lines) for one, encoded in found]
             # To search a place costs something even if it is empty.
             left -= max(1, read)
@@ -177,6 +189,22 @@ class Reading(NodePart):
                 held.append(hint)
         return held
 
+    def _count_fitting(self, ids: Sequence[DocumentId]) -> int:
+        """Return how many of the first ids have records that fit into one page.
+
+        Every replica sends its copy, so the size must be estimated before they are queried. A
+        record that this node lacks may have any size up to the configured limit.
+        """
+        size, largest = 0, self._settings.documents.content_bytes_max
+        for count, document_id in enumerate(ids, 1):
+            stored = None
+            with contextlib.suppress(CorruptRecord):
+                stored = self._replica.records.latest(document_id)
+            size += largest if stored is None else len(stored)
+            if size >= PAGE_BYTES:
+                return count
+        return len(ids)
+
     async def _all_know(self, ids: Sequence[DocumentId], alive_ms: int) -> Rows:
         sent = [(one, self._ask_owners(one)) for one in ids]
         asked = [(one, {node: await answer for node, answer in each.items()}) for one, each in sent]
@@ -230,3 +258,19 @@ class Reading(NodePart):
             number = lifetime.ends_at_ms // self._replica.lifecycle.bucket_ms
         line = msgspec.json.encode(line_of(document_id, encoded)) if lines else b""
         return Row(document_id, digest_of(document_id, encoded), lifetime.family, number, line)
+
+
+def _check_understood(response: Rows, record_version: int) -> None:
+    """Raise Refused if a response has lines that its receiver would misread.
+
+    An older ``stele backup`` would copy them into a backup of version 1, and a restore would then
+    drop attributes and erasures without an error.
+    """
+    if record_version >= VERSION:
+        return
+    lines = (msgspec.json.decode(row.line, type=Line) for row in response.rows if row.line)
+    if any(line.record_version > record_version for line in lines):
+        raise Refused(
+            "this cluster has erased, binary or large documents, which this release of `stele "
+            "backup` can't store; upgrade the `stele` command"
+        )

@@ -25,7 +25,15 @@ import msgspec
 from msgspec.structs import replace
 
 from kvnode.codec import DELETED, lifetime_of, verify
-from kvnode.errors import CorruptRecord, Malformed, Overloaded, StaleCopy, StoreError
+from kvnode.errors import (
+    CorruptRecord,
+    Malformed,
+    Overloaded,
+    Refused,
+    StaleCopy,
+    StoreError,
+    UpgradeNotFinalized,
+)
 from kvnode.replica.lifecycle import Admission
 from kvnode.rpc.connection import Lost
 from kvnode.services.backup.lines import record_of
@@ -57,13 +65,8 @@ class _Taken(msgspec.Struct):
 
 class Restoring(NodePart):
     async def answer(self, batch: Batch) -> Restored:
-        """Take in a batch that an operator sends. Raises Malformed."""
-        if len(batch.lines) > LINES_MAX:
-            raise Malformed(f"{len(batch.lines)} lines are too many: {LINES_MAX} are the most")
-        try:
-            records = [record_of(line) for line in batch.lines]
-        except ValueError as error:
-            raise Malformed(f"this is no part of a backup: {error}") from error
+        """Take in a batch that an operator sends. Raises Malformed, Refused."""
+        records = self._records_of(batch)
         partitions = {partition_of(one, self._rings.partitions) for one, _ in records}
         if self._replica.disk_low:
             reason = f"{self._node} is low on disk"
@@ -91,6 +94,20 @@ class Restoring(NodePart):
         if counts["missed"] and not reason:
             reason = self._reluctance(partitions) or f"{self._node} could not take all of them"
         return replace(Restored(reason=reason), **counts)
+
+    def _records_of(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
+        """Return the ids and encoded records of a batch. Raises Malformed, Refused."""
+        if len(batch.lines) > LINES_MAX:
+            raise Malformed(f"{len(batch.lines)} lines are too many: {LINES_MAX} are the most")
+        try:
+            records = [record_of(line) for line in batch.lines]
+            for _, encoded in records:
+                self._replica.format.admit(encoded)
+        except UpgradeNotFinalized as error:
+            raise Refused(str(error)) from error
+        except ValueError as error:
+            raise Malformed(f"this is no part of a backup: {error}") from error
+        return records
 
     def _reluctance(self, partitions: set[PartitionId]) -> str:
         """Why this node can't take in documents of some partitions; empty if it can."""

@@ -1,0 +1,39 @@
+"""Turns the location that a user has typed, a path or ``s3://BUCKET/PREFIX``, into storage."""
+
+import re
+from pathlib import Path
+from typing import Final
+
+from cluster.backup.storage import BackupError, Directory, Storage
+
+Location = Storage | Path | str
+
+_URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://([^/]*)/?(.*)", re.DOTALL)
+_S3_PACKAGES: Final = ("boto3", "botocore", "s3transfer")
+
+
+def is_url(location: str) -> bool:
+    return _URL.fullmatch(location) is not None
+
+
+def storage_at(location: Location) -> Storage:
+    """Return the storage at a location, without accessing it. Raises BackupError."""
+    if isinstance(location, Storage):
+        return location
+    url = _URL.fullmatch(str(location))
+    if url is None:
+        return Directory(Path(location))
+    scheme, bucket, prefix = url.groups()
+    if scheme.lower() != "s3" or not bucket:
+        raise BackupError(
+            f"{location} is not a supported location; use a directory or s3://BUCKET/PREFIX."
+        )
+    try:
+        from cluster.backup.s3 import S3  # noqa: PLC0415 (an optional extra, and slow to import)
+    except ModuleNotFoundError as error:
+        if error.name not in _S3_PACKAGES:
+            raise
+        raise BackupError(
+            f"{location} needs the s3 extra; install it with `pip install 'stele[s3]'`."
+        ) from error
+    return S3(bucket, prefix)

@@ -1,0 +1,225 @@
+"""Backups in S3-compatible object storage, through boto3 (the extra ``stele[s3]``).
+
+Credentials, region and endpoint come from boto3's usual sources, such as the AWS_* variables.
+
+Rules
+-----
+1. The lock needs no conditional writes, which some servers lack. A writer creates a lock object of
+   its own and then lists all of them. Listings are strongly consistent, so of two writers at least
+   one sees the other, and backs off.
+2. The holder renews its lock object. One that is older than LOCK_EXPIRES_S, by the server's clock,
+   was left by a process that died.
+3. A holder that could not renew for half of that time writes and deletes nothing any more, because
+   another writer may have taken over.
+"""
+
+import errno
+import secrets
+import threading
+import time
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from tempfile import TemporaryFile
+from typing import IO, Any, Final
+
+import boto3
+from boto3.exceptions import Boto3Error
+from boto3.s3.transfer import TransferConfig
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
+
+from cluster.backup.storage import LAYER_ENDINGS, BackupError, Locked, Remote
+
+LOCK_EXPIRES_S: Final = 90.0
+_RENEW_S: Final = 10.0
+_LOCKS: Final = ".locks/"
+_CONFIG: Final = Config(
+    connect_timeout=10,
+    read_timeout=30,
+    retries={"mode": "standard", "total_max_attempts": 4},
+    # Many compatible servers reject the checksum headers that boto3 sends by default. The manifest
+    # has the SHA-256 of every file.
+    request_checksum_calculation="when_required",
+    response_checksum_validation="when_required",
+)
+#: Without threads, a transfer holds one chunk in memory and stops at once on Ctrl-C.
+_TRANSFER: Final = TransferConfig(use_threads=False)
+_NOT_FOUND: Final = ("NoSuchKey", "404")
+_CHECK_ACCESS: Final = (
+    "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION"
+)
+
+
+class S3(Remote):
+    """A backup below a prefix of a bucket."""
+
+    def __init__(self, bucket: str, prefix: str) -> None:
+        super().__init__()
+        self._bucket = bucket
+        self._prefix = f"{prefix.strip('/')}/".lstrip("/")
+        #: When the last successful renewal of the lock started. The wall clock, because it keeps
+        #: running while a machine is suspended.
+        self._renewed_s = 0.0
+        try:
+            self._client = boto3.session.Session().client("s3", config=_CONFIG)
+        except (BotoCoreError, ValueError) as error:
+            raise BackupError(f"{self}: {error}; check the AWS_* variables.") from error
+
+    def __str__(self) -> str:
+        return f"s3://{self._bucket}/{self._prefix}".removesuffix("/")
+
+    def open(self, name: str) -> IO[bytes]:
+        # Readers keep a file of each layer open for a long time, and an idle download would time
+        # out.
+        file = TemporaryFile()  # noqa: SIM115 (the caller closes it)
+        try:
+            with self._translating(name):
+                body = self._client.get_object(**self._object(name))["Body"]
+                with body:
+                    file.writelines(iter(lambda: body.read(1024 * 1024), b""))
+            file.seek(0)
+        except BaseException:
+            file.close()
+            raise
+        return file
+
+    def replace(self, name: str, content: bytes) -> None:
+        self._check_lock()
+        with self._translating(name):
+            self._client.put_object(**self._object(name), Body=content)
+
+    def top_level_names(self) -> set[str]:
+        # Web consoles create an empty object for a "folder", whose name here is "".
+        return {name.partition("/")[0] for name, _ in self._list("")} - {""}
+
+    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+        for name in [name for name, _ in self._list("")]:
+            if _is_in_layer(name) and name not in keep:
+                self._check_lock()
+                self._delete(name)
+        # A killed run may have left an incomplete upload, which holds content too.
+        with self._translating(""):
+            paginator = self._client.get_paginator("list_multipart_uploads")
+            for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix):
+                for upload in page.get("Uploads", ()):
+                    name = upload["Key"].removeprefix(self._prefix)
+                    if _is_in_layer(name):
+                        self._check_lock()
+                        abort = self._client.abort_multipart_upload
+                        abort(**self._object(name), UploadId=upload["UploadId"])
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        own, released = f"{_LOCKS}{secrets.token_hex(16)}", threading.Event()
+        renewing = threading.Thread(target=self._keep_lock, args=(own, released), daemon=True)
+        self._renewed_s = self._put_lock(own)
+        try:
+            self._check_other_locks(own)
+            renewing.start()
+            yield
+        finally:
+            released.set()
+            if renewing.is_alive():
+                renewing.join()
+            self._renewed_s = 0.0
+            # A lock that can't be deleted expires.
+            with suppress(OSError):
+                self._delete(own)
+
+    def retention_warning(self) -> str:
+        try:
+            status = self._client.get_bucket_versioning(Bucket=self._bucket).get("Status")
+        except (BotoCoreError, ClientError):
+            # The call needs a permission of its own, and not every server has it.
+            return ""
+        if status is None:
+            return ""
+        return (
+            f"bucket {self._bucket} keeps old versions of objects, so erased content stays there "
+            "until they expire; add a lifecycle rule that expires noncurrent versions"
+        )
+
+    def _upload(self, name: str, file: IO[bytes], size: int) -> None:  # noqa: ARG002
+        self._check_lock()
+        with self._translating(name):
+            self._client.upload_fileobj(file, **self._object(name), Config=_TRANSFER)
+
+    def _put_lock(self, name: str) -> float:
+        """Write a lock object. Returns the time before the request."""
+        started_s = time.time()
+        with self._translating(name):
+            self._client.put_object(**self._object(name), Body=b"")
+        return started_s
+
+    def _check_other_locks(self, own: str) -> None:
+        """Delete expired locks. Raises Locked if another lock is current."""
+        written_s = dict(self._list(_LOCKS))
+        if own not in written_s:
+            raise BackupError(
+                f"{self} does not list an object that was just written, so it can't be locked; "
+                "use storage with read-after-write consistency."
+            )
+        now_s = written_s.pop(own)
+        for name, at_s in written_s.items():
+            if now_s - at_s <= LOCK_EXPIRES_S:
+                raise Locked
+            self._delete(name)
+
+    def _keep_lock(self, name: str, released: threading.Event) -> None:
+        while not released.wait(_RENEW_S):
+            # If renewals keep failing, ``_check_lock`` stops the run.
+            with suppress(OSError):
+                started_s = self._put_lock(name)
+                if not self._holds_lock():
+                    return
+                self._renewed_s = started_s
+
+    def _holds_lock(self) -> bool:
+        return time.time() - self._renewed_s < LOCK_EXPIRES_S / 2
+
+    def _check_lock(self) -> None:
+        if not self._holds_lock():
+            raise OSError(errno.ENOLCK, "the lock could not be renewed in time", str(self))
+
+    def _list(self, prefix: str) -> Iterator[tuple[str, float]]:
+        """Yield the name and modification time of each object whose name starts with a prefix."""
+        with self._translating(""):
+            paginator = self._client.get_paginator("list_objects_v2")
+            for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix):
+                for found in page.get("Contents", ()):
+                    yield found["Key"].removeprefix(self._prefix), found["LastModified"].timestamp()
+
+    def _delete(self, name: str) -> None:
+        with self._translating(name):
+            self._client.delete_object(**self._object(name))
+
+    def _object(self, name: str) -> dict[str, Any]:
+        return {"Bucket": self._bucket, "Key": self._prefix + name}
+
+    @contextmanager
+    def _translating(self, name: str) -> Iterator[None]:
+        """Turn the errors of boto3 into OSError."""
+        url = str(self) if not name or name.startswith(_LOCKS) else f"{self}/{name}"
+        try:
+            yield
+        except ClientError as error:
+            details = error.response.get("Error", {})
+            code, message = details.get("Code", ""), details.get("Message", "").rstrip(".")
+            if code in _NOT_FOUND:
+                raise FileNotFoundError(errno.ENOENT, "no such object", url) from error
+            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+            advice = _CHECK_ACCESS if status < 500 else "check the storage server"
+            raise OSError(errno.EIO, f"{message} ({code}); {advice}", url) from error
+        except NoCredentialsError as error:
+            reason = "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+            raise OSError(errno.EIO, reason, url) from error
+        except (BotoCoreError, Boto3Error) as error:
+            reason = " ".join(str(error).split()).rstrip(".")
+            raise OSError(
+                errno.EIO, f"{reason}; check the URL and AWS_ENDPOINT_URL", url
+            ) from error
+
+
+def _is_in_layer(name: str) -> bool:
+    layer, slash, _ = name.partition("/")
+    return bool(slash) and layer.endswith(LAYER_ENDINGS)

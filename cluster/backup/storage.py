@@ -1,0 +1,234 @@
+"""Where the files of a backup are kept: a directory, a tar stream, or S3 (``cluster.backup.s3``).
+
+Files have names such as ``LAYER/000.index``. Methods raise OSError, with the file in ``filename``.
+
+Rules
+-----
+1. A file is written once, and it is durable when ``commit`` returns. Only ``replace`` overwrites a
+   file, and it does so atomically.
+2. Temporary files have no name, so a process that is killed leaves no document content behind.
+"""
+
+import fcntl
+import os
+import shutil
+import tarfile
+import time
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from io import BytesIO
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Final
+
+from cluster.errors import EXIT_USAGE, CommandError
+from kvnode.storage.disk import OF_THE_DISK, replace_file, sync_directory
+
+LINES_ENDING: Final = ".jsonl.zst"
+INDEX_ENDING: Final = ".index"
+LAYER_ENDING: Final = ".records"
+#: The endings of layer directories. Older releases also wrote journals of deletions.
+LAYER_ENDINGS: Final = (LAYER_ENDING, ".deletions")
+_LOCK: Final = ".records.lock"
+
+
+class BackupError(CommandError):
+    """A backup can't be read or continued."""
+
+    code = EXIT_USAGE
+
+
+class Locked(Exception):
+    """Another process holds the backup's lock."""
+
+
+class Storage(ABC):
+    """The files of one backup. ``str`` gives its location, for messages."""
+
+    #: The directory for temporary files. None: the system's default.
+    scratch: Path | None = None
+
+    @abstractmethod
+    def open(self, name: str) -> IO[bytes]:
+        """Open a file for reading. Raises FileNotFoundError if it does not exist."""
+
+    @abstractmethod
+    def read_at(self, name: str, offset: int, size: int) -> bytes:
+        """Return up to ``size`` bytes of an index file. Cheap enough to call for each place."""
+
+    @abstractmethod
+    def create(self, name: str) -> IO[bytes]:
+        """Open a new file for writing and reading. The caller commits it, and then closes it."""
+
+    @abstractmethod
+    def commit(self, name: str, file: IO[bytes]) -> None:
+        """Make a file from ``create`` durable."""
+
+    @abstractmethod
+    def replace(self, name: str, content: bytes) -> None:
+        """Write a small file atomically and durably."""
+
+    @abstractmethod
+    def top_level_names(self) -> set[str]:
+        """Return the names of the files and directories at the top level."""
+
+    @abstractmethod
+    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+        """Remove the files of all layers, except those named in ``keep``."""
+
+    @abstractmethod
+    def lock(self) -> AbstractContextManager[object]:
+        """Exclude other writers. Entering the context raises Locked in place of waiting."""
+
+    def retention_warning(self) -> str:
+        """Return a sentence if this storage is known to retain removed files, or else ""."""
+        return ""
+
+
+class Directory(Storage):
+    """A backup in a directory, which may be on a network share."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = self.scratch = path
+
+    def __str__(self) -> str:
+        return str(self.path)
+
+    def open(self, name: str) -> IO[bytes]:
+        return (self.path / name).open("rb")
+
+    def read_at(self, name: str, offset: int, size: int) -> bytes:
+        with self.open(name) as file:
+            file.seek(offset)
+            return file.read(size)
+
+    def create(self, name: str) -> IO[bytes]:
+        path = self.path / name
+        if not path.parent.exists():
+            path.parent.mkdir()
+            sync_directory(self.path)
+        return path.open("w+b")
+
+    def commit(self, name: str, file: IO[bytes]) -> None:
+        file.flush()
+        os.fsync(file.fileno())
+        sync_directory((self.path / name).parent)
+
+    def replace(self, name: str, content: bytes) -> None:
+        replace_file(self.path / name, content)
+
+    def top_level_names(self) -> set[str]:
+        return {path.name for path in self.path.iterdir()} - OF_THE_DISK
+
+    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+        kept_layers = {name.partition("/")[0] for name in keep}
+        for layer in list(self.path.iterdir()):
+            if not layer.name.endswith(LAYER_ENDINGS) or not layer.is_dir():
+                continue
+            if layer.name not in kept_layers:
+                shutil.rmtree(layer)
+                sync_directory(self.path)
+                continue
+            # Some shares add directories of their own, such as @eaDir.
+            for path in list(layer.iterdir()):
+                is_ours = path.name.endswith((LINES_ENDING, INDEX_ENDING))
+                if is_ours and f"{layer.name}/{path.name}" not in keep:
+                    path.unlink()
+                    sync_directory(layer)
+
+    @contextmanager
+    def lock(self) -> Iterator[None]:
+        # NFS locks only files that are open for writing, and other hosts don't see the lock of a
+        # directory.
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        descriptor = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT, 0o666)
+        try:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise Locked from error
+            except OSError as error:
+                raise BackupError(
+                    f"{self} can't be locked ({error.strerror}); mount the share with locking "
+                    "enabled, or back up to a local disk and copy that."
+                ) from error
+            yield
+        finally:
+            os.close(descriptor)
+
+
+class Remote(Storage):
+    """Storage without random access. New files are spooled, and index files are cached locally."""
+
+    def __init__(self) -> None:
+        self._cache = TemporaryFile()  # noqa: SIM115 (closed by the finalizer)
+        weakref.finalize(self, self._cache.close)
+        #: By file name, the offset and length of its content in the cache.
+        self._cached: dict[str, tuple[int, int]] = {}
+
+    @abstractmethod
+    def _upload(self, name: str, file: IO[bytes], size: int) -> None:
+        """Store a file that is positioned at its start."""
+
+    def read_at(self, name: str, offset: int, size: int) -> bytes:
+        if name not in self._cached:
+            with self.open(name) as file:
+                self._add_to_cache(name, file)
+        start, length = self._cached[name]
+        self._cache.seek(start + offset)
+        return self._cache.read(max(0, min(size, length - offset)))
+
+    def create(self, name: str) -> IO[bytes]:  # noqa: ARG002 (the name is needed on commit)
+        return TemporaryFile()
+
+    def commit(self, name: str, file: IO[bytes]) -> None:
+        if name.endswith(INDEX_ENDING):
+            file.seek(0)
+            self._add_to_cache(name, file)
+        size = file.seek(0, os.SEEK_END)
+        file.seek(0)
+        self._upload(name, file, size)
+
+    def _add_to_cache(self, name: str, file: IO[bytes]) -> None:
+        start = self._cache.seek(0, os.SEEK_END)
+        shutil.copyfileobj(file, self._cache)
+        self._cached[name] = start, self._cache.tell() - start
+
+
+class TarStream(Remote):
+    """A new backup, written to a tar stream. ``finish`` appends the manifest."""
+
+    def __init__(self, archive: tarfile.TarFile) -> None:
+        super().__init__()
+        self._archive = archive
+        self._replaced: dict[str, bytes] = {}
+
+    def __str__(self) -> str:
+        return "the stream"
+
+    def finish(self) -> None:
+        for name, content in self._replaced.items():
+            self._upload(name, BytesIO(content), len(content))
+
+    def open(self, name: str) -> IO[bytes]:
+        raise FileNotFoundError(name)
+
+    def replace(self, name: str, content: bytes) -> None:
+        self._replaced[name] = content
+
+    def top_level_names(self) -> set[str]:
+        return set()
+
+    def remove_layer_files(self, *, keep: Collection[str]) -> None:
+        """Do nothing: a stream has one layer, and all its files are in use."""
+
+    def lock(self) -> AbstractContextManager[object]:
+        return nullcontext()
+
+    def _upload(self, name: str, file: IO[bytes], size: int) -> None:
+        member = tarfile.TarInfo(name)
+        member.size, member.mtime = size, int(time.time())
+        member.uid, member.gid = os.getuid(), os.getgid()
+        self._archive.addfile(member, file)

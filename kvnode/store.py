@@ -67,6 +67,8 @@ class Stored(msgspec.Struct, frozen=True, gc=False):
     copies: int
     #: How many of ``acked`` hold the record as a hint for an owner that was down.
     hints: int
+    #: Whether the store knows that an earlier create made the document. Its time may not show that.
+    replayed: bool = False
 
 
 class Fetched(msgspec.Struct, frozen=True, gc=False):

@@ -4,11 +4,12 @@ Reads, writes and elections hold the context instead of the coordinator that beg
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from math import inf
 from typing import Final
 
 from kvnode.coordinator.placement import Latencies, Placement
-from kvnode.errors import Overloaded
+from kvnode.errors import Overloaded, StoreError
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import Reservations
@@ -64,6 +65,8 @@ class RequestContext:
         self.merges = Merges(self.loop, transport)
         self.peers = transport
         self.counts = Counts()
+        #: Until when elections expect a primary not to vote (``kvnode.coordinator.idempotency``).
+        self.abstention_until_s = -inf
 
     def patience_until_s(self, deadline_s: float) -> float:
         """Until when a request that could be answered still waits for other nodes.
@@ -78,13 +81,13 @@ class RequestContext:
     ) -> Exceptions:
         """Merge records on this node. ``sender`` hears of it as of other nodes (``Merges.send``).
 
-        Returns what it will hear.
+        Returns the records that are not merged yet, or not as they were given.
         """
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         part = span.child("replica.merge") if span is not None else None
-        told: dict[int, bytes | Lost] = {}
 
-        def durable(_: object = None) -> None:
+        def durable(exceptions: Mapping[int, bytes | StoreError]) -> None:
+            told = _as_sent(exceptions) if exceptions else {}
             if part is not None:
                 part.end(next((one.code for one in told.values() if isinstance(one, Lost)), ""))
             sender.on_sent(target, told)
@@ -93,9 +96,12 @@ class RequestContext:
             found = self.replica.merge_all(pairs, durable, checked=True)
         except Overloaded as error:
             found = dict.fromkeys(range(len(pairs)), error)
-            self.loop.call_soon(durable)
-        for position, held in found.items():
-            told[position] = (
-                held if isinstance(held, bytes) else Lost(held.code, str(held), sent=False)
-            )
-        return told
+            self.loop.call_soon(durable, found)
+        return _as_sent(found) if found else {}
+
+
+def _as_sent(exceptions: Mapping[int, bytes | StoreError]) -> Exceptions:
+    return {
+        position: held if isinstance(held, bytes) else Lost(held.code, str(held), sent=False)
+        for position, held in exceptions.items()
+    }

@@ -11,6 +11,8 @@ from collections.abc import Hashable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from kvnode.codec import verify, version_of
 from kvnode.coordinator.batching import Batcher
 from kvnode.coordinator.context import RequestContext
@@ -29,10 +31,12 @@ from kvnode.errors import (
     Overloaded,
     StoreError,
     Unavailable,
+    UnsupportedFormat,
     UpgradeNotFinalized,
 )
 from kvnode.ports import Entropy
 from kvnode.record import Record
+from kvnode.rpc.requests import share_until_s
 from kvnode.store import (
     Done,
     EncodedRecords,
@@ -78,6 +82,8 @@ class Coordinator:
         self.database = context.replica.database
         self.each_region = EachRegion(context)
         self._entropy = entropy
+        #: By id, the keyed creates in flight. Each future is done when its batch has ended.
+        self._creating: dict[bytes, asyncio.Future[None]] = {}
         self._format = context.replica.format
         self._partitions = context.placement.ring.partitions
         self._batcher = Batcher(context.loop, self.clock)
@@ -137,13 +143,55 @@ class Coordinator:
             return await asyncio.gather(
                 *(self._create_admitted(*one, options, deadline_s) for one in records)
             )
-        if options.each_region or (
-            options.keyed and any(self._is_contested(one, options) for one in records.ids)
-        ):
-            alone = (self._create_alone(*one, options, deadline_s) for one in records)
-            return await asyncio.gather(*alone)
-        if not options.keyed:
-            return await self.write(records, options, deadline_s)
+        if options.keyed:
+            return await self._create_in_turn(records, options, deadline_s)
+        if options.each_region:
+            return await self._create_each(records, options, deadline_s)
+        return await self.write(records, options, deadline_s)
+
+    async def _create_in_turn(
+        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> Sequence[Result]:
+        """Create documents under keys, after the creates that this node has in flight for them.
+
+        Otherwise each would find its key unused, and without a vote all could be acknowledged.
+        """
+        ids, creating = records.ids, self._creating
+        if not creating.keys().isdisjoint(ids):
+            await self._await_earlier([creating[one] for one in ids if one in creating], deadline_s)
+            ids = [one for one in ids if one not in creating]
+        done: asyncio.Future[None] = self.context.loop.create_future()
+        creating.update(dict.fromkeys(ids, done))
+        try:
+            return await self._create_under_keys(records, options, deadline_s)
+        finally:
+            for document_id in ids:
+                creating.pop(document_id, None)
+            done.set_result(None)
+
+    async def _await_earlier(
+        self, creates: Sequence["asyncio.Future[None]"], deadline_s: float
+    ) -> None:
+        """Wait until creates have ended and this node's copies are durable, or time is short."""
+        now_s = self.clock.monotonic_s
+        until_s = share_until_s(now_s(), deadline_s)
+        await asyncio.wait(creates, timeout=until_s - now_s())
+        durable: asyncio.Future[None] = self.context.loop.create_future()
+        self.context.replica.when_durable(partial(durable.set_result, None), patient=False)
+        await asyncio.wait([durable], timeout=until_s - now_s())
+
+    async def _create_each(
+        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> Sequence[Result]:
+        alone = (self._create_alone(*one, options, deadline_s) for one in records)
+        return await asyncio.gather(*alone)
+
+    async def _create_under_keys(
+        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> Sequence[Result]:
+        context = self.context
+        if options.each_region or any(self._is_contested(one, options) for one in records.ids):
+            return await self._create_each(records, options, deadline_s)
         if len(records) == 1 or context.placement.all_own_all(context.copies):
             results = await self.write(records, options, deadline_s)
             if isinstance(results, StoredAlike):
@@ -184,7 +232,7 @@ class Coordinator:
         if self.may_answer(partition_of(document_id, self._partitions)):
             try:
                 return True, self.context.replica.get(document_id)
-            except CorruptRecord:
+            except (CorruptRecord, UnsupportedFormat):
                 pass
         return False, None
 
@@ -221,7 +269,7 @@ class Coordinator:
             record = await self._elect(document_id, record, options, deadline_s)
         stored = await self._put(document_id, record, options, deadline_s)
         self._check(stored.record, record)
-        return stored
+        return replace(stored, replayed=existing is not None)
 
     async def _peek(self, document_id: bytes, deadline_s: float) -> Record | None:
         """The record that one replica holds for a key; None if there is none or nobody can say."""
@@ -379,7 +427,8 @@ class Coordinator:
         """
         try:
             verify(document_id, encoded)
-        except CorruptRecord as error:
+            self._format.admit(encoded)
+        except (CorruptRecord, UnsupportedFormat, UpgradeNotFinalized) as error:
             return self._refused(1, error)
         records = EncodedRecords([document_id, encoded])
         return self.write(

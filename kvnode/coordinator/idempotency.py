@@ -19,6 +19,9 @@ Rules
    another owner, because an owner that votes then was not asked before.
 4. Otherwise the election is open. The answer is "unavailable", nothing is stored, and the client
    may repeat the request.
+5. While a primary can't vote, rule 3 can't decide, so racers must not split the votes. They all ask
+   the first primary that responds before they ask the others. A body that loses there waits until
+   the winner is stored, but only for a while, because the winner's coordinator may have failed.
 
 So at most one body is elected and stored for a key until its document has ended.
 
@@ -28,18 +31,26 @@ body of a key, unlike a register, is chosen once.
 
 import asyncio
 from collections import Counter
+from typing import Final
 
 from kvnode.codec import decode
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import Verdict
-from kvnode.errors import CorruptRecord, KeyReused, StoreError, Unavailable
+from kvnode.errors import CorruptRecord, KeyReused, StoreError, Unavailable, UnsupportedFormat
 from kvnode.record import Record
-from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.connection import Lost, OnOutcome, Outcome, settle
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import request_within
-from kvnode.topology.ids import partition_of
+from kvnode.rpc.requests import request_within, share_until_s
+from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT
+
+#: How long after a primary has failed to vote it is expected to fail again.
+_ABSTAINS_FOR_S: Final = 10.0
+#: The first pause of a body that waits for the winner. Each further pause is twice as long.
+_PAUSE_S: Final = 0.005
+#: How long it waits in all.
+_WINNER_WITHIN_S: Final = 1.5
 
 
 def judge(fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False) -> Verdict:
@@ -72,8 +83,10 @@ async def hold_election(
         KeyReused: another body has won.
         Unavailable: the votes don't decide.
     """
-    partition, span = partition_of(document_id, ring.partitions), CURRENT.get()
-    voters, fields = ring.voters(partition), [document_id, fingerprint]
+    partition = partition_of(document_id, ring.partitions)
+    voters, is_moving = ring.voters(partition), partition in ring.moves
+    if is_moving or not _can_all_vote(context, voters):
+        await _wait_for_turn(context, voters, document_id, fingerprint, deadline_s)
     votes: list[bytes] = []
     open_count = len(voters)
     answer: asyncio.Future[Record | None] = context.loop.create_future()
@@ -81,13 +94,15 @@ async def hold_election(
     def on_outcome(outcome: Outcome) -> None:
         nonlocal open_count
         open_count -= 1
+        if isinstance(outcome, Lost):
+            context.abstention_until_s = context.clock.monotonic_s() + _ABSTAINS_FOR_S
         if answer.done():
             return
         vote = _vote_in(outcome, document_id)
         if vote is not None:
             voted, held = vote
             votes.append(voted)
-            verdict = judge(fingerprint, votes, len(voters), moving=partition in ring.moves)
+            verdict = judge(fingerprint, votes, len(voters), moving=is_moving)
             if held is not None or verdict is Verdict.REACHED:
                 answer.set_result(held)
             elif verdict is Verdict.LOST:
@@ -103,19 +118,63 @@ async def hold_election(
             answer.set_exception(Unavailable(detail, acked=len(votes), required=required))
 
     for node in voters:
-        if node != context.node:
-            request_within(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
-            continue
-        try:
-            context.replica.vote(document_id, fingerprint, lambda *vote: on_outcome([*vote]))
-        except StoreError as error:
-            context.loop.call_soon(on_outcome, Lost(error.code, str(error), sent=False))
+        _request_vote(context, node, document_id, fingerprint, deadline_s, on_outcome)
     left_s = deadline_s - context.clock.monotonic_s()
     timer = context.loop.call_later(left_s, leave_open, "no answer in time")
     try:
         return await answer
     finally:
         timer.cancel()
+
+
+def _can_all_vote(context: RequestContext, voters: tuple[NodeId, ...]) -> bool:
+    are_connected = all(node == context.node or context.peers.connected(node) for node in voters)
+    return are_connected and context.clock.monotonic_s() >= context.abstention_until_s
+
+
+async def _wait_for_turn(
+    context: RequestContext,
+    voters: tuple[NodeId, ...],
+    document_id: bytes,
+    fingerprint: bytes,
+    deadline_s: float,
+) -> None:
+    """Return when asking all voters no longer risks splitting their votes; see rule 5."""
+    now_s, pause_s = context.clock.monotonic_s, _PAUSE_S
+    until_s, left = share_until_s(now_s(), deadline_s), list(voters)
+    winner_due_s = None
+    while left and now_s() < until_s:
+        outcome: asyncio.Future[Outcome] = context.loop.create_future()
+        _request_vote(context, left[0], document_id, fingerprint, deadline_s, settle(outcome))
+        await asyncio.wait([outcome], timeout=context.patience_until_s(deadline_s) - now_s())
+        vote = _vote_in(outcome.result(), document_id) if outcome.done() else None
+        if vote is None:
+            del left[0]
+            continue
+        voted, held = vote
+        winner_due_s = winner_due_s or min(until_s, now_s() + _WINNER_WITHIN_S)
+        if voted == fingerprint or held is not None or now_s() + pause_s >= winner_due_s:
+            return
+        await asyncio.sleep(pause_s)
+        pause_s *= 2
+
+
+def _request_vote(
+    context: RequestContext,
+    node: NodeId,
+    document_id: bytes,
+    fingerprint: bytes,
+    deadline_s: float,
+    on_outcome: OnOutcome,
+) -> None:
+    if node != context.node:
+        span, fields = CURRENT.get(), [document_id, fingerprint]
+        request_within(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
+        return
+    try:
+        context.replica.vote(document_id, fingerprint, lambda *vote: on_outcome([*vote]))
+    except StoreError as error:
+        context.loop.call_soon(on_outcome, Lost(error.code, str(error), sent=False))
 
 
 def _vote_in(outcome: Outcome, document_id: bytes) -> tuple[bytes, Record | None] | None:
@@ -125,5 +184,5 @@ def _vote_in(outcome: Outcome, document_id: bytes) -> tuple[bytes, Record | None
     voted, held = outcome
     try:
         return voted, decode(document_id, held) if held is not None else None
-    except CorruptRecord:
+    except (CorruptRecord, UnsupportedFormat):
         return None

@@ -28,7 +28,7 @@ from typing import Final
 from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import ReadTally, Verdict
-from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable
+from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
 from kvnode.record import Record, SeenCreate, merge
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.merges import Exceptions
@@ -280,7 +280,7 @@ class Read:
         elif result == FetchResult.FOUND and encoded is not None:
             try:
                 self._take(target, decode(self._document_id, encoded), encoded)
-            except CorruptRecord:
+            except (CorruptRecord, UnsupportedFormat):
                 self._tally.fail()
         else:
             self._tally.fail()

@@ -38,7 +38,7 @@ from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import Verdict, WriteTally
 from kvnode.coordinator.timestamps import vetted
-from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, WriteTimeout
+from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.record import merge
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Exceptions
@@ -298,7 +298,7 @@ class CarefulWrite:
             try:
                 self._merged = merge(self._merged, decode(self._document_id, held))
                 self._held = held
-            except CorruptRecord as error:
+            except (CorruptRecord, UnsupportedFormat) as error:
                 held = Lost(error.code, str(error), sent=True)
         if not self._write.shipped and self._is_disregarded(held):
             self.tally.fail(maybe_stored=True)

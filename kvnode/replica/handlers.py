@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from kvnode.codec import decode, verify
-from kvnode.errors import CorruptRecord, StoreError
+from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.record import FINGERPRINT_BYTES, NEVER_MS, Record
 from kvnode.replica.replica import Exceptions, Replica
 from kvnode.rpc.batches import check_id, pairs_of
@@ -62,6 +62,7 @@ class ReplicaHandlers:
         for index, (document_id, encoded) in enumerate(pairs):
             try:
                 verify(document_id, encoded)
+                self._replica.format.admit(encoded)
                 self._replica.hints.hold(target, document_id, encoded, partial(held, index))
             except StoreError as error:
                 exceptions.append([index, None, error.code, str(error)])
@@ -142,7 +143,7 @@ def inspect(replica: Replica, document_id: bytes, partition: int) -> Inspection:
         encoded = replica.records.durable(document_id)
         if encoded is not None:
             record = decode(document_id, encoded)
-    except CorruptRecord:
+    except (CorruptRecord, UnsupportedFormat):
         damaged = True
     doubt: Literal["fenced", "joining"] | None = None
     if replica.untrusted[partition]:

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvnode.codec import has_tombstone, verify
-from kvnode.errors import CorruptRecord, NotOwner, Overloaded, Untrusted
+from kvnode.errors import CorruptRecord, NotOwner, Overloaded, UnsupportedFormat, Untrusted
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_id
@@ -110,7 +110,7 @@ class Reservations:
         """Return whether a tombstone is durable. A replica ignores one that is dated too early."""
         try:
             held = self._replica.get(document_id)
-        except CorruptRecord:
+        except (CorruptRecord, UnsupportedFormat):
             return False
         return held is not None and held[0].tombstone is not None
 

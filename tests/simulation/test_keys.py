@@ -5,6 +5,7 @@ promises that all replicas end with the same one.
 """
 
 import asyncio
+from itertools import product
 
 import pytest
 
@@ -14,6 +15,7 @@ from kvnode.rpc.silence import SILENCE_S
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
+from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import ending, purged
@@ -23,10 +25,10 @@ BODIES = ("the first body", "the second body")
 NODES = ("a1", "a2", "a3")
 
 
-async def attempt(cluster, via, body, *, write=2):
+async def attempt(cluster, via, body, *, write=2, key=KEY):
     """Try to create a document under the key. Returns "created", "refused" or "unknown"."""
     try:
-        await cluster.create(via, body, key=KEY, write=write)
+        await cluster.create(via, body, key=key, write=write)
     except KeyReused:
         return "refused"
     except (StoreError, NoAnswer):
@@ -52,6 +54,42 @@ async def test_of_two_bodies_that_race_at_most_one_is_ever_acknowledged(cluster,
     counts = [node.serving.coordinator.counts for node in cluster.nodes.values()]
     assert sum(one.key_conflicts for one in counts) == 1
     assert sum(node.serving.replica.conflicts.count for node in cluster.nodes.values()) == 0
+
+
+@pytest.mark.parametrize("down", [None, *NODES])
+@simulated(seeds=4)
+async def test_of_many_bodies_that_race_exactly_one_wins_also_with_a_node_down(cluster, down):
+    """Regression: with two voters left, two bodies got one vote each, and neither was stored."""
+    if down is not None:
+        await cluster.lose(down)
+    vias = [name for name in cluster.machines if name != down] * 2
+    for key in map(str, range(5)):
+        racers = (attempt(cluster, via, f"{key}.{at}", key=key) for at, via in enumerate(vias))
+        assert sorted(await asyncio.gather(*racers)) == ["created"] + ["refused"] * (len(vias) - 1)
+
+
+@simulated(seeds=2)
+async def test_a_body_with_one_vote_and_no_coordinator_does_not_block_its_key(cluster):
+    first, *others = cluster.owners(id_of_key(KEY))
+    await cluster.lose(*others)
+    assert await attempt(cluster, first, BODIES[0]) == "unknown"
+    await cluster.restart(*others)
+    assert await attempt(cluster, first, BODIES[1]) == "created"
+
+
+@simulated(settings_of(5), seeds=4, conditions=Conditions(tick_ms=100))
+async def test_concurrent_creates_of_one_key_through_one_node_take_turns(cluster):
+    """Regression: at W=1 and within one clock tick, the contents a, a and b were all created."""
+    for via, order in product(cluster.nodes, ("aab", "bba")):
+        key = f"{via} {order}"
+        first, again, other = await asyncio.gather(
+            *(cluster.create(via, f"{key} {body}", key=key) for body in order),
+            return_exceptions=True,
+        )
+        assert {type(first), type(again), type(other)} == {Created, KeyReused}
+        created = [one for one in (first, again, other) if isinstance(one, Created)]
+        assert len({one.create for one in created}) == 1
+        assert sum(not one.replayed for one in created) == 1
 
 
 @simulated(seeds=6)

@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import example, given
@@ -154,7 +155,8 @@ class Voters:
         self.clock = SystemClock()
         self.counts = Counts()
         self.replica = SimpleNamespace(vote=self._vote)
-        self.peers = SimpleNamespace(request=self.request)
+        self.peers = SimpleNamespace(request=self.request, connected=lambda _: True)
+        self.abstention_until_s = -1.0
         self.waiting = []
 
     def request(self, _node, _op, *rest):
@@ -195,8 +197,9 @@ async def test_a_majority_elects_before_the_last_vote_is_in():
     assert all(timer.cancelled() for timer in voters.loop._scheduled)
 
 
-async def test_split_votes_decide_only_while_no_other_owner_could_vote():
+async def test_split_votes_decide_only_while_no_other_owner_could_vote(monkeypatch):
     """Rule 3: one that takes over later was not asked."""
+    monkeypatch.setattr("kvnode.coordinator.idempotency._wait_for_turn", AsyncMock())
     for moved in (None, 1, 0):
         moves = {} if moved is None else {moved: Move(OWNERS, ())}
         answer, voters = await election(ring=Ring(1, 2, 3, (OWNERS, OWNERS), moves))

@@ -1,0 +1,38 @@
+"""The one-time-secret service of docs/deletion.md. Its tests need no cluster."""
+
+import runpy
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import stele.testing
+from fastapi.testclient import TestClient
+
+EXAMPLE = Path(__file__).parents[2] / "docs/examples/secret_service.py"
+
+
+@pytest.fixture
+def url():
+    with stele.testing.server() as url:
+        yield url
+
+
+@pytest.fixture
+def browser(url):
+    with TestClient(runpy.run_path(str(EXAMPLE))["service"](url)) as browser:
+        yield browser
+
+
+def test_one_of_eight_readers_gets_the_secret(browser):
+    link = browser.post("/", content="hunter2").text
+    assert browser.get(link).status_code == 405
+    with ThreadPoolExecutor(8) as threads:
+        responses = list(threads.map(browser.post, [link] * 8))
+    assert sorted(response.status_code for response in responses) == [200] + [410] * 7
+    assert [response.text for response in responses].count("hunter2") == 1
+
+
+def test_an_expired_secret_looks_like_an_unknown_link(url, browser):
+    link = browser.post("/", content="hunter2").text
+    url.advance(86_400)
+    assert browser.post(link).status_code == browser.post("/unknown").status_code == 410

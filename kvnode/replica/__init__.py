@@ -8,6 +8,8 @@
     outbox.py          writes that other regions have yet to receive
     watermarks.py      how many of each other region's writes have arrived here
     quarantine.py      copies of documents that may have been purged
+    copies.py          hints, outbox entries and quarantined copies alike, for erasing them
+    residue.py         the key ranges whose files may still have dropped content
     votes.py           votes on the bodies of idempotency keys
     conflicts.py       idempotency keys that came with two bodies
     cluster_state.py   what this disk remembers of the cluster: incarnations, regions, layouts

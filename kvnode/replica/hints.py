@@ -57,8 +57,8 @@ _SWEEPS_PER_WINDOW: Final = 16
 
 #: Why a hint was lost.
 Loss = Literal["overflow", "expired", "corrupt"]
-#: Why a hint is no longer held.
-Fate = Literal["delivered"] | Loss
+#: Why a hint is no longer held. It is superseded when its document has expired.
+Fate = Literal["delivered", "superseded"] | Loss
 
 
 class TargetHints(msgspec.Struct):
@@ -204,6 +204,8 @@ class Hints:
         self._add(target, -1, -len(value))
         if fate == "delivered":
             self.delivered += 1
+        elif fate == "superseded":
+            self.superseded += 1
         else:
             self.dropped[fate] += 1
             self.owe(target, partition_of(document_id, self._partitions))

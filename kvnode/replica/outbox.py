@@ -25,7 +25,7 @@ Rules
    back, it is owed a comparison of all partitions.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -59,6 +59,7 @@ _KEY_BYTES: Final = 9
 #: How many rows are deleted at once, and how many are read at once.
 _TRIM_MAX: Final = 4096
 _READ_MAX: Final = 1024
+_SEARCHED: Final = 256
 _SEQUENCE_MAX: Final = 1 << 62
 
 
@@ -165,6 +166,20 @@ class Outbox:
             self.lose_all()
             return []
         return [_entry(key, value) for key, value in found.pairs]
+
+    def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
+        """Yield the durable entries that have a record of their own. A page may be empty."""
+        after, last = self._deleted, self._last_with_record
+        while after < last and (entries := self.read(after, _SEARCHED * ENTRY.size)):
+            after = entries[-1].sequence
+            yield [entry for entry in entries if entry.record is not None]
+
+    def replace_record(self, entry: OutboxEntry, record: bytes | None) -> None:
+        """Drop the content of an entry. Without a record, its partition is compared instead."""
+        if entry.sequence > self._deleted:
+            head = ENTRY.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
+            self._engine.put(outbox_key(entry.sequence), head + (record or b""))
+            self._residue.mark(OUTBOX_PREFIX)
 
     def oldest(self, size_bytes: int) -> list[OutboxEntry]:
         return self.read(self._deleted, size_bytes)

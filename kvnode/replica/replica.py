@@ -49,7 +49,7 @@ from kvnode.errors import (
     Untrusted,
 )
 from kvnode.ports import Clock
-from kvnode.record import FINGERPRINT_BYTES, Create, Record, merge
+from kvnode.record import FINGERPRINT_BYTES, Create, Record, Tombstone, merge
 from kvnode.replica.cluster_state import ClusterFormat, Incarnations, RegionStates
 from kvnode.replica.conflicts import Conflict, Conflicts, without_fingerprints
 from kvnode.replica.hints import Hints
@@ -65,6 +65,7 @@ from kvnode.rpc.operations import FetchResult
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     CLOCK_KEY,
+    LEAVES_PREFIX,
     PURGE_PREFIX,
     Bucket,
     all_with,
@@ -440,6 +441,64 @@ class Replica:
         else:
             # This replica may have voted on the document and then missed the write.
             self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
+
+    def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
+        """Apply an operator's erasing tombstone, even to a partition that is fenced or has moved.
+
+        Returns the kinds of rows that had content or a fingerprint. Copies for other nodes are left
+        to the caller (``kvnode.replica.copies``). Raises UnsupportedFormat.
+        """
+        encoded = encode(document_id, Record(tombstone=tombstone))
+        is_owner = self._owned(partition_of(document_id, self._partitions))
+        had_vote = self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime_of(encoded)))
+        try:
+            had_content = self.erase_stored(document_id, tombstone)
+        except CorruptRecord:
+            had_content = True
+            if not is_owner:
+                self.records.remove_damaged(document_id, self.records.indexed(document_id))
+        if is_owner:
+            self.merge_verified(document_id, encoded, vouched=True)
+        conflicts = self.conflicts.erase_fingerprints(lambda one: one.document_id == document_id)
+        found = {"record": had_content, "vote": had_vote, "conflict": conflicts}
+        return [place for place, was_there in found.items() if was_there]
+
+    def erase_stored(self, document_id: bytes, tombstone: Tombstone) -> bool:
+        """Merge an erasing tombstone into the stored record, if there is one.
+
+        Returns whether that had content. Raises CorruptRecord, UnsupportedFormat.
+        """
+        stored = self.records.latest(document_id)
+        if stored is None:
+            return False
+        ours = self._decode_stored(document_id, stored)
+        merged = merge(ours, Record(tombstone=tombstone))
+        if merged is not ours:
+            self._replace(document_id, stored, ours, merged)
+        return ours.create is not None
+
+    def drop_moved_votes(self) -> bool:
+        """Drop some votes of partitions that moved away. Returns whether there were any."""
+        return self._votes.drop_moved(self._partitions, self._owned)
+
+    async def expunge(self, slots: Sequence[bytes], stop: bytes) -> int:
+        """Remove dropped content from all files, from the first of some slots up to a key.
+
+        Returns how many bytes were written. Raises NotExpunged, and then the marks stay.
+        """
+        if LEAVES_PREFIX in slots:
+            self.records.drop_digest_history()
+        self.residue.claim(slots)
+        size_bytes = await self._engine.expunge(slots[0], stop)
+        self.residue.clear(slots)
+        return size_bytes
+
+    def size_bytes(self, start: bytes, stop: bytes) -> int:
+        return self._engine.size_bytes(start, stop)
+
+    def set_aside(self) -> list[str]:
+        """Return the directories with earlier databases of this node. Raises OSError."""
+        return self._engine.set_aside()
 
     def remove_ended(
         self, document_id: bytes, bucket: Bucket, *, expiring: int, deleted: int

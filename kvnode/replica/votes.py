@@ -11,19 +11,23 @@ Rules
    A vote without that row, as from an older release, belongs to the document that ends.
 4. A vote is a fingerprint of the content, so it ends as soon as its document is erased. From then
    on the tombstone decides every election.
+5. The votes of a partition that has moved away are dropped, because no delete reaches them any
+   more. If the partition returns, this node starts without votes like any new replica.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.errors import CorruptRecord
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import VOTE_PREFIX, vote_key, vote_time_key
+from kvnode.storage.keys import LEAVES, VOTE_PREFIX, prefix_stop, vote_key, vote_time_key
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import minted_ms
 
 _TIME: Final = Row(">Q")
+_DROPPED_MAX: Final = 500
 
 
 class Votes:
@@ -43,20 +47,40 @@ class Votes:
             self._engine.put(vote_time_key(document_id), _TIME.pack(self._guard.latest_ms()))
         return voted
 
-    def end(self, document_id: bytes, until_ms: int) -> None:
-        """Drop the vote on a document that has ended, unless it counted after ``until_ms``."""
+    def drop_moved(self, partitions: int, owned: Callable[[int], bool]) -> bool:
+        """Drop some durable votes of partitions that moved away. Returns whether there were any."""
+        start, stop = VOTE_PREFIX, prefix_stop(VOTE_PREFIX)
+        while first := self._engine.salvage(start, stop, 1).pairs:
+            partition = int.from_bytes(first[0][0][1:3], "big") * partitions // LEAVES
+            tail = (partition + 1) * LEAVES // partitions
+            behind = VOTE_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else stop
+            if not owned(partition):
+                for key, _ in self._engine.salvage(start, behind, _DROPPED_MAX).pairs:
+                    self._engine.delete(key)
+                self._residue.mark(VOTE_PREFIX)
+                return True
+            start = behind
+        return False
+
+    def end(self, document_id: bytes, until_ms: int) -> bool:
+        """Drop the vote on a document that has ended, unless it counted after ``until_ms``.
+
+        Returns whether a vote was dropped.
+        """
         if minted_ms(document_id):
             # The id does not come from a key.
-            return
+            return False
         try:
             if self._engine.latest(vote_key(document_id)) is None:
-                return
+                return False
             row = self._engine.latest(vote_time_key(document_id))
             (counted_ms,) = _TIME.unpack(row) if row is not None else (0,)
         except CorruptRecord:
             # Keeping a vote is always safe, and the document must still be removed.
-            return
-        if counted_ms <= until_ms or self._guard.is_future(counted_ms):
-            self._engine.delete(vote_key(document_id))
-            self._engine.delete(vote_time_key(document_id))
-            self._residue.mark(VOTE_PREFIX)
+            return False
+        if counted_ms > until_ms and not self._guard.is_future(counted_ms):
+            return False
+        self._engine.delete(vote_key(document_id))
+        self._engine.delete(vote_time_key(document_id))
+        self._residue.mark(VOTE_PREFIX)
+        return True

@@ -21,8 +21,12 @@ from kvnode.services.drain import Drain
 from kvnode.services.layout.transfer import Transfer
 from kvnode.services.regions.shipping import RegionRepair, Shipping
 from kvnode.services.regions.watermark_tree import WatermarkTree
+from kvnode.services.removal.erasure import Erasure
 from kvnode.services.removal.purge import Purge
+from kvnode.services.removal.receipts import EraseRequests
+from kvnode.services.removal.review import CopyReview
 from kvnode.services.removal.sweep import Compaction, StaleCopies, Sweep, Verify
+from kvnode.services.removal.window import RecoveryWindow
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import ComparisonLedger
@@ -76,6 +80,11 @@ class Background(NodePart):
         self.purge = Purge(context)
         self.verify = Verify(context, self.sweep)
         self.inquiry = StaleCopies(context)
+        # Their content leaves every file.
+        self.window = RecoveryWindow(context)
+        self.copy_review = CopyReview(context)
+        self.erasure = Erasure(context)
+        self.erase_requests = EraseRequests(context, self.erasure)
         # This node's copies stay whole, and equal to the other owners'.
         self.handoff = Handoff(context)
         self.ledger = ComparisonLedger(context)
@@ -92,6 +101,14 @@ class Background(NodePart):
         self.reading = Reading(context)
         self.restoring = Restoring(context)
         self.draining = Drain(context)
+
+    @property
+    def erasure_overdue_s(self) -> float:
+        """By how much the oldest content that may still be in a file has missed its deadline."""
+        parts = self.sweep, self.window, self.copy_review
+        unchecked_s = (self._clock.wall_ms() - min(part.done_until_ms for part in parts)) / 1000
+        age_s = max(unchecked_s, self.erasure.pending_s)
+        return max(0.0, age_s - self._settings.lifecycle.erasure_deadline_s)
 
     async def hand_on(self, within_s: float, dismissed_by: Sequence[NodeId]) -> None:
         """Deliver hints, because this node is about to stop.
@@ -128,7 +145,8 @@ class Background(NodePart):
         near += [Indexing(self._context), self.draining]
         near += [ProbationReview(self._context, self.ledger)]
         far: list[Service] = [*self.shipping.values(), self.region_repair, self.watermark_tree]
-        return [*near, *far] if self.shipping else near
+        erasing: list[Service] = [self.window, self.copy_review, self.erasure, self.erase_requests]
+        return [*near, *(far if self.shipping else ()), *erasing]
 
 
 def budget_of(settings: ClusterSettings) -> Budget:

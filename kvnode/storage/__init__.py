@@ -3,6 +3,7 @@
     keys.py        the layout of all keys (FORMAT.md has the values)
     commit.py      many writes, one batch, one fsync
     leveldb.py     the engine on LevelDB, with writer.py, the thread that writes batches
+    tables.py      lists LevelDB's files, to prove that old values have left them
     database.py    creates and opens databases
     recovery/      files that are damaged, or that a power cut left unfinished
     identity.py    whose database this is, and how often it was started

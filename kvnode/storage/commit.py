@@ -120,6 +120,7 @@ class Engine(ABC):
         Reads and writes go on meanwhile. Returns how many bytes were written for that.
         """
 
+    @abstractmethod
     async def expunge(self, start: bytes, stop: bytes) -> int:
         """Remove from all files the values deleted or replaced so far, with start <= key < stop.
 
@@ -128,11 +129,10 @@ class Engine(ABC):
         Raises:
             NotExpunged: it could not be done now.
         """
-        raise NotImplementedError
 
+    @abstractmethod
     def size_bytes(self, start: bytes, stop: bytes) -> int:
         """Estimate how much of the files the keys with start <= key < stop take."""
-        raise NotImplementedError
 
     @abstractmethod
     def _begin(self, changes: Changes) -> None:

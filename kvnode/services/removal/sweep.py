@@ -40,6 +40,7 @@ from kvnode.record import merge
 from kvnode.replica.quarantine import HeldCopy, State
 from kvnode.rpc.connection import Outcome
 from kvnode.services.context import NodePart, ServiceContext, Work, is_absent, is_sound, record_in
+from kvnode.services.removal.erasure import check_interval_s
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId, format_document_id, partition_of
 
@@ -61,7 +62,7 @@ class Sweep(NodePart):
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self.interval_s = context.settings.lifecycle.sweep_interval_s
+        self.interval_s = check_interval_s(context.settings.lifecycle)
         self.expired_count = 0
         self.purged_count = 0
         self._told = (0, 0)
@@ -92,6 +93,14 @@ class Sweep(NodePart):
             return Work.BUSY
         self._tell()
         return Work.IDLE
+
+    @property
+    def done_until_ms(self) -> int:
+        """No record is left whose expiry bucket ended before this time."""
+        forest = self._replica.records.forest
+        numbers = (forest.oldest(EXPIRING, partition) for partition in range(forest.partitions))
+        ends = [(number + 1) * forest.bucket_ms for number in numbers if number is not None]
+        return min([self._clock.wall_ms(), *ends])
 
     def is_due(self, partition: int) -> bool:
         lifecycle = self._replica.lifecycle

@@ -1,0 +1,148 @@
+"""``stele erase`` erases a document from the files of every node, and prints a receipt."""
+
+import getpass
+import time
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+import typer
+
+from cluster.commands.options import Invocation, TenantOption, check_id
+from cluster.commands.tables import FittingTable, Shown, printable
+from cluster.errors import UsageError
+from cluster.local import admin
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
+from kvnode.views.formatting import size
+
+_POLL_S: Final = 0.2
+#: A node may take this long for the delete and for the responses of the others.
+_REQUEST_S: Final = 15.0
+#: For how long an unreachable node is polled again, in case it was only slow.
+_UNREACHABLE_S: Final = 2.0
+_DONE: Final = ("confirmed", "partial")
+
+
+def erase(
+    call: Invocation,
+    document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
+    key: Annotated[
+        str | None,
+        typer.Option("--key", metavar="KEY", help="The document's key, instead of an id."),
+    ] = None,
+    tenant: TenantOption = "",
+    timeout_s: Annotated[
+        float, typer.Option(min=0, metavar="SECONDS", help="How long to wait for busy nodes.")
+    ] = 600.0,
+) -> None:
+    """Erase a document from every node's files now, and print a receipt.
+
+    This cannot be undone. It also works for a document that is already deleted or has expired.
+    Backups keep the content until their next `stele backup`.
+
+    Exit code 1: not every node has confirmed. It is safe to run the command again.
+    """
+    if (document is None) == (key is None):
+        raise UsageError("specify either a document id or --key KEY.")
+    if document is not None:
+        check_id(document)
+    if not all(text.encode(errors="replace").decode() == text for text in (key or "", tenant)):
+        raise UsageError("the key or the tenant is not valid UTF-8.")
+    request = EraseRequest(document, key, tenant, getpass.getuser())
+    receipt = _wait_for_nodes(call.settings.node, request, timeout_s)
+    is_complete = all(node.state == "confirmed" for node in receipt.nodes)
+    pending = [line for node in receipt.nodes for line in _pending_on(node)]
+    pending.append(_pending_in_backups(receipt))
+    value = msgspec.to_builtins(receipt) | {"complete": is_complete, "pending": pending}
+    call.finish(value, *_shown(receipt, pending), exit_code=not is_complete)
+
+
+def _wait_for_nodes(
+    nodes: Sequence[NodeSettings], request: EraseRequest, timeout_s: float
+) -> Receipt:
+    receipt = _send(nodes, request)
+    started_s = time.monotonic()
+    poll = EraseRequest(receipt.id, None, request.tenant, request.by, receipt.erased_at_ms)
+    while (waited_s := time.monotonic() - started_s) < timeout_s:
+        states = [node.state for node in receipt.nodes]
+        if "running" not in states and ("unreachable" not in states or waited_s > _UNREACHABLE_S):
+            break
+        time.sleep(_POLL_S)
+        # A confirmation stays true if its node goes down afterwards.
+        done = {node.node: node for node in receipt.nodes if node.state in _DONE}
+        receipt = _send(nodes, poll)
+        receipt.nodes = [done.get(node.node, node) for node in receipt.nodes]
+    return receipt
+
+
+def _send(nodes: Sequence[NodeSettings], request: EraseRequest) -> Receipt:
+    """Send the request to the first node that accepts it. Raises Declined, Unreachable."""
+    ask = admin.post("/admin/erase", Receipt, request)
+    missing: list[admin.NoAnswer] = []
+    declined: list[admin.Declined] = []
+    for node in nodes:
+        try:
+            return ask(node, _REQUEST_S)
+        except admin.NoAnswer as error:
+            missing.append(error)
+        except admin.Declined as error:
+            # The node may be leaving its region, or have a wrong clock.
+            declined.append(error)
+    raise declined[0] if declined else admin.unreachable(nodes, *missing)
+
+
+def _pending_on(node: NodeReceipt) -> list[str]:
+    match node.state:
+        case "unreachable":
+            return [
+                f"{node.node} is unreachable ({node.reason}). Repeat this command when it is up."
+            ]
+        case "failed":
+            return [f"{node.node} failed: {node.reason}. Then repeat this command."]
+        case "running":
+            return [f"{node.node} is still rewriting files. Repeat with a longer --timeout-s."]
+    return [
+        f"{node.node} has an old database, {path}, that may contain the document. "
+        "Remove it when you no longer need it."
+        for path in node.set_aside
+    ]
+
+
+def _pending_in_backups(receipt: Receipt) -> str:
+    latest = receipt.last_backup_at
+    known = f"The latest is from {latest}." if latest else "The cluster has no record of any."
+    return f"Backups keep the document until the next `stele backup` to each of them. {known}"
+
+
+def _shown(receipt: Receipt, pending: Sequence[str]) -> list[Shown]:
+    facts = {
+        "document": receipt.id,
+        "tenant": receipt.tenant,
+        "cluster": receipt.cluster_id,
+        "erased at": receipt.erased_at,
+        "requested by": printable(receipt.requested_by),
+    }
+    rows = [
+        (
+            node.node,
+            node.region,
+            node.state,
+            node.completed_at or "",
+            size(node.rewritten_bytes) if node.completed_at else "",
+            ", ".join(node.removed_from),
+        )
+        for node in receipt.nodes
+    ]
+    columns = ("node", "region", "state", "completed at", "rewritten", "removed from")
+    confirmed = sum(node.state == "confirmed" for node in receipt.nodes)
+    return [
+        *(f"{name:<13} {fact}" for name, fact in facts.items() if fact),
+        "",
+        FittingTable(columns, rows, ("rewritten", "removed from")),
+        "",
+        f"{confirmed} of {len(rows)} nodes confirmed that no file of theirs has the content.",
+        "",
+        "Pending:",
+        *(f"- {printable(line)}" for line in pending),
+    ]

@@ -1,0 +1,135 @@
+"""``POST /admin/erase`` erases a document on every node, and returns their receipts.
+
+The first request stores an erasing delete like a client's, so that hints and the outbox bring it to
+nodes that are down. Every request then sends ERASE to all members, which start the work or report
+its state (``kvnode.services.removal.receipts``). The tombstone follows from the time in the
+receipt, so this node keeps no state and any node can serve the next poll.
+"""
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvnode.codec import encode
+from kvnode.errors import Malformed, Refused, StoreError
+from kvnode.record import Record, Tombstone
+from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.operations import Op
+from kvnode.rpc.requests import Asker
+from kvnode.services.removal.receipts import Progress
+from kvnode.store import WriteOptions
+from kvnode.topology.ids import (
+    DocumentId,
+    NodeId,
+    format_document_id,
+    parse_document_id,
+    uuid8_of_key,
+)
+from kvnode.trust.identity import is_name
+from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
+
+if TYPE_CHECKING:
+    from kvnode.node import Node
+
+_WITHIN_S: Final = 4.0
+_KEY_BYTES_MAX: Final = 255
+#: For how long an erasure can be polled.
+_POLLED_MS: Final = 86_400_000
+
+
+async def erase(node: "Node", request: EraseRequest, operator: str) -> Receipt:
+    """Start or poll an erasure. Raises Malformed, Refused."""
+    document_id = _document_id(node, request)
+    stored_id = node.stored_id(document_id, request.tenant)
+    guard, by = node.replica.clock_guard, operator or request.by
+    now_ms = guard.latest_ms()
+    if guard.is_wrong:
+        raise Refused(f"{node.own.id} can't date the erasure: {guard.trouble}")
+    erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
+    if not now_ms - _POLLED_MS <= erased_ms <= now_ms + guard.tolerance_ms:
+        raise Malformed(f"erased_at_ms {erased_ms} is not within the last day: omit it")
+    tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
+    text, record = format_document_id(document_id), Record(tombstone=tombstone)
+    try:
+        node.replica.format.require_v2("erasure")
+        if request.erased_at_ms is None:
+            deadline_s = node.clock.monotonic_s() + _WITHIN_S
+            await node.coordinator.delete(stored_id, record, WriteOptions(1, True), deadline_s)
+            whose = {"tenant": request.tenant} if request.tenant else {}
+            node.log.info("erasure.requested", document=text, by=by, **whose)
+    except StoreError as error:
+        raise Refused(f"{text} could not be erased: {error}") from error
+    outcomes = await _ask_all(node, stored_id, tombstone)
+    backed_up_s = node.access.backed_up_s
+    return Receipt(
+        cluster_id=node.settings.cluster_id,
+        id=text,
+        tenant=request.tenant,
+        requested_by=by,
+        erased_at=_time(erased_ms),
+        erased_at_ms=erased_ms,
+        nodes=[_receipt(node, name, outcome) for name, outcome in outcomes.items()],
+        last_backup_at=_time(backed_up_s * 1000) if backed_up_s else None,
+    )
+
+
+def _document_id(node: "Node", request: EraseRequest) -> DocumentId:
+    if request.tenant and not node.settings.secure:
+        raise Malformed("only secure clusters have tenants: omit the tenant")
+    if request.tenant and not is_name(request.tenant):
+        raise Malformed(f"{request.tenant!r} is not a valid tenant name")
+    if (request.id is None) == (request.key is None):
+        raise Malformed("specify either an id or a key")
+    if request.key is not None:
+        if not 0 < len(request.key.encode()) <= _KEY_BYTES_MAX:
+            raise Malformed(f"a key has 1 to {_KEY_BYTES_MAX} bytes")
+        return uuid8_of_key(bytes.fromhex(node.settings.cluster_id), request.tenant, request.key)
+    document_id = parse_document_id(request.id or "")
+    if document_id is None:
+        raise Malformed(f"{request.id!r} is not a document id")
+    return document_id
+
+
+async def _ask_all(node: "Node", stored_id: bytes, tombstone: Tombstone) -> dict[NodeId, Outcome]:
+    fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
+    asker = Asker(node.transport, node.clock, _WITHIN_S)
+    outcomes = dict(await asker.ask_all(node.all_peers(), Op.ERASE, fields))
+    try:
+        own = node.background.erase_requests.request(stored_id, tombstone)
+        outcomes[node.own.node_id] = list(msgspec.structs.astuple(own))
+    except StoreError as error:
+        outcomes[node.own.node_id] = Lost(error.code, str(error), sent=False)
+    return {name: outcomes[name] for name in (*node.rings.nodes, *outcomes) if name in outcomes}
+
+
+def _receipt(node: "Node", name: NodeId, outcome: Outcome) -> NodeReceipt:
+    region = node.rings.region_of.get(name, node.region)
+    if isinstance(outcome, Lost):
+        if node.replica.region_states.is_gone(region):
+            return NodeReceipt(name, region, "unreachable", reason="its region is declared gone")
+        is_down = outcome.code in ("unreachable", "timeout")
+        reason = outcome.detail or outcome.code
+        return NodeReceipt(name, region, "unreachable" if is_down else "failed", reason=reason)
+    try:
+        progress = msgspec.convert(outcome, Progress)
+        completed_at = None if progress.ended_ms is None else _time(progress.ended_ms)
+    except (ValueError, OverflowError, OSError) as error:
+        return NodeReceipt(name, region, "failed", reason=f"its response is malformed: {error}")
+    if completed_at is None:
+        return NodeReceipt(name, region, "running")
+    if progress.failure:
+        return NodeReceipt(name, region, "failed", reason=progress.failure)
+    return NodeReceipt(
+        name,
+        region,
+        "partial" if progress.set_aside else "confirmed",
+        completed_at,
+        progress.removed_from,
+        progress.rewritten_bytes,
+        progress.set_aside,
+    )
+
+
+def _time(unix_ms: int) -> str:
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,0 +1,80 @@
+"""The copies of documents that a node holds apart from its records, and how to drop their content.
+
+Hints, outbox entries and quarantined copies wait for other nodes or for an operator, possibly for
+ever. No erasing delete reaches them, because their holder need not be a replica of the document.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Final, Literal, NamedTuple
+
+from kvnode.codec import encode
+from kvnode.record import Record, Tombstone
+from kvnode.replica.hints import decode_hint
+from kvnode.replica.outbox import OutboxEntry
+from kvnode.replica.quarantine import HeldCopy
+from kvnode.replica.replica import Replica
+from kvnode.storage.keys import HINT_PREFIX, OUTBOX_PREFIX, QUARANTINE_PREFIX
+from kvnode.topology.ids import DocumentId, NodeId
+
+_PAGE: Final = 64
+
+Place = Literal["hint", "outbox", "quarantine"]
+#: The slot of each place (``kvnode.replica.residue``).
+SLOTS: Final[dict[Place, bytes]] = {
+    "hint": HINT_PREFIX,
+    "outbox": OUTBOX_PREFIX,
+    "quarantine": QUARANTINE_PREFIX,
+}
+
+
+class Copy(NamedTuple):
+    place: Place
+    document_id: DocumentId
+    #: The record, which has not been verified.
+    encoded: bytes
+    #: Drops the content. It takes an erasing tombstone, which is passed on to whoever waits for the
+    #: copy, or None for a document that has expired.
+    drop: Callable[[Tombstone | None], None]
+
+
+def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
+    """Yield all durable copies, a page at a time. The replica may change between two pages."""
+    for target, _ in replica.hints.targets():
+        after = b""
+        while hints := replica.hints.behind(target, after, _PAGE):
+            after = hints[-1][0]
+            yield [_hint(replica, target, *hint) for hint in hints]
+    for entries in replica.outbox.pages_with_records():
+        yield [_outbox_entry(replica, entry) for entry in entries]
+    after = b""
+    while held := replica.quarantine.copies(after, _PAGE):
+        after = held[-1].document_id
+        yield [_quarantined(replica, copy) for copy in held]
+
+
+def _hint(replica: Replica, target: NodeId, document_id: DocumentId, value: bytes) -> Copy:
+    def drop(tombstone: Tombstone | None) -> None:
+        if tombstone is None:
+            replica.hints.release(target, document_id, value, "superseded")
+        else:
+            erased = encode(document_id, Record(tombstone=tombstone))
+            replica.hints.hold(target, document_id, erased, lambda _: None, capped=False)
+
+    return Copy("hint", document_id, decode_hint(value)[1], drop)
+
+
+def _outbox_entry(replica: Replica, entry: OutboxEntry) -> Copy:
+    def drop(tombstone: Tombstone | None) -> None:
+        record = Record(tombstone=tombstone)
+        erased = None if tombstone is None else encode(entry.document_id, record)
+        replica.outbox.replace_record(entry, erased)
+
+    assert entry.record is not None
+    return Copy("outbox", entry.document_id, entry.record, drop)
+
+
+def _quarantined(replica: Replica, copy: HeldCopy) -> Copy:
+    def drop(_: Tombstone | None) -> None:
+        replica.quarantine.release(copy)
+
+    return Copy("quarantine", copy.document_id, copy.encoded, drop)

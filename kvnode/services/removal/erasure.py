@@ -1,0 +1,146 @@
+"""``Erasure`` removes dropped content from the database's files before the erasure deadline.
+
+The replica marks where it dropped content (``kvnode.replica.residue``). A *pass* has the engine
+rewrite the files of all marked slots.
+
+Rules
+-----
+1. A pass starts when the oldest mark is nearly half the deadline old, so that one rewrite covers
+   many drops and the other half is left for the work. Neighbouring nodes start at different times,
+   because replicas drop the same content at the same moment.
+2. Content that the node learns of late is due at once, so passes also keep a minimum distance.
+3. A *step* rewrites neighbouring slots together, because each one also flushes the write buffer and
+   rewrites LevelDB's upper levels. Its size is limited, because a shutdown waits for it.
+4. A pass rests between steps to keep to the rate of repairs, but never so long that it would end
+   after three quarters of the deadline. The native core also paces the writes within a step.
+5. A step that fails keeps its marks, and is tried again.
+"""
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import Final
+
+from kvnode.replica.residue import ROW_SLOTS
+from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.storage.commit import NotExpunged
+from kvnode.storage.keys import record_key
+from kvnode.topology.settings import LifecycleSettings
+
+#: The keys from the first one up to the second.
+Range = tuple[bytes, bytes]
+
+STEP_BYTES: Final = 256 * 1024 * 1024
+#: Rewriting this much between two slots costs less than another step.
+GAP_BYTES: Final = 32 * 1024 * 1024
+#: Shares of the deadline: when a pass starts at the latest, when it should end, and the interval of
+#: checks, which is also the least distance of two passes.
+_START_SHARE: Final = 1 / 2
+_END_SHARE: Final = 3 / 4
+CHECK_SHARE: Final = 1 / 16
+
+
+def check_interval_s(settings: LifecycleSettings) -> float:
+    """Return how often the services that the deadline depends on check for work."""
+    return min(settings.sweep_interval_s, CHECK_SHARE * settings.erasure_deadline_s)
+
+
+def step_length(ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], int]) -> int:
+    """Return how many of some ordered ranges the next step covers (rule 3); at least one."""
+    first = ranges[0][0]
+    most = bisect_right(ranges, STEP_BYTES, lo=1, key=lambda one: size_bytes(first, one[1]))
+
+    def reach(length: int) -> int:
+        stop = ranges[length - 1][1]
+        return bisect_right(ranges, GAP_BYTES, length, most, key=lambda r: size_bytes(stop, r[0]))
+
+    length = 1
+    while (further := reach(length)) > length:
+        length = further
+    return length
+
+
+class Erasure(NodePart):
+    name = "erasure"
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context)
+        lifecycle = context.settings.lifecycle
+        self._residue = context.replica.residue
+        self._within_s = lifecycle.erasure_deadline_s
+        self._check_s = check_interval_s(lifecycle)
+        self.interval_s = self._check_s
+        #: Held from the claim of a step's slots until they are cleared.
+        self._stepping = asyncio.Lock()
+        #: The ranges that the current pass has yet to rewrite.
+        self._ranges: list[Range] = []
+        self._started_s = -inf
+        self._bytes_before = 0
+        self.rewritten_bytes = 0
+
+    @property
+    def pending_s(self) -> float:
+        """The age of the oldest dropped content that may still be in a file; 0 if there is none."""
+        oldest_ms = self._residue.oldest_ms()
+        # After the clock has jumped back, a mark must not wait until its time comes again.
+        return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
+
+    async def run_once(self) -> Work:
+        self.interval_s = self._check_s
+        now_s = self._clock.monotonic_s()
+        if not self._ranges:
+            if not self._is_due(now_s):
+                return Work.IDLE
+            self._ranges = self._ranges_of(self._residue.slots())
+            self._started_s, self._bytes_before = now_s, self.rewritten_bytes
+        before = len(self._ranges)
+        try:
+            size_bytes = await self._step(self._ranges)
+        except NotExpunged as error:
+            self._log.warning("erasure.postponed", reason=str(error))
+            return Work.IDLE
+        if not self._ranges:
+            took_s = round(self._clock.monotonic_s() - self._started_s, 3)
+            size_bytes = self.rewritten_bytes - self._bytes_before
+            self._log.info("erasure.completed", rewritten_bytes=size_bytes, duration_s=took_s)
+            return Work.IDLE
+        paced_s = size_bytes / self._settings.antientropy.rate_bytes_per_s
+        left_s = _END_SHARE * self._within_s - self.pending_s
+        allowed_s = left_s * (before - len(self._ranges)) / before
+        self.interval_s = min(paced_s, allowed_s) - (self._clock.monotonic_s() - now_s)
+        return Work.IDLE if self.interval_s > 0 else Work.BUSY
+
+    async def erase_now(self, document_ids: Sequence[bytes]) -> int:
+        """Rewrite all files that may have dropped content of some documents, without a rest.
+
+        Returns how many bytes were written. Raises NotExpunged.
+        """
+        ranges = self._ranges_of([slot for slot in ROW_SLOTS if self._residue.is_marked(slot)])
+        ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]
+        ranges.sort()
+        size_bytes = 0
+        while ranges:
+            size_bytes += await self._step(ranges)
+        return size_bytes
+
+    def _is_due(self, now_s: float) -> bool:
+        if now_s - self._started_s < CHECK_SHARE * self._within_s:
+            return False
+        nodes = self._rings.nodes_of(self._region)
+        turn = nodes.index(self._node) if self._node in nodes else 0
+        share = _START_SHARE - CHECK_SHARE * (turn % self._settings.replication.copies % 3)
+        return self.pending_s >= share * self._within_s
+
+    def _ranges_of(self, slots: Sequence[bytes]) -> list[Range]:
+        return [(slot, self._residue.stop_of(slot)) for slot in slots]
+
+    async def _step(self, ranges: list[Range]) -> int:
+        """Rewrite the first ranges and remove them from the list. Returns the bytes written."""
+        async with self._stepping:
+            length = step_length(ranges, self._replica.size_bytes)
+            slots = [start for start, _ in ranges[:length]]
+            size_bytes = await self._replica.expunge(slots, ranges[length - 1][1])
+        del ranges[:length]
+        self.rewritten_bytes += size_bytes
+        return size_bytes

@@ -1,0 +1,144 @@
+"""``EraseRequests`` serves ERASE: it removes a document from this node's files now, and confirms.
+
+Rules
+-----
+1. ERASE carries the erasing tombstone, so it works on a node that missed the delete.
+2. The response is immediate and gives the state of the work. The sender repeats the request until
+   that has ended. So a restart of either side loses nothing: the work simply starts again.
+3. The node confirms only after the tombstone is durable, no row has the content any more, and all
+   files that may have had it were rewritten (``kvnode.services.removal.erasure``).
+4. A create that was still in flight may leave a new hint meanwhile. So the rows are searched again
+   after the rewrite, and both are repeated until nothing is found.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from kvnode.codec import decode, is_erased
+from kvnode.errors import Overloaded, StoreError
+from kvnode.record import Tombstone
+from kvnode.replica.copies import pages_of_copies
+from kvnode.rpc.batches import check_id
+from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.operations import Fields, Op
+from kvnode.services.context import NodePart, ServiceContext, Work, is_sound, wake
+from kvnode.services.removal.erasure import Erasure
+from kvnode.storage.commit import NotExpunged
+
+#: How many requests are retained, finished or not.
+REQUESTS_MAX: Final = 256
+_TRIES: Final = 3
+
+
+class Progress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The response to ERASE."""
+
+    #: When the work ended, on this node's clock; None while it is in progress.
+    ended_ms: int | None = None
+    #: Why it failed; empty if it did not.
+    failure: str = ""
+    #: The kinds of rows that still had the content when the request arrived.
+    removed_from: list[str] = []
+    rewritten_bytes: int = 0
+    #: Directories with earlier databases, which may have the content.
+    set_aside: list[str] = []
+
+
+_Request = tuple[bytes, Tombstone]
+
+
+class EraseRequests(NodePart):
+    name = "erase"
+    interval_s = 0.1
+
+    def __init__(self, context: ServiceContext, erasure: Erasure) -> None:
+        super().__init__(context)
+        self._erasure = erasure
+        self._requests: dict[_Request, Progress] = {}
+        self._arrival: asyncio.Future[None] | None = None
+
+    def handlers(self) -> Mapping[int, Handler]:
+        return {Op.ERASE: self._erase}
+
+    def _erase(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+        document_id, encoded = fields
+        check_id(document_id)
+        if not isinstance(encoded, bytes):
+            raise TypeError("the record is not bytes")
+        tombstone = decode(document_id, encoded).tombstone
+        if tombstone is None or not tombstone.erased:
+            raise ValueError("the record is not an erasing tombstone")
+        progress = self.request(document_id, tombstone)
+        connection.reply(request_id, list(msgspec.structs.astuple(progress)), 256)
+
+    def request(self, document_id: bytes, tombstone: Tombstone) -> Progress:
+        """Start to erase a document unless that was requested before. Raises StoreError."""
+        self._replica.format.require_v2("erasure")
+        request = document_id, tombstone
+        if request not in self._requests:
+            if len(self._requests) >= REQUESTS_MAX:
+                ended = (one for one, state in self._requests.items() if state.ended_ms is not None)
+                if (oldest := next(ended, None)) is None:
+                    raise Overloaded(f"{REQUESTS_MAX} erasures are in progress: try again later")
+                del self._requests[oldest]
+            self._requests[request] = Progress()
+            if self._arrival is not None:
+                wake(self._arrival)
+        return self._requests[request]
+
+    async def run_once(self) -> "Work | asyncio.Future[None]":
+        batch = {one: state for one, state in self._requests.items() if state.ended_ms is None}
+        if not batch:
+            self._arrival = asyncio.get_running_loop().create_future()
+            return self._arrival
+        failure, set_aside = "", []
+        try:
+            await self._erase_all(batch)
+            set_aside = self._replica.set_aside()
+        except (NotExpunged, StoreError, OSError) as error:
+            failure = str(error)
+        for progress in batch.values():
+            progress.ended_ms = self._clock.wall_ms()
+            progress.failure, progress.set_aside = failure, set_aside
+        return Work.BUSY
+
+    async def _erase_all(self, batch: Mapping[_Request, Progress]) -> None:
+        await self._drop_rows(batch)
+        for _ in range(_TRIES):
+            size_bytes = await self._erasure.erase_now([document_id for document_id, _ in batch])
+            for progress in batch.values():
+                progress.rewritten_bytes += size_bytes
+            if not await self._drop_rows(batch):
+                return
+        raise NotExpunged("copies of the document keep arriving: stop creating it")
+
+    async def _drop_rows(self, batch: Mapping[_Request, Progress]) -> bool:
+        """Drop the documents' content from all rows, durably. Returns whether there was any."""
+        replica = self._replica
+        replica.require_space()
+        found = [
+            (document_id, place)
+            for document_id, tombstone in batch
+            for place in replica.erase(document_id, tombstone)
+        ]
+        await replica.durable()
+        tombstones = dict(batch.keys())
+        for page in pages_of_copies(replica):
+            for copy in page:
+                if copy.document_id in tombstones and not _is_erased(
+                    copy.document_id, copy.encoded
+                ):
+                    copy.drop(tombstones[copy.document_id])
+                    found.append((copy.document_id, copy.place))
+            await replica.durable()
+        for (document_id, _), progress in batch.items():
+            places = [place for found_id, place in found if found_id == document_id]
+            progress.removed_from = list(dict.fromkeys([*progress.removed_from, *places]))
+        return bool(found)
+
+
+def _is_erased(document_id: bytes, encoded: bytes) -> bool:
+    return is_sound(document_id, encoded) and is_erased(encoded)

@@ -1,0 +1,146 @@
+"""``CopyReview`` drops erased and expired content from the rows that are not records.
+
+Those are the copies that wait for a node, a region or an operator (``kvnode.replica.copies``), and
+the fingerprints in conflicts and in the votes of partitions that have moved away.
+
+Rules
+-----
+1. All copies are reviewed four times within the erasure deadline, and after each start.
+2. A replica that serves the document's partition looks at its own record. Any other node queries
+   the replicas in its region. A round in which none of them responded is repeated soon.
+3. An erased copy is replaced by the tombstone, so that its target still learns of the delete.
+4. An expired copy is dropped when no replica would store it any more.
+5. A tombstone does not erase a document that was created after the tombstone was due to be purged:
+   that is the next document under the same key.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from math import inf
+
+from kvnode.codec import decode, header_of
+from kvnode.errors import StoreError
+from kvnode.record import Record, Tombstone
+from kvnode.replica.copies import SLOTS, Copy, pages_of_copies
+from kvnode.rpc.connection import Lost, Outcome
+from kvnode.rpc.operations import FetchResult, Op
+from kvnode.services.context import NodePart, ServiceContext, Work, record_in
+from kvnode.services.removal.erasure import CHECK_SHARE, check_interval_s
+from kvnode.services.removal.window import ROUND_SHARE
+from kvnode.topology.ids import partition_of
+
+
+class CopyReview(NodePart):
+    name = "review"
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context)
+        self._within_s = context.settings.lifecycle.erasure_deadline_s
+        self._lifecycle = context.replica.lifecycle
+        self.interval_s = check_interval_s(context.settings.lifecycle)
+        self._due_s = -inf
+        self._pages: Iterator[list[Copy]] | None = None
+        self._started_s, self._started_ms = -inf, 0
+        self._is_complete = True
+        #: No copy is left of content that ended before this time, or this process started then.
+        self.done_until_ms = self._clock.wall_ms()
+
+    async def run_once(self) -> Work:
+        if self._pages is None:
+            if self._clock.monotonic_s() < self._due_s:
+                return Work.IDLE
+            self._start_round()
+            self._pages = pages_of_copies(self._replica)
+        page = next(self._pages, None)
+        if page is not None:
+            await self._review(page)
+        elif not self._drop_moved_votes():
+            self._end_round()
+            return Work.IDLE
+        await self._replica.durable()
+        return Work.BUSY
+
+    def _start_round(self) -> None:
+        self._started_s = self._clock.monotonic_s()
+        self._started_ms = self._lifecycle.surely_past_ms()
+        self._is_complete = self._started_ms > 0
+        # Operators get some time to look at a new conflict.
+        met_before_ms = self._started_ms - 2 * CHECK_SHARE * self._within_s * 1000
+        self._replica.conflicts.erase_fingerprints(lambda one: one.met_at_ms < met_before_ms)
+
+    def _end_round(self) -> None:
+        self._pages = None
+        share = ROUND_SHARE if self._is_complete else CHECK_SHARE
+        self._due_s = self._started_s + share * self._within_s
+        if self._is_complete:
+            self.done_until_ms = max(self.done_until_ms, self._started_ms)
+
+    def _drop_moved_votes(self) -> bool:
+        # A layout change may still be reverted, and then the votes count again.
+        is_stable = self._rings.layouts[self._region].is_stable
+        return is_stable and self._replica.drop_moved_votes()
+
+    async def _review(self, page: list[Copy]) -> None:
+        asked = []
+        for copy in page:
+            record = _decoded(copy.document_id, copy.encoded)
+            if record.create is not None and not self._drop_if_ended(copy, record):
+                asked.append((copy, record, self._ask_replicas(copy)))
+        for copy, record, outcomes in asked:
+            responses = [await outcome for outcome in outcomes]
+            self._is_complete &= any(map(_is_informed, responses))
+            for encoded in filter(None, map(record_in, responses)):
+                tombstone = _decoded(copy.document_id, encoded).tombstone
+                if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
+                    break
+
+    def _drop_if_ended(self, copy: Copy, record: Record) -> bool:
+        """Drop a copy's content if the copy itself shows that it has ended."""
+        lifecycle, tombstone = self._lifecycle, record.tombstone
+        ends_ms = lifecycle.content_ends_ms(record)
+        if ends_ms is None or ends_ms > lifecycle.surely_past_ms():
+            return False
+        if tombstone is None and ends_ms // lifecycle.bucket_ms < lifecycle.first_kept():
+            self._drop(copy, None, ends_ms)
+        elif tombstone is not None and self._replica.format.allows_v2:
+            erased = Tombstone(tombstone.deleted_at_ms, tombstone.delete_at_ms, erased=True)
+            self._drop(copy, erased, ends_ms)
+        else:
+            return False
+        return True
+
+    def _drop_if_erased(self, copy: Copy, record: Record, tombstone: Tombstone) -> bool:
+        assert record.create is not None
+        if not tombstone.erased or tombstone.delete_at_ms <= record.create.created_at_ms:
+            return False
+        self._drop(copy, tombstone, self._lifecycle.erased_ms(record.create, tombstone))
+        return True
+
+    def _drop(self, copy: Copy, tombstone: Tombstone | None, ended_ms: int) -> None:
+        copy.drop(tombstone)
+        self._replica.residue.mark(SLOTS[copy.place], ended_ms)
+
+    def _ask_replicas(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
+        """Return the responses to a FETCH of the document; see rule 2."""
+        partition = partition_of(copy.document_id, self._rings.partitions)
+        header = header_of(copy.encoded)
+        if self._replica.serves(partition):
+            own: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+            own.set_result(list(self._replica.fetch(copy.document_id, header)))
+            return [own]
+        owners = [
+            one for one in self._rings.owners_in(self._region, partition) if one != self._node
+        ]
+        return [self._asker.send(one, Op.FETCH, [copy.document_id, header]) for one in owners]
+
+
+def _is_informed(response: Outcome) -> bool:
+    return not isinstance(response, Lost) and response[0] != FetchResult.UNKNOWN
+
+
+def _decoded(document_id: bytes, encoded: bytes) -> Record:
+    """Return a record, or an empty one if it is corrupt or of a later release."""
+    try:
+        return decode(document_id, encoded)
+    except StoreError:
+        return Record()

@@ -1,0 +1,129 @@
+"""``RecoveryWindow`` erases the content of deleted documents once it can no longer be recovered.
+
+Rules
+-----
+1. That is when the recovery window or the TTL has passed (``kvnode.replica.lifecycle``, rule 10) on
+   every clock, in confirmed time. The window is the current setting, so lowering it applies to
+   earlier deletes.
+2. Each replica sets the erased flag on its own copy, and keeps the tombstone's times. So replicas
+   arrive at the same record without a message.
+3. An erased record has version 2. Before the cluster's format allows that, nothing is erased.
+4. A round reads only the buckets that have changed since they were read, or in which content has
+   ended since. Rounds take at most a twentieth of the time, unless the deadline needs more.
+"""
+
+from collections.abc import Iterator
+from math import inf
+from typing import Final
+
+from kvnode.codec import DELETED, decode
+from kvnode.errors import StoreError
+from kvnode.ports import PAGE_BYTES
+from kvnode.record import Record, Tombstone
+from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.removal.erasure import check_interval_s
+from kvnode.storage.keys import Bucket
+
+#: The longest time between two rounds, as a share of the deadline.
+ROUND_SHARE: Final = 1 / 4
+_REST_FACTOR: Final = 20
+#: What one unit of work reads: about a millisecond, for which clients wait.
+_UNIT_RECORDS: Final = 32
+_UNIT_BUCKETS: Final = 1000
+
+
+class RecoveryWindow(NodePart):
+    name = "window"
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context)
+        lifecycle = context.settings.lifecycle
+        self._lifecycle = context.replica.lifecycle
+        self.interval_s = check_interval_s(lifecycle)
+        self._rest_max_s = ROUND_SHARE * lifecycle.erasure_deadline_s
+        self._due_s = -inf
+        self._round: Iterator[None] | None = None
+        #: By partition and bucket number: the bucket's digest when it was read, and when the next
+        #: content in it ends.
+        self._read: dict[int, dict[int, tuple[int, float]]] = {}
+        #: No content that ended before this time is left, or this process started then.
+        self.done_until_ms = self._clock.wall_ms()
+        self.erased_count = 0
+
+    async def run_once(self) -> Work:
+        if not self._replica.format.allows_v2:
+            self.done_until_ms = self._clock.wall_ms()
+            return Work.IDLE
+        if self._round is None:
+            if self._clock.monotonic_s() < self._due_s:
+                return Work.IDLE
+            self._round = self._one_round()
+        for _ in self._round:
+            await self._replica.durable()
+            return Work.BUSY
+        self._round = None
+        return Work.IDLE
+
+    def _one_round(self) -> Iterator[None]:
+        """Do a round, and yield after each unit of work."""
+        started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.surely_past_ms()
+        erased_before, seen = self.erased_count, 0
+        for partition in range(self._rings.partitions):
+            digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
+            read = {
+                number: known
+                for number, known in self._read.pop(partition, {}).items()
+                if digests.get(number) == known[0] and known[1] > past_ms
+            }
+            seen += len(digests)
+            if len(read) < len(digests) or seen >= _UNIT_BUCKETS:
+                # The digests cover records that are not durable yet, and a scan does not.
+                seen = 0
+                yield
+            for number in [number for number in digests if number not in read]:
+                ends_ms = inf
+                for earliest_ms in self._erase_ended(Bucket(DELETED, partition, number)):
+                    ends_ms = min(ends_ms, earliest_ms)
+                    yield
+                read[number] = digests[number], ends_ms
+            if read:
+                self._read[partition] = read
+        self.done_until_ms = max(self.done_until_ms, past_ms)
+        if erased := self.erased_count - erased_before:
+            self._log.info("recovery_window.ended", documents=erased)
+        rest_s = self._rest_max_s
+        if self._lifecycle.recovery_window_ms is not None:
+            rest_s = min(rest_s, _REST_FACTOR * (self._clock.monotonic_s() - started_s))
+        # A wrong clock confirms no time, so the round has done nothing.
+        self._due_s = started_s + (rest_s if past_ms > 0 else 0)
+
+    def _erase_ended(self, bucket: Bucket) -> Iterator[float]:
+        """Erase a bucket's ended content. After each unit, yield when the rest of it first ends."""
+        records, after = self._replica.records, b""
+        while page := records.in_bucket(bucket, after, _UNIT_RECORDS):
+            past_ms, earliest_ms, size_bytes = self._lifecycle.surely_past_ms(), inf, 0
+            for after, _ in page:
+                try:
+                    stored = records.latest(after)
+                    record = Record() if stored is None else decode(after, stored)
+                except StoreError:
+                    # The scrub replaces a corrupt record, so it is read again in the next round.
+                    earliest_ms = 0
+                    continue
+                earliest_ms = min(earliest_ms, self._erase_if_ended(after, record, past_ms))
+                size_bytes += len(stored or b"")
+                if size_bytes >= PAGE_BYTES:
+                    break
+            yield earliest_ms
+
+    def _erase_if_ended(self, document_id: bytes, record: Record, past_ms: int) -> float:
+        """Return when the record's content ends, if that is still to come."""
+        tombstone, ends_ms = record.tombstone, self._lifecycle.content_ends_ms(record)
+        if tombstone is None or tombstone.erased or ends_ms is None:
+            return inf
+        if ends_ms > past_ms:
+            return ends_ms
+        erased = Tombstone(tombstone.deleted_at_ms, tombstone.delete_at_ms, erased=True)
+        self._replica.erase_stored(document_id, erased)
+        self.erased_count += 1
+        return inf

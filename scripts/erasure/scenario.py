@@ -1,0 +1,248 @@
+"""Erases documents on real nodes under faults, and searches all their files afterwards.
+
+Both scenarios start alike. Some documents reach every replica and the backup. Then one node is
+killed and region b is frozen, and more documents are created through a node that is not their
+replica, so that it holds their content as a hint and in its outbox.
+"""
+
+import hashlib
+import json
+import secrets
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from kvnode.topology.ids import format_document_id, uuid8_of_key
+from scripts.erasure.search import search, traces_of
+from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
+
+_OTHER_DOCUMENTS: Final = 500
+_STRICT: Final = "consistency=quorum"
+#: How long a test waits instead of holding a busy machine to the deadline.
+_PATIENCE_S: Final = 90.0
+
+
+def configuration(copies: int, deadline_s: float | None) -> str:
+    """Return the cluster's settings. Without a deadline, the lifecycle has its defaults."""
+    text = f"[replication]\ncopies = {copies}\n[storage]\nballast_bytes = 0\n"
+    text += "[gossip]\ninterval_s = 0.2\n"
+    if deadline_s is not None:
+        text += f"[lifecycle]\nerasure_deadline_s = {deadline_s}\nrecovery_window_s = 1\n"
+        text += "purge_bucket_s = 1\nclock_skew_max_s = 1\n"
+    return text
+
+
+class Secret(NamedTuple):
+    name: str
+    key: str
+    id: str
+    traces: dict[str, bytes]
+
+
+class Scenario:
+    """The scenarios on a running cluster of two regions, with one node more than copies in each.
+
+    Args:
+        is_quick: Leave out the steps that need a fast machine, and some that take long.
+    """
+
+    def __init__(
+        self, cluster: LocalCluster, say: Callable[[str], None], *, is_quick: bool
+    ) -> None:
+        self._cluster = cluster
+        self._say = say
+        self._is_quick = is_quick
+        self._holder, self._crashing, *_, self._down = cluster.regions["a"]
+        self._backup = cluster.directory / "backup"
+        self._keys = (f"key-{number}" for number in count())
+
+    def by_command(self) -> None:
+        """``stele erase`` clears the nodes that are up, and succeeds only when all are."""
+        cluster = self._cluster
+        self._create_others()
+        erased = [self._create("replicated", self._holder)]
+        if not self._is_quick:
+            erased.append(self._create("deleted before", self._holder))
+            self._request("DELETE", f"/{erased[-1].id}")
+        kept = self._back_up_and_break(erased)
+        erased.append(self._create_pending("in a hint and the outbox"))
+        self._expect_on(self._holder, erased[-1])
+        for secret in erased:
+            receipt = self._erase(secret, exit_code=1)
+            states = {node["node"]: node["state"] for node in receipt["nodes"]}
+            pending = [node for node, state in states.items() if state != "confirmed"]
+            _require(pending == self._away(), f"the receipt has {states}")
+        removed_from = receipt["nodes"][0]["removed_from"]
+        _require("outbox" in removed_from, f"the receipt names {removed_from}")
+        self._say(f"stele erase: exit code 1, and {', '.join(self._away())} are pending")
+        self._expect_gone(erased, self._directories_of_running())
+        self._heal()
+        if not self._is_quick:
+            self._kill_during_erase(erased[0])
+        for secret in erased:
+            self._erase(secret, exit_code=0)
+        self._say(f"stele erase: exit code 0, all {len(cluster.nodes)} nodes confirmed")
+        self._expect_gone(erased, [cluster.var.root])
+        self._expect_backup_cleared(erased, kept)
+
+    def by_deadline(self, deadline_s: float) -> None:
+        """Erased, deleted and expired content leaves every running node without a command."""
+        cluster, ttl_s = self._cluster, 1 if self._is_quick else round(deadline_s / 2)
+        self._create_others()
+        erased, deleted = (self._create(name, self._holder) for name in ("erased", "deleted"))
+        ended = [erased, deleted, self._create("expired", self._holder, ttl_s)]
+        kept = self._back_up_and_break(ended[:2] if self._is_quick else ended)
+        ended.append(self._create_pending("expired in a hint and the outbox", ttl_s))
+        expired_s = time.monotonic() + ttl_s
+        ended.append(self._create_pending("erased in a hint and the outbox"))
+        for secret in ended[-1:] if self._is_quick else ended[-2:]:
+            self._expect_on(self._holder, secret)
+        time.sleep(max(0.0, expired_s - time.monotonic()))
+        self._request("DELETE", f"/{deleted.id}")
+        for secret in (erased, ended[-1]):
+            # This delete does not reach the holder, so it can't simply replace the hint there.
+            self._request("DELETE", f"/{secret.id}?erase=true&sloppy=false", via=self._crashing)
+        due_s = expired_s + deadline_s
+        time.sleep(0 if self._is_quick else deadline_s / 3)
+        cluster.kill(self._crashing)
+        cluster.start_at_once(self._crashing)
+        self._say(f"{self._crashing} was killed with SIGKILL and restarted before the deadline")
+        self._expect_gone(ended, self._directories_of_running(), due_s)
+        self._heal()
+        self._expect_gone(ended, [cluster.var.root], time.monotonic() + deadline_s)
+        self._expect_backup_cleared(ended, kept)
+
+    # Documents
+
+    def _request(
+        self, method: str, path: str, body: object = None, *, via: str = "", key: str = ""
+    ) -> dict[str, Any]:
+        url = f"{self._cluster.http_url(via or self._holder)}/documents{path}"
+        response = call(method, url, body, {"Idempotency-Key": key} if key else {})
+        _require(response.status in (200, 201, 204), f"{method} {path}: {response.body!r}")
+        return response.json if response.body else {}
+
+    def _create_others(self) -> None:
+        creates = [{"op": "create", "content": f"other {n}"} for n in range(_OTHER_DOCUMENTS)]
+        self._request("POST", "/_bulk", {"operations": creates})
+
+    def _create(self, name: str, via: str, ttl_s: int = 0, key: str = "") -> Secret:
+        """Create a document. Without a given key it needs a quorum, so replicas store votes."""
+        content, query = f"secret {secrets.token_hex(12)}", "" if key else f"?{_STRICT}"
+        key = key or next(self._keys)
+        body = {"content": content} | ({"ttl_seconds": ttl_s} if ttl_s else {})
+        created = self._request("POST", query, body, via=via, key=key)
+        # kvnode/storage/FORMAT.md defines the fingerprint.
+        covered = hashlib.sha256(content.encode()).digest() + ttl_s.to_bytes(8, "big")
+        fingerprint = hashlib.blake2b(covered, digest_size=16).digest()
+        return Secret(name, key, created["id"], traces_of(content.encode(), fingerprint))
+
+    def _create_pending(self, name: str, ttl_s: int = 0) -> Secret:
+        key = next(self._keys_without(self._holder))
+        return self._create(name, self._holder, ttl_s, key)
+
+    def _keys_without(self, node: str) -> Iterator[str]:
+        """Yield keys of whose documents a node is no replica, so that all its neighbours are."""
+        cluster_id = bytes.fromhex(self._cluster.var.settings().cluster_id)
+        owners = self._cluster.view(node, "ring")["owners"]
+        for key in self._keys:
+            tail = format_document_id(uuid8_of_key(cluster_id, "", key))[-4:]
+            if node not in owners[int(tail, 16) * len(owners) >> 16]:
+                yield key
+
+    def _erase(self, secret: Secret, exit_code: int) -> dict[str, Any]:
+        name = [secret.id] if exit_code else ["--key", secret.key]
+        done = self._cluster.stele("erase", *name, "-o", "json", exit_code=exit_code)
+        receipt: dict[str, Any] = json.loads(done.stdout)
+        _require(receipt["id"] == secret.id, f"the receipt is for {receipt['id']}")
+        return receipt
+
+    # Faults
+
+    def _away(self) -> list[str]:
+        return [self._down, *self._cluster.regions["b"]]
+
+    def _back_up_and_break(self, replicated: Sequence[Secret]) -> Secret:
+        """Returns a document that is never deleted, to show that the search still finds content."""
+        cluster, kept = self._cluster, self._create("kept", self._holder)
+        cluster.wait_level()
+        cluster.stele("backup", str(self._backup))
+        for secret in replicated:
+            regions = {path.parent.name[0] for path, _ in search(cluster.var.root, secret.traces)}
+            _require(regions == {"a", "b"}, f"{secret.name!r} is only found in regions {regions}")
+            _require(search(self._backup, secret.traces), f"{secret.name!r} is not in the backup")
+        self._say(f"{len(replicated)} documents are found in both regions and in the backup")
+        cluster.kill(self._down)
+        for node in cluster.regions["b"]:
+            cluster.send_signal(node, signal.SIGSTOP)
+        wait_until(lambda: {*self._away()} <= cluster.status(self._holder)["apart"].keys())
+        self._say(f"{self._down} is killed, and region b is frozen")
+        return kept
+
+    def _heal(self) -> None:
+        for node in self._cluster.regions["b"]:
+            self._cluster.send_signal(node, signal.SIGCONT)
+        self._cluster.start(self._down)
+        self._cluster.wait_connected()
+        self._say("all nodes are up again")
+
+    def _kill_during_erase(self, secret: Secret) -> None:
+        cluster = self._cluster
+        before = len(cluster.events(self._holder, "erasure.requested"))
+        with cluster.start_command("erase", secret.id) as erasing:
+            wait_until(lambda: len(cluster.events(self._holder, "erasure.requested")) > before)
+            cluster.kill(self._down)
+        self._say(f"{self._down} was killed during stele erase: exit code {erasing.returncode}")
+        cluster.start(self._down)
+        cluster.wait_connected()
+
+    # Searches
+
+    def _directory(self, node: str) -> Path:
+        return self._cluster.var.root / "nodes" / node
+
+    def _directories_of_running(self) -> list[Path]:
+        return [self._directory(node) for node in self._cluster.nodes if node not in self._away()]
+
+    def _expect_on(self, node: str, secret: Secret) -> None:
+        status = self._cluster.status
+        wait_until(lambda: self._down in status(node)["hints"])
+        _require(status(node)["regions"]["b"]["waiting"], f"{node} has an empty outbox")
+        found = {name for _, name in search(self._directory(node), secret.traces)}
+        _require(found == {"content", "SHA-256", "fingerprint"}, f"{node} has only {found}")
+        self._say(f"{secret.name!r}: content, SHA-256 and fingerprint are found on {node}")
+
+    def _expect_gone(
+        self, gone: Sequence[Secret], directories: Sequence[Path], due_s: float | None = None
+    ) -> None:
+        """Require that no file has a trace: now, or at the monotonic time ``due_s``."""
+        traces = {f"{kind} of {one.name!r}": t for one in gone for kind, t in one.traces.items()}
+
+        def found() -> list[str]:
+            return [f"{name} in {at}" for one in directories for at, name in search(one, traces)]
+
+        if due_s is not None and self._is_quick:
+            while found() and time.monotonic() < due_s + _PATIENCE_S:
+                time.sleep(0.5)
+        elif due_s is not None:
+            time.sleep(max(0.0, due_s - time.monotonic()))
+        left = found()
+        _require(not left, "; ".join(left))
+        places = ", ".join(str(one.relative_to(self._cluster.directory)) for one in directories)
+        when = "" if due_s is None else " at the deadline"
+        self._say(f"no trace of {len(gone)} documents{when} in {places}")
+
+    def _expect_backup_cleared(self, gone: Sequence[Secret], kept: Secret) -> None:
+        self._cluster.stele("backup", str(self._backup))
+        self._expect_gone(gone, [self._backup])
+        for directory in (self._cluster.var.root, self._backup):
+            _require(search(directory, kept.traces), f"a live document is not found in {directory}")
+        self._request("GET", f"/{kept.id}?{_STRICT}")
+
+
+def _require(condition: object, otherwise: str) -> None:
+    if not condition:
+        raise ClusterError(otherwise)

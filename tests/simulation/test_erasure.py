@@ -1,0 +1,300 @@
+"""Content that was erased, has expired or was dropped leaves every running node by the deadline.
+
+Simulated disks keep deleted and replaced values, as LevelDB does, until the engine expunges them.
+"""
+
+import asyncio
+import hashlib
+from contextlib import suppress
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from docservice.consistency import Quorums
+from docservice.documents import DocumentDeleted
+from kvnode.admin import actions
+from kvnode.admin.erasure import erase
+from kvnode.errors import Refused, StoreError
+from kvnode.storage.commit import NotExpunged
+from kvnode.storage.identity import decode_identity
+from kvnode.storage.keys import IDENTITY_KEY, RESIDUE_PREFIX, record_key
+from kvnode.store import ReadOptions
+from kvnode.topology.ids import format_document_id
+from kvnode.topology.settings import AntiEntropySettings, LifecycleSettings
+from kvnode.views.erasure import EraseRequest
+from tests.simulation.checker.history import Kind, NoAnswer
+from tests.simulation.clients import id_of_key
+from tests.simulation.cluster import settings_of
+from tests.simulation.run import simulated
+
+DEADLINE_S = 24.0
+LIFECYCLE = LifecycleSettings(erasure_deadline_s=DEADLINE_S, purge_bucket_s=1)
+
+
+def erasing(nodes=3, regions="a", **lifecycle):
+    return settings_of(
+        nodes,
+        partitions=4,
+        regions=regions,
+        antientropy=AntiEntropySettings(interval_s=4.0),
+        lifecycle=replace(LIFECYCLE, **lifecycle),
+    )
+
+
+def keep_old_values(cluster):
+    for machine in cluster.nodes.values():
+        machine.disk.old_values = {}
+
+
+def traces(machines, created):
+    """(node, key prefix) of each value with a document's content, checksum or fingerprint."""
+    create = created.create
+    needles = [create.content, hashlib.sha256(create.content).digest()]
+    needles += [create.fingerprint[:8]] * any(create.fingerprint)
+    return sorted(
+        {
+            (machine.name, key[:1].decode())
+            for machine in machines
+            for key, old in [*machine.disk.old_values.items(), *_as_lists(machine.disk.values)]
+            if any(needle in value for value in old for needle in needles)
+        }
+    )
+
+
+def _as_lists(values):
+    return [(key, [value]) for key, value in values.items()]
+
+
+async def erasing_delete(cluster, via, document_id, **how):
+    def call(documents, options, *rest):
+        quorums = Quorums(ReadOptions(1, options.sloppy), options)
+        return documents.delete(document_id, quorums, *rest, erase=True)
+
+    await cluster._request(call, Kind.DELETE, via, document_id, 2, **how)
+
+
+async def on(cluster, name, call):
+    """Run ``call(node)`` in a node's process."""
+    machine = cluster.nodes[name]
+    return await cluster.loop.spawn(machine.process, call(machine.serving))
+
+
+def overdue_s(cluster):
+    return max(machine.serving.background.erasure_overdue_s for machine in cluster.alive())
+
+
+async def with_copies_pending(cluster, **options):
+    """A document that a node which is no replica holds as a hint and in its outbox."""
+    keep_old_values(cluster)
+    owners = cluster.owners(id_of_key("k"))
+    (holder,) = set(cluster.region("a")) - set(owners)
+    cluster.cut_off("b")
+    await cluster.lose(owners[0])
+    created = await cluster.create(holder, "a secret", key="k", write=2, **options)
+    await asyncio.sleep(0.5)
+    found = traces(cluster.alive(), created)
+    assert {(holder, "h"), (holder, "w"), (owners[1], "r"), (owners[1], "v")} <= set(found)
+    return created, owners[1]
+
+
+@simulated(erasing(4, "ab"), seeds=3)
+async def test_erased_content_leaves_hints_and_outbox_while_their_targets_are_down(cluster):
+    created, owner = await with_copies_pending(cluster)
+    await erasing_delete(cluster, owner, created.document_id, sloppy=False)
+    await asyncio.sleep(DEADLINE_S)
+    assert traces(cluster.alive(), created) == []
+    assert overdue_s(cluster) == 0
+    await cluster.calm()
+    await asyncio.sleep(DEADLINE_S)
+    assert traces(cluster.alive(), created) == []
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("b1", created.document_id)
+
+
+@simulated(erasing(4, "ab"), seeds=3)
+async def test_expired_content_leaves_hints_and_outbox_while_their_targets_are_down(cluster):
+    created, _ = await with_copies_pending(cluster, ttl_s=3)
+    await asyncio.sleep(2.5 + DEADLINE_S)
+    assert traces(cluster.alive(), created) == []
+
+
+@simulated(erasing(4, "ab", erasure_deadline_s=86_400.0), seeds=3)
+async def test_receipts_confirm_exactly_the_nodes_that_have_no_trace(cluster):
+    created, owner = await with_copies_pending(cluster)
+    await cluster.delete(owner, created.document_id, write=2, sloppy=False)
+
+    async def confirmed():
+        request = EraseRequest(key="k")
+        receipt = await on(cluster, owner, lambda node: erase(node, request, ""))
+        poll = EraseRequest(receipt.id, erased_at_ms=receipt.erased_at_ms)
+        while any(node.state == "running" for node in receipt.nodes):
+            receipt = await on(cluster, owner, lambda node: erase(node, poll, ""))
+        assert [node.node for node in receipt.nodes] == list(cluster.nodes)
+        return [cluster.nodes[node.node] for node in receipt.nodes if node.state == "confirmed"]
+
+    machines = await confirmed()
+    assert machines == [machine for machine in cluster.alive() if machine.region == "a"]
+    assert traces(machines, created) == []
+    await cluster.calm()
+    machines = await confirmed()
+    assert len(machines) == len(cluster.nodes)
+    assert traces(machines, created) == []
+
+
+@simulated(erasing())
+async def test_restarts_do_not_postpone_the_deadline(cluster):
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "a secret", write=3)
+    await erasing_delete(cluster, "a1", created.document_id)
+    due_s = cluster.loop.time() + DEADLINE_S
+    assert ("a2", "r") in traces(cluster.alive(), created)
+    while cluster.loop.time() < due_s - 4:
+        await asyncio.sleep(2)
+        cluster.kill("a2")
+        await cluster.restart("a2")
+    await asyncio.sleep(due_s - cluster.loop.time())
+    assert traces(cluster.alive(), created) == []
+
+
+@simulated(erasing())
+async def test_content_that_an_earlier_release_dropped_leaves_after_the_upgrade(cluster):
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "a secret", write=3)
+    await erasing_delete(cluster, "a1", created.document_id)
+    await asyncio.sleep(1)
+    cluster.kill("a2")
+    disk = cluster.nodes["a2"].disk
+    for key in [key for key in disk.values if key.startswith(RESIDUE_PREFIX)]:
+        disk.lose(key)
+    await cluster.restart("a2")
+    await asyncio.sleep(DEADLINE_S)
+    assert traces(cluster.alive(), created) == []
+
+
+@simulated(erasing())
+async def test_a_cluster_that_drops_nothing_rewrites_nothing(cluster):
+    created = await cluster.create("a1", "recoverable", write=3)
+    await cluster.delete("a1", created.document_id, write=3)
+    cluster.kill("a2")
+    await cluster.restart("a2")
+    await asyncio.sleep(2 * DEADLINE_S)
+    assert not any(machine.events("erasure.completed") for machine in cluster.alive())
+    assert all(machine.stored(created.document_id).create for machine in cluster.alive())
+    assert overdue_s(cluster) == 0
+
+
+@simulated(erasing())
+async def test_a_failing_rewrite_is_reported_as_overdue_and_retried(cluster):
+    keep_old_values(cluster)
+    engine = cluster.nodes["a2"].engine
+
+    async def fail(*_):
+        raise NotExpunged("the disk is full")
+
+    engine.expunge = fail
+    created = await cluster.create("a1", "a secret", write=3)
+    await erasing_delete(cluster, "a1", created.document_id)
+    await asyncio.sleep(DEADLINE_S + 5)
+    assert 4 < overdue_s(cluster) < 7
+    assert traces(cluster.alive(), created) == [("a2", "r")]
+    del engine.expunge
+    await asyncio.sleep(2)
+    assert (overdue_s(cluster), traces(cluster.alive(), created)) == (0, [])
+
+
+async def recover(cluster, created):
+    return await on(
+        cluster, "a1", lambda node: actions.recover(node, "", created.document_id, b"", "")
+    )
+
+
+@simulated(erasing(recovery_window_s=10.0))
+async def test_a_delete_keeps_its_content_for_the_recovery_window(cluster):
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "a secret", key="k", write=3)
+    await cluster.delete("a1", created.document_id, write=3)
+    await asyncio.sleep(10)
+    assert all(machine.stored(created.document_id).create for machine in cluster.alive())
+    # The replicas wait until every clock is past the window, and the refusal does not.
+    await asyncio.sleep(0.1)
+    with pytest.raises(Refused, match="recovery window has passed"):
+        await recover(cluster, created)
+    await asyncio.sleep(DEADLINE_S)
+    assert traces(cluster.alive(), created) == []
+    with pytest.raises(Refused, match="content was erased"):
+        await recover(cluster, created)
+    with pytest.raises(DocumentDeleted):
+        await cluster.read("a2", created.document_id)
+
+
+@simulated(erasing())
+async def test_a_deleted_document_loses_its_content_when_its_ttl_passes(cluster):
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "a secret", ttl_s=5, write=3)
+    await cluster.delete("a1", created.document_id, write=3)
+    await asyncio.sleep(5 + DEADLINE_S)
+    assert traces(cluster.alive(), created) == []
+
+
+@simulated(erasing())
+async def test_a_lowered_window_applies_to_earlier_deletes_once_the_format_allows(cluster):
+    keep_old_values(cluster)
+    created = await cluster.create("a1", "a secret", write=3)
+    await cluster.delete("a1", created.document_id, write=3)
+    cluster.kill(*cluster.nodes)
+    for machine in cluster.nodes.values():
+        machine.settings = erasing(recovery_window_s=0.0)
+        identity = decode_identity(machine.disk.values[IDENTITY_KEY])
+        machine.disk.values[IDENTITY_KEY] = replace(identity, format=4).encode()
+    await cluster.restart(*cluster.nodes)
+    await asyncio.sleep(2 * DEADLINE_S)
+    assert all(machine.stored(created.document_id).create for machine in cluster.alive())
+    assert overdue_s(cluster) == 0
+    request = EraseRequest(format_document_id(created.document_id))
+    with pytest.raises(Refused, match="stele upgrade finalize"):
+        await on(cluster, "a1", lambda node: erase(node, request, ""))
+
+    async def finalize(node):
+        node.replica.format.raise_to(5)
+
+    for name in cluster.nodes:
+        await on(cluster, name, finalize)
+    await asyncio.sleep(DEADLINE_S)
+    assert traces(cluster.alive(), created) == []
+    assert len({one.disk.values[record_key(created.document_id)] for one in cluster.alive()}) == 1
+
+
+@pytest.mark.long
+@simulated(erasing(4, "ab", recovery_window_s=2.0), seeds=4)
+async def test_no_trace_of_an_ended_document_outlasts_the_deadline_after_any_faults(cluster):
+    keep_old_values(cluster)
+    chance, ended, live = Random(cluster.loop.seed), [], []
+    for number in range(40):
+        via, victim = (chance.choice(list(cluster.nodes)) for _ in range(2))
+        if chance.random() < 0.15 and cluster.nodes[victim].process.running:
+            cluster.kill(victim)
+        elif chance.random() < 0.05:
+            cluster.cut_off("b")
+        elif chance.random() < 0.1:
+            await cluster.calm()
+        await asyncio.sleep(chance.random() / 2)
+        with suppress(StoreError, NoAnswer):
+            if live and chance.random() < 0.4:
+                created = live.pop(chance.randrange(len(live)))
+                if chance.random() < 0.5:
+                    await erasing_delete(cluster, via, created.document_id)
+                else:
+                    await cluster.delete(via, created.document_id, write=2)
+                ended.append(created)
+            else:
+                key, ttl_s = chance.choice([None, f"k{number}"]), chance.choice([None, None, 3])
+                created = await cluster.create(
+                    via, f"<secret {number}>", key=key, ttl_s=ttl_s, write=2
+                )
+                (ended if ttl_s else live).append(created)
+    await cluster.calm()
+    await asyncio.sleep(3 + DEADLINE_S)
+    assert ended
+    assert [traces(cluster.alive(), created) for created in ended] == [[]] * len(ended)
+    assert all(traces(cluster.alive(), created) for created in live)

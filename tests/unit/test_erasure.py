@@ -1,0 +1,300 @@
+"""The parts of erasure: marks of dropped content, steps of a pass, and rows that hint at it."""
+
+import asyncio
+from itertools import pairwise
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvnode.codec import encode
+from kvnode.errors import Overloaded
+from kvnode.record import Create, Record, Tombstone
+from kvnode.replica.hashtree import digest_of
+from kvnode.replica.quarantine import State
+from kvnode.replica.residue import ROW_SLOTS
+from kvnode.services.context import Work
+from kvnode.services.removal import receipts
+from kvnode.services.removal.erasure import GAP_BYTES, STEP_BYTES, Erasure, step_length
+from kvnode.services.removal.receipts import EraseRequests
+from kvnode.services.removal.review import CopyReview
+from kvnode.services.removal.window import RecoveryWindow
+from kvnode.storage.identity import Identity
+from kvnode.storage.keys import HINT_PREFIX, IDENTITY_KEY, record_key, vote_key
+from kvnode.topology.ids import NodeId, uuid8_of_key
+from kvnode.topology.settings import HintSettings, LifecycleSettings
+from tests.support.context import context_of
+from tests.support.memory import MemoryDisk
+from tests.support.replicas import memory_engine, new_replica
+
+NOW_MS = 1_800_000_000_000
+DAY_S = 86_400
+A2 = NodeId("a2")
+ID = uuid8_of_key(bytes(16), "", "key")
+SECRET = Create(b"a secret", NOW_MS, 0, b"checksum" * 4, b"FINGERPR" * 2)
+OTHER = Create(b"a rival", NOW_MS + 1, 0, b"CHECKSUM" * 4, b"fingerpr" * 2)
+ERASED = Tombstone(NOW_MS, NOW_MS + 1000 * 30 * DAY_S, erased=True)
+
+
+class Node:
+    """A replica with its erasure services, on a disk that keeps old values."""
+
+    def __init__(self, hints=None, **lifecycle):
+        self.disk = MemoryDisk()
+        self.disk.old_values = {}
+        self.passed_s, self.jumped_s, self.is_owner = 0.0, 0.0, True
+        self.clock = SimpleNamespace(
+            wall_ms=lambda: NOW_MS + round(1000 * (self.passed_s + self.jumped_s)),
+            monotonic_s=lambda: self.passed_s,
+            elapsed_s=lambda: self.passed_s,
+        )
+        self._settings = {"hints": hints, "lifecycle": LifecycleSettings(**lifecycle)}
+        self.start()
+
+    def start(self, incarnation=1):
+        self.disk.apply({IDENTITY_KEY: Identity("0" * 32, "a1", 1, incarnation).encode()})
+        self.engine = memory_engine(disk=self.disk, commit_s=0.0)
+        self.replica = replica = new_replica(
+            self.engine, self.clock, owned=lambda _: self.is_owner, **self._settings
+        )
+        assert replica.restore()
+        log = SimpleNamespace(info=lambda *_, **__: None)
+        lifecycle = self._settings["lifecycle"]
+        context = context_of(replica=replica, clock=self.clock, lifecycle=lifecycle, log=log)
+        self.window, self.review = RecoveryWindow(context), CopyReview(context)
+        self.erasure = Erasure(context)
+        self.requests = EraseRequests(context, self.erasure)
+
+    async def merge(self, create=None, tombstone=None):
+        self.replica.merge_verified(ID, encode(ID, Record(create, tombstone)))
+        await self.replica.durable()
+
+    async def hint(self, create=None, tombstone=None):
+        self.replica.hints.hold(A2, ID, encode(ID, Record(create, tombstone)), lambda _: None)
+        await self.replica.durable()
+
+    async def vote(self):
+        self.replica.vote(ID, SECRET.fingerprint, lambda *_: None)
+        await self.replica.durable()
+
+    async def work(self, after_s=DAY_S / 2):
+        self.passed_s += after_s
+        for service in (self.window, self.review, self.erasure):
+            while await service.run_once() is Work.BUSY:
+                pass
+        await self.replica.durable()
+
+    async def erase_now(self):
+        progress = self.requests.request(ID, ERASED)
+        await self.requests.run_once()
+        assert progress.ended_ms is not None
+        return progress
+
+    def holds(self, trace):
+        """The prefixes of the keys whose values, current or old, contain some bytes."""
+        old = [(key, value) for key, values in self.disk.old_values.items() for value in values]
+        pairs = [*self.disk.values.items(), *old]
+        return "".join(sorted({key[:1].decode() for key, value in pairs if trace in value}))
+
+
+async def test_the_hash_trees_keep_no_digest_of_an_erased_record():
+    """A leaf with one record is a hash of that record's checksum."""
+    node, deleted = Node(), Tombstone(NOW_MS, ERASED.delete_at_ms)
+    records = Record(SECRET), Record(SECRET, deleted)
+    digests = [digest_of(ID, encode(ID, record)).to_bytes(8, "big") for record in records]
+    await node.merge(SECRET)
+    await node.merge(tombstone=deleted)
+    node.start(2)
+    await node.merge(tombstone=ERASED)
+    assert [node.holds(digest) for digest in digests] == ["mn", "nt"]
+    await node.work()
+    assert [node.holds(digest) for digest in digests] == ["", ""]
+    node.start(3)
+
+
+async def test_a_retried_create_does_not_store_the_fingerprint_of_an_erased_document():
+    node = Node()
+    await node.vote()
+    await node.merge(tombstone=ERASED)
+    assert vote_key(ID) not in node.disk.values
+    await node.vote()
+    await node.merge(SECRET)
+    await node.work()
+    assert node.holds(SECRET.fingerprint) == ""
+
+
+async def test_the_votes_of_a_partition_that_moved_away_are_dropped():
+    node = Node()
+    await node.vote()
+    await node.work()
+    assert node.holds(SECRET.fingerprint) == "v"
+    node.is_owner = False
+    for _ in range(2):
+        await node.work()
+    assert node.holds(SECRET.fingerprint) == ""
+
+
+async def test_the_records_of_a_partition_that_moved_away_leave_the_files():
+    node = Node()
+    await node.merge(SECRET)
+    node.replica.records.forget([ID])
+    await node.work(DAY_S / 4)
+    assert node.holds(SECRET.content) == "r"
+    await node.work(DAY_S / 4)
+    assert node.holds(SECRET.content) == ""
+
+
+async def test_a_losing_create_leaves_the_files_and_its_conflict_stays_known():
+    node = Node()
+    for create in (OTHER, SECRET):
+        await node.merge(create)
+    assert node.holds(OTHER.fingerprint[:8]) == "cr"
+    await node.work()
+    assert [node.holds(trace) for trace in (OTHER.content, OTHER.fingerprint[:8])] == ["", ""]
+    node.start(2)
+    await node.merge(OTHER)
+    (conflict,) = node.replica.conflicts.newest(9)
+    assert (conflict.lost_created_at_ms, conflict.lost_fingerprint) == (OTHER.created_at_ms, b"")
+
+
+async def test_an_erasing_hint_is_accepted_when_the_hints_are_full():
+    size_bytes = 8 + len(encode(ID, Record(SECRET)))
+    node = Node(HintSettings(target_bytes_max=size_bytes))
+    await node.hint(SECRET)
+    await node.hint(tombstone=ERASED)
+    await node.work()
+    assert node.holds(SECRET.content) == ""
+
+
+async def test_an_old_tombstone_does_not_erase_the_hint_of_the_next_document_of_its_key():
+    node = Node()
+    await node.merge(tombstone=Tombstone(NOW_MS - 2000, NOW_MS - 1000, erased=True))
+    await node.hint(SECRET)
+    await node.work()
+    assert node.replica.hints.merged(ID, 0) == encode(ID, Record(SECRET))
+
+
+async def test_a_jump_of_the_clock_does_not_end_a_recovery_window():
+    node = Node(recovery_window_s=2 * DAY_S)
+    deleted = Tombstone(NOW_MS, ERASED.delete_at_ms)
+    await node.merge(SECRET, deleted)
+    await node.hint(SECRET, deleted)
+    node.jumped_s = 3 * DAY_S
+    await node.work(1)
+    assert node.replica.get(ID)[0].create == SECRET
+    assert node.replica.hints.merged(ID, 0) == encode(ID, Record(SECRET, deleted))
+    node.replica.clock_guard.confirm()
+    await node.work()
+    assert node.replica.get(ID)[0] == Record(tombstone=ERASED)
+    assert node.holds(SECRET.content) == ""
+
+
+async def test_a_drop_during_a_rewrite_keeps_its_mark_and_a_crash_keeps_the_older_one():
+    node = Node()
+    residue = node.replica.residue
+    residue.mark(HINT_PREFIX)
+    residue.claim([HINT_PREFIX])
+    node.passed_s = 5
+    residue.mark(HINT_PREFIX)
+    await node.replica.durable()
+    crashed = dict(node.disk.values)
+    residue.clear([HINT_PREFIX])
+    await node.replica.durable()
+    node.start(2)
+    assert node.replica.residue.oldest_ms() == NOW_MS + 5000
+    await node.replica.durable()
+    node.disk.apply(crashed)
+    node.start(2)
+    assert node.replica.residue.oldest_ms() == NOW_MS
+
+
+async def test_a_start_after_a_rollback_marks_every_key_that_can_hold_content():
+    node = Node()
+    await node.replica.durable()
+    node.start(2)
+    await node.replica.durable()
+    assert node.replica.residue.slots() == []
+    node.start(4)
+    residue = node.replica.residue
+    slots = [slot for slot in residue.slots() if slot not in ROW_SLOTS]
+    assert len(slots) + len(ROW_SLOTS) == len(residue.slots())
+    assert [*map(residue.stop_of, slots)] == [*slots[1:], b"s"]
+    assert slots[0] <= record_key(bytes(16))
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+@pytest.mark.parametrize("is_corrupt", [True, False])
+async def test_erase_reaches_every_row_even_of_a_fenced_or_moved_partition(is_owner, is_corrupt):
+    node = Node()
+    await node.vote()
+    for create in (OTHER, SECRET):
+        await node.merge(create)
+    await node.hint(SECRET)
+    node.replica.quarantine.hold(ID, encode(ID, Record(SECRET)))
+    node.replica.set_untrusted(0, True)
+    await node.replica.durable()
+    node.disk.values[record_key(ID)] += b"!" * is_corrupt
+    node.is_owner = is_owner
+    assert node.holds(SECRET.fingerprint[:8]) == "chqrv"
+    progress = await node.erase_now()
+    assert progress.removed_from == ["record", "vote", "conflict", "hint", "quarantine"]
+    assert (progress.failure, node.holds(SECRET.fingerprint[:8])) == ("", "")
+    assert node.replica.quarantine.counts[State.ASKED] == 0
+    assert node.replica.hints.merged(ID, 0) == encode(ID, Record(tombstone=ERASED))
+
+
+async def test_erase_does_not_confirm_before_a_hint_that_arrived_meanwhile_is_gone():
+    node = Node()
+    expunge = node.engine.expunge
+
+    async def expunge_and_receive(start, stop):
+        del node.engine.expunge
+        size_bytes = await expunge(start, stop)
+        await node.hint(SECRET)
+        return size_bytes
+
+    node.engine.expunge = expunge_and_receive
+    assert (await node.erase_now()).removed_from == ["hint"]
+    assert node.holds(SECRET.content) == ""
+
+
+async def test_erase_reports_a_full_disk_and_limits_its_queue(monkeypatch):
+    monkeypatch.setattr(receipts, "REQUESTS_MAX", 1)
+    node = Node()
+    node.requests.request(ID, ERASED)
+    with pytest.raises(Overloaded):
+        node.requests.request(bytes(16), ERASED)
+    node.engine.out_of_space = True
+    assert "full" in (await node.erase_now()).failure
+    assert node.requests.request(bytes(16), ERASED).ended_ms is None
+    await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(("deadline_s", "rest_s"), [(DAY_S, 32), (160, 20), (1, 0.125)])
+async def test_a_pass_rests_to_keep_its_rate_unless_the_deadline_is_near(deadline_s, rest_s):
+    node = Node(erasure_deadline_s=deadline_s)
+    node.engine.size_bytes = lambda *_: STEP_BYTES
+    for slot in ROW_SLOTS[:2]:
+        node.replica.residue.mark(slot)
+    node.passed_s = deadline_s / 2
+    assert await node.erasure.run_once() is Work.IDLE
+    assert node.erasure.interval_s == rest_s
+    assert node.replica.residue.slots() == [ROW_SLOTS[1]]
+
+
+@given(st.lists(st.sampled_from([0, 1, GAP_BYTES, GAP_BYTES + 1, STEP_BYTES]), min_size=1))
+def test_a_step_is_as_long_as_its_limits_allow(sizes):
+    """Even positions are marked ranges, and odd ones are the gaps between them."""
+    ranges = [(at, at + 1) for at in range(0, len(sizes), 2)]
+
+    def size_bytes(start, stop):
+        return sum(sizes[start:stop])
+
+    def fits(step):
+        gaps = [size_bytes(one[1], following[0]) for one, following in pairwise(step)]
+        return size_bytes(0, step[-1][1]) <= STEP_BYTES and max(gaps, default=0) <= GAP_BYTES
+
+    length = step_length(ranges, size_bytes)
+    assert length == 1 or fits(ranges[:length])
+    assert length == len(ranges) or not fits(ranges[: length + 1])

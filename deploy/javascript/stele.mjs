@@ -45,6 +45,8 @@ const SERVER_SHARE = 0.9;
 // A try of a bulk request gets the time of a single request for each so many operations.
 const OPERATIONS_PER_TRY = 200;
 const TOKEN_RENEWAL_MS = 1000;
+// How long a server's partitions are cached, and how long a failed server is not routed to.
+const ROUTING_MS = 60_000;
 // Timers overflow beyond this, and then fire at once.
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
@@ -69,9 +71,12 @@ export class Stele {
   #tryTimeoutMs;
   #session = new Session();
   #budget = BUDGET_MAX;
+  // The latest Stele-Routing header of any server. It tells how keys are hashed.
+  #routing;
 
   /**
-   * @param urls A server's URL, or a list of them. The next one is used when one fails.
+   * @param urls A server's URL, or a list of them. The next one is used when one fails. A request
+   *   goes to a node that owns its document, if the list has one.
    * @param options
    *   `token`: a token, or a function that gets one and is called again when it is rejected;
    *   `deadlineMs`: the time for a call with all its retries (10,000);
@@ -115,7 +120,7 @@ export class Stele {
     } else {
       body.idempotency_key = idempotency_key;
     }
-    const request = { method: "POST", path: "", headers, body, accepts: isCreated };
+    const request = { method: "POST", path: "", headers, body, operation, accepts: isCreated };
     const response = await this.#request(call, request);
     this.#session.record([[operation, response.value.id]], response);
     return { ...response.value, replayed: response.headers.get("Idempotency-Replayed") === "true" };
@@ -140,7 +145,7 @@ export class Stele {
   async take(name, options = {}) {
     const call = this.#newCall(checkFields(options, "options", ["signal"]));
     // Giving up on a take that was sent loses the document, so it gets all the remaining time.
-    call.tryTimeoutMs = Infinity;
+    call.tryTimeoutMs = TIMER_MS_MAX;
     const operation = namedOperation("take", name, "invalid-query");
     const { path, ...request } = requestFor(operation);
     // A server requires this type from browsers, so that other origins need a preflight.
@@ -157,7 +162,8 @@ export class Stele {
    * With `erase`, the content is dropped too, so that it cannot be recovered.
    */
   async delete(name, options = {}) {
-    const { ifMatch, erase } = checkFields(options, "options", ["ifMatch", "erase", ...CALL_OPTIONS]);
+    const allowed = ["ifMatch", "erase", ...CALL_OPTIONS];
+    const { ifMatch, erase } = checkFields(options, "options", allowed);
     const call = this.#newCall(options);
     const headers = ifMatch == null ? {} : { "If-Match": entityTag(ifMatch) };
     const operation = { ...checkErase(erase), ...namedOperation("delete", name, "invalid-query") };
@@ -261,7 +267,7 @@ export class Stele {
     let maybeApplied = false,
       previous;
     for (let retry = 0; ; retry++) {
-      const server = this.#nextServer();
+      const server = (!retry && this.#ownerOf(request.operation)) || this.#nextServer();
       const restMs = server.restsUntil - performance.now();
       if (restMs > 0 && server.restsUntil < call.deadline) await sleep(restMs, call.signal);
       try {
@@ -277,10 +283,24 @@ export class Stele {
         const error = (previous = isCutShort && previous ? previous : failure);
         if (maybeApplied && !isConclusive(error)) error.outcome = "unknown";
         if (isFinal) throw error;
+        server.failedAt = performance.now();
         this.#servers = [...this.#servers.filter((other) => other !== server), server];
         if (!(await this.#pause(call, retry, this.#nextServer().restsUntil))) throw error;
       }
     }
+  }
+
+  /** The first healthy server that owns the document, or has not reported otherwise. */
+  #ownerOf(operation) {
+    if (!this.#routing || !operation) return undefined;
+    const { id, key = operation.idempotency_key } = operation;
+    const tail = id ? parseInt(id.slice(-4), 16) : this.#routing.tailOfKey(key);
+    const now = performance.now();
+    return this.#servers.find(
+      ({ routing, restsUntil, failedAt }) =>
+        now >= Math.max(restsUntil, failedAt + ROUTING_MS) &&
+        (!routing || now >= routing.expiresAt || routing.owns(tail)),
+    );
   }
 
   /** The first server that has not asked for a pause, or else the one whose pause ends first. */
@@ -346,6 +366,8 @@ export class Stele {
       call.signal?.throwIfAborted();
       throw networkError(server, failure);
     }
+    const routing = Routing.parse(response.headers.get("Stele-Routing"));
+    if (routing && this.#servers.length > 1) this.#routing = server.routing = routing;
     const result = { value: parseJson(text), headers: response.headers, sessionTokens };
     if (response.ok && request.accepts(result.value, response)) return result;
     let error = responseError(server, response, result.value);
@@ -420,6 +442,85 @@ class Session {
     map.set(name, value);
     if (map.size > Session.DOCUMENTS_MAX) map.delete(map.keys().next().value);
   }
+}
+
+/**
+ * The partitions of one server, which it reports after a request for a document that it does not
+ * own. The last 16 bits of an id select its partition, and the id of a key is a keyed BLAKE2b hash.
+ * The header names no address, so the client only ever chooses among the URLs that it was given.
+ */
+class Routing {
+  static #HEADER = /^partitions=([\da-f]+); salt=([\da-f]{2,128}); prefix=([\da-f]*)(;|$)/;
+  expiresAt = performance.now() + ROUTING_MS;
+
+  static parse(header) {
+    const [found, bitmap, salt, prefix] = Routing.#HEADER.exec(header ?? "") ?? [];
+    const bytes = (hex) => (hex.match(/../g) ?? []).map((pair) => parseInt(pair, 16));
+    if (!found) return undefined;
+    return Object.assign(new Routing(), { bitmap, salt: bytes(salt), prefix: bytes(prefix) });
+  }
+
+  owns(tail) {
+    const bit = Math.floor((tail * this.bitmap.length * 4) / 2 ** 16);
+    return Boolean(parseInt(this.bitmap[bit >> 2], 16) & (8 >> (bit & 3)));
+  }
+
+  tailOfKey(key) {
+    const digest = blake2b([...this.prefix, ...new TextEncoder().encode(key)], this.salt);
+    return (digest[14] << 8) | digest[15];
+  }
+}
+
+// BLAKE2b (RFC 7693), which Web Crypto lacks. It only picks a server, and protects nothing.
+// prettier-ignore
+const BLAKE_IV = [
+  0x6a09e667f3bcc908n, 0xbb67ae8584caa73bn, 0x3c6ef372fe94f82bn, 0xa54ff53a5f1d36f1n,
+  0x510e527fade682d1n, 0x9b05688c2b3e6c1fn, 0x1f83d9abfb41bd6bn, 0x5be0cd19137e2179n,
+];
+const hexDigits = (text) => Array.from(text, (digit) => parseInt(digit, 16));
+// prettier-ignore
+const BLAKE_SIGMA = [
+  "0123456789abcdef", "ea489fd61c02b753", "b8c052fdae367194", "7931dcbe265a40f8",
+  "905724afe1bc683d", "2c6a0b834d75fe19", "c51fed4a0763928b", "db7ec13950f4862a",
+  "6fe9b308c2d714a5", "a2847615fb9e3cd0",
+].map(hexDigits);
+const BLAKE_MIXES = ["048c", "159d", "26ae", "37bf", "05af", "16bc", "278d", "349e"].map(hexDigits);
+
+/** The 16-byte hash of non-empty `data`, with a key and the personalisation "stele-id". */
+function blake2b(data, key) {
+  const input = new Uint8Array(128 + Math.ceil(data.length / 128) * 128);
+  input.set(key);
+  input.set(data, 128);
+  const words = new DataView(input.buffer);
+  const state = BigUint64Array.from(BLAKE_IV);
+  state[0] ^= BigInt(0x01010010 | (key.length << 8));
+  state[6] ^= 0x64692d656c657473n;
+  // A BigUint64Array cuts every result to 64 bits.
+  const v = new BigUint64Array(16);
+  const mix = (a, b, c, d, word, first, second) => {
+    v[a] += v[b] + word;
+    v[d] ^= v[a];
+    v[d] = (v[d] >> first) | (v[d] << (64n - first));
+    v[c] += v[d];
+    v[b] ^= v[c];
+    v[b] = (v[b] >> second) | (v[b] << (64n - second));
+  };
+  for (let at = 0; at < input.length; at += 128) {
+    v.set(state);
+    v.set(BLAKE_IV, 8);
+    v[12] ^= BigInt(Math.min(at + 128, 128 + data.length));
+    if (at + 128 === input.length) v[14] = ~v[14];
+    for (let round = 0; round < 12; round++) {
+      const word = (index) => words.getBigUint64(at + 8 * BLAKE_SIGMA[round % 10][index], true);
+      BLAKE_MIXES.forEach(([a, b, c, d], index) => {
+        mix(a, b, c, d, word(2 * index), 32n, 24n);
+        mix(a, b, c, d, word(2 * index + 1), 16n, 63n);
+      });
+    }
+    for (let index = 0; index < 8; index++) state[index] ^= v[index] ^ v[index + 8];
+  }
+  const byteAt = (at) => Number((state[at >> 3] >> BigInt(8 * (at & 7))) & 255n);
+  return Array.from({ length: 16 }, (_, at) => byteAt(at));
 }
 
 /** The Authorization header. Concurrent requests share one call of a token function. */
@@ -564,7 +665,7 @@ function parseServer(given) {
     const basicAuth =
       username || password ? `Basic ${btoa(unescape(`${username}:${password}`))}` : undefined;
     const url = origin + pathname.replace(/\/+$/, "").replace(/\/documents$/, "");
-    return { url, basicAuth, restsUntil: -Infinity };
+    return { url, basicAuth, restsUntil: -Infinity, failedAt: -Infinity };
   } catch {
     throw invalid;
   }
@@ -701,7 +802,8 @@ function requestFor(operation) {
   const { op, id, key, erase } = operation;
   const query = id ? [] : [`key=${encodeURIComponent(key)}`];
   if (erase) query.push("erase=true");
-  return { method: op.toUpperCase(), path: id ? `/${id}` : "", query, operations: [operation] };
+  const path = id ? `/${id}` : "";
+  return { method: op.toUpperCase(), path, query, operation, operations: [operation] };
 }
 
 function bulkRequest(operations) {

@@ -1,21 +1,39 @@
 """The Python client of the document API.
 
-It needs aiohttp and msgspec, and no other part of this project.
+It needs msgspec, aiohttp for ``AsyncClient``, and no other part of this project.
 
-    aio.py         the asynchronous client         sync.py        the blocking client on it
-    retrying.py    whom to ask, and when again     errors.py      what can go wrong, for servers too
-    session.py     what the client has seen        tokens.py      who the client is
-    wire.py        requests and answers as bytes   transport.py   sends one request
-    model.py       documents, how to ask for them  arguments.py   checks what callers pass
+    model.py       documents and consistency        arguments.py   checks the caller's arguments
+    errors.py      the problems, for servers too    wire.py        encodes requests, decodes results
+    core.py        the logic of both clients        retrying.py    failover, backoff, retry budget
+    routing.py     which server owns a document     session.py     read-your-writes tokens
+    tokens.py      bearer tokens                    sockets.py     keepalive and TLS settings
+    aio.py         the asynchronous client          transport.py   its HTTP, with aiohttp
+    sync.py        the blocking client              blocking.py    its HTTP, over sockets
+    responses.py   parses HTTP responses            threads.py     locking and background calls
 """
 
+from typing import TYPE_CHECKING
+
 from docservice.client import errors
-from docservice.client.aio import AsyncClient, Options
+from docservice.client.core import Options
 from docservice.client.errors import *  # noqa: F403 (exactly what its __all__ names)
 from docservice.client.model import Consistency, CreatedDocument, Document, How, NewDocument
 from docservice.client.retrying import Retrying
 from docservice.client.session import Session
 from docservice.client.sync import Client
+
+if TYPE_CHECKING:
+    from docservice.client.aio import AsyncClient
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import the asynchronous client on first use, because asyncio slows down every command."""
+        if name != "AsyncClient":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from docservice.client.aio import AsyncClient  # noqa: PLC0415
+
+        return AsyncClient
+
 
 __all__ = [
     "AsyncClient",

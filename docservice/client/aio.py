@@ -1,95 +1,29 @@
-"""The asynchronous client of the document API.
-
-The blocking one (``docservice.client.sync``) runs this one on a thread of its own.
-
-A request goes to a server that ``docservice.client.retrying`` chooses. If it fails, the same bytes
-may be sent to the next one. This ends when the request succeeds, when the error is final, when the
-deadline is near, or when the budget of retries is spent.
+"""The asynchronous client: runs ``docservice.client.core`` on asyncio and aiohttp.
 
 A client opens its connections with the first request, on the event loop that runs the request. It
 can be used on that loop only, until the client or the loop is closed.
 """
 
 import asyncio
-import logging
-import secrets
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from copy import copy
 from functools import partial
-from itertools import chain, count
-from math import inf
-from pathlib import Path
-from random import Random
-from ssl import SSLContext
-from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, TypeVar, Unpack, cast
-from uuid import UUID
+from inspect import isawaitable, iscoroutinefunction
+from typing import TYPE_CHECKING, Self, Unpack
 
-import msgspec
-
-from docservice.client import arguments, wire
-from docservice.client.errors import (
-    BodyTooLarge,
-    InvalidHeader,
-    InvalidSession,
-    NoAnswer,
-    NotFound,
-    ResponseFull,
-    SessionUnreachable,
-    SteleError,
-    TakeOutcomeUnknown,
-    Unauthorized,
-    Untrusted,
-)
-from docservice.client.model import CreatedDocument, Document, How, NewDocument
-from docservice.client.retrying import Budget, Endpoint, Endpoints, Retrying
-from docservice.client.session import BULK_KNOWN, Session
-from docservice.client.tokens import Token, Tokens
-from docservice.client.wire import Answer, Operation, Request, Result
+from docservice.client.core import ClientCore, Options, Progress, RunBatch, Urls
+from docservice.client.tokens import Bearer, Tokens
+from docservice.client.wire import Batch
 
 if TYPE_CHECKING:
     from docservice.client.transport import HttpTransport
 
-#: The share of a try's time that the server is given. The rest is for its answer to arrive, if the
-#: server runs out of time.
-_TOLD_SHARE: Final = 0.9
-_log = logging.getLogger("stele.client")
 
-R = TypeVar("R")
-Progress = Callable[[int], None]
-#: The URLs of one region, or of a single server.
-Urls = str | Sequence[str]
+def _loop_time() -> float:
+    return asyncio.get_running_loop().time()
 
 
-class Options(TypedDict, total=False):
-    """The options of a client. All may be left out."""
-
-    #: What a secure cluster asks for: a token; the file that has it, as a Path, which is read again
-    #: when it changes; or a function that gets one, and is called again when it is refused.
-    token: Token
-    #: The file with the certificate of the authority that has signed those of the servers, or any
-    #: other SSLContext. By default, the authorities of the system are believed.
-    ca: str | Path | SSLContext
-    #: The region to prefer. The default is the first one.
-    region: str
-    #: The time for a request with all its retries. The default is 10.
-    deadline_s: float
-    #: The consistency of requests that don't ask for one. The default is that of the cluster.
-    how: How
-    #: How requests are repeated.
-    retrying: Retrying
-    #: Whether the client remembers what it has done and seen, so that no answer is older. The
-    #: default is True. Sessions that a program begins by ``session()`` don't depend on it.
-    session: bool
-    #: Most connections to one server. The default is 32, and 0 means no bound.
-    connections_max: int
-    #: Returns the W3C trace context to send with a request. It is called in the request's context.
-    #: By default none is sent.
-    traceparent: Callable[[], str | None]
-
-
-class AsyncClient:
+class AsyncClient(ClientCore):
     """Creates, reads and deletes documents: ``async with AsyncClient([...]) as client:``.
 
     Without ``async with``, its connections are closed when it is garbage collected, or with its
@@ -105,39 +39,13 @@ class AsyncClient:
     """
 
     def __init__(self, endpoints: Urls | Mapping[str, Urls], **options: Unpack[Options]) -> None:
-        arguments.options(options, Options.__annotations__)
-        by_region = arguments.endpoints(endpoints)
-        self._random = Random(secrets.randbits(64))  # noqa: S311 it spreads load
-        self._region = options.get("region")
-        self._endpoints = Endpoints(by_region, self._region, self._random)
-        self._deadline_s = arguments.number(options.get("deadline_s", 10.0), "deadline_s")
-        self._how = _how(options.get("how"), How())
-        self._retrying = arguments.instance(
-            options.get("retrying", Retrying()), "retrying", Retrying
-        )
-        self._budget = Budget(self._retrying)
-        #: The size of the smallest bulk request that was rejected as too large.
-        self._rejected_bytes = inf
-        connections_max = arguments.whole(
-            options.get("connections_max", 32), "connections_max", low=0
-        )
-        self._traceparent = arguments.callback(options.get("traceparent"), "traceparent")
-        token = options.get("token")
-        self._tokens = Tokens(token) if token is not None else None
-        # aiohttp takes long to import, and who needs only errors or limits need not wait for it.
-        from docservice.client import transport  # noqa: PLC0415
+        self._now = _loop_time
+        super().__init__(endpoints, **options)
+        # aiohttp is slow to import, and programs that use the blocking client do not need it.
+        from docservice.client.transport import HttpTransport  # noqa: PLC0415
 
-        trust, urls = transport.trust_from(options.get("ca")), [*chain(*by_region.values())]
-        if self._tokens is not None and any("@" in url for url in urls):
-            raise ValueError("leave the user name out of the endpoint: a token says who you are")
-        if trust is not None and not any(url.lower().startswith("https:") for url in urls):
-            raise ValueError("ca is of no use without TLS; write https:// before the endpoints")
-        #: The session of all calls outside of those that a program has begun.
-        remembers = arguments.instance(options.get("session", True), "session", bool)
-        self._own = Session() if remembers else None
-        self._session: ContextVar[Session | None] = ContextVar("session", default=self._own)
         self._connect: Callable[[], HttpTransport] = partial(
-            transport.HttpTransport, connections_max, trust
+            HttpTransport, self._connections_max, self._trust
         )
         #: The event loop on which this client is open. ``_keeper`` keeps its transport open there.
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -147,7 +55,7 @@ class AsyncClient:
 
     async def __aenter__(self) -> Self:
         self._closed = False
-        await self._open(asyncio.get_running_loop())
+        await self._open()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -166,10 +74,10 @@ class AsyncClient:
         other._loop = other._keeper = None  # noqa: SLF001 (an object of the same class)
         return other
 
-    async def _open(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Open the client on this event loop. Raises RuntimeError if that is not possible."""
+    async def _open(self) -> "HttpTransport":
+        loop = asyncio.get_running_loop()
         if self._loop is loop:
-            return
+            return self._transport
         if self._closed:
             raise RuntimeError("this client is closed; make another one")
         if self._loop is not None and not self._loop.is_closed():
@@ -180,448 +88,60 @@ class AsyncClient:
         self._keeper = _kept_open(self._connect)
         self._transport = await anext(self._keeper)
         self._loop = loop
+        return self._transport
 
-    @property
-    def retry_count(self) -> int:
-        """How often requests were repeated since the client was created."""
-        return self._budget.spent_count
+    def _new_tokens(self, given: object) -> Tokens:
+        return _AsyncTokens(given, _loop_time)
 
-    @contextmanager
-    def session(self, token: str = "") -> Iterator[Session]:
-        """Begin a session, in which no answer is older than what earlier ones have shown.
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
 
-        Tasks that are started within the context take part in the session. A ``token`` of another
-        session continues that one. What was seen outside of the context doesn't count in it.
-
-        Raises:
-            InvalidSession: The text can't be a token.
-        """
-        session = Session(wire.token_in(token))
-        before = self._session.set(session)
-        try:
-            yield session
-        finally:
-            self._session.reset(before)
-
-    async def create(
-        self,
-        content: str | bytes,
-        *,
-        ttl_seconds: int | None = None,
-        key: str | None = None,
-        media_type: str | None = None,
-        attributes: Mapping[str, Any] | None = None,
-        how: How | None = None,
-    ) -> CreatedDocument:
-        """Create a document.
-
-        Args:
-            content: Text or bytes, up to the cluster's limit (2,048 bytes by default).
-            ttl_seconds: The time after which the document expires.
-            key: The idempotency key: any text of up to 255 bytes in UTF-8. Every create with the
-                same key gives the same document, and ``get`` and ``delete`` find it by the key.
-                With None, or an empty text, a new key is made, so that the retries of this call
-                make no second document.
-            media_type: For example ``image/png``. Short for ``attributes={"media_type": ...}``.
-            attributes: A JSON object that is stored beside the content.
-            how: The consistency of the request.
-
-        Raises:
-            KeyReused, Deleted: The key belongs to another document, or to a deleted one.
-            SteleError: Any other error of ``docservice.client.errors``.
-        """
-        document = NewDocument(content, ttl_seconds, key, media_type, attributes)
-        operation = wire.creating(document, InvalidHeader)
-        return cast("CreatedDocument", await self._one(operation, how))
-
-    async def get(
-        self,
-        document_id: str | UUID | None = None,
-        *,
-        key: str | None = None,
-        how: How | None = None,
-    ) -> Document:
-        """Read a document, by its id or by the key that it was created with.
-
-        Raises:
-            NotFound, Deleted: The document does not exist, or no longer exists.
-            SteleError: Any other error of ``docservice.client.errors``.
-        """
-        return cast("Document", await self._one(wire.about("get", document_id, key), how))
-
-    async def delete(
-        self,
-        document_id: str | UUID | None = None,
-        *,
-        key: str | None = None,
-        how: How | None = None,
-        if_match: str | None = None,
-        erase: bool = False,
+    async def _run_batches(
+        self, batches: Iterable[Batch], run: RunBatch, progress: Progress, concurrency: int
     ) -> None:
-        """Delete a document. This succeeds even if it is unknown or deleted already.
+        numbered = enumerate(batches)
 
-        Deleting a key that was never used blocks that key for 30 days, because the delete may have
-        overtaken its create. ``if_match="*"`` avoids that.
-
-        Args:
-            document_id: The id of the document.
-            key: The key that it was created with, in the place of its id.
-            how: The consistency of the request.
-            if_match: Delete the document only if it has this checksum, or, with ``"*"``, if it
-                exists. Then a majority of its owners is read first.
-            erase: Drop the content too, so that it cannot be recovered. This also works on a
-                document that is already deleted.
-
-        Raises:
-            PreconditionFailed: ``if_match`` does not hold, and nothing was deleted.
-            SteleError: Any other error of ``docservice.client.errors``.
-        """
-        operation = wire.erasing(wire.about("delete", document_id, key), erase)
-        await self._one(operation, how, wire.etag_in(if_match))
-
-    async def take(
-        self, document_id: str | UUID | None = None, *, key: str | None = None
-    ) -> Document:
-        """Read a document and erase it. At most one caller ever gets it.
-
-        A take is retried only when it is certain that nothing was taken.
-
-        Raises:
-            Deleted: Another caller took the document, or it was deleted or has expired.
-            NotFound: The document does not exist. Its key is not blocked.
-            TakeOutcomeUnknown: The document may have been erased without being returned.
-            SteleError: Any other error; nothing was taken.
-        """
-        return cast("Document", await self._one(wire.about("take", document_id, key), None))
-
-    async def _one(
-        self, operation: Operation, how: How | None, if_match: str | None = None
-    ) -> Result:
-        answer = await self._call(wire.single_request(operation, _how(how, self._how), if_match))
-        found = wire.result_in(answer, operation)
-        self._note_results([operation], [found], answer)
-        # A taken document exists nowhere else, so it is returned whatever the session recalls.
-        result = found[0] if operation["op"] == "take" else self._believed(*found)
-        if isinstance(result, SteleError):
-            raise result
-        return result
-
-    # The next methods put as many operations as possible into one request, and have up to
-    # ``concurrency`` requests under way.
-
-    async def create_many(
-        self,
-        documents: Iterable[str | bytes | NewDocument],
-        *,
-        progress: Progress | None = None,
-        concurrency: int = 4,
-        how: How | None = None,
-    ) -> list[CreatedDocument | SteleError]:
-        """Create documents, and return the result of each in order.
-
-        ``progress`` is called after each request with the number of its documents.
-        """
-        return await self._many(wire.creates(documents), progress, concurrency, how)
-
-    async def get_many(
-        self,
-        document_ids: Iterable[str | UUID] | None = None,
-        *,
-        keys: Iterable[str] | None = None,
-        progress: Progress | None = None,
-        concurrency: int = 4,
-        how: How | None = None,
-    ) -> list[Document | SteleError]:
-        """Read documents, by their ids or the keys that they were created with.
-
-        The results are as those of ``create_many``.
-        """
-        gets = wire.on_documents("get", document_ids, keys)
-        return await self._many(gets, progress, concurrency, how)
-
-    async def delete_many(
-        self,
-        document_ids: Iterable[str | UUID] | None = None,
-        *,
-        keys: Iterable[str] | None = None,
-        progress: Progress | None = None,
-        concurrency: int = 4,
-        how: How | None = None,
-        erase: bool = False,
-    ) -> list[SteleError | None]:
-        """Delete documents, as ``get_many`` reads them. Returns None or an error for each."""
-        deletes = wire.on_documents("delete", document_ids, keys, erase)
-        return await self._many(deletes, progress, concurrency, how)
-
-    async def _many(
-        self,
-        operations: Iterator[Operation | SteleError],
-        progress: Progress | None,
-        concurrency: int,
-        how: How | None,
-    ) -> list[Any]:
-        """Carry out operations. Each has a result of its own kind, or an error."""
-        arguments.callback(progress, "progress")
-        concurrency = arguments.whole(concurrency, "concurrency", low=1)
-        how = _how(how, self._how)
-        results: dict[int, list[Result]] = {}
-        session = self._session.get()
-        # A session that a program has begun knows all of its documents. That costs too much for the
-        # client's own.
-        count_max = wire.BULK_OPERATIONS if session is self._own else BULK_KNOWN
-        batches = enumerate(wire.batched(operations, session or Session(), count_max))
-
-        async def take_turns() -> None:
-            for number, batch in batches:
-                deadline_s = asyncio.get_running_loop().time() + self._deadline_s
-                results[number] = await self._bulk_in_parts(batch, how, deadline_s)
-                if progress is not None:
-                    progress(len(batch))
+        async def work() -> None:
+            for number, batch in numbered:
+                await run(number, batch)
+                progress(len(batch))
 
         try:
             async with asyncio.TaskGroup() as tasks:
                 for _ in range(concurrency):
-                    tasks.create_task(take_turns())
+                    tasks.create_task(work())
         except* Exception as errors:  # noqa: BLE001 (raised by the caller's iterable or progress)
             raise errors.exceptions[0] from None
-        return [result for number in range(len(results)) for result in results[number]]
 
-    async def _bulk_in_parts(
-        self, batch: list[Operation | SteleError], how: How, deadline_s: float
-    ) -> list[Result]:
-        """Carry out a batch, in halves if a proxy rejects a body of its size."""
-        if len(batch) == 1 or self._rejected_bytes == inf or _size(batch) < self._rejected_bytes:
-            results = await self._bulk(batch, how, deadline_s)
-            if len(batch) == 1 or not any(isinstance(result, BodyTooLarge) for result in results):
-                return results
-            self._rejected_bytes = min(self._rejected_bytes, _size(batch))
-        half = len(batch) // 2
-        first = await self._bulk_in_parts(batch[:half], how, deadline_s)
-        return first + await self._bulk_in_parts(batch[half:], how, deadline_s)
 
-    async def _bulk(
-        self, batch: list[Operation | SteleError], how: How, deadline_s: float
-    ) -> list[Result]:
-        """Carry out a batch, and repeat the operations that may yet succeed until the deadline.
+class _AsyncTokens(Tokens):
+    """Runs the token function in a task."""
 
-        An operation that the client itself has refused is given as the error, which is its result.
-        """
-        results: list[Result] = [one if isinstance(one, SteleError) else None for one in batch]
-        left = {i: one for i, one in enumerate(batch) if not isinstance(one, SteleError)}
-        # Operations that an earlier try may have carried out, although it failed.
-        unsure: dict[int, None] = {}
-        retries = 0
-        while left:
-            sent = list(left.values())
-            try:
-                answer = await self._call(wire.bulk_request(sent, how), deadline_s)
-                found = [
-                    (self._believed(result, name), name)
-                    for result, name in wire.results_in(answer, sent)
-                ]
-            except SteleError as error:
-                for index in left:
-                    results[index] = error
-                break
-            self._note_results(sent, found, answer)
-            for index, (result, _) in zip(tuple(left), found, strict=True):
-                results[index] = result
-                if not isinstance(result, SteleError) or not result.is_transient:
-                    del left[index]
-                elif answer.maybe_applied or result.outcome == "unknown":
-                    unsure[index] = None
-            if 0 < len(left) < len(sent) and all(type(results[i]) is ResponseFull for i in left):
-                # Nothing failed: the rest of a full response is a new request, not a retry.
-                deadline_s = asyncio.get_running_loop().time() + self._deadline_s
-                continue
-            if not left or not await self._pause(retries, deadline_s, f"{len(left)} failed"):
-                break
-            retries += 1
-        for index in unsure:
-            result = results[index]
-            if isinstance(result, SteleError) and (result.is_transient or not result.is_judged):
-                # Other operations may have the same error, and another outcome.
-                results[index] = result = copy(result)
-                result.outcome = "unknown"
-        return results
+    _call: asyncio.Task[Bearer] | None = None
 
-    # The next methods send a single request.
-
-    async def _call(self, request: Request, deadline_s: float | None = None) -> Answer:
-        """Send a request until it succeeds. Raises SteleError."""
-        loop = asyncio.get_running_loop()
-        if deadline_s is None:
-            deadline_s = loop.time() + self._deadline_s
-        await self._open(loop)
-        headers = self._headers(request)
-        if self._tokens is not None:
-            headers["Authorization"] = await self._tokens.header(deadline_s - loop.time())
-        self._budget.earn()
-        tried: list[Endpoint] = []
-        maybe_applied = False
-        untrusted = 0
-        before: SteleError | None = None
-        for retry in count():
-            endpoint, rests_s = self._endpoints.choose(loop.time(), tried)
-            if rests_s and loop.time() + rests_s < deadline_s:
-                await asyncio.sleep(rests_s)
-            try:
-                answer = await self._try(endpoint, request, headers, deadline_s)
-                return msgspec.structs.replace(answer, maybe_applied=maybe_applied)
-            except SteleError as said:
-                if not request.is_idempotent and said.outcome != "not_applied":
-                    raise TakeOutcomeUnknown(said) from said
-                maybe_applied = maybe_applied or said.outcome == "unknown"
-                untrusted += isinstance(said, Untrusted)
-                if not said.is_transient or untrusted == len(self._endpoints):
-                    if maybe_applied and not said.is_judged:
-                        # Only an earlier try may have taken effect.
-                        said.outcome = "unknown"
-                    raise
-                # If the deadline cut this try short, the error before it says more.
-                cut_short = isinstance(said, NoAnswer) and loop.time() >= deadline_s
-                error = before if before is not None and cut_short else said
-                before = error
-                if maybe_applied:
-                    # An earlier try may have taken effect although it failed.
-                    error.outcome = "unknown"
-                # No other server of the region would know more.
-                is_shared = isinstance(error, SessionUnreachable)
-                tried += self._endpoints.in_region(endpoint.region) if is_shared else [endpoint]
-                _, rests_s = self._endpoints.choose(loop.time(), tried)
-                if not await self._pause(retry, deadline_s, said, rests_s):
-                    raise error from said.__cause__
-        raise AssertionError("the last try has returned or raised")
-
-    async def _pause(
-        self, retry: int, deadline_s: float, why: object, rests_s: float = 0.0
-    ) -> bool:
-        """Wait before a request is repeated. Returns False if there is no time or budget for it."""
-        loop = asyncio.get_running_loop()
-        wait_s = max(self._retrying.backoff_s(retry, self._random.random()), rests_s)
-        if loop.time() + wait_s >= deadline_s or not self._budget.spend():
-            return False
-        _log.debug("a request is repeated in %.3f s: %s", wait_s, why)
-        await asyncio.sleep(wait_s)
-        return True
-
-    async def _try(
-        self, endpoint: Endpoint, request: Request, headers: dict[str, str], deadline_s: float
-    ) -> Answer:
-        """Send a request to one server; once more if it has refused a token that can be replaced.
-
-        Raises SteleError.
-        """
-        try:
-            return await self._send(endpoint, request, headers, deadline_s)
-        except Unauthorized as refusal:
-            if self._tokens is None:
-                raise
-            within_s = deadline_s - asyncio.get_running_loop().time()
-            try:
-                other = await self._tokens.replace(headers["Authorization"], within_s)
-            except Exception as error:
-                raise refusal from error
-            if other is None:
-                raise
-            headers["Authorization"] = other
-        except InvalidSession:
-            # This is another cluster than before, or it was restored with another secret.
-            refused = headers.pop("Stele-Session", "")
-            if self._own is None or self._session.get() is not self._own or not refused:
-                raise
-            self._own.forget(refused)
-        return await self._send(endpoint, request, headers, deadline_s)
-
-    async def _send(
-        self, endpoint: Endpoint, request: Request, headers: dict[str, str], deadline_s: float
-    ) -> Answer:
-        """Send a request to one server once. Raises SteleError."""
-        loop = asyncio.get_running_loop()
-        began_s = loop.time()
-        connect_s = max(min(self._retrying.try_timeout_s, deadline_s - began_s), 0.001)
-        # Giving up on a take that was sent loses the document, so it gets all the remaining time.
-        timeout_s = connect_s if request.is_idempotent else max(deadline_s - began_s, 0.001)
-        if not request.is_idempotent:
-            request = msgspec.structs.replace(request, connect_timeout_s=connect_s)
-        if self._region is not None:
-            headers["Stele-Region"] = endpoint.region
-        headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _TOLD_SHARE * 1000), 1))
-        try:
-            answer = await self._transport.send(endpoint.url, request, headers, timeout_s)
-        except NoAnswer as silence:
-            if self._endpoints.failed(endpoint, loop.time()):
-                _log.warning("a server is given up until it answers again: %s", silence)
-            raise
-        self._endpoints.answered(endpoint, loop.time() - began_s)
-        answer = msgspec.structs.replace(
-            answer, server=endpoint.url, brought=headers.get("Stele-Session", "")
+    def _is_calling(self) -> bool:
+        call = self._call
+        return not (
+            call is None or call.done() or call.get_loop() is not asyncio.get_running_loop()
         )
-        if answer.status < 300:
-            return answer
-        error = wire.error_in(answer, request)
-        if isinstance(error, NotFound) and len(request.document_ids) == 1:
-            error = self._believed(error, *request.document_ids)
-        if wire.shows(error):
-            self._note(request.document_ids, answer)
-        self._endpoints.rests(endpoint, loop.time() + error.retry_after_s)
-        raise error
 
-    def _headers(self, request: Request) -> dict[str, str]:
-        headers = {"Accept": "application/json", **request.headers}
-        traceparent = self._traceparent() if self._traceparent is not None else None
-        # A program may pass on what its own client has sent. No request fails for a bad trace.
-        if traceparent is not None and arguments.is_header(traceparent):
-            headers["traceparent"] = traceparent
-        session = self._session.get()
-        tokens = session.header(request.document_ids) if session is not None else ""
-        if tokens:
-            headers["Stele-Session"] = tokens
-        return headers
+    def _start_call(self) -> None:
+        self._call = asyncio.create_task(self._run())
+        # If every waiter has timed out, asyncio must not log the exception as never retrieved.
+        self._call.add_done_callback(lambda call: call.cancelled() or call.exception())
 
-    def _note(self, document_ids: Iterable[str], answer: Answer) -> None:
-        session = self._session.get()
-        token = answer.headers.get("stele-session")
-        if session is not None and token is not None:
-            session.note(document_ids, token, answer.brought)
+    async def _wait_for_call(self, within_s: float) -> Bearer | None:
+        call = self._call
+        assert call is not None
+        await asyncio.wait([call], timeout=within_s)
+        return call.result() if call.done() else None
 
-    def _note_results(
-        self, operations: Sequence[Operation], found: Sequence[tuple[Result, str]], answer: Answer
-    ) -> None:
-        """Note what a request did, and which documents its token covers."""
-        session = self._session.get()
-        if session is None:
-            return
-        shown: dict[str, bool] = {}
-        ids: dict[str, str] = {}
-        for operation, (result, document_id) in zip(operations, found, strict=True):
-            if document_id and wire.shows(result):
-                shown[document_id] = isinstance(result, CreatedDocument | Document)
-                if key := wire.key_of(operation):
-                    ids[key] = document_id
-        session.note_ids(ids)
-        latest = list(shown)[-BULK_KNOWN:]
-        if len(shown) > BULK_KNOWN:
-            session.note_recent(shown, asyncio.get_running_loop().time())
-        self._note(latest, answer)
-
-    def _believed(self, result: R, document_id: str) -> R | SteleError:
-        """Return the result of a read, or an error if this client has done more since."""
-        if not isinstance(result, Document | NotFound):
-            return result
-        session, now_s = self._session.get(), asyncio.get_running_loop().time()
-        exists = isinstance(result, Document)
-        if session is None or not session.is_older(document_id, now_s, exists=exists):
-            return result
-        return wire.newer_than(result)
-
-
-def _size(batch: Iterable[Operation | SteleError]) -> int:
-    return len(msgspec.json.encode([item for item in batch if not isinstance(item, SteleError)]))
-
-
-def _how(given: How | None, default: How) -> How:
-    return default if given is None else arguments.instance(given, "how", How)
+    async def _run(self) -> Bearer:
+        function = self._function
+        assert function is not None
+        # A plain function may block, and must not stall other requests.
+        token = function() if iscoroutinefunction(function) else await asyncio.to_thread(function)
+        return self._accept(await token if isawaitable(token) else token)
 
 
 async def _kept_open(

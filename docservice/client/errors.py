@@ -73,6 +73,8 @@ __all__ = [
 ]  # fmt: skip
 
 Outcome = Literal["not_applied", "unknown", "applied"]
+#: The ``type`` of a problem is this path followed by its code.
+TYPE_PREFIX: Final = "/problems/"
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,20 +1,20 @@
-"""Decides which server is asked, when a failed request is repeated, and how many may be.
+"""Chooses the server for each try, and limits retries by backoff and a budget.
 
 Rules
 -----
-1. The error says whether a request is repeated (``SteleError.is_transient``). That is always safe:
-   a create has the same idempotency key each time, and to repeat a read or a delete changes
-   nothing. All tries of a request have the same deadline.
-2. The longest wait doubles with each try. The actual wait is drawn between zero and that time, so
-   that clients that failed together don't return together.
-3. Each retry is taken from a budget, to which each request adds a tenth of one. So a cluster in
-   trouble gets a tenth more requests, and not several times as many.
-4. A server that did not answer is suspect for a time that doubles with each failure. A suspect
-   server is used only if there is no other one. With its next answer it is no longer suspect.
-5. If a server asks the client to wait (Retry-After), the other ones are used until then. If they
-   are suspect, the client waits: a server that is down would only use up the retries.
-6. Two servers are drawn from the nearest region that has any good ones, and the one that has
-   answered faster is used. This spreads the load, and gives a slow server little of it.
+1. ``SteleError.is_transient`` decides whether a request is retried. That is safe, because a create
+   keeps its idempotency key, and reads and deletes are idempotent. A take is retried only if it was
+   not applied. All tries of a request share one deadline.
+2. Backoff is exponential with full jitter, so clients that failed together do not return together.
+3. Each retry is paid from a budget, to which each request adds a tenth of a retry. So a cluster in
+   trouble gets a tenth more requests instead of several times as many.
+4. An unresponsive server is suspect for a time that doubles with each failure, or until it
+   responds. A suspect server is used only if there is no other.
+5. While a server's Retry-After lasts, the others are used. If they are suspect, the client waits,
+   because a server that is down would only use up the retries.
+6. Among the healthy servers of the nearest region, owners of the document are preferred
+   (``docservice.client.routing``). Two are drawn at random, and the one with the lower latency is
+   used. This spreads the load and gives a slow server little of it.
 
 Sources: Brooker, "Exponential backoff and jitter", 2015; Beyer et al., "Site Reliability
 Engineering", chapter 21; Mitzenmacher, "The power of two choices in randomized load balancing",
@@ -28,16 +28,22 @@ from typing import Final
 import msgspec
 
 from docservice.client import arguments
+from docservice.client.routing import Routing
+from docservice.client.threads import STATE_LOCK
 
 SUSPECT_S_MIN: Final = 0.5
 SUSPECT_S_MAX: Final = 30.0
 #: By then every time has reached its maximum, and much larger powers of two would overflow.
 _DOUBLINGS_MAX: Final = 64
 #: The weight of the latest response time in the average.
-_NEWEST: Final = 0.2
+_LATENCY_WEIGHT: Final = 0.2
+#: How long a server's partitions are cached. A node that gains partitions would never report it.
+ROUTING_S: Final = 60.0
 
 
 class Retrying(msgspec.Struct, frozen=True, kw_only=True):
+    """The timeout of a try, and the backoff and budget of retries."""
+
     #: The time for one try. The server is given a little less, so that its answer arrives in time
     #: if it gives up.
     try_timeout_s: float = 2.0
@@ -59,6 +65,8 @@ class Retrying(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Budget:
+    """The retries that a client may still make."""
+
     def __init__(self, retrying: Retrying) -> None:
         self._retrying = retrying
         self._left = retrying.budget_max
@@ -66,15 +74,20 @@ class Budget:
         self.spent_count = 0
 
     def earn(self) -> None:
-        self._left = min(self._left + self._retrying.budget_share, self._retrying.budget_max)
+        """Credit one request's share of a retry."""
+        if self._left < self._retrying.budget_max:
+            with STATE_LOCK:
+                earned = self._left + self._retrying.budget_share
+                self._left = min(earned, self._retrying.budget_max)
 
     def spend(self) -> bool:
         """Take a retry from the budget. Returns False if there is none."""
-        if self._left < 1.0:
-            return False
-        self._left -= 1.0
-        self.spent_count += 1
-        return True
+        with STATE_LOCK:
+            if self._left < 1.0:
+                return False
+            self._left -= 1.0
+            self.spent_count += 1
+            return True
 
 
 class Endpoint(msgspec.Struct, eq=False):
@@ -88,6 +101,16 @@ class Endpoint(msgspec.Struct, eq=False):
     suspect_until_s: float = 0.0
     rests_until_s: float = 0.0
     latency_s: float = 0.0
+    routing: Routing | None = None
+    routing_until_s: float = 0.0
+
+    def learn(self, routing: Routing, now_s: float) -> None:
+        """Cache the partitions that this server has reported."""
+        self.routing, self.routing_until_s = routing, now_s + ROUTING_S
+
+    def may_own(self, tail: int, now_s: float) -> bool:
+        """Whether this server owns ids with these last 16 bits, or has not reported otherwise."""
+        return self.routing is None or now_s >= self.routing_until_s or self.routing.owns(tail)
 
 
 class Endpoints:
@@ -105,41 +128,53 @@ class Endpoints:
             for url in by_region[name]
         ]
         self._random = random
+        self._nearest = [e for e in self._all if e.distance == self._all[0].distance]
+        #: From then on, no server is suspect or has asked for a pause.
+        self._healthy_from_s = 0.0
 
     def __len__(self) -> int:
         return len(self._all)
 
-    def choose(self, now_s: float, tried: Sequence[Endpoint] = ()) -> tuple[Endpoint, float]:
-        """Choose a server, and say how long to wait before the request is sent.
+    def choose(
+        self, now_s: float, tried: Sequence[Endpoint] = (), tail: int | None = None
+    ) -> tuple[Endpoint, float]:
+        """Return a server, and how long to wait before sending to it.
 
-        Those that were ``tried`` have failed this request. They are used again once all have.
+        Args:
+            tried: The servers that have failed this request. They are used again once all have.
+            tail: The last 16 bits of the document's id, if they are known.
         """
+        best = self._nearest
+        if tried or now_s < self._healthy_from_s:
+            best = self._best_ranked(now_s, tried)
+            first_ready = min(best, key=lambda endpoint: endpoint.rests_until_s)
+            if first_ready.rests_until_s > now_s:
+                return first_ready, first_ready.rests_until_s - now_s
+        if tail is not None:
+            best = [endpoint for endpoint in best if endpoint.may_own(tail, now_s)] or best
+        if len(best) == 1:
+            return best[0], 0.0
+        # Two different servers; Random.sample takes several times as long.
+        index = int(self._random.random() * len(best))
+        first = best[index]
+        second = best[index - 1 - int(self._random.random() * (len(best) - 1))]
+        return (first if first.latency_s <= second.latency_s else second), 0.0
 
-        def rank(endpoint: Endpoint) -> tuple[bool, bool, int, int]:
-            return (
-                endpoint.suspect_until_s > now_s,
-                endpoint.rests_until_s > now_s,
-                sum(endpoint is one for one in tried),
-                endpoint.distance,
-            )
-
-        ranks = [rank(endpoint) for endpoint in self._all]
+    def _best_ranked(self, now_s: float, tried: Sequence[Endpoint]) -> list[Endpoint]:
+        ranks = [
+            (e.suspect_until_s > now_s, e.rests_until_s > now_s, tried.count(e), e.distance)
+            for e in self._all
+        ]
         best = min(ranks)
-        good = [one for one, its in zip(self._all, ranks, strict=True) if its == best]
-        _, rests, *_ = best
-        if rests:
-            chosen = min(good, key=lambda one: one.rests_until_s)
-            return chosen, chosen.rests_until_s - now_s
-        drawn = self._random.sample(good, min(2, len(good)))
-        return min(drawn, key=lambda one: one.latency_s), 0.0
+        return [endpoint for endpoint, rank in zip(self._all, ranks, strict=True) if rank == best]
 
     def in_region(self, region: str) -> list[Endpoint]:
-        return [one for one in self._all if one.region == region]
+        return [endpoint for endpoint in self._all if endpoint.region == region]
 
     def answered(self, endpoint: Endpoint, latency_s: float) -> None:
         endpoint.failures = 0
         endpoint.suspect_until_s = 0.0
-        weight = _NEWEST if endpoint.latency_s else 1.0
+        weight = _LATENCY_WEIGHT if endpoint.latency_s else 1.0
         endpoint.latency_s += weight * (latency_s - endpoint.latency_s)
 
     def failed(self, endpoint: Endpoint, now_s: float) -> bool:
@@ -147,7 +182,9 @@ class Endpoints:
         suspect_s = SUSPECT_S_MIN * 2.0 ** min(endpoint.failures, _DOUBLINGS_MAX)
         endpoint.failures += 1
         endpoint.suspect_until_s = now_s + min(suspect_s, SUSPECT_S_MAX)
+        self._healthy_from_s = max(self._healthy_from_s, endpoint.suspect_until_s)
         return endpoint.failures == 1
 
     def rests(self, endpoint: Endpoint, until_s: float) -> None:
         endpoint.rests_until_s = max(endpoint.rests_until_s, until_s)
+        self._healthy_from_s = max(self._healthy_from_s, until_s)

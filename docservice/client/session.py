@@ -20,6 +20,8 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final, TypeVar
 
+from docservice.client.threads import STATE_LOCK
+
 T = TypeVar("T")
 
 DOCUMENTS_MAX: Final = 1024
@@ -80,8 +82,9 @@ class Session:
     def token(self) -> str:
         """A token with which another session can continue this one. It has the latest documents."""
         header = Header(self._inherited, HEADER_CHARS_MAX // 2)
-        # Other threads may use the session meanwhile.
-        for tokens in reversed(list(self._tokens.values())):
+        with STATE_LOCK:
+            known = list(self._tokens.values())
+        for tokens in reversed(known):
             if not header.add(tokens):
                 # Of many answers that came at once, the latest says most.
                 header.add(tokens[-1:])
@@ -122,23 +125,26 @@ class Session:
         return Header(()).add([*self._inherited, *known])
 
     def known(self, document_id: str) -> tuple[str, ...]:
-        return self._tokens.get(self._ids.get(document_id, document_id), ())
+        with STATE_LOCK:
+            return self._tokens.get(self._ids.get(document_id, document_id), ())
 
     def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
         """Keep the token of an answer about these documents. Its request had sent ``brought``."""
         kept, ids = self._tokens, self._ids
         alone, known = (token,), brought.split(",")
-        for name in document_ids:
-            document_id = ids.get(name, name)
-            besides = [one for one in kept.pop(document_id, ()) if one not in known]
-            kept[document_id] = (*besides[1 - AT_ONCE_MAX :], token) if besides else alone
-        _shorten(kept, DOCUMENTS_MAX)
+        with STATE_LOCK:
+            for name in document_ids:
+                document_id = ids.get(name, name)
+                besides = [one for one in kept.pop(document_id, ()) if one not in known]
+                kept[document_id] = (*besides[1 - AT_ONCE_MAX :], token) if besides else alone
+            _shorten(kept, DOCUMENTS_MAX)
 
     def note_recent(self, states: Mapping[str, bool], now_s: float) -> None:
         """Keep of documents whether they exist, by rule 4."""
         existing, deleted = (now_s + RECENT_S, True), (now_s + RECENT_S, False)
-        self._recent |= {one: existing if exists else deleted for one, exists in states.items()}
-        _shorten(self._recent, RECENT_MAX)
+        with STATE_LOCK:
+            self._recent |= {one: existing if exists else deleted for one, exists in states.items()}
+            _shorten(self._recent, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
         """Whether an answer about a document is older than what is remembered by rule 4."""
@@ -148,18 +154,20 @@ class Session:
     def note_ids(self, ids: Mapping[str, str]) -> None:
         """Keep which documents have some keys, and what is known of them by either name."""
         named = {name_of(key): document_id for key, document_id in ids.items()}
-        for name in named.keys() & self._tokens.keys():
-            by_id, by_key = self._tokens.pop(named[name], ()), self._tokens.pop(name)
-            self._tokens[named[name]] = (*by_id, *by_key)[-AT_ONCE_MAX:]
-        self._ids |= named
-        _shorten(self._ids, RECENT_MAX)
+        with STATE_LOCK:
+            for name in named.keys() & self._tokens.keys():
+                by_id, by_key = self._tokens.pop(named[name], ()), self._tokens.pop(name)
+                self._tokens[named[name]] = (*by_id, *by_key)[-AT_ONCE_MAX:]
+            self._ids |= named
+            _shorten(self._ids, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
         """Forget tokens that a server has refused, and what was known by them."""
         refused = tokens.split(",")
-        for document_id, known in list(self._tokens.items()):
-            if any(token in refused for token in known):
-                del self._tokens[document_id]
+        with STATE_LOCK:
+            for document_id, known in list(self._tokens.items()):
+                if any(token in refused for token in known):
+                    del self._tokens[document_id]
 
 
 def _shorten(kept: dict[str, T], count_max: int) -> None:

@@ -1,129 +1,171 @@
-"""The blocking client, for programs that don't use asyncio.
+"""The blocking client: runs ``docservice.client.core`` in the caller's thread, with no event loop.
 
-It runs the asynchronous client on a thread of its own. Any number of threads may use it, and so may
-the children of a process that forks. A session belongs to the thread that began it.
+Any number of threads or greenlets may share a client, and a forked child opens its own connections.
+A session belongs to the thread that started it.
 
-Rules
------
-1. The thread is a daemon and has no reference to its owner, so neither keeps the other alive. The
-   end of the interpreter does not stop it, because programs may write their last documents then,
-   such as a log handler that ``logging`` flushes through ``atexit``.
-2. At its end it cancels all open calls, and then closes its connections. It does not use
-   ``asyncio.run``, which starts another thread then. Python 3.12 refuses that while the interpreter
-   ends.
-3. A fork copies the memory, but not the thread. The worker that a child finds still belongs to its
-   parent. Both share an event queue, so closing it would remove the parent's connections from that.
-   The child leaves it alone and starts a worker of its own.
+Background threads exist only during a call, for parallel bulk requests, DNS lookups and the token
+function. The caller's iterable and progress function always run in the caller's thread.
 """
 
-import asyncio
 import os
-from collections.abc import Callable, Coroutine, Mapping
-from concurrent.futures import CancelledError, Future
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
-from functools import wraps
-from threading import Lock, Thread
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack
-from weakref import finalize
+import queue
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import AbstractContextManager
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, cast
 
-from docservice.client.aio import AsyncClient, Options, Urls
-from docservice.client.errors import NoAnswer
+from docservice.client.blocking import BlockingTransport, TransportClosed
+from docservice.client.core import ClientCore, Options, Progress, RunBatch, Urls
+from docservice.client.errors import NoAnswer, TakeOutcomeUnknown
 from docservice.client.session import Session
+from docservice.client.threads import STATE_LOCK, BackgroundCall
+from docservice.client.tokens import Bearer, Tokens
+from docservice.client.wire import Answer, Batch, Request
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Opened = TypeVar("Opened")
-
-#: Held while a worker starts, so that threads that call at the same time share one. It is also held
-#: during a fork. Otherwise a child process could find it locked by a thread that the child lacks.
-_beginning: Final = Lock()
-# Systems without this function can't fork.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_beginning.acquire,
-        after_in_parent=_beginning.release,
-        after_in_child=_beginning.release,
-    )
 
 
-class Worker(Generic[Opened]):
-    """A thread on which something is open, and which runs calls of any number of threads.
+def _finish(call: Awaitable[T]) -> T:
+    """Run a coroutine that never suspends."""
+    try:
+        call.__await__().send(None)
+    except StopIteration as end:
+        return cast("T", end.value)
+    raise AssertionError("a coroutine of the blocking client has suspended")
 
-    Args:
-        context: Is entered on the thread. ``opened`` is what it gives then.
-    """
 
-    def __init__(self, context: AbstractAsyncContextManager[Opened], name: str) -> None:
-        self._context = context
-        self._process = os.getpid()
-        #: The event loop of the thread, and the event that ends the thread.
-        self._begun: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event, Opened]] = Future()
-        self._answers: set[Future[Any]] = set()
-        self._thread = Thread(target=self._live, name=name, daemon=True)
-        self._thread.start()
-        self._loop, self._end, self.opened = self._begun.result()
+class BlockingCore(ClientCore):
+    """The shared client logic with blocking IO. Its coroutines never suspend."""
 
-    @property
-    def is_here(self) -> bool:
-        """Whether the worker was started by this process, and not before a fork."""
-        return self._process == os.getpid()
+    def __init__(self, endpoints: Urls | Mapping[str, Urls], **options: Unpack[Options]) -> None:
+        self._now = time.monotonic
+        super().__init__(endpoints, **options)
+        self._transport: BlockingTransport | None = None
+        self.is_closed = False
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the thread, in the caller's context, and return its result."""
-        answer = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        self._answers.add(answer)
+    def send(self, request: Request) -> Answer:
+        """Send a request with retries, and return the raw response. Raises SteleError."""
+        return _finish(self._call(request))
+
+    def close(self) -> None:
+        """Close all connections, and end the calls of other threads."""
+        with STATE_LOCK:
+            transport, self._transport, self.is_closed = self._transport, None, True
+        if transport is not None and transport.process == os.getpid():
+            transport.close()
+
+    def _new_tokens(self, given: object) -> Tokens:
+        return _BlockingTokens(given, time.monotonic)
+
+    async def _open(self) -> BlockingTransport:
+        transport = self._transport
+        # Some servers fork without running Python's fork hooks, so the process id is compared.
+        if transport is not None and transport.process == os.getpid():
+            return transport
+        with STATE_LOCK:
+            if self.is_closed:
+                raise TransportClosed
+            if self._transport is None or self._transport.process != os.getpid():
+                self._transport = BlockingTransport(self._connections_max, self._trust)
+            return self._transport
+
+    async def _sleep(self, seconds: float) -> None:
+        (await self._open()).sleep(seconds)
+
+    async def _run_batches(
+        self, batches: Iterable[Batch], run: RunBatch, progress: Progress, concurrency: int
+    ) -> None:
+        finished: queue.Queue[BackgroundCall[int]] = queue.Queue()
+        in_flight = 0
+
+        def run_batch(number: int, batch: Batch) -> int:
+            _finish(run(number, batch))
+            return len(batch)
+
+        def collect() -> None:
+            nonlocal in_flight
+            call = finished.get()
+            in_flight -= 1
+            progress(call.result())
+
         try:
-            return answer.result()
-        except CancelledError:
-            raise NoAnswer("the client was closed before the answer came", "unknown") from None
-        finally:
-            self._answers.discard(answer)
-            # This has an effect only if the caller was interrupted.
-            answer.cancel()
+            for number, batch in enumerate(batches):
+                if batch.is_last or concurrency == 1:
+                    progress(run_batch(number, batch))
+                    continue
+                BackgroundCall(partial(run_batch, number, batch)).start(finished.put)
+                in_flight += 1
+                while in_flight == concurrency or not finished.empty():
+                    collect()
+            while in_flight:
+                collect()
+        except Exception:
+            # No request may outlive the call. Each ends by its deadline.
+            for _ in range(in_flight):
+                finished.get()
+            raise
 
-    def stop(self) -> None:
-        """Make the thread close what is open and end, without waiting for it."""
-        if self.is_here:
-            # This error means that the event loop is closed, because the thread has ended.
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._end.set)
 
-    def join(self, timeout_s: float | None = None) -> None:
-        self._thread.join(timeout_s)
+class _BlockingTokens(Tokens):
+    """Runs the token function in a thread, so that the deadline holds if the function hangs."""
 
-    def _live(self) -> None:
-        loop = asyncio.new_event_loop()
-        try:
-            loop.run_until_complete(self._serve(loop))
-        except Exception as error:
-            if self._begun.done():
-                raise
-            # The constructor waits for the thread, and raises this.
-            self._begun.set_exception(error)
-        finally:
-            loop.close()
-            # These are left from calls that came too late to be started.
-            for answer in tuple(self._answers):
-                answer.cancel()
+    _call: BackgroundCall[Bearer] | None = None
+    #: An async function always gets the same event loop, because it may keep connections on it.
+    _loop: "tuple[int, AbstractEventLoop] | None" = None
 
-    async def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
-        async with self._context as opened:
-            end = asyncio.Event()
-            self._begun.set_result((loop, end, opened))
-            await end.wait()
-            left = asyncio.all_tasks() - {asyncio.current_task()}
-            for task in left:
-                task.cancel()
-            await asyncio.gather(*left, return_exceptions=True)
+    def __del__(self) -> None:
+        if self._loop is not None and not self._loop[1].is_running():
+            self._loop[1].close()
+
+    def _is_calling(self) -> bool:
+        return self._call is not None and self._call.is_running
+
+    def _start_call(self) -> None:
+        self._call = BackgroundCall(self._run)
+        self._call.start()
+
+    async def _wait_for_call(self, within_s: float) -> Bearer | None:
+        call = self._call
+        assert call is not None
+        return call.result() if call.wait(within_s) else None
+
+    def _run(self) -> Bearer:
+        assert self._function is not None
+        token = self._function()
+        if isinstance(token, Awaitable):
+            token = self._event_loop().run_until_complete(token)
+        return self._accept(token)
+
+    def _event_loop(self) -> "AbstractEventLoop":
+        import asyncio  # noqa: PLC0415 (slow to import, and only an async function needs it)
+        import selectors  # noqa: PLC0415
+
+        if self._loop is None or self._loop[0] != os.getpid():
+            # Unlike epoll, poll has no kernel state that a forked child could take from its parent.
+            selector = getattr(selectors, "PollSelector", selectors.SelectSelector)()
+            self._loop = os.getpid(), asyncio.SelectorEventLoop(selector)
+        return self._loop[1]
 
 
 def _blocking(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+    method: Callable[Concatenate[ClientCore, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate["Client", P], T]:
     @wraps(method)
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        worker = self._working()
-        return worker.run(method(self._client, *args, **kwargs))
+        if self._core.is_closed:
+            raise RuntimeError("this client is closed; make another one")
+        try:
+            return _finish(method(self._core, *args, **kwargs))
+        except TransportClosed:
+            closed = NoAnswer("the client was closed before the answer came", "unknown")
+        if method.__name__ == "take":
+            raise TakeOutcomeUnknown(closed) from closed
+        raise closed
 
     return call
 
@@ -131,61 +173,37 @@ def _blocking(
 class Client:
     """Creates, reads and deletes documents: ``with Client([...]) as client:``.
 
-    Without ``with``, its connections are closed when it is garbage collected or the program ends.
-
-    It has the methods of ``AsyncClient``, which block until the result is there.
+    It takes the arguments and has the methods of ``AsyncClient``, but its methods block. Without
+    ``with``, its connections are closed when it is garbage collected or the program exits.
     """
 
-    create = _blocking(AsyncClient.create)
-    get = _blocking(AsyncClient.get)
-    delete = _blocking(AsyncClient.delete)
-    take = _blocking(AsyncClient.take)
-    create_many = _blocking(AsyncClient.create_many)
-    get_many = _blocking(AsyncClient.get_many)
-    delete_many = _blocking(AsyncClient.delete_many)
+    create = _blocking(ClientCore.create)
+    get = _blocking(ClientCore.get)
+    delete = _blocking(ClientCore.delete)
+    take = _blocking(ClientCore.take)
+    create_many = _blocking(ClientCore.create_many)
+    get_many = _blocking(ClientCore.get_many)
+    delete_many = _blocking(ClientCore.delete_many)
 
     def __init__(self, endpoints: Urls | Mapping[str, Urls], **options: Unpack[Options]) -> None:
-        self._client = AsyncClient(endpoints, **options)
-        self._worker: Worker[AsyncClient] | None = None
-        self._closed = False
+        self._core = BlockingCore(endpoints, **options)
 
     def __enter__(self) -> Self:
-        self._closed = False
-        self._working()
+        self._core.is_closed = False
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
-        """Close all connections. ``with`` does this at its end."""
-        worker, self._closed = self._worker, True
-        if worker is not None and worker.is_here:
-            self._worker = None
-            worker.stop()
-            worker.join()
+        """Close all connections. ``with`` does this on exit."""
+        self._core.close()
 
     @property
     def retry_count(self) -> int:
-        """How often requests were repeated since the client was created."""
-        return self._client.retry_count
+        """The number of retries since the client was created."""
+        return self._core.retry_count
 
     def session(self, token: str = "") -> AbstractContextManager[Session]:
-        """Begin a session, in which no answer is older than what earlier ones have shown."""
-        return self._client.session(token)
-
-    def _working(self) -> Worker[AsyncClient]:
-        """Return the thread that runs this client's calls. Start it if this process has none."""
-        worker = self._worker
-        if worker is not None and worker.is_here:
-            return worker
-        with _beginning:
-            if self._closed:
-                raise RuntimeError("this client is closed; make another one")
-            if self._worker is None or not self._worker.is_here:
-                if self._worker is not None:
-                    # It belongs to the parent process; see rule 3.
-                    self._client = self._client.unopened()
-                self._worker = Worker(self._client, "stele-client")
-                finalize(self, self._worker.stop).atexit = False
-            return self._worker
+        """Start a session, in which no response is older than an earlier one."""
+        return self._core.session(token)

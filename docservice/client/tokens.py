@@ -1,34 +1,33 @@
-"""Gives the token that is sent with each request, and another one when servers refuse it.
+"""Supplies the bearer token of each request, and renews it when a server rejects it.
 
 Rules
 -----
-1. A file is read again after a second, or when a server has refused its token. As long as it can't
-   be read, for example because it is being replaced, the token that it had is used.
-2. A function is called for the first request, and after a server has refused its token. Requests
-   that wait for a token at the same time share one call.
-3. A token that was refused is replaced only by another one. If that is refused too, the function is
-   not called again for RENEW_S seconds, so that clients that are locked out don't storm whoever
-   gives them tokens.
-4. No message has a token in it. Its header has a ``repr`` that hides it, because libraries show
-   headers in their errors, and so do debuggers.
+1. A token file is read again after a second, or when a server rejects its token. While the file is
+   unreadable, for example because it is being replaced, the previous token is used.
+2. A token function is called for the first request, and after a server rejects its token.
+   Concurrent requests share one call.
+3. A rejected request is sent again only with a different token. The function is called at most
+   once in RENEW_S seconds, so that clients that are locked out do not flood the token issuer.
+4. No message contains a token. The header's ``repr`` hides it, because libraries and debuggers
+   print headers.
 """
 
-import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from inspect import isawaitable, iscoroutinefunction
 from math import inf
 from pathlib import Path
 from typing import Final
 
 from docservice.client import arguments
 from docservice.client.errors import NoAnswer
+from docservice.client.threads import STATE_LOCK
 
-#: How long a file is believed.
+#: How long the token of a file is cached.
 LOOK_S: Final = 1.0
 RENEW_S: Final = 1.0
 
-#: What a caller may give: the token itself, the file that has it, or a function that gets one.
+#: The token itself, the file that contains it, or a function that returns one.
 Token = str | Path | Callable[[], str | Awaitable[str]]
 
 
@@ -41,14 +40,18 @@ class Bearer(str):
         return "'Bearer ...'"
 
 
-class Tokens:
-    """The tokens of one client. Raises TypeError, ValueError."""
+class Tokens(ABC):
+    """The tokens of one client. A subclass runs the token function.
 
-    def __init__(self, given: object) -> None:
+    Raises:
+        TypeError, ValueError: ``given`` is not a valid ``Token``.
+    """
+
+    def __init__(self, given: object, now: Callable[[], float]) -> None:
+        self._now = now
         self._path = given if isinstance(given, Path) else None
         self._function = given if callable(given) else None
         self._header: Bearer | None = None
-        self._call: asyncio.Task[Bearer] | None = None
         #: When the file is read again, or the function may be called again.
         self._next_s = -inf
         if self._path is not None:
@@ -61,56 +64,59 @@ class Tokens:
             self._header = _bearer(given, "token")
 
     async def header(self, within_s: float) -> Bearer:
-        if self._path is not None and asyncio.get_running_loop().time() >= self._next_s:
-            self._look(self._path)
-        return self._header or await self._called(within_s)
+        """Return the current Authorization header."""
+        if self._path is not None and self._now() >= self._next_s:
+            self._reload(self._path)
+        if self._header is not None:
+            return self._header
+        with STATE_LOCK:
+            if self._header is None and not self._is_calling():
+                self._start_call()
+        return await self._result(within_s)
 
-    async def replace(self, refused: str, within_s: float) -> Bearer | None:
-        """Return another header than one that was refused, or None if there is none."""
+    async def replace(self, rejected: str, within_s: float) -> Bearer | None:
+        """Return a header other than the rejected one, or None if there is none."""
         if self._path is not None:
-            self._look(self._path)
-        elif self._function is not None and self._header == refused:
-            now_s = asyncio.get_running_loop().time()
-            if self._is_idle():
-                if now_s < self._next_s:
-                    return None
-                self._next_s = now_s + RENEW_S
-            await self._called(within_s)
-        return self._header if self._header != refused else None
+            self._reload(self._path)
+        elif self._function is not None:
+            with STATE_LOCK:
+                if self._header == rejected and not self._is_calling():
+                    if self._now() < self._next_s:
+                        return None
+                    self._next_s = self._now() + RENEW_S
+                    self._start_call()
+                is_pending = self._header == rejected
+            if is_pending:
+                await self._result(within_s)
+        return self._header if self._header != rejected else None
 
-    def _look(self, path: Path) -> None:
-        """Read the file, by rule 1."""
-        self._next_s = asyncio.get_running_loop().time() + LOOK_S
+    def _reload(self, path: Path) -> None:
+        self._next_s = self._now() + LOOK_S
         with suppress(OSError, ValueError):
             self._header = _read(path)
 
-    def _is_idle(self) -> bool:
-        """Whether no call is under way on this event loop."""
-        call = self._call
-        return call is None or call.done() or call.get_loop() is not asyncio.get_running_loop()
+    async def _result(self, within_s: float) -> Bearer:
+        header = await self._wait_for_call(within_s)
+        if header is None:
+            raise NoAnswer(f"the token function took longer than {within_s:.3g} s", "not_applied")
+        return header
 
-    async def _called(self, within_s: float) -> Bearer:
-        """Call the function, or wait for the call that is under way."""
-        if self._call is None or self._is_idle():
-            self._call = asyncio.create_task(self._ask())
-            # If nobody waits any more, nobody asks for its exception either.
-            self._call.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
-        call = self._call
-        await asyncio.wait([call], timeout=within_s)
-        if not call.done():
-            detail = f"the function that gives the token took longer than {within_s:.3g} s"
-            raise NoAnswer(detail, "not_applied")
-        return call.result()
-
-    async def _ask(self) -> Bearer:
-        function = self._function
-        assert function is not None
-        # It may ask a server, and other requests should not have to wait for that.
-        found = function() if iscoroutinefunction(function) else await asyncio.to_thread(function)
-        if isawaitable(found):
-            found = await found
-        self._header = _bearer(found, "the token that the function has returned")
+    def _accept(self, token: object) -> Bearer:
+        """Check and store the result of the token function."""
+        self._header = _bearer(token, "the token that the function returned")
         return self._header
+
+    @abstractmethod
+    def _is_calling(self) -> bool:
+        """Whether a call of the token function is in flight."""
+
+    @abstractmethod
+    def _start_call(self) -> None:
+        """Start a call of the token function, which passes its result to ``_accept``."""
+
+    @abstractmethod
+    async def _wait_for_call(self, within_s: float) -> Bearer | None:
+        """Return the result of the latest call, or None on a timeout."""
 
 
 def _read(path: Path) -> Bearer:

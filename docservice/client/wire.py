@@ -77,6 +77,13 @@ _OF_PROXIES: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
 }
 
 
+class Batch(list[Operation | SteleError]):
+    """The operations of one bulk request. An error stands for one that the client rejected."""
+
+    #: Whether the call has no further batch.
+    is_last = False
+
+
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """A request, which is the same for every try."""
 
@@ -87,6 +94,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     document_ids: tuple[str, ...] = ()
     #: Those that not every request has.
     headers: dict[str, str] = {}
+    #: The id or the key of a single request's document, by which the request is routed.
+    document_id: str | None = None
+    key: str | None = None
     #: False for a take, which must not be sent again once it may have taken effect.
     is_idempotent: bool = True
     #: Limits the wait for a connection, if that is to be shorter than the whole try.
@@ -280,9 +290,9 @@ def _applied(function: Callable[[T], R], given: Iterable[T]) -> Iterator[R | Ste
 
 def batched(
     operations: Iterable[Operation | SteleError], session: Session, count_max: int
-) -> Iterator[list[Operation | SteleError]]:
+) -> Iterator[Batch]:
     """Split operations into requests, limited by count, by bytes and by the session's tokens."""
-    batch: list[Operation | SteleError] = []
+    batch = Batch()
     header, batch_bytes = session.empty_header(), 0
     for operation in operations:
         known = [token for name in ids_of([operation]) for token in session.known(name)]
@@ -290,11 +300,12 @@ def batched(
         has_room = header.add(known) and len(batch) < count_max and batch_bytes + size <= BULK_BYTES
         if batch and not has_room:
             yield batch
-            batch, header, batch_bytes = [], session.empty_header(), 0
+            batch, header, batch_bytes = Batch(), session.empty_header(), 0
             header.add(known)
         batch.append(operation)
         batch_bytes += size
     if batch:
+        batch.is_last = True
         yield batch
 
 
@@ -321,30 +332,36 @@ def etag_in(if_match: object) -> str | None:
 
 
 def single_request(operation: Operation, how: How, if_match: str | None = None) -> Request:
-    fields = operation.copy()
-    name = fields.pop("op")
+    """Encode one operation as a request of its own."""
+    name, document_id, key = operation["op"], operation.get("id"), key_of(operation)
     if name == "create":
-        headers = _JSON
+        fields, headers = operation.copy(), _JSON
+        del fields["op"]
         # Load balancers retry a create only with the header, and older nodes know no other way.
         if arguments.is_header(fields["idempotency_key"]):
             escaped = fields.pop("idempotency_key").replace("\\", "\\\\").replace('"', '\\"')
             headers = {**_JSON, "Idempotency-Key": f'"{escaped}"'}
         body = msgspec.json.encode(fields)
-        return Request(method="POST", target=f"/documents{_query(how)}", body=body, headers=headers)
-    path = f"/documents/{fields['id']}" if "id" in fields else "/documents"
-    parameters = [] if "id" in fields else ["key=" + quote(fields["key"], safe="")]
-    ids = (_name(operation),)
-    if name == "take":
-        # A take has no consistency level: it always needs a majority.
-        target = f"{path}/take{_query(How(), *parameters)}"
         return Request(
-            method="POST", target=target, document_ids=ids, headers=_JSON, is_idempotent=False
+            method="POST", target=f"/documents{_query(how)}", body=body, headers=headers, key=key
         )
-    if fields.get("erase"):
+    path = "/documents" if key else f"/documents/{document_id}"
+    parameters = ["key=" + quote(key, safe="")] if key else []
+    if "erase" in operation:
         parameters.append("erase=true")
     headers = {"If-Match": if_match} if if_match is not None else {}
-    target = path + _query(how, *parameters)
-    return Request(method=name.upper(), target=target, document_ids=ids, headers=headers)
+    if name == "take":
+        # A take has no consistency level: it always needs a majority.
+        path, how, headers = f"{path}/take", How(), _JSON
+    return Request(
+        method="POST" if name == "take" else name.upper(),
+        target=path + _query(how, *parameters),
+        document_ids=(_name(operation),),
+        headers=headers,
+        document_id=document_id,
+        key=key,
+        is_idempotent=name != "take",
+    )
 
 
 def bulk_request(operations: Sequence[Operation], how: How) -> Request:

@@ -8,6 +8,7 @@ import json
 import math
 import select
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import date
@@ -30,7 +31,7 @@ class Failure:
 
 @dataclass
 class TokenFunction:
-    """Stands for a function that returns these tokens in turn, and then never returns."""
+    """Stands for a function that returns these tokens in turn, and then hangs."""
 
     tokens: list[str]
 
@@ -68,6 +69,8 @@ class Driver:
 
 
 class PythonDriver(Driver):
+    new_client = stele.Client
+
     def __init__(self):
         self._client = None
 
@@ -93,7 +96,7 @@ class PythonDriver(Driver):
             if isinstance(options.get("token"), TokenFunction):
                 options["token"] = _token_function(options["token"].tokens)
             retrying = stele.Retrying(try_timeout_s=options.pop("try_timeout_s"))
-            self._client = stele.Client(argument, retrying=retrying, **options)
+            self._client = self.new_client(argument, retrying=retrying, **options)
             return None
         if options.keys() & {"consistency", "sloppy"}:
             options["how"] = stele.How(
@@ -109,11 +112,47 @@ class PythonDriver(Driver):
         return getattr(self._client, method)(**name, **options)
 
 
+class _AsyncClientInThread:
+    """Runs the methods of an AsyncClient on an event loop of its own."""
+
+    def __init__(self, *arguments, **options):
+        self._client = stele.AsyncClient(*arguments, **options)
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._thread.start()
+
+    def __getattr__(self, name):
+        method = getattr(self._client, name)
+        return lambda *arguments, **options: self._run(method(*arguments, **options))
+
+    def _run(self, coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+
+    async def _shut_down(self):
+        await self._client.close()
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def close(self):
+        if not self._loop.is_closed():
+            self._run(self._shut_down())
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+            self._loop.close()
+
+
+class AsyncPythonDriver(PythonDriver):
+    new_client = _AsyncClientInThread
+
+
 def _token_function(tokens):
     remaining = list(tokens)
 
     async def next_token():
-        return remaining.pop(0) if remaining else await asyncio.Future()
+        # Long enough for any deadline that a test waits for, and yet its thread ends.
+        return remaining.pop(0) if remaining else await asyncio.sleep(2)
 
     return next_token
 

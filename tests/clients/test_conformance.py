@@ -18,6 +18,7 @@ from docservice.client.errors import CATALOGUE
 from tests.clients import proxy as faults
 from tests.clients.drivers import (
     PATIENCE_S,
+    AsyncPythonDriver,
     Failure,
     JavaScriptDriver,
     PythonDriver,
@@ -46,8 +47,8 @@ def api():
 
 @pytest.fixture(
     scope="module",
-    params=[PythonDriver, pytest.param(JavaScriptDriver, marks=needs_node)],
-    ids=["python", "javascript"],
+    params=[PythonDriver, AsyncPythonDriver, pytest.param(JavaScriptDriver, marks=needs_node)],
+    ids=["python", "asyncio", "javascript"],
 )
 def driver(request):
     with closing(request.param()) as started:

@@ -27,7 +27,7 @@ _BYTES = (1, 300)
 
 #: By module and name, small values that it can have.
 SMALL = {
-    "docservice.client.aio": {"BULK_KNOWN": _FEW},
+    "docservice.client.core": {"BULK_KNOWN": _FEW},
     "docservice.client.session": {"BULK_KNOWN": _FEW},
     "docservice.client.wire": {"BULK_OPERATIONS": _FEW},
     "docservice.http.bulk": {"CONCURRENT_MAX": _FEW},

@@ -2,12 +2,8 @@
 
 import asyncio
 import datetime as dt
-import gc
 import math
-import os
-import threading
 import uuid
-from contextlib import asynccontextmanager, closing
 from enum import Enum, IntEnum, StrEnum
 from fractions import Fraction
 from types import SimpleNamespace
@@ -26,9 +22,7 @@ from docservice.client.errors import (
     InvalidId,
     InvalidQuery,
     InvalidSession,
-    NoAnswer,
 )
-from docservice.client.sync import Worker
 from docservice.client.wire import Answer
 
 URL = "http://127.0.0.1:8101"
@@ -285,66 +279,6 @@ def test_a_client_that_can_not_work_is_not_made(endpoints, options, error, said)
         with pytest.raises(error) as caught:
             kind(endpoints, **options)
         assert said in str(caught.value)
-
-
-def test_the_blocking_client_may_be_closed_at_any_time(transport):
-    """Before its first request, and again: a program that cleans up need not keep count."""
-    client, before = Client(URL), threading.active_count()
-    client._client._connect = lambda: transport
-    client.close()
-    with client:
-        assert client.create("a").id == client.get(ID).id == ID
-    assert threading.active_count() == before
-    with pytest.raises(RuntimeError, match="this client is closed; make another one"):
-        client.get(ID)
-    client = Client(URL)
-    client._client._connect = lambda: 1 / 0
-    with pytest.raises(ZeroDivisionError):
-        client.get(ID)
-
-
-def test_a_thread_belongs_to_one_client_in_one_process(transport, monkeypatch):
-    """After a fork the child has one of its own. It ends with its client."""
-    client = Client(URL)
-    client._client._connect = lambda: transport
-    client.create("a")
-    parents = client._worker
-    assert not parents._answers
-    with monkeypatch.context() as child:
-        child.setattr(os, "getpid", lambda: -1)
-        client.close()
-        with client:
-            assert client.get(ID).id == ID
-            assert client._worker is not parents
-        parents.stop()
-    parents.join(0.01)
-    assert parents._thread.is_alive()
-    del client
-    gc.collect()
-    parents.join(60)
-    assert not parents._thread.is_alive()
-
-
-def test_a_call_that_comes_while_the_thread_ends_has_an_end_too():
-    said = []
-
-    def call():
-        with pytest.raises(NoAnswer) as caught, closing(asyncio.sleep(0)) as never_awaited:
-            worker.run(never_awaited)
-        said.append(caught.value.outcome)
-
-    @asynccontextmanager
-    async def ending():
-        yield
-        caller.start()
-        while not worker._answers:
-            pass
-
-    worker, caller = Worker(ending(), "ending"), threading.Thread(target=call, daemon=True)
-    worker.stop()
-    worker.join()
-    caller.join(60)
-    assert said == ["unknown"]
 
 
 @pytest.mark.parametrize("url", ["http://me:secret@a/gateway", "http://me:sec@ret@a/gateway"])

@@ -1,0 +1,325 @@
+"""The transport of the blocking client: HTTP/1.1 over sockets, in the caller's thread.
+
+``http.client`` is not used because its timeout applies to each read instead of the whole request,
+and because its header parser costs more CPU than the rest of a read.
+
+Rules
+-----
+1. A request is sent at most once, and every step ends by the try's deadline.
+2. An idle connection is checked before it is used. Otherwise a server that had closed it would turn
+   a request that it never saw into one with an unknown outcome.
+3. A connection is reused only after a complete response with nothing behind it.
+4. All waiting is done by sockets and ``threading``, which gevent makes cooperative.
+"""
+
+import select
+import socket
+import threading
+from base64 import b64encode
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
+from os import getpid
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, unquote, urlsplit
+
+from docservice.client import sockets
+from docservice.client.responses import MalformedResponse, read_response
+from docservice.client.threads import BackgroundCall
+from docservice.client.wire import Answer, Request
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+#: A connection that was idle for longer is closed instead of reused.
+IDLE_S_MAX: Final = 15.0
+_RECEIVE_BYTES: Final = 64 * 1024
+#: A socket's timeout may be this much too long, which saves a system call in most requests.
+_TIMEOUT_SLACK_S: Final = 0.005
+#: poll() takes its timeout as 32 bits of milliseconds.
+_TIMEOUT_S_MAX: Final = 1_000_000.0
+
+
+class TransportClosed(Exception):
+    """The client was closed during a call. It is no SteleError, so nothing retries it."""
+
+
+class _Connection:
+    """A connected socket whose operations end by ``deadline_s``."""
+
+    def __init__(self, connected: socket.socket, deadline_s: float) -> None:
+        self.socket = connected
+        self.deadline_s = deadline_s
+        self.idle_since_s = 0.0
+        self._timeout_s = -1.0
+        # Windows and eventlet have no poll, and select fails with descriptors above 1023.
+        self._poll = select.poll() if hasattr(select, "poll") else None
+        if self._poll is not None:
+            self._poll.register(connected, select.POLLIN)
+
+    def is_reusable(self, now_s: float) -> bool:
+        """Whether it is recent, and the server has neither closed it nor sent anything since."""
+        if now_s - self.idle_since_s > IDLE_S_MAX:
+            return False
+        if self._poll is None:
+            return not select.select([self.socket], [], [], 0)[0]
+        return not self._poll.poll(0)
+
+    def send(self, data: bytes) -> None:
+        # With TLS, sendall would restart the timeout for each record.
+        rest = memoryview(data)
+        while rest:
+            self.limit_timeout()
+            rest = rest[self.socket.send(rest) :]
+
+    def receive(self) -> bytes:
+        self.limit_timeout()
+        return self.socket.recv(_RECEIVE_BYTES)
+
+    def limit_timeout(self) -> None:
+        left_s = _time_left(self.deadline_s)
+        if not left_s <= self._timeout_s <= left_s + _TIMEOUT_SLACK_S:
+            self._timeout_s = left_s + _TIMEOUT_SLACK_S / 2
+            self.socket.settimeout(self._timeout_s)
+
+    def interrupt(self) -> None:
+        """Wake the thread that is using this connection."""
+        # Shutting down a duplicate leaves the TLS state alone, which that thread is using.
+        descriptor, family = self.socket.fileno(), self.socket.family
+        with suppress(OSError), socket.fromfd(descriptor, family, socket.SOCK_STREAM) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+
+class _Server:
+    """The address of one server, and its connection pool."""
+
+    def __init__(self, url: str, lock: "threading.RLock") -> None:
+        parts = urlsplit(url)
+        self.url = url
+        self.is_tls = parts.scheme == "https"
+        self.host = parts.hostname or ""
+        self.port = parts.port or (443 if self.is_tls else 80)
+        self.prefix = quote(parts.path, safe="/%:@!$&'()*+,;=")
+        authority = parts.netloc.rpartition("@")[2]
+        if not authority.isascii():
+            authority = self.host.encode("idna").decode() + (f":{parts.port}" if parts.port else "")
+        self.header_lines = f"Host: {authority}\r\nUser-Agent: stele-python\r\n"
+        if parts.username or parts.password:
+            credentials = unquote(f"{parts.username}:{parts.password or ''}").encode("latin-1")
+            self.header_lines += f"Authorization: Basic {b64encode(credentials).decode()}\r\n"
+        #: The most recently used connection is last.
+        self.idle: list[_Connection] = []
+        #: How many requests have a connection or are opening one.
+        self.active_count = 0
+        #: The requests that wait for a free slot, in order of arrival.
+        self.line: list[object] = []
+        self.turn = threading.Condition(lock)
+
+    def encode(self, request: Request, headers: Mapping[str, str]) -> bytes:
+        lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+        if not lines.count("\n") == lines.count("\r") == len(headers):
+            raise ValueError("a request header contains a line break; check the region names")
+        body = request.body or b""
+        if request.method == "POST":
+            lines += f"Content-Length: {len(body)}\r\n"
+        start = f"{request.method} {self.prefix}{request.target} HTTP/1.1\r\n"
+        return f"{start}{self.header_lines}{lines}\r\n".encode() + body
+
+
+class BlockingTransport:
+    """Sends requests and keeps their connections open. Any number of threads may share it.
+
+    Args:
+        connections_max: The limit for each server; 0 means unlimited.
+        trust: The TLS context, or None for the system's certificate authorities.
+    """
+
+    def __init__(self, connections_max: int, trust: "SSLContext | None" = None) -> None:
+        #: The process whose connections these are.
+        self.process = getpid()
+        self._connections_max = connections_max or float("inf")
+        self._trust = trust
+        self._lock = threading.RLock()
+        self._servers: dict[str, _Server] = {}
+        self._busy: set[_Connection] = set()
+        self._closed = threading.Event()
+
+    def __del__(self) -> None:
+        self._close_idle()
+
+    def _close_idle(self) -> None:
+        """Close the descriptors without a shutdown, which after a fork would hit the parent too."""
+        for server in tuple(self._servers.values()):
+            while server.idle:
+                server.idle.pop().socket.close()
+
+    def close(self) -> None:
+        """Close all connections. Calls in other threads raise TransportClosed."""
+        with self._lock:
+            self._closed.set()
+            for connection in self._busy:
+                connection.interrupt()
+            for server in tuple(self._servers.values()):
+                server.turn.notify_all()
+            self._close_idle()
+
+    def sleep(self, seconds: float) -> None:
+        """Wait, unless the transport is closed meanwhile. Raises TransportClosed."""
+        if self._closed.wait(min(seconds, _TIMEOUT_S_MAX)):
+            raise TransportClosed
+
+    async def send(
+        self, url: str, request: Request, headers: Mapping[str, str], timeout_s: float
+    ) -> Answer:
+        """Send a request to the server at ``url``. It blocks, and never suspends.
+
+        Raises NoAnswer, TransportClosed.
+        """
+        started_s = monotonic()
+        server = self._servers.get(url) or self._servers.setdefault(url, _Server(url, self._lock))
+        data = server.encode(request, headers)
+        connect_s = request.connect_timeout_s or timeout_s
+        connection, keeps_alive = self._acquire(server, started_s, connect_s), False
+        try:
+            if connection is None:
+                connection = self._connect(server, started_s, connect_s)
+            connection.deadline_s = started_s + timeout_s
+            try:
+                connection.send(data)
+            except TimeoutError:
+                raise
+            except OSError:
+                # A server that rejects a large body responds, and closes without reading the rest.
+                return read_response(connection.receive)[0]
+            response, keeps_alive = read_response(connection.receive)
+        except (OSError, MalformedResponse) as error:
+            if self._closed.is_set():
+                raise TransportClosed from error
+            if isinstance(error, TimeoutError):
+                raise sockets.timed_out(url, timeout_s) from error
+            raise sockets.hung_up(url, error) from error
+        finally:
+            self._release(server, connection, keeps_alive)
+        return response
+
+    def _acquire(self, server: _Server, started_s: float, timeout_s: float) -> _Connection | None:
+        """Wait for a free slot, and return an idle connection if there is one."""
+        with self._lock:
+            if server.active_count >= self._connections_max or server.line:
+                self._wait_for_turn(server, started_s, timeout_s)
+            if self._closed.is_set():
+                raise TransportClosed
+            server.active_count += 1
+            while server.idle:
+                connection = server.idle.pop()
+                if connection.is_reusable(started_s):
+                    self._busy.add(connection)
+                    return connection
+                connection.socket.close()
+        return None
+
+    def _wait_for_turn(self, server: _Server, started_s: float, timeout_s: float) -> None:
+        """Wait in line, so that a thread that calls in a loop cannot starve the others."""
+        ticket = object()
+        server.line.append(ticket)
+
+        def is_turn() -> bool:
+            is_free = server.active_count < self._connections_max
+            return self._closed.is_set() or (is_free and server.line[0] is ticket)
+
+        try:
+            left_s = min(started_s + timeout_s - monotonic(), _TIMEOUT_S_MAX)
+            if not server.turn.wait_for(is_turn, left_s):
+                raise sockets.connect_timed_out(server.url, timeout_s)
+        finally:
+            server.line.remove(ticket)
+            server.turn.notify_all()
+
+    def _release(self, server: _Server, connection: _Connection | None, keeps_alive: bool) -> None:
+        with self._lock:
+            server.active_count -= 1
+            if server.line:
+                server.turn.notify_all()
+            if connection is None:
+                return
+            self._busy.discard(connection)
+            if not keeps_alive or self._closed.is_set():
+                connection.socket.close()
+                return
+            connection.idle_since_s = now_s = monotonic()
+            server.idle.append(connection)
+            if now_s - server.idle[0].idle_since_s > IDLE_S_MAX:
+                server.idle.pop(0).socket.close()
+
+    def _connect(self, server: _Server, started_s: float, timeout_s: float) -> _Connection:
+        """Open a connection. Raises NoAnswer with the outcome ``not_applied``."""
+        deadline_s = started_s + timeout_s
+        try:
+            connected = _connect_tcp(server.host, server.port, deadline_s)
+            if server.is_tls:
+                connected = self._handshake(server, connected, deadline_s)
+        except TimeoutError as error:
+            raise sockets.connect_timed_out(server.url, timeout_s) from error
+        except (OSError, UnicodeError) as error:
+            raise sockets.unreachable(server.url, error) from error
+        connection = _Connection(connected, deadline_s)
+        with self._lock:
+            if self._closed.is_set():
+                connected.close()
+                raise TransportClosed
+            self._busy.add(connection)
+        return connection
+
+    def _handshake(self, server: _Server, plain: socket.socket, deadline_s: float) -> socket.socket:
+        import ssl  # noqa: PLC0415 (slow to import, and not needed without TLS)
+
+        # A successful wrap_socket takes the descriptor over, so this closes it only on failure.
+        with plain:
+            if self._trust is None:
+                self._trust = ssl.create_default_context()
+            plain.settimeout(_time_left(deadline_s))
+            try:
+                return self._trust.wrap_socket(plain, server_hostname=server.host.rstrip("."))
+            except ssl.SSLCertVerificationError as error:
+                raise sockets.untrusted(server.url, error) from error
+            except ssl.SSLError as error:
+                raise sockets.unreachable(server.url, error, in_handshake=True) from error
+
+
+def _connect_tcp(host: str, port: int, deadline_s: float) -> socket.socket:
+    """Try the addresses of a host in turn, each with an equal share of the remaining time."""
+    addresses = _resolve(host, port, deadline_s)
+    failure = OSError(f"{host} has no address")
+    for index, address in enumerate(addresses):
+        try:
+            with ExitStack() as on_failure:
+                created = on_failure.enter_context(sockets.probed_socket(address))
+                created.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                created.settimeout(_time_left(deadline_s) / (len(addresses) - index))
+                created.connect(address[4])
+                on_failure.pop_all()
+                return created
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+def _resolve(host: str, port: int, deadline_s: float) -> list[tuple[Any, ...]]:
+    # Bytes spare an ASCII name the import of the IDNA codec.
+    name = host.encode("ascii" if host.isascii() else "idna")
+    resolve = partial(socket.getaddrinfo, name, port, type=socket.SOCK_STREAM)
+    with suppress(socket.gaierror):
+        return list(resolve(flags=socket.AI_NUMERICHOST))
+    # A DNS lookup has no timeout of its own.
+    lookup = BackgroundCall(resolve).start()
+    if not lookup.wait(_time_left(deadline_s)):
+        raise TimeoutError
+    return list(lookup.result())
+
+
+def _time_left(deadline_s: float) -> float:
+    left_s = deadline_s - monotonic()
+    if left_s <= 0:
+        raise TimeoutError
+    return min(left_s, _TIMEOUT_S_MAX)

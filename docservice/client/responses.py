@@ -1,0 +1,119 @@
+"""Parses one HTTP/1.1 response (RFC 9112) from a function that returns the next bytes."""
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from docservice.client.wire import Answer
+
+HEAD_BYTES_MAX: Final = 64 * 1024
+#: Far above the largest bulk response.
+BODY_BYTES_MAX: Final = 256 * 1024 * 1024
+_STATUS_LINE: Final = re.compile(r"HTTP/1\.([01]) ([1-5][0-9][0-9])(?:\s|$)")
+_LENGTH: Final = re.compile(r"[0-9]{1,18}")
+_CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;|$)")
+
+#: Returns the next bytes of a connection, or none at its end.
+Receive = Callable[[], bytes]
+
+
+class MalformedResponse(Exception):
+    """The bytes are not a complete HTTP response."""
+
+
+class _Reader:
+    """Buffers received bytes."""
+
+    def __init__(self, receive: Receive) -> None:
+        self._receive = receive
+        self.buffer = receive()
+
+    def until(self, separator: bytes) -> bytes:
+        """Return the bytes before the next separator, and consume both."""
+        while True:
+            before, found, after = self.buffer.partition(separator)
+            if found:
+                self.buffer = after
+                return before
+            if len(self.buffer) > HEAD_BYTES_MAX:
+                raise MalformedResponse(f"the response header exceeds {HEAD_BYTES_MAX:,} bytes")
+            self.buffer += self._more()
+
+    def exactly(self, size: int) -> bytes:
+        data = self.buffer
+        if len(data) < size:
+            _check_size(size)
+            parts, missing = [data], size - len(data)
+            while missing > 0:
+                parts.append(self._more())
+                missing -= len(parts[-1])
+            data = b"".join(parts)
+        self.buffer = data[size:]
+        return data[:size]
+
+    def chunked(self) -> bytes:
+        body = bytearray()
+        while True:
+            found = _CHUNK_SIZE.match(self.until(b"\r\n"))
+            if found is None:
+                raise MalformedResponse("the response has an invalid chunk size")
+            if not (size := int(found[1], 16)):
+                break
+            _check_size(len(body) + size)
+            body += self.exactly(size)
+            if self.exactly(2) != b"\r\n":
+                raise MalformedResponse("a chunk of the response is longer than its size")
+        while self.until(b"\r\n"):
+            pass  # Trailers are ignored.
+        return bytes(body)
+
+    def to_end(self) -> bytes:
+        body = bytearray(self.buffer)
+        while data := self._receive():
+            body += data
+            _check_size(len(body))
+        return bytes(body)
+
+    def _more(self) -> bytes:
+        data = self._receive()
+        if not data:
+            raise MalformedResponse("the connection closed before the response was complete")
+        return data
+
+
+def read_response(receive: Receive) -> tuple[Answer, bool]:
+    """Return the final response, and whether its connection can be reused.
+
+    Raises MalformedResponse, and whatever ``receive`` raises.
+    """
+    reader, status = _Reader(receive), 100
+    while status < 200:
+        status_line, *lines = reader.until(b"\r\n\r\n").decode("latin-1").split("\n")
+        start = _STATUS_LINE.match(status_line)
+        if start is None:
+            raise MalformedResponse("the response is not HTTP/1.1")
+        status = int(start[2])
+    headers: dict[str, str] = {}
+    for line in lines:
+        name, _, value = line.partition(":")
+        headers[name.lower()] = value.strip()
+    assert start is not None
+    keeps_alive = start[1] == "1" and "close" not in headers.get("connection", "").lower()
+    if status in (204, 304):
+        body = b""
+    elif "transfer-encoding" in headers:
+        if headers["transfer-encoding"].lower() != "chunked":
+            raise MalformedResponse("the response has an unsupported Transfer-Encoding")
+        body = reader.chunked()
+    elif "content-length" in headers:
+        if not _LENGTH.fullmatch(headers["content-length"]):
+            raise MalformedResponse("the response has an invalid Content-Length")
+        body = reader.exactly(int(headers["content-length"]))
+    else:
+        body, keeps_alive = reader.to_end(), False
+    return Answer(status, headers, body), keeps_alive and not reader.buffer
+
+
+def _check_size(size: int) -> None:
+    if size > BODY_BYTES_MAX:
+        raise MalformedResponse(f"the response body exceeds {BODY_BYTES_MAX:,} bytes")

@@ -1,0 +1,53 @@
+"""Works out which servers own a document, so that its request needs no extra hop.
+
+A node that coordinates a request for a document that it does not own adds a header to the response:
+
+    Stele-Routing: partitions=BITMAP; salt=HEX; prefix=HEX
+
+``partitions`` has one bit for each partition, in hexadecimal digits and starting with the highest
+bit; a set bit means that this node owns the partition. The last 16 bits of an id select its
+partition. The id of a key is the BLAKE2b hash of ``prefix`` and the key, keyed with ``salt``
+(``kvnode.topology.ids``).
+
+The header names no address, so a client only ever chooses among the URLs that it was given. Routing
+is only an optimisation: any node can serve any request.
+"""
+
+import re
+from hashlib import blake2b
+from typing import Final
+
+import msgspec
+
+_HEADER: Final = re.compile(
+    r"partitions=([0-9a-f]+); salt=((?:[0-9a-f]{2}){1,64}); prefix=((?:[0-9a-f]{2})*)(?:;|$)"
+)
+
+
+class Routing(msgspec.Struct, frozen=True):
+    """A parsed Stele-Routing header."""
+
+    #: "1" or "0" for each partition.
+    owned: str
+    salt: bytes
+    prefix: bytes
+
+    def owns(self, tail: int) -> bool:
+        """Whether the node owns the documents whose ids end in these 16 bits."""
+        return self.owned[tail * len(self.owned) >> 16] == "1"
+
+    def tail_of_key(self, key: str) -> int:
+        """Return the last 16 bits of the id of the document with this key."""
+        data = self.prefix + key.encode()
+        digest = blake2b(data, digest_size=16, key=self.salt, person=b"stele-id").digest()
+        return digest[14] << 8 | digest[15]
+
+
+def parse_routing(header: str) -> Routing | None:
+    """Parse a Stele-Routing header. Returns None if it is invalid."""
+    found = _HEADER.match(header)
+    if found is None:
+        return None
+    bitmap, salt, prefix = found.groups()
+    owned = f"{int(bitmap, 16):0{4 * len(bitmap)}b}"
+    return Routing(owned, bytes.fromhex(salt), bytes.fromhex(prefix))

@@ -1,0 +1,81 @@
+"""What both transports share: TCP keepalive, TLS settings, and the errors of a failed try.
+
+A restarted firewall forgets connections and silently drops their packets. Each try on such a
+connection would wait for its full timeout, and a client can have more connections than a request
+has tries. So the kernel probes idle connections and closes the dead ones.
+"""
+
+import socket
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from docservice.client.arguments import without_password, wrong
+from docservice.client.errors import NoAnswer, Untrusted
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+#: Probes start after one idle second and repeat each second; two lost probes close the connection.
+#: Not every system has every option.
+_PROBES: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
+
+
+def probed_socket(address: tuple[Any, ...]) -> socket.socket:
+    """Create a socket with TCP keepalive for an address from ``getaddrinfo``."""
+    made = socket.socket(*address[:3])
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in _PROBES.items():
+        option = getattr(socket, name, None)
+        if option is not None:
+            made.setsockopt(socket.IPPROTO_TCP, option, value)
+    return made
+
+
+def trust_from(ca: object) -> "SSLContext | None":
+    """Return the TLS context for the option ``ca``. Raises TypeError, ValueError."""
+    if ca is None:
+        return None
+    import ssl  # noqa: PLC0415 (slow to import, and not needed without TLS)
+
+    if isinstance(ca, ssl.SSLContext):
+        return ca
+    if not isinstance(ca, str | Path):
+        raise wrong(ca, "ca", "the path of a file or an ssl.SSLContext")
+    try:
+        return ssl.create_default_context(cafile=Path(ca))
+    except ssl.SSLError as error:
+        msg = f"ca is the file {ca}, which has no certificate that begins with -----BEGIN"
+        raise ValueError(msg) from error
+    except OSError as error:
+        raise ValueError(f"ca is the file {ca}, which can't be read: {error.strerror}") from error
+
+
+def untrusted(url: str, error: BaseException) -> Untrusted:
+    """Return the error for a certificate that failed verification."""
+    reason = getattr(error, "verify_message", "") or error
+    return Untrusted(
+        f"the certificate of {without_password(url)} is not trusted: {reason}; pass the cluster's "
+        "CA certificate as ca=, and use a host name that the server's certificate lists",
+        "not_applied",
+    )
+
+
+def unreachable(url: str, reason: object, *, in_handshake: bool = False) -> NoAnswer:
+    """Return the error for a try that got no connection, and so sent nothing."""
+    remedy = "; if the server has no TLS, write http://" if in_handshake else ""
+    return NoAnswer(f"{without_password(url)} can't be reached: {reason}{remedy}", "not_applied")
+
+
+def connect_timed_out(url: str, timeout_s: float) -> NoAnswer:
+    """Return the error for a try that timed out before it had a connection."""
+    return unreachable(url, f"no connection within {timeout_s:.3g} s")
+
+
+def timed_out(url: str, timeout_s: float) -> NoAnswer:
+    """Return the error for a request that was sent and got no complete response in time."""
+    return NoAnswer(f"{without_password(url)} did not respond within {timeout_s:.3g} s", "unknown")
+
+
+def hung_up(url: str, reason: object) -> NoAnswer:
+    """Return the error for a connection that broke, or did not carry an HTTP response."""
+    return NoAnswer(f"{without_password(url)} hung up: {reason}", "unknown")

@@ -1,0 +1,71 @@
+"""The lock for state that threads share, and calls in background threads.
+
+Threads and events are created through the ``threading`` module when they are needed, so that they
+are cooperative in a program that gevent has patched.
+"""
+
+import os
+import threading
+from collections.abc import Callable
+from contextvars import copy_context
+from typing import Final, Generic, TypeVar
+
+T = TypeVar("T")
+
+#: Guards the sessions, retry budgets and token calls of all clients. Its holder does no IO.
+#: It is reentrant because a signal handler may use a client. It is held during a fork, so that the
+#: child finds neither a half-updated session nor a lock that belongs to a thread it lacks.
+STATE_LOCK: Final = threading.RLock()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=STATE_LOCK.acquire,
+        after_in_parent=STATE_LOCK.release,
+        after_in_child=STATE_LOCK.release,
+    )
+
+
+class BackgroundCall(Generic[T]):
+    """Runs a function in a daemon thread, with the caller's context variables."""
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._function = function
+        self._context = copy_context()
+        self._done = threading.Event()
+        self._process = os.getpid()
+        self._error: BaseException | None = None
+        self._result: T
+
+    def start(self, on_done: Callable[["BackgroundCall[T]"], object] = id) -> "BackgroundCall[T]":
+        """Start the call. ``on_done`` is called in its thread once there is a result."""
+        thread = threading.Thread(
+            target=self._run, args=[on_done], name="stele-client", daemon=True
+        )
+        try:
+            thread.start()
+        except RuntimeError:
+            # Python 3.12 starts no thread at exit, when a log handler may still write documents.
+            self._run(on_done)
+        return self
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the call is in flight. A call from before a fork is not."""
+        return not self._done.is_set() and self._process == os.getpid()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait for the call, and return whether it has finished."""
+        return self._done.wait(min(timeout_s, threading.TIMEOUT_MAX))
+
+    def result(self) -> T:
+        """Return the result of the finished call, or raise its exception."""
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def _run(self, on_done: Callable[["BackgroundCall[T]"], object]) -> None:
+        try:
+            self._result = self._context.run(self._function)
+        except BaseException as error:  # noqa: BLE001 (``result`` raises it)
+            self._error = error
+        self._done.set()
+        on_done(self)

@@ -1,0 +1,191 @@
+"""The blocking client: its HTTP parser, connection pool, threads and imports."""
+
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from itertools import pairwise
+
+import pytest
+import stele
+import stele.testing
+from hypothesis import given
+from hypothesis import strategies as st
+
+from docservice.client import blocking
+from docservice.client.responses import HEAD_BYTES_MAX, MalformedResponse, read_response
+from tests.clients import proxy as faults
+from tests.clients.drivers import PATIENCE_S
+from tests.clients.proxy import Hangup, Proxy
+
+pytestmark = pytest.mark.xdist_group("blocking client")
+
+ID = "01890a5d-ac96-774b-bcce-b302099a8057"
+NO_RETRIES = stele.Retrying(try_timeout_s=PATIENCE_S, budget_max=0)
+OK = b"HTTP/1.1 200 OK\r\n"
+CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+
+
+@pytest.fixture(scope="module")
+def api():
+    with stele.testing.server() as url:
+        yield url
+
+
+@pytest.fixture
+def proxy(api):
+    with closing(Proxy(api)) as started:
+        yield started
+
+
+def connect(url, **options):
+    return stele.Client(url, **{"deadline_s": PATIENCE_S, "retrying": NO_RETRIES, **options})
+
+
+def parse(data, cuts=()):
+    offsets = sorted({0, len(data), *(cut % (len(data) + 1) for cut in cuts)})
+    return read_response(partial(next, (data[a:b] for a, b in pairwise(offsets)), b""))
+
+
+@pytest.mark.parametrize(
+    ("data", "keeps_alive"),
+    [
+        (OK + b"Content-Length: 4\r\n\r\nbody", True),
+        (b"HTTP/1.1 100\r\n\r\n" + CHUNKED + b"1;x=y\r\nb\r\n3\r\nody\r\n0\r\nA: b\r\n\r\n", True),
+        (OK + b"Connection: Close\r\ncontent-length:4\r\n\r\nbody", False),
+        (b"HTTP/1.0 200 OK\r\nContent-Length: 4\r\n\r\nbody", False),
+        (OK + b"\r\nbody", False),
+    ],
+    ids=["length", "chunked", "close", "1.0", "until the end"],
+)
+@given(cuts=st.lists(st.integers(0, 100), max_size=5))
+def test_a_response_parses_the_same_however_it_is_split(data, keeps_alive, cuts):
+    response, is_reusable = parse(data, cuts)
+    assert (response.status, response.body, is_reusable) == (200, b"body", keeps_alive)
+
+
+def test_malformed_and_oversized_responses_are_rejected():
+    lengths = (b"5", b"-1", b"+4", b"4, 4", b"9" * 17, b"9" * 5000)
+    chunks = (b"x\r\n", b"-1\r\n", b"1\r\nab\r\n0\r\n\r\n", b"f" * 16 + b"\r\n", b"0\r\n")
+    for data in (
+        *(b"", b"SSH-2.0\r\n\r\n", OK + b"a" * (HEAD_BYTES_MAX + 1)),
+        OK + b"Transfer-Encoding: gzip\r\n\r\n",
+        *(OK + b"Content-Length: %s\r\n\r\nbody" % length for length in lengths),
+        *(CHUNKED + chunk for chunk in chunks),
+    ):
+        with pytest.raises(MalformedResponse):
+            parse(data)
+    assert parse(OK + b"Content-Length: 1\r\n\r\nab")[1] is False
+
+
+def test_a_connection_that_the_server_has_closed_is_not_used_for_a_take(proxy):
+    closed = threading.Event()
+
+    def respond_and_close(request):
+        request.connection.sendall(request.forward())
+        request.connection.shutdown(2)
+        closed.set()
+        raise Hangup
+
+    proxy.script.append(respond_and_close)
+    with connect(proxy.url) as client:
+        created = client.create("secret")
+        assert closed.wait(PATIENCE_S)
+        assert client.take(created.id).content == "secret"
+
+
+def test_an_old_idle_connection_is_replaced(proxy, monkeypatch):
+    monkeypatch.setattr(blocking, "IDLE_S_MAX", 0.0)
+    with connect(proxy.url) as client:
+        client.get(client.create("text").id)
+    assert len({request.connection for request in proxy.requests}) == 2
+
+
+def test_the_deadline_holds_while_a_server_trickles_its_response(proxy):
+    def trickle(request):
+        request.connection.sendall(OK + b"Content-Length: 100000\r\n\r\n")
+        while True:
+            request.connection.sendall(b" ")
+            time.sleep(0.01)
+
+    proxy.otherwise = trickle
+    with (
+        connect(proxy.url, deadline_s=0.2) as client,
+        pytest.raises(stele.NoAnswer, match="within"),
+    ):
+        client.get(ID)
+
+
+def test_threads_share_a_limited_number_of_connections(proxy):
+    with connect(proxy.url, connections_max=2) as client, ThreadPoolExecutor(8) as threads:
+        texts = [f"text {number}" for number in range(40)]
+        found = threads.map(lambda text: client.get(client.create(text).id).content, texts)
+        assert list(found) == texts
+    assert len({request.connection for request in proxy.requests}) <= 2
+
+
+def test_bulk_requests_run_in_parallel_and_callbacks_in_the_callers_thread(proxy):
+    together, threads = threading.Barrier(3), set()
+
+    def forward_together(request):
+        together.wait(PATIENCE_S)
+        return request.forward()
+
+    def texts():
+        for number in range(65):
+            threads.add(threading.current_thread())
+            yield str(number)
+
+    proxy.script += [forward_together] * 3
+    with connect(proxy.url) as client, client.session() as session:
+        created = client.create_many(
+            texts(), progress=lambda _: threads.add(threading.current_thread())
+        )
+        assert all(session.known(item.id) for item in created)
+        found = client.get_many([item.id for item in created])
+    assert [document.content for document in found] == [str(number) for number in range(65)]
+    assert threads == {threading.current_thread()}
+
+
+def test_close_ends_a_take_in_another_thread_and_with_reopens_the_client(proxy):
+    client = connect(proxy.url)
+    proxy.script.append(lambda request: client.close() or faults.stall(request))
+    with pytest.raises(stele.TakeOutcomeUnknown, match="client was closed"):
+        client.take(ID)
+    client.close()
+    with pytest.raises(RuntimeError, match="this client is closed"):
+        client.get(ID)
+    with client:
+        assert client.create("text").id
+
+
+def test_a_host_name_a_path_prefix_and_an_infinite_deadline_work(proxy):
+    proxy.otherwise = faults.problem("not-found")
+    url = proxy.url.replace("127.0.0.1", "localhost")
+    forever = stele.Retrying(try_timeout_s=float("inf"))
+    with connect(f"{url}/é", deadline_s=float("inf"), retrying=forever) as client:
+        assert isinstance(client.get_many([ID])[0], stele.NotFound)
+    [request] = proxy.requests
+    assert (request.target, request.headers["host"]) == ("/%C3%A9/documents/_bulk", url[7:])
+
+
+def test_a_region_name_cannot_add_a_header(proxy):
+    with (
+        connect({"a\r\nX: y": proxy.url}, region="a\r\nX: y") as client,
+        pytest.raises(ValueError, match="line break"),
+    ):
+        client.get(ID)
+
+
+def test_a_call_needs_neither_aiohttp_nor_a_thread(api):
+    program = f"""
+import sys, threading, stele
+threading.Thread.start = None
+client = stele.Client({str(api)!r})
+client.get(client.create_many(["text"])[0].id)
+assert "aiohttp" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

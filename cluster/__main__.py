@@ -31,6 +31,7 @@ from cluster.commands import (
     restore,
     status,
     streams,
+    upgrade,
 )
 from cluster.commands.options import as_typed, note
 from cluster.errors import CommandError, Interrupted
@@ -89,6 +90,10 @@ _COMMANDS: Final[Mapping[str, Mapping[str, _Command | _Group]]] = {
         ),
         "leave": layout.leave,
         "forget": layout.forget,
+        "upgrade": (
+            "Check and finalize a rolling upgrade.",
+            {"status": upgrade.status, "finalize": upgrade.finalize},
+        ),
         "region": (
             "Give up a region that is lost, and take it back.",
             {"gone": layout.give_up, "back": layout.take_back},

@@ -43,7 +43,7 @@ _Command = Callable[..., None]
 _Group = tuple[str | _Command, Mapping[str, _Command]]
 #: What the help lists, by section.
 _COMMANDS: Final[Mapping[str, Mapping[str, _Command | _Group]]] = {
-    "A cluster on this host": {
+    "Local cluster": {
         "up": nodes.up,
         "down": nodes.down,
         "clean": nodes.clean,
@@ -51,7 +51,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, _Command | _Group]]] = {
         "stop": nodes.stop,
         "restart": nodes.restart,
     },
-    "To look": {
+    "Monitoring": {
         "status": status.show_status,
         "doctor": status.show_doctor,
         "top": live.show_top,
@@ -73,7 +73,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, _Command | _Group]]] = {
         "backup": backup.backup,
         "restore": restore.restore,
     },
-    "To mend and change a cluster": {
+    "Repair and membership": {
         "repair": nodes.repair,
         "replace": nodes.replace,
         "trust": nodes.trust,
@@ -95,35 +95,35 @@ _COMMANDS: Final[Mapping[str, Mapping[str, _Command | _Group]]] = {
             {"status": upgrade.status, "finalize": upgrade.finalize},
         ),
         "region": (
-            "Give up a region that is lost, and take it back.",
+            "Declare a region lost, or readmit it.",
             {"gone": layout.give_up, "back": layout.take_back},
         ),
     },
     "Secure clusters on several hosts": {
-        "cluster": ("Make a secure cluster on hosts of its own.", {"new": hosts.new}),
+        "cluster": ("Create a secure cluster on several hosts.", {"new": hosts.new}),
         "run": hosts.run,
         "unit": hosts.unit,
         "add": hosts.add,
         "renew": hosts.renew,
         "operator": (
-            "Let other people operate a secure cluster.",
+            "Grant and revoke operator access.",
             {"new": hosts.new_operator, "revoke": hosts.revoke_operator},
         ),
         "token": (
-            "Make and revoke the tokens of applications.",
+            "Issue, list and revoke access tokens.",
             {"new": hosts.new_token, "list": hosts.list_tokens, "revoke": hosts.revoke_token},
         ),
         "tenant": (
-            "Bound what an application may ask of each node.",
+            "Set rate limits for tenants.",
             {"limit": hosts.limit_tenant},
         ),
     },
-    "To plan and configure": {
+    "Planning and configuration": {
         "capacity": planning.capacity,
         "config": ("Check cluster files.", {"check": planning.check_config}),
         "edge": ("Print configurations for load balancers.", {"config": planning.configure_edge}),
         "prometheus": (
-            "Print what Prometheus needs to watch the cluster.",
+            "Print configuration for Prometheus.",
             {
                 "targets": planning.list_targets,
                 "config": planning.configure_prometheus,
@@ -171,18 +171,16 @@ def stele(
     context: typer.Context,
     cluster: Annotated[
         Path | None,
-        typer.Option(
-            metavar="DIR", help="The cluster that is meant; may also stand behind the command."
-        ),
+        typer.Option(metavar="DIR", help="Cluster directory. May precede or follow the command."),
     ] = None,
     _: Annotated[
         bool,
         typer.Option(
-            "--version", callback=_print_version, is_eager=True, help="Print the version, and end."
+            "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
         ),
     ] = False,
 ) -> None:
-    """Run a Stele cluster, and see what it does."""
+    """Run, inspect and administer a Stele cluster."""
     context.obj = cluster
 
 

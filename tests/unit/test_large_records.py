@@ -1,0 +1,207 @@
+"""Frames, pages and batches are limited in bytes, so records of 1 MB fit through each of them."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from kvnode.codec import RECORD_BYTES_MAX, decode, encode
+from kvnode.errors import StoreError
+from kvnode.ports import PAGE_BYTES
+from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
+from kvnode.replica.replica import MERGE_STEP_BYTES
+from kvnode.rpc import connection, dispatch
+from kvnode.rpc.batches import RECORDS_MAX, pairs_of, unpack
+from kvnode.rpc.dispatch import OpenRequests
+from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
+from kvnode.rpc.operations import Op
+from kvnode.services.repair import exchange
+from kvnode.storage.keys import HINT_PREFIX, readable_with
+from kvnode.topology.ids import DocumentId
+from tests.support.owners import LoopClock, Owner, virtually
+from tests.support.peers import pair
+from tests.unit import test_delivery, test_exchange, test_scrub, test_shipping
+
+LATER_MS = 10**9
+CONTENT = Random(0).randbytes(CONTENT_BYTES_MAX)
+#: The most that one page of a scan may hold.
+PAGE_BYTES_MAX = PAGE_BYTES + RECORD_BYTES_MAX
+
+
+def large(expires_at_ms=0):
+    return Record(Create(CONTENT, 1, expires_at_ms, b"c" * 32, b"f" * 16))
+
+
+def ids(count, tail=b"\x00\x00"):
+    return [DocumentId(number.to_bytes(14, "big") + tail) for number in range(1, count + 1)]
+
+
+def watch_scans(replica):
+    """Return a list that gets the size of each page that the replica's engine reads."""
+    engine, sizes = replica._engine, []
+    salvage = engine.salvage
+
+    def watched(*arguments):
+        found = salvage(*arguments)
+        sizes.append(sum(len(value) for _, value in found.pairs))
+        return found
+
+    engine.salvage = watched
+    return sizes
+
+
+@pytest.fixture
+async def peers():
+    dialler, acceptor = await pair()
+    yield dialler, acceptor
+    await dialler.transport.close()
+    await acceptor.transport.close()
+
+
+async def test_an_oversized_request_fails_alone(peers):
+    dialler, _ = peers
+    asked = [dialler.ask("a2", one) for one in (b"before", [bytes(FRAME_BYTES_MAX)], b"after")]
+    assert await asked[1].lost() == ("too-large", False)
+    assert [await asked[0].outcome(), await asked[2].outcome()] == [[b"before"], [b"after"]]
+
+
+async def test_an_oversized_reply_counts_as_lost_and_the_connection_goes_on(peers):
+    dialler, acceptor = peers
+    acceptor.answer = lambda link, message: link.reply(message[1], [bytes(message[3])], 0)
+    assert await dialler.ask("a2", FRAME_BYTES_MAX).lost() == ("unreachable", True)
+    assert await dialler.ask("a2", 1).outcome() == [bytes(1)]
+
+
+async def test_large_replies_are_dropped_while_too_many_bytes_are_unsent(peers, monkeypatch):
+    monkeypatch.setattr(connection, "UNSENT_REPLY_BYTES_MAX", -1)
+    dialler, _ = peers
+    assert await dialler.ask("a2", CONTENT).lost() == ("unreachable", True)
+    assert await dialler.ask("a2", b"small").outcome() == [b"small"]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_frames_are_decoded_however_the_stream_is_cut(seed):
+    random, decoder, found = Random(seed), FrameDecoder(FRAME_BYTES_MAX), []
+    frames = [[[Op.MERGE, bytes(random.choice([0, 5, 300]))]] for _ in range(8)]
+    stream = b"".join(map(encode_frame, frames))
+    while stream:
+        size = random.choice([1, 7, 100, 700])
+        decoder.feed(stream[:size])
+        stream = stream[size:]
+        found += iter(decoder.next_frame, None)
+    assert (found, decoder.in_frame) == (frames, False)
+
+
+async def test_open_requests_are_limited_in_bytes():
+    class Answers(list):
+        def reply(self, request_id, *_):
+            self.append(request_id)
+
+        def fail(self, _, code, __):
+            self.append(code)
+
+    async def operation():
+        return [], 0
+
+    requests, answers = OpenRequests(), Answers()
+    for request_id in (1, 2):
+        requests.start(answers, request_id, operation(), dispatch.OPEN_BYTES_MAX)
+    for _ in range(3):
+        await asyncio.sleep(0)
+    requests.start(answers, 3, operation(), dispatch.OPEN_BYTES_MAX)
+    await asyncio.sleep(0)
+    assert answers == ["overloaded", 1, 3]
+
+
+@virtually
+async def test_a_batch_of_deletes_rewrites_large_documents_over_several_commits():
+    """The peer vouches for the deletes, so the reply would also list every document."""
+    owner, commits = Owner(LoopClock(), 1), []
+    for document_id in ids(12):
+        owner.join(document_id, large())
+    await owner.replica.durable()
+    apply = owner.disk.apply
+
+    def measured(changes):
+        commits.append(sum(len(value or b"") for value in changes.values()))
+        apply(changes)
+
+    owner.disk.apply = measured
+    tombstone, done = Tombstone(2, LATER_MS), asyncio.get_running_loop().create_future()
+    deletes = [(one, encode(one, Record(tombstone=tombstone))) for one in ids(12)]
+    owner.replica.merge_all(deletes, done.set_result, sender_purged=0)
+    held = await done
+    assert not any(isinstance(one, StoreError) for one in held.values())
+    assert sum(map(len, held.values())) < FRAME_BYTES_MAX
+    assert {decode(ids(12)[at], one).tombstone for at, one in held.items()} == {tombstone}
+    assert {owner.stored(one).tombstone for one in ids(12)} == {tombstone}
+    assert max(commits) <= MERGE_STEP_BYTES + RECORD_BYTES_MAX
+
+
+@pytest.mark.parametrize("expires_at_ms", [0, LATER_MS])
+@virtually
+async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_ms, monkeypatch):
+    """All are in one leaf or bucket: the first only here, the next on both sides, then there."""
+    record, batches = large(expires_at_ms), []
+    sides = [(record, None)] * 7 + [(record, record)] * 2 + [(None, record)] * 14
+    two = test_exchange.Two(dict(zip(ids(len(sides)), sides, strict=True)))
+    scans = watch_scans(two.here.replica), watch_scans(two.there.replica)
+    for name in ("_push", "_pull"):
+
+        def counted(self, batch, *, send=getattr(exchange.Exchange, name), **named):  # noqa: B008
+            batches.append(len(batch))
+            return send(self, batch, **named)
+
+        monkeypatch.setattr(exchange.Exchange, name, counted)
+    found = await two.compare()
+    assert (two.wrong(), found.complete) == ([], [0, 1])
+    assert (found.outcomes.pushed, found.outcomes.pulled) == (7, 14)
+    assert sorted(batches)[-2] <= 3, "only the first fetches are made without knowing the size"
+    assert max(max(sizes) for sizes in scans) <= PAGE_BYTES_MAX
+
+
+@virtually
+async def test_large_hints_are_read_in_pages_and_all_delivered(monkeypatch):
+    monkeypatch.setattr(test_delivery, "MISSED", large())
+    region, target = test_delivery.Region(), test_delivery.A2
+    missed, scans = await region.miss(target, 8), watch_scans(region.replica)
+    assert region.book.some_in(target, 0, b"", 100) == missed
+    assert len([*readable_with(region.replica._engine, HINT_PREFIX)]) == len(missed)
+    await region.run(0.05)
+    assert region.having(target, missed) == len(missed)
+    assert max(scans) <= PAGE_BYTES_MAX
+
+
+@virtually
+async def test_each_shipped_batch_fits_in_a_frame():
+    regions, shipped = test_shipping.Regions(batch_bytes_max=512 * 1024), []
+    medium = Record(Create(CONTENT[:400_000], 1, 0, b"c" * 32))
+    for document_id, record in zip(ids(8), [medium, large()] * 4, strict=True):
+        regions.outbox.append(document_id, encode(document_id, record))
+    await regions.replica.durable()
+    scans = watch_scans(regions.replica)
+    for batch in regions.shipping._batches():
+        codec, packed = regions.shipping._packer.pack(batch.records)
+        assert encode_frame([[Op.SHIP, 1, 5000, codec, packed]])
+        shipped += [one for one, _ in pairs_of(unpack(codec, packed), RECORDS_MAX)]
+    assert shipped == ids(8)
+    assert max(scans) <= PAGE_BYTES_MAX
+
+
+@virtually
+async def test_the_scrub_checks_a_large_bucket_in_several_units(monkeypatch):
+    monkeypatch.setattr(test_scrub, "COUNTS", [0] * len(test_scrub.TAILS))
+    disks = test_scrub.Disks()
+    records = disks.here.replica.records
+    for document_id in ids(7):
+        disks.here.join(document_id, large(LATER_MS))
+    (bucket,) = records.forest.all_buckets()
+    right = records.forest.digest_of_bucket(bucket)
+    records.forest.toggle_in(bucket, 1)
+    await disks.here.replica.durable()
+    units, durable, run_once = [], records.durable, disks.scrub.run_once
+    records.durable = lambda one: units[-1].append(one) or durable(one)
+    disks.scrub.run_once = lambda: units.append([]) or run_once()
+    await disks.one_pass()
+    assert (records.forest.digest_of_bucket(bucket), disks.logged) == (right, ["bucket.corrected"])
+    assert max(map(len, units)) == 3

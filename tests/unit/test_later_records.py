@@ -1,0 +1,108 @@
+"""An intact record of a later release is never replaced or dropped, and holds nothing up."""
+
+import crc32c
+import pytest
+
+from kvnode.codec import VERSION, Family, encode
+from kvnode.errors import UnsupportedFormat
+from kvnode.record import Create, Record, Tombstone
+from kvnode.rpc.operations import FetchResult
+from kvnode.services.context import Work
+from kvnode.storage.keys import hint_key, record_key
+from kvnode.topology.ids import DocumentId
+from tests.support.owners import LoopClock, Owner, virtually
+from tests.unit import test_delivery, test_exchange, test_giving_away, test_scrub, test_shipping
+
+ID = DocumentId(bytes(16))
+LIVE = Record(Create(b"secret", 1, 0, b"c" * 32))
+DELETED = Record(LIVE.create, Tombstone(2, 10**9))
+
+
+def later(document_id, record=DELETED):
+    body = bytes([VERSION + 1]) + encode(document_id, record)[5:]
+    return crc32c.crc32c(body, crc32c.crc32c(document_id)).to_bytes(4, "big") + body
+
+
+async def plant(owner, document_id):
+    """Replace a stored record by one of a later release. Returns a check that it is still there."""
+    await owner.replica.durable()
+    owner.disk.apply({record_key(document_id): later(document_id)})
+    return lambda: owner.disk.values.get(record_key(document_id)) == later(document_id)
+
+
+@virtually
+async def test_the_replica_neither_merges_serves_nor_removes_it():
+    owner = Owner(LoopClock(), 1)
+    replica = owner.replica
+    owner.join(ID, DELETED)
+    is_kept = await plant(owner, ID)
+    with pytest.raises(UnsupportedFormat):
+        replica.merge_verified(ID, encode(ID, LIVE), vouched=True)
+    assert replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
+    (bucket,) = replica.records.forest.all_buckets()
+    assert not replica.remove_ended(ID, bucket, expiring=1 << 40, deleted=1 << 40)
+    replica.records.forget([ID])
+    await replica.durable()
+    assert replica.records.in_bucket(bucket, b"", 9) == [], "or the sweep would never get past it"
+    await replica.rebuild_trees()
+    assert is_kept()
+
+
+@virtually
+async def test_the_scrub_reports_it_and_heals_nothing(monkeypatch):
+    monkeypatch.setattr(test_scrub, "COUNTS", [1] * len(test_scrub.TAILS))
+    disks = test_scrub.Disks()
+    are_kept = [await plant(disks.here, disks.ids[family][0]) for family in Family]
+    await disks.one_pass()
+    assert all(is_kept() for is_kept in are_kept)
+    assert disks.logged == ["record.unsupported"] * len(Family)
+
+
+@pytest.mark.parametrize("side", ["here", "there"])
+@virtually
+async def test_anti_entropy_completes_around_it(side):
+    other = DocumentId(b"\x01" + bytes(15))
+    records = (DELETED, LIVE) if side == "here" else (LIVE, DELETED)
+    two = test_exchange.Two({ID: records, other: (LIVE, None)})
+    is_kept = await plant(getattr(two, side), ID)
+    assert (await two.compare()).complete == [0, 1]
+    assert is_kept()
+    assert two.there.stored(other) == LIVE
+
+
+@virtually
+async def test_as_a_hint_it_stays_and_the_others_are_delivered():
+    region, target = test_delivery.Region(), test_delivery.A2
+    assert region.book.hold(target, ID, later(ID), lambda _: None)
+    missed = await region.miss(target, 3)
+    assert not region.book.hold(target, ID, encode(ID, LIVE), lambda _: None)
+    await region.run(5.0)
+    assert region.having(target, missed) == len(missed)
+    assert region.nodes[test_delivery.A1].disk.values[hint_key(target, ID)].endswith(later(ID))
+
+
+@virtually
+async def test_in_the_outbox_it_is_set_aside_and_the_others_are_shipped():
+    regions, other = test_shipping.Regions(), DocumentId(b"\x01" + bytes(15))
+    regions.shipping._log.warning = regions.shipping._log.info
+    regions.outbox.append(ID, later(ID))
+    regions.outbox.append(other, encode(other, LIVE))
+    await regions.replica.durable()
+    (batch,) = regions.shipping._batches()
+    await regions.replica.durable()
+    assert [one for one, _ in batch.records] == [other]
+    assert [copy.encoded for copy in regions.replica.quarantine.copies(b"", 9)] == [later(ID)]
+    assert regions.outbox.owed("b")
+
+
+@virtually
+async def test_a_partition_is_handed_over_without_it(monkeypatch):
+    monkeypatch.setattr(test_giving_away.transfer, "_UNIT", 1)
+    leaver, partition = test_giving_away.Leaver(), test_giving_away.LOST[0]
+    leaver.transfer._log.warning = leaver.transfer._log.info
+    ids = [leaver.put(partition, number) for number in range(3)]
+    is_kept = await plant(leaver.owner, ids[0])
+    works = [await leaver.transfer._give_some(partition) for _ in range(4)]
+    assert works[-1] is Work.OVER
+    assert is_kept()
+    assert leaver.left(ids) == ids[:1]

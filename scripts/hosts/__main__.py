@@ -209,13 +209,14 @@ def _acts(hosts: Hosts, net: Network, later: Release) -> list[tuple[str, Callabl
             hosts.end(node, signal.SIGTERM)
             hosts.run(node)
             hosts.wait_until_ready()
+        hosts.type("stele --cluster prod upgrade finalize")
 
     return [
         ("a node is killed", kill),
         ("a host is cut off", cut),
         ("a host is added", add),
         ("a host is lost and replaced", replace),
-        ("all nodes are upgraded, one by one", upgrade),
+        ("all nodes are upgraded, one by one, and that is finalized", upgrade),
     ]
 
 

@@ -1,17 +1,19 @@
-"""What is installed on the hosts: wheels of this tree, one of which calls itself a later release.
+"""What is installed on the hosts: wheels of the last release and of this tree.
 
 A wheel lies in a directory of its own and uses the libraries of the environment that runs this
 script, so that nothing is downloaded.
 """
 
 import os
-import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from scripts.package import PIP, build_wheels, copy_tree, run
+from scripts.package import PIP, ROOT, build_wheels, copy_tree, run
+
+#: The commit of the last release.
+RELEASED: Final = "8609ff15"
 
 
 class Release(NamedTuple):
@@ -26,19 +28,23 @@ class Release(NamedTuple):
 
 
 def install(directory: Path) -> tuple[Release, Release]:
-    """Build and install this tree, as it is and as the release after it."""
+    """Build and install the last release and this tree."""
     tree = directory / "tree"
     tree.mkdir(parents=True)
     copy_tree(tree)
-    told = tree / "docservice" / "stele" / "__init__.py"
-    text = told.read_text(encoding="utf-8")
-    found = re.search(r'__version__ = "(\d+)\.(\d+)\.([^"]*)"', text)
-    assert found is not None, "the version is where pyproject.toml finds it"
-    later = f"{found[1]}.{int(found[2]) + 1}.{found[3]}"
-    now = found[0].split('"')[1]
-    first = _install(tree, directory, now)
-    told.write_text(text.replace(found[0], f'__version__ = "{later}"'), encoding="utf-8")
-    return first, _install(tree, directory, later)
+    return install_released(directory), _install(tree, directory, "checkout")
+
+
+def install_released(directory: Path) -> Release:
+    """Build and install the last release from the git history, unless the directory has it."""
+    target = directory / f"stele-{RELEASED}"
+    if target.exists():
+        return Release(RELEASED, target)
+    tree, archive = directory / f"tree-{RELEASED}", directory / f"{RELEASED}.tar"
+    tree.mkdir(parents=True)
+    run(["git", "archive", "--output", archive.resolve(), RELEASED], ROOT)
+    run(["tar", "--extract", "--file", archive.resolve()], tree)
+    return _install(tree, directory, RELEASED)
 
 
 def _install(tree: Path, directory: Path, version: str) -> Release:

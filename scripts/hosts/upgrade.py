@@ -1,0 +1,225 @@
+"""Upgrades a cluster of the last release under load, rolls it back, upgrades it and finalizes.
+
+Every acknowledged create and delete is read back from all replicas at the end. Run it with
+``make upgrade-check``; it needs the git history.
+"""
+
+import argparse
+import base64
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from http.client import HTTPException
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from scripts.hosts.loopback import Loopback, check, say
+from scripts.hosts.releases import RELEASED, install_released
+from scripts.stage.cluster import Answer, ClusterError, call, wait_until
+
+_NODES: Final = ("a1", "a2", "a3", "b1", "b2", "b3")
+_LARGE: Final = "\n[documents]\ncontent_bytes_max = 100000\n"
+
+
+class Nodes(Loopback):
+    """Nodes that are started one by one, each with a release of its own."""
+
+    def __init__(self, var: Path, port_base: int) -> None:
+        super().__init__(var, port_base)
+        self._running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, node: str, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        options = {
+            "--cluster-file": self.var / "cluster.toml",
+            "--secret-file": self.var / "cluster.secret",
+            "--directory": self.var / "nodes" / node,
+            "--node": node,
+        }
+        arguments = [str(word) for option in options.items() for word in option]
+        with self.log(node).open("wb") as log:
+            command = [sys.executable, "-P", "-m", "kvnode", "run", *arguments]
+            self._running[node] = subprocess.Popen(command, env=env, stdout=log, stderr=log)
+        return self._running[node]
+
+    def log(self, node: str) -> Path:
+        return self.var / f"{node}.out"
+
+    def stop(self, *nodes: str) -> None:
+        for process in [self._running.pop(node) for node in nodes or [*self._running]]:
+            process.terminate()
+            process.wait(60)
+
+    def roll(self, env: Mapping[str, str], *nodes: str) -> None:
+        for node in nodes:
+            self.stop(node)
+            self.start(node, env)
+            self.wait_settled(node)
+
+
+class Load(threading.Thread):
+    """Creates documents through all nodes in turn, and deletes every fifth one."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        super().__init__()
+        self._nodes = nodes
+        self._is_over = threading.Event()
+        #: By id, the acknowledged content; None after an acknowledged delete.
+        self.expected: dict[str, str | None] = {}
+        self.failed = 0
+
+    def run(self) -> None:
+        for number in count():
+            if self._is_over.wait(0.02):
+                return
+            node, content = _NODES[number % len(_NODES)], f"document {number}"
+            created = self._send("POST", node, "", {"content": content})
+            if created is None:
+                continue
+            document = created.json["id"]
+            if number % 5:
+                self.expected[document] = content
+            elif self._send("DELETE", node, f"/{document}"):
+                self.expected[document] = None
+
+    def _send(self, method: str, node: str, path: str, body: object = None) -> Answer | None:
+        with suppress(OSError, HTTPException):
+            answer = call(method, self._nodes.url(node, f"/documents{path}?w=quorum"), body)
+            if answer.status < 300:
+                return answer
+        self.failed += 1
+        return None
+
+    def end(self) -> None:
+        self._is_over.set()
+        self.join()
+
+
+def _new_calls(nodes: Nodes, node: str) -> dict[str, Answer]:
+    """Send one request for each feature that needs the new format."""
+    url = nodes.url(node, "/documents")
+    first, second = (call("POST", f"{url}?w=quorum", {"content": "x"}).json["id"] for _ in "12")
+    binary = {"content": base64.b64encode(b"\xff\x00").decode(), "encoding": "base64"}
+    return {
+        "erase": call("DELETE", f"{url}/{first}?erase=true"),
+        "take": call("POST", f"{url}/{second}/take"),
+        "binary content": call("POST", url, binary),
+        "attributes": call("POST", url, {"content": "x", "attributes": {"media_type": "a/b"}}),
+        "large content": call("POST", url, {"content": "x" * 50_000}),
+    }
+
+
+def _check_rejected(nodes: Nodes, node: str, *, large: bool) -> None:
+    for name, answer in _new_calls(nodes, node).items():
+        if name != "large content" or large:
+            is_named = answer.status == 409 and b"stele upgrade finalize" in answer.body
+            check(is_named, f"{name} before finalizing: {answer.status} {answer.body!r}")
+
+
+def _check_documents(nodes: Nodes, expected: Mapping[str, str | None]) -> None:
+    for node in ("a1", "b1"):
+        left = dict(expected)
+
+        def has_all(node: str = node, left: dict[str, str | None] = left) -> bool:
+            for document, content in list(left.items()):
+                answer = call("GET", nodes.url(node, f"/documents/{document}?r=all"))
+                found = answer.json["content"] if answer.status == 200 else answer.status
+                if found == (410 if content is None else content):
+                    del left[document]
+            return not left
+
+        try:
+            wait_until(has_all)
+        except ClusterError as error:
+            raise ClusterError(f"{node} lacks {len(left)} writes: {[*left][:5]}") from error
+
+
+def _upgrade(nodes: Nodes, old: Mapping[str, str]) -> None:
+    new = os.environ
+    say(nodes.stele("upgrade", "finalize", exit_code=1))
+    say("== upgrading node by node")
+    nodes.roll(new, "a1", "b1")
+    _check_rejected(nodes, "a1", large=False)
+    rejected = nodes.stele("upgrade", "finalize", exit_code=1)
+    check("a2, a3, b2, b3" in rejected, f"the outdated nodes are not named: {rejected}")
+    say(rejected)
+    nodes.roll(new, "a2", "a3", "b2", "b3")
+    say("== rolling back")
+    nodes.roll(old, *_NODES)
+    say("== upgrading again")
+    nodes.roll(new, *_NODES[:-1])
+    nodes.stop("b3")
+    rejected = nodes.stele("upgrade", "finalize", exit_code=1)
+    check("No connection to b3" in rejected, f"the node that is down is not named: {rejected}")
+    say(rejected)
+    with (nodes.var / "cluster.toml").open("a", encoding="utf-8") as cluster_file:
+        cluster_file.write(_LARGE)
+    nodes.start("b3", new)
+    nodes.wait_settled(*_NODES)
+    _check_rejected(nodes, "b3", large=True)
+    say(nodes.stele("upgrade", "status"))
+    say(nodes.stele("upgrade", "finalize"))
+    for name, answer in _new_calls(nodes, "b3").items():
+        check(answer.status < 300, f"{name} after finalizing: {answer.status} {answer.body!r}")
+
+
+def _check_locked_out(nodes: Nodes, old: Mapping[str, str]) -> None:
+    """The old release neither opens the data nor joins with an empty disk."""
+    cluster_file = nodes.var / "cluster.toml"
+    cluster_file.write_text(cluster_file.read_text("utf-8").replace(_LARGE, ""), "utf-8")
+    nodes.stop("b2")
+    code = nodes.start("b2", old).wait(60)
+    said = nodes.log("b2").read_text("utf-8")
+    check(code and "format version 5" in said, f"the old release exited with {code}: {said}")
+    say(f"== the old release on finalized data\n{said.splitlines()[-1]}")
+    directory = nodes.var / "nodes" / "b2"
+    directory.rename(nodes.var / "b2-lost")
+    create = [sys.executable, "-P", "-m", "kvnode.storage", "--cluster-file", str(cluster_file)]
+    subprocess.run([*create, "--node", "b2", "--directory", directory], env=old, check=True)
+    nodes.start("b2", old)
+    wait_until(lambda: "stele upgrade finalize" in nodes.log("b2").read_text("utf-8"))
+    lines = nodes.log("b2").read_text("utf-8").splitlines()
+    say(f"== the old release on an empty disk\n{next(one for one in lines if 'finalize' in one)}")
+    nodes.roll(os.environ, "b2")
+    nodes.wait_settled(*_NODES)
+    view = call("GET", nodes.url("b2", "/admin/upgrade", admin=True)).json
+    check({node["format"] for node in view["nodes"]} == {5}, f"b2 has not caught up: {view}")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--port-base", type=int, default=18_000)
+    parser.add_argument("--releases", type=Path, help="keep the built release here, for next time")
+    arguments = parser.parse_args()
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(TemporaryDirectory(prefix="stele-upgrade-")))
+        old = install_released(arguments.releases or directory).environment
+        nodes = Nodes(directory / "var", arguments.port_base)
+        say(f"== a cluster of {RELEASED} in two regions")
+        nodes.up("", "--nodes", "3", "--regions", "2", env=old)
+        nodes.stele("down", env=old)
+        stack.callback(nodes.stop)
+        for node in _NODES:
+            nodes.start(node, old)
+        nodes.wait_settled(*_NODES)
+        load = Load(nodes)
+        load.start()
+        stack.callback(load.end)
+        _upgrade(nodes, old)
+        load.end()
+        _check_locked_out(nodes, old)
+        _check_documents(nodes, load.expected)
+    deleted = [*load.expected.values()].count(None)
+    say(
+        f"Nothing lost: {len(load.expected) - deleted} documents are there and {deleted} stay "
+        f"deleted. {load.failed} requests failed, in a load that also addresses stopped nodes."
+    )
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -72,7 +72,7 @@ def _create(arguments: argparse.Namespace) -> None:
     settings = read_cluster_file(arguments.cluster_file)
     for name, directory in zip(arguments.nodes, arguments.directories, strict=True):
         node = node_named(settings, name)
-        identity = Identity(settings.cluster_id, node.id, settings.replication.partitions)
+        identity = Identity.new(settings, node.id)
         rows: Changes = {IDENTITY_KEY: identity.encode()}
         if arguments.replace:
             now_ms = SystemClock().wall_ms()
@@ -95,7 +95,7 @@ def _take_back(arguments: argparse.Namespace) -> None:
 
     settings = read_cluster_file(arguments.cluster_file)
     node, directory = node_named(settings, arguments.node), arguments.directory
-    identity = Identity(settings.cluster_id, node.id, settings.replication.partitions)
+    identity = Identity.new(settings, node.id)
     mend_power_cut(directory, synced=settings.storage.fsync == "always")
     replace_if_damaged(directory, identity, SystemClock().wall_ms())
     take_back(directory, settings, node)

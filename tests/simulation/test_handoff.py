@@ -52,7 +52,9 @@ async def test_a_hint_that_grew_while_delivered_is_delivered_again(cluster):
     target = cluster.nodes["a3"]
     target.commit_latency_s = (0.5, 0.5)
     target.start()
-    await cluster.until(lambda: _has_received(target, document_id), 10.0, "nothing was sent")
+    # Otherwise the tombstone could join the same commit.
+    key = record_key(document_id)
+    await cluster.until(lambda: key in target.under_way, 10.0, "nothing was sent")
     # The target is too slow for this deadline, so the holder adds the tombstone to its hint.
     with pytest.raises(WriteTimeout):
         await cluster.delete("a1", document_id, write=3, timeout_s=0.1)
@@ -212,7 +214,3 @@ async def test_each_batch_is_told_and_no_larger_than_the_budget():
     told = [{"target": A2, "hints": count} for count in (2, 2, 1)]
     told.append({"target": A4, "hints": 2, "moved": True})
     assert region.events == [("hint.delivered", one) for one in told]
-
-
-def _has_received(target, document_id):
-    return target.engine is not None and target.engine.latest(record_key(document_id)) is not None

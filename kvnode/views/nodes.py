@@ -319,7 +319,7 @@ class RegionRing(msgspec.Struct):
 
 
 class RingView(RegionRing):
-    """A document's replicas: ``GET /admin/owners/ID``, or the same path under a tenant."""
+    """Response to ``GET /admin/ring``: the rings of the node's own region and of the others."""
 
     other_regions: dict[str, RegionRing] = {}
 

@@ -1,4 +1,4 @@
-"""Which node should own what: balanced, in distinct zones, and moving as little data as possible.
+"""Assigns partitions to nodes: balanced, across zones, and moving as little data as possible.
 
 Theory
 ------
@@ -26,16 +26,16 @@ splits the problem into parts that can be solved exactly, one after the other:
 
 Rules
 -----
-1. The answer depends on the arguments alone, and not on the order of the candidates.
-2. Where zones and weights conflict, zones win: safety counts more than balance. With N = 3 in three
-   zones, each zone holds one copy of everything, whatever its weight. Weights only divide that copy
-   among the nodes of the zone.
-3. A host is part of a zone: the same host named in two zones counts as two.
-4. With fewer nodes than copies, every node owns everything.
-5. Nodes are numbers, and sets of nodes are integers with a bit for each: a thousand nodes are then
-   looked at as fast as ten.
-6. Where several partitions do as well, the one is taken whose holders have not changed for longest;
-   where several nodes do, one of them is drawn. Both depend on the arguments alone.
+1. The result depends only on the arguments, and not on the order of the candidates.
+2. If zones and weights conflict, zones win, because safety matters more than balance. With N = 3 in
+   three zones, each zone holds one replica of everything, and weights only divide that replica
+   among the zone's nodes.
+3. A host belongs to one zone: the same host name in two zones counts as two hosts.
+4. With fewer nodes than copies, every node holds every partition.
+5. Nodes are numbers and sets of nodes are bit masks, so a thousand nodes are checked as fast as
+   ten.
+6. Ties between partitions go to the one whose holders changed least recently. Ties between nodes
+   are broken by a deterministic pseudo-random draw.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 6.2 (the problem); Balinski and Young, "Fair
 Representation", 1982 (quotas); Schrijver, "Combinatorial Optimization", 2003, sections 41.3 and 42
@@ -69,7 +69,7 @@ _COSTS: Final = (-1, 0, 1)
 _Takers = tuple[_Nodes, _Nodes, _Nodes]
 
 
-class _Room(msgspec.Struct, frozen=True):
+class _Limits(msgspec.Struct, frozen=True):
     """How many owners a partition has, and how many of them may share a zone or a host."""
 
     owners: int
@@ -135,8 +135,8 @@ def _first_claim(shape: _Shape, partitions: int, copies: int) -> Places:
 
 
 def _claim(shape: _Shape, copies: int, before: Places) -> Places:
-    room = _room(shape, min(copies, len(shape)))
-    low, high = _quotas(shape, len(before), room)
+    limits = _limits(shape, min(copies, len(shape)))
+    low, high = _quotas(shape, len(before), limits)
     in_zone, on_host = defaultdict[int, int](int), defaultdict[int, int](int)
     for number, place in enumerate(shape):
         in_zone[place.zone] |= 1 << number
@@ -148,13 +148,13 @@ def _claim(shape: _Shape, copies: int, before: Places) -> Places:
         barred = 0
         for other, zone, host in zip(others, zones, hosts, strict=True):
             barred |= 1 << other
-            if zones.count(zone) >= room.zone_max:
+            if zones.count(zone) >= limits.zone_max:
                 barred |= in_zone[zone]
-            if hosts.count(host) >= room.host_max:
+            if hosts.count(host) >= limits.host_max:
                 barred |= on_host[host]
         return ~barred
 
-    owners = _Shares(before, room.owners, low, with_room)
+    owners = _Shares(before, limits.owners, low, with_room)
     owners.fill(low)
     owners.fill(high)
     owning = [sum(1 << owner for owner in holders) for holders in owners.holders]
@@ -162,8 +162,8 @@ def _claim(shape: _Shape, copies: int, before: Places) -> Places:
     def is_owner(partition: int, others: Sequence[int]) -> int:
         return owning[partition] & ~sum(1 << other for other in others)
 
-    low = [load // room.owners for load in owners.loads]
-    high = [-(-load // room.owners) for load in owners.loads]
+    low = [load // limits.owners for load in owners.loads]
+    high = [-(-load // limits.owners) for load in owners.loads]
     firsts = _Shares(tuple(kept[:1] for kept in before), 1, low, is_owner)
     firsts.fill(low)
     firsts.fill(high)
@@ -177,7 +177,7 @@ def _in_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
     return [owner for owner in old if owner in new] + [owner for owner in new if owner not in old]
 
 
-def _room(shape: _Shape, owners: int) -> _Room:
+def _limits(shape: _Shape, owners: int) -> _Limits:
     """The tightest bounds under which ``owners`` nodes can be found. Hosts are spread first."""
     nodes_by_host = Counter((place.zone, place.host) for place in shape)
 
@@ -190,10 +190,10 @@ def _room(shape: _Shape, owners: int) -> _Room:
     bounds = range(1, owners + 1)
     host_max = next(bound for bound in bounds if places(owners, bound) >= owners)
     zone_max = next(bound for bound in bounds if places(bound, host_max) >= owners)
-    return _Room(owners, zone_max, host_max)
+    return _Limits(owners, zone_max, host_max)
 
 
-def _quotas(shape: _Shape, partitions: int, room: _Room) -> tuple[list[int], list[int]]:
+def _quotas(shape: _Shape, partitions: int, limits: _Limits) -> tuple[list[int], list[int]]:
     """The least and the most partitions for each node, with the lowest possible load per weight.
 
     The two differ by one where the last replica of one node could equally go to another.
@@ -207,9 +207,9 @@ def _quotas(shape: _Shape, partitions: int, room: _Room) -> tuple[list[int], lis
     groups = [(("host", place.host), ("zone", place.zone), ("region", 0)) for place in shape]
     left = dict[tuple[str, int], int]()
     for host, zone, region in groups:
-        left[host] = room.host_max * partitions
-        left[zone] = room.zone_max * partitions
-        left[region] = room.owners * partitions
+        left[host] = limits.host_max * partitions
+        left[zone] = limits.zone_max * partitions
+        left[region] = limits.owners * partitions
     quotas = [0] * len(shape)
     bids = [(bid(node, 1), node) for node in numbers]
     heapify(bids)

@@ -1,19 +1,19 @@
-"""Names of nodes, ids of documents, and the partition in which an id places a document.
+"""Node ids, document ids, and the mapping from a document id to its partition.
 
 Rules
 -----
-1. The last 16 bits of an id, read as a number, select the partition, so no lookup is needed.
-2. Ids are made from arguments alone (time, random bytes, key), so the same inputs give the same id
-   on any node in any region.
-3. An id is written as canonical UUID text in lower case, and read in either case.
-4. Each tenant has a mask, and a document is stored under its id XOR that mask. So an id of another
-   tenant leads to a key under which nothing is stored. The default tenant's mask is 0.
-5. A mask changes no bit that has a meaning: the time, by which new ids are known to be absent; the
-   version; the variant; and the last 16 bits, which select the partition. That leaves 58 bits, at
-   the same place in every id. An id made from a key has more free bits, but needs no more of them
-   masked: it is a hash, and the tenant's name is a part of what is hashed.
-6. Whoever knows both forms of one id knows the mask, and with it the way to other tenants'
-   documents. So clients must never see the ids that documents are stored under.
+1. The last 16 bits of an id select its partition, so routing needs no lookup.
+2. Ids are pure functions of their inputs (time, random bytes, key), so they are the same on any
+   node in any region.
+3. Ids are written as canonical lower-case UUIDs, and parsed in either case.
+4. Each tenant has a mask, and a document is stored under its id XOR that mask. Another tenant's id
+   therefore maps to a key under which nothing is stored. The default tenant's mask is 0.
+5. A mask leaves the meaningful bits alone: the timestamp (which shows that a new id is absent), the
+   version, the variant and the last 16 bits. That leaves 58 bits, at the same positions in every
+   id. An id derived from a key has more free bits but needs no more masking, because the tenant's
+   name is part of its hash.
+6. Anyone who knows both forms of one id knows the mask, and can address other tenants' documents.
+   So clients must never see stored ids.
 
 Source: RFC 9562 (text section 4, UUIDv7 section 5.7, UUIDv8 section 5.8).
 """
@@ -73,17 +73,17 @@ def uuid7(
 
 
 def minted_ms(document_id: bytes) -> int:
-    """When a time-ordered id was made; 0 for an id that follows from a key."""
+    """Return the creation time of a UUIDv7, or 0 for an id that was derived from a key."""
     is_time_ordered = document_id[6] >> 4 == 7
     return int.from_bytes(document_id[:6], "big") if is_time_ordered else 0
 
 
 def uuid8_of_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> DocumentId:
-    """The id that belongs to an idempotency key, so that retries meet the same record anywhere.
+    """Derive the id for an idempotency key, so that a retry on any node finds the same record.
 
     Args:
-        cluster_id: 16 bytes that key the hash, so ids of one cluster say nothing about another.
-        tenant: Whose key it is, because tenants choose their keys without knowing of each other.
+        cluster_id: 16 bytes that key the hash, so one cluster's ids reveal nothing about another's.
+        tenant: The key's tenant. Tenants choose their keys independently, so keys may collide.
         idempotency_key: At most 255 bytes in UTF-8. It is not normalised.
     """
     digest = bytearray(
@@ -112,7 +112,7 @@ def mask_of_tenant(secret: bytes, tenant: str) -> int:
 
 
 def masked(document_id: bytes, mask: int) -> DocumentId:
-    """The id under which a tenant's document is stored; and for that one, the tenant's id again."""
+    """Convert a client's id into the stored id, or back. XOR is its own inverse."""
     number = int.from_bytes(document_id, "big") ^ mask
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))
 

@@ -1,9 +1,8 @@
-"""Changes of owners while clients read and write: the phases of a change, and why it is safe.
+"""Online rebalancing: the phases of a layout change, and why it is safe.
 
-A region's *layout* says which nodes are members, who owns what and, while owners change, how far
-that has come. It is a value: any node that sees that all members have done their part computes the
-next layout, and all nodes compute the same one. So there is no leader, and a change that was
-interrupted goes on from where it was.
+A region's *layout* lists its members, the owners (replicas) of each partition, and the progress of
+any change. It is a value: any node that sees all members finish a phase computes the next layout,
+and all compute the same one. So there is no leader, and an interrupted change simply resumes.
 
 Rules
 -----
@@ -19,16 +18,16 @@ Rules
                  has to each new one, drops it)
 
    W + 1 acknowledgements of N + 1 holders are at least W of the old and W of the new ones.
-3. A phase ends when every member has done its part and has *settled*: no request that began in an
-   earlier phase is still under way there. So two requests that meet are at most one phase apart,
-   and the quorums of neighbouring phases overlap (``tests/unit/test_layout.py``). The work of LEVEL
-   and RETIRE begins only when all members have settled, so it covers every acknowledged write.
-4. Every member must take part, also those that leave. So a change waits for a member that is down;
-   one whose disk is lost is replaced first.
-5. Layouts are ordered by epoch, then digest. Only the first member begins a change, so two
-   operators can't begin two at once.
-6. Nothing is purged meanwhile (``kvnode.services.removal.purge``): old and new owners are purged
-   alike.
+3. A phase ends when every member has done its part and has *settled*: it has no request in flight
+   from an earlier phase. So concurrent requests are at most one phase apart, and the quorums of
+   adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and RETIRE starts only
+   after all members have settled, so it covers every acknowledged write.
+4. Every member must take part, including those that leave. So a change waits for a member that is
+   down, and a member whose disk is lost must be replaced first.
+5. Layouts are ordered by epoch, then by digest. Only the first member starts a change, so two
+   operators cannot start two at once.
+6. Nothing is purged during a change (``kvnode.services.removal.purge``), so old and new owners have
+   purged the same tombstones.
 
 Source: Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.1 (one server at a time,
 so that majorities overlap); McKenney and Slingwine, "Read-Copy Update", PDCS 1998 (waiting until
@@ -65,7 +64,7 @@ class Phase(IntEnum):
 
 
 class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True):
-    """Who takes part in a region, and who owns what.
+    """A region's members, and the owners of each partition.
 
     Raises:
         ValueError: when the fields contradict each other (decoding reports it as
@@ -215,7 +214,7 @@ def changed(
     remove: Sequence[NodeId] = (),
     weights: Mapping[NodeId, float] | None = None,
 ) -> Layout:
-    """The first layout of a change, in which its first step has begun.
+    """Return the first layout of a change, with its first step in progress.
 
     Raises:
         ValueError: the change is not possible; the message is for an operator.

@@ -1,32 +1,33 @@
-"""Which nodes are up, as far as one node can know: doubts, refutations and gossip.
+"""Gossip-based membership and failure detection, after SWIM.
 
-A node hears at once when its connection to a member breaks. If none follows, it asks all others
-whether somebody knows better. The member itself does: it *refutes* the doubt with a new heartbeat.
-A member that does not is suspected, and later dead. Whatever a node knows it gossips.
+A node notices immediately when its connection to a member breaks. If no new connection follows, it
+gossips a *doubt*, which asks whether anyone has newer news. A live member *refutes* the doubt with
+a new heartbeat. Otherwise it becomes suspect, and later dead.
 
 Rules
 -----
-1. Knowledge of a member is ordered by (incarnation, heartbeat, status), and the greater one wins.
-   That makes it a join-semilattice, so messages may be late, lost, repeated or reordered. The epoch
-   of a member's ring changes only together with its heartbeat.
-2. Status comes after heartbeat: at one heartbeat DEAD beats SUSPECT beats ALIVE, and any newer
-   heartbeat beats them all. A suspicion spreads only among nodes that know nothing newer, so a node
-   that was cut off for an hour and suspects everybody does no harm when it is back.
-3. Only a member itself raises its heartbeat. It does so when it hears that it is doubted or
-   suspected, and when its ring changes. At rest no heartbeat rises, and all nodes know the same.
-   (SWIM refutes with the incarnation. Here the incarnation is the number of starts, kept on disk,
-   so a counter in memory serves within one.)
-4. A restart raises the incarnation, and so beats every heartbeat of earlier ones.
-5. Nobody suspects a member that it is connected to. Its silence begins when the connection ends,
-   and anew with each heartbeat that others bring. So the silence of a member that can only be
-   reached by others never becomes long.
-6. A node that was paused suspects nobody for it. If judgements are late by several intervals, this
-   process stood still, and the pause is subtracted from every silence.
-7. Members are those of the layout in use. News of other nodes is ignored, for they can't be
-   reached.
+1. Knowledge about a member is ordered by (incarnation, heartbeat, status), and the greater wins.
+   That is a join-semilattice, so messages may be late, lost, repeated or reordered. A member's ring
+   epoch changes only together with its heartbeat.
+2. At the same heartbeat, DEAD beats SUSPECT beats ALIVE, and any newer heartbeat beats them all. A
+   suspicion spreads only among nodes that know nothing newer, so a node that was cut off for an
+   hour and suspects everyone does no harm when it returns.
+3. Only a member itself raises its heartbeat: when it is doubted or suspected, and when its ring
+   changes. In an idle cluster no heartbeat changes, and all nodes agree. (SWIM refutes with the
+   incarnation. Here the incarnation counts restarts on disk, so refutations use a counter in
+   memory.)
+4. A restart raises the incarnation, which beats every heartbeat of earlier incarnations.
+5. A node never suspects a member that it is connected to. The timeout starts when the connection
+   closes, and restarts with each heartbeat that others relay. So a member that is reachable only
+   indirectly is not suspected.
+6. A pause of this process causes no suspicion. If a check is several intervals late, the pause is
+   subtracted from every member's silence.
+7. The members are those of the current layout. News about other nodes is ignored, because they
+   cannot be reached.
 
-One exchange: A sends ``digest()``; B answers with ``news_for`` it and its own digest; A receives
-the news and sends ``news_for`` B's digest. Two nodes with the same ``summary`` need no exchange.
+In one exchange, A sends ``digest()``. B responds with ``news_for`` that digest and with its own
+digest. A merges the news, and sends ``news_for`` B's digest. Nodes with equal ``summary`` hashes
+skip the exchange.
 
 Source: Das, Gupta, Motivala, "SWIM", DSN 2002, section 4.2 (suspicion, incarnation); van Renesse et
 al., "Efficient Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS 2008 (digests of
@@ -43,10 +44,10 @@ from msgspec import Meta
 
 from kvnode.topology.ids import NodeId
 
-#: Bound on the rows of one message.
+#: The limit on rows per message.
 MEMBERS_MAX: Final = 1024
-#: After this many intervals without a sign of life the others are asked about a member, then it is
-#: suspected, and then it is dead. A process can restart before it is suspected.
+#: After this many intervals of silence, a member is doubted, then suspected, then dead. A process
+#: has time to restart before it is suspected.
 DOUBT_INTERVALS: Final = 2.0
 SUSPECT_INTERVALS: Final = 4.0
 DEAD_INTERVALS: Final = 30.0
@@ -69,7 +70,7 @@ class Status(IntEnum):
 
 
 class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A question: whether anybody has heard of this member after this heartbeat."""
+    """A query whether any node has a later heartbeat of this member."""
 
     node: _Name
     #: How often the member has started; 0 if nothing was ever heard of it.
@@ -142,12 +143,12 @@ class Membership:
             each: Member(each, incarnation if each == node else 0, 0, Status.ALIVE, 0)
             for each in sorted({*peers, node})
         }
-        #: When the silence of each member began to whom there is no connection. It may be a time to
-        #: come, if the member has refuted a doubt.
+        #: When each disconnected member was last heard from. After a refutation this may be in the
+        #: future, which postpones the next doubt.
         self._silent_since_s = {peer: now_s for peer in self._members if peer != node}
         #: By node, the heartbeat (incarnation, heartbeat) that was last doubted.
         self._doubted: dict[NodeId, tuple[int, int]] = {}
-        #: What the neighbours must hear at once.
+        #: The updates to push to the neighbours immediately.
         self._urgent: dict[NodeId, Member] = {}
         self._summary = b""
         #: The members that are neither suspected nor dead, and this node. For ``in`` only.
@@ -234,7 +235,7 @@ class Membership:
         )
 
     def greeting(self, peer: NodeId) -> tuple[Member, ...]:
-        """What a peer must hear first: of this node, and what is said of the peer itself."""
+        """Return the rows that a new peer gets first: this node's and the peer's own."""
         return tuple(one for one in map(self._members.get, (self.node, peer)) if one is not None)
 
     def receive(self, news: Iterable[Member], now_s: float) -> list[MemberChanged]:
@@ -259,7 +260,7 @@ class Membership:
         return changes
 
     def _hear_of(self, row: Member, known: Member, now_s: float) -> bool:
-        """Note when the silence of a member begins anew. Returns whether a doubt is refuted."""
+        """Reset a member's silence on a new heartbeat. Returns whether that refutes a doubt."""
         is_doubted = row.node in self._doubted
         is_beat = row.beat > known.beat
         since_s = now_s
@@ -272,7 +273,7 @@ class Membership:
         return is_beat and is_doubted
 
     def refute(self, incarnation: int, heartbeat: int) -> None:
-        """Answer a doubt about this node, of which others know this heartbeat."""
+        """Refute a doubt about this node by exceeding the heartbeat that others know."""
         own = self.own()
         if (incarnation, heartbeat) >= own.beat:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)
@@ -352,9 +353,9 @@ class Membership:
 def choose_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
     """The peers to gossip with in this round: one that is alive, sometimes one that is not.
 
-    If nobody spoke to a node that all others hold for dead, it would never learn of it, and the two
-    halves of a healed cluster would stay apart for ever. The chance to try a suspected or dead peer
-    is such that, on average, each of them hears from one of the alive nodes per round.
+    If no node contacted a peer that is considered dead, that peer could never refute it, and the
+    halves of a healed partition would stay apart. The probability is chosen so that, on average,
+    each suspect or dead peer is contacted by one live node per round.
 
     Args:
         random: Uniform in [0, 1).

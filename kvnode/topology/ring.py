@@ -1,18 +1,17 @@
-"""Who owns which partition of a region, who stands in for owners, and whom a read asks first.
+"""The consistent-hashing ring of a region: preference lists, fallback nodes and read order.
 
-A ring is a value on which all nodes agree. Which of them are up is what each node knows by itself.
+A ring is a value on which all nodes agree. Each node decides for itself which nodes are up.
 
 Rules
 -----
-1. A ring never changes. A change of owners is another ring with a higher epoch
+1. A ring is immutable. A layout change produces a new ring with a higher epoch
    (``kvnode.topology.layout``).
-2. Fallback nodes are no part of a ring. They follow from the partition, its primaries and the
-   zones, and are the same on every node.
-3. A request has at most one target for each primary, and no node appears twice. A primary that is
-   up is always one.
-4. A fallback node is a target only in place of one primary that is down, and names it: what the
-   fallback node stores is a hint for that primary.
-5. Too few targets are an answer, not an error: the caller's quorum decides what is enough.
+2. Fallback nodes are not stored in the ring. Every node derives the same ones from the partition,
+   its primaries and the zones.
+3. A request has at most one target per primary, and no node appears twice. A primary that is up is
+   always a target.
+4. A fallback node replaces exactly one primary that is down, and stores a hint for that primary.
+5. Too few targets is not an error. The caller's quorum decides how many are enough.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.2, 4.3 (preference list), 4.6 (sloppy
 quorum) and 6.2 (strategy 3: fixed, equal partitions). The order of fallback nodes is rendezvous
@@ -30,7 +29,7 @@ import msgspec
 
 from kvnode.topology.ids import NodeId, PartitionId
 
-#: So many of a partition's fallback nodes may be down at once. More would only cost memory.
+#: A partition tolerates this many failed fallback nodes. A longer list would only cost memory.
 FALLBACKS_MAX: Final = 99
 
 #: The primaries of each partition, in preference order.
@@ -38,6 +37,8 @@ Owners = tuple[tuple[NodeId, ...], ...]
 
 
 class Move(msgspec.Struct, frozen=True):
+    """The roles of a partition's owners while the partition is being moved."""
+
     #: The owners that reads ask, in preference order: as many as there are copies.
     readers: tuple[NodeId, ...]
     #: New owners that are still being filled, so their acknowledgements don't count yet.
@@ -45,7 +46,7 @@ class Move(msgspec.Struct, frozen=True):
 
 
 class Ring(msgspec.Struct, frozen=True, dict=True):
-    """The owners of every partition in one region. A layout, which is checked, makes it."""
+    """The owners of every partition in one region, as built from a validated layout."""
 
     #: Grows with each change of owners; 1 is the ring of a new cluster.
     epoch: int

@@ -1,4 +1,4 @@
-"""Who owns what in all regions, as one node or tool knows it."""
+"""The layouts and rings of all regions, as one node or command knows them."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -15,11 +15,11 @@ Version = tuple[str, int, bytes]
 class Rings:
     """The newest layouts and rings of all regions, over the same partitions.
 
-    A request needs only the ring of its own region. Before something is done for good, such as a
-    purge or the verdict on a stale copy, the owners in all regions are asked.
+    A request needs only its own region's ring. Irreversible decisions, such as a purge or the fate
+    of a stale copy, involve the owners in all regions.
 
-    Layouts change while a node runs (``kvnode.topology.layout``), so ask again after ``adopt``
-    instead of keeping an answer.
+    Layouts change while a node runs (``kvnode.topology.layout``), so do not cache results across
+    ``adopt``.
 
     Args:
         region_of: The region of each node, also of nodes that are not members yet.

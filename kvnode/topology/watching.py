@@ -1,17 +1,16 @@
-"""Who watches whom, so that a node need not watch all others.
+"""Chooses the peers that a node monitors, so that it need not monitor all of them.
 
 Rules
 -----
-1. All nodes of a region stand in several circles, each in another order, which follows from hashes
-   of their ids. A node watches its neighbours in each circle, and they watch it.
-2. Nodes that can't be reached are left out, so the next ones take their places.
-3. Such a graph has short paths between all nodes and falls apart only if very many fail. So news
-   that each node passes on to its neighbours soon reaches everybody, and costs each node the same,
-   however many there are.
-4. Each node also watches one node of each other region, so that it notices at once when that region
-   is cut off. Together the nodes of a region watch as many different ones as they can.
-5. In a very large cluster only a few nodes of a region, its *lookouts*, watch one of another
-   region. They tell the others when it is silent.
+1. A region's nodes are arranged in several circles, each ordered by a different hash of their ids.
+   A node and its neighbours in each circle monitor each other.
+2. Unreachable nodes are skipped, so the next nodes take their places.
+3. Such a graph has short paths, and splits only if very many nodes fail. So news that each node
+   forwards to its neighbours spreads quickly, at a constant cost per node.
+4. Each node also monitors one node of each other region, to notice immediately when that region is
+   cut off. A region's nodes choose as many different ones as possible.
+5. In a very large cluster, only a few nodes of a region, its *lookouts*, monitor another region.
+   They notify the others when it is unresponsive.
 
 Source of the circles: Law and Siu, "Distributed Construction of Random Expander Networks", INFOCOM
 2003.
@@ -25,11 +24,11 @@ from typing import Final
 
 from kvnode.topology.ids import NodeId
 
-#: Up to this size every node can tell something to every other one each second.
+#: Up to this cluster size, every node can send a message to every other node each second.
 SMALL_NODES: Final = 16
-#: In a larger cluster links between regions may rest (``kvnode.rpc.links``).
+#: In a larger cluster, idle links between regions may be closed (``kvnode.rpc.links``).
 LINKED_NODES: Final = 33
-#: How many nodes of a region watch another one then.
+#: The number of lookouts that a region has for each other region; see rule 5.
 LOOKOUTS: Final = 3
 #: With two circles a node has at most four neighbours, and is cut off only if all of them fail.
 CIRCLES: Final = 2

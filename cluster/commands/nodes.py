@@ -30,23 +30,28 @@ from cluster.local.startup import Starting, initialise_nodes, wait_until_ready
 from cluster.local.vardir import VarDirectory
 from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.views.cluster import EdgeView, NodeState, NodeView
+from kvnode.views.findings import Finding, describe, found, grouped
+from kvnode.views.formatting import listed
 from kvnode.views.nodes import JobView, Readiness
-from kvnode.views.words import Finding, found, grouped, listed, worded
 
 
 def up(
     call: Invocation,
     nodes: Annotated[
-        int | None, typer.Option(help="How many in a region; 3 for a new cluster.")
+        int | None, typer.Option(help="Nodes per region of a new cluster (default: 3).")
     ] = None,
-    port_base: Annotated[int | None, typer.Option(help="8000 for a new cluster.")] = None,
-    regions: Annotated[int | None, typer.Option(help="1 to 8; 2 for a new cluster.")] = None,
+    port_base: Annotated[
+        int | None, typer.Option(help="Base of all port numbers of a new cluster (default: 8000).")
+    ] = None,
+    regions: Annotated[
+        int | None, typer.Option(help="Regions of a new cluster, 1 to 8 (default: 2).")
+    ] = None,
     config: ConfigOption = None,
     like: LikeOption = None,
 ) -> None:
-    """Start a cluster, and create it if there is none. Returns when it is ready.
+    """Start a local cluster, creating it if necessary.
 
-    Gives up after 30 s without progress.
+    Returns when the cluster is ready, or fails after 30 s without progress.
     """
     typed = {"nodes": nodes, "regions": regions, "port_base": port_base}
     identity = identity_of(VarDirectory(like)) if like is not None else None
@@ -64,7 +69,7 @@ def core_report(views: Sequence[NodeView]) -> list[str]:
 
 
 def welcome(settings: ClusterSettings, edge: EdgeView | None) -> list[Shown]:
-    """The URLs of a cluster that has started, that of an edge if it is ready, and what to paste."""
+    """Return the URLs of a started cluster, and example commands to paste."""
     shown: list[Shown] = []
     first, last = data_url(settings.node[0]), data_url(settings.node[-1])
     where = ", from any node,"
@@ -82,9 +87,9 @@ def welcome(settings: ClusterSettings, edge: EdgeView | None) -> list[Shown]:
     return [
         *shown,
         FittingTable(head, rows, spare=("region", "zone")),
-        f"\nThe API with a page to try it: {first}/docs",
-        f"What the nodes are doing: {rows[0][-1]}/ui\n",
-        f"Create a document, then read it{where} by the id in the answer:",
+        f"\nInteractive API documentation: {first}/docs",
+        f"Console: {rows[0][-1]}/ui\n",
+        f"Create a document, then read it{where} by the id in the response:",
         f"  curl -i {first}/documents -H 'Content-Type: application/json' "
         """-d '{"content": "Hello, Stele"}'""",
         f"  curl -i {last}/documents/ID",
@@ -110,13 +115,13 @@ def _redis_welcome(settings: ClusterSettings) -> list[Shown]:
 
 
 def down(call: Invocation) -> None:
-    """Stop every node and keep the documents."""
+    """Stop the local cluster and keep its data."""
     launch.down(call.var, call.screen)
     call.finish({"var": str(call.var.root), "state": "stopped"})
 
 
 def clean(call: Invocation) -> None:
-    """Stop every node and remove the cluster with its documents."""
+    """Stop the local cluster and delete all its data."""
     launch.clean(call.var, call.screen)
     call.finish({"var": str(call.var.root), "state": "removed"})
 
@@ -130,16 +135,19 @@ def start(call: Invocation, nodes: NodesArgument) -> None:
 def stop(
     call: Invocation,
     nodes: NodesArgument,
-    kill: Annotated[bool, typer.Option("--kill", help="By SIGKILL, as a crash would.")] = False,
+    kill: Annotated[bool, typer.Option("--kill", help="Use SIGKILL, to simulate a crash.")] = False,
 ) -> None:
-    """Stop nodes. Each first leaves the load balancers' rotation; the other nodes go on."""
+    """Stop nodes gracefully.
+
+    Each node first leaves the load balancer's rotation.
+    """
     _refuse_remote(call, "stop", nodes)
     launch.stop(call.var, nodes, call.screen, kill=kill)
     print_state(call)
 
 
 def restart(call: Invocation, nodes: NodesArgument) -> None:
-    """Stop nodes and start them again. They read cluster.toml anew."""
+    """Restart nodes, which then reload cluster.toml."""
     _refuse_remote(call, "restart", nodes)
     _stop_first(call, nodes)
     _start(call, nodes)
@@ -150,15 +158,17 @@ def replace(
     nodes: NodesArgument,
     in_place: Annotated[
         bool,
-        typer.Option("--in-place", help="Rebuild running nodes; they distrust their own copies."),
+        typer.Option(
+            "--in-place", help="Rebuild running nodes from their peers, without stopping them."
+        ),
     ] = False,
     wait: WaitOption = True,
 ) -> None:
-    """Have peers rebuild nodes whose disks are lost or not trusted.
+    """Rebuild nodes from their peers after a disk is lost or suspect.
 
-    Stopped nodes start on empty directories. All nodes of a region are rebuilt from another region.
-    What they had is kept beside them. For a host that was lost, a2=10.0.0.9 makes the file of its
-    successor, which may have its old address.
+    A stopped node starts with an empty database, and its old files are moved aside. If you name all
+    nodes of a region, they are rebuilt from another region. For a lost host, pass NODE=HOST, such
+    as a2=10.0.0.9, to create the node file for its replacement; the address may be the old one.
     """
     late: Sequence[Starting] = ()
     if in_place:
@@ -181,7 +191,7 @@ def repair(
     nodes: SomeNodesArgument = None,
     wait: WaitOption = True,
 ) -> None:
-    """Compare copies of nodes with their peers', and repair them. All nodes, if none is named."""
+    """Run anti-entropy repair now, on the given nodes or on all."""
     chosen = call.chosen(names=nodes)
     answers = Answers(chosen, admin.post("/admin/repair", JobView))
     jobs, silent = answers.given, list(answers.missing)
@@ -204,21 +214,23 @@ def repair(
 
 
 def _tell_each(call: Invocation, findings: Sequence[Finding]) -> None:
-    """Print what became of each node; of many only what differs."""
+    """Print each node's result, merging results that are the same."""
     for one in grouped(findings):
-        call.say(worded(one).found)
+        call.say(describe(one).found)
 
 
 def drain(
     call: Invocation,
     nodes: NodesArgument,
-    back: Annotated[bool, typer.Option("--back", help="Serve again.")] = False,
+    back: Annotated[
+        bool, typer.Option("--back", help="Put drained nodes back in service.")
+    ] = False,
     wait: WaitOption = True,
 ) -> None:
     """Take nodes out of service without stopping them.
 
-    Clients leave, and writes that were kept for others are delivered. A node that is drained
-    serves again with --back, or after a restart.
+    Clients move to other nodes, and pending hints are delivered. A drained node serves clients
+    again after --back or a restart.
     """
     chosen, names, typed = launch.named(call.var, nodes), ", ".join(nodes), " ".join(nodes)
     late: list[str] = []
@@ -228,21 +240,23 @@ def drain(
             is_now = order(node, f"nodes/{node.id}/drain", Readiness, method="DELETE")
             if not is_now.ready:
                 late.append(node.id)
-                call.say(f"{node.id} is not ready all the same: {', '.join(is_now.reasons)}")
+                call.say(
+                    f"{node.id} is no longer drained, but is not ready: {', '.join(is_now.reasons)}"
+                )
     else:
         said = (
-            f"{names} drained: no client uses it, and all that it kept for others is delivered; "
-            f"`stele stop {typed}`, or `stele drain --back {typed}`"
+            f"{names} drained, with no clients and no pending writes; run `stele stop {typed}`, or "
+            f"undo it with `stele drain --back {typed}`"
         )
         jobs = {node.id: order(node, f"nodes/{node.id}/drain", JobView) for node in chosen}
         if wait:
             follow_jobs(chosen, jobs, call.screen, _draining)
         for name, job in jobs.items():
             if job.state == "cancelled":
-                call.say(f"{name} serves again: another command has ended its drain")
+                call.say(f"{name} is back in service: another command cancelled the drain")
         late = [name for name, job in jobs.items() if job.state != "done"]
         if late and not wait:
-            late, said = [], f"{names} draining; `stele doctor` says when it is done"
+            late, said = [], f"{names} draining; `stele doctor` shows when it has finished"
     if not late:
         call.say(said)
     print_state(call, is_late=bool(late))
@@ -250,33 +264,35 @@ def drain(
 
 def _draining(job: JobView) -> str:
     if job.writes:
-        return f"({job.writes:,} writes to hand on)"
+        return f"({job.writes:,} writes to hand over)"
     if job.clients:
         return f"(requests still come from {listed(job.clients)})"
-    return f"(last asked by a client {job.quiet_s:.0f} s ago)"
+    return f"(last client request {job.quiet_s:.0f} s ago)"
 
 
 def trust(
     call: Invocation,
     node: NodeArgument,
-    yes: Annotated[bool, typer.Option("--yes", help="I have read what this does.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Proceed, although deleted documents may reappear.")
+    ] = False,
 ) -> None:
-    """Let a node serve what it holds, though it may lack deletions.
+    """Force a node to serve its data, although it may have missed deletes.
 
-    Only for partitions of which every owner waits to be rebuilt from the others, or for files that
-    may be an old copy: `stele doctor` names them. What was deleted and purged while this node was
-    away may come back with it.
+    Use this only when `stele doctor` suggests it: all replicas of a partition are fenced, or the
+    node runs on copied files. Documents that were deleted and purged while the node was away may
+    reappear.
     """
     (chosen,) = launch.named(call.var, [node])
     if not yes:
         raise CommandError(
-            f"documents that were deleted while {node} was away may come back with it; "
-            f"`stele trust --yes {node}` does it all the same."
+            f"documents that were deleted while {node} was away may come back. To proceed, run "
+            f"`stele trust --yes {node}`."
         )
     if count := order(chosen, "trust", JobView).total:
         call.say(f"{node} serves {count} partitions again; its peers rebuild from it")
     else:
-        call.say(f"the files of {node} count as the latest from now on")
+        call.say(f"the data files of {node} are now accepted as current")
     print_state(call)
 
 
@@ -284,15 +300,15 @@ def recover(
     call: Invocation,
     document: Annotated[
         str | None,
-        typer.Argument(metavar="ID", help="A document that was deleted by mistake."),
+        typer.Argument(metavar="ID", help="Id of the deleted document."),
     ] = None,
     tenant: TenantOption = "",
 ) -> None:
-    """Make a new document of one that was deleted by mistake.
+    """Copy a deleted document's content into a new document.
 
-    Prints the new id. That can be done while nodes remember the deletion. Without an ID, this
-    takes back databases that older versions have put aside after a power cut, and starts the
-    cluster.
+    Prints the new id. This works until the content is erased (lifecycle.recovery_window_s). Without
+    an ID, the command instead takes back databases that older releases set aside after a power cut,
+    and starts the cluster.
     """
     if document is None:
         _recover_databases(call)
@@ -301,7 +317,7 @@ def recover(
     made = first_answer(call.settings.node, admin.recover(document, tenant, getpass.getuser()))
     call.write(made, made.id)
     if not call.is_json:
-        note(f"{made.id} has what {document} had, which stays deleted.")
+        note(f"{made.id} has the content of {document}, which stays deleted.")
 
 
 def _recover_databases(call: Invocation) -> None:
@@ -315,8 +331,8 @@ def _recover_databases(call: Invocation) -> None:
     }
     if not asides:
         raise CommandError(
-            f"no node of {var.root} has put a database aside that can be taken back; "
-            "`stele doctor` says what is wrong, if anything is."
+            f"no node of {var.root} has a recoverable database. To recover a document, pass its "
+            "id; to check the cluster, run `stele doctor`."
         )
     if any(processes.find(var, name) for name in asides):
         _stop_first(call, list(asides))
@@ -324,7 +340,7 @@ def _recover_databases(call: Invocation) -> None:
         for node in launch.named(var, list(asides)):
             initialise_nodes(var, [node], var.cluster_file, "--take-back")
         for name, kept in asides.items():
-            call.say(f"{name} has taken back what it had; {', '.join(kept)} can be removed later")
+            call.say(f"{name} has recovered its data; you can delete {', '.join(kept)} later")
         stopped = [one for one in launch.every(settings, screen) if not processes.find(var, one)]
         with launch.starting(var, stopped, screen) as begun:
             late = wait_until_ready(begun, launch.STILL_S, screen, patiently=True)
@@ -334,8 +350,8 @@ def _recover_databases(call: Invocation) -> None:
 
 def _tell(call: Invocation, late: Sequence[Starting], ready: str) -> None:
     for one in late:
-        why = f"{one.id} runs, but is not ready yet: {one.unready}"
-        call.say(f"{why}; `stele status` shows when it is")
+        why = f"{one.id} is running, but is not ready yet: {one.unready}"
+        call.say(f"{why}; check again with `stele status`")
     if not late:
         call.say(ready)
 
@@ -348,7 +364,7 @@ def _refuse_remote(call: Invocation, verb: str, nodes: Sequence[str]) -> None:
 
 def _stop_first(call: Invocation, nodes: Sequence[str]) -> None:
     """Stop nodes that the command will start again."""
-    with interruptible(f"`stele start {' '.join(nodes)}` starts what was stopped"):
+    with interruptible(f"run `stele start {' '.join(nodes)}` to start the stopped nodes"):
         launch.stop(call.var, nodes, call.screen, kill=False)
 
 

@@ -1,14 +1,13 @@
-"""Starts and stops a local cluster, or some of its nodes: the work of ``up``, ``down`` and others.
+"""Starts and stops a local cluster or some of its nodes, for ``up``, ``down`` and related commands.
 
 Rules
 -----
-1. When ``up`` can't bring all nodes to readiness, it stops those that it has started. ``start``
-   leaves a node running that answers but is not ready, because the node may wait for peers that are
-   started next.
-2. A node of this cluster that was started from another directory, or on another machine, is left
-   alone, and the command says so before it changes anything.
-3. The edge is started with the nodes, and checks by itself which of them are ready. On a machine
-   without Envoy the cluster has no edge, and the command says so.
+1. If ``up`` cannot get all nodes ready, it stops those that it started. ``start`` leaves an unready
+   node running, because the node may be waiting for peers that are started next.
+2. If a node of this cluster was started from another directory or machine, the command fails before
+   it changes anything.
+3. The load balancer starts with the nodes, and runs its own health checks. Without Envoy the
+   cluster has no load balancer, and the command reports that.
 """
 
 import signal
@@ -80,9 +79,9 @@ def up(
             if late:
                 logs = " ".join(shown_path(one.log) for one in late)
                 raise CommandError(
-                    f"nothing has moved for {STILL_S:g} s, and these are not ready: "
-                    f"{startup.awaited(late)}; `tail {logs}` shows what they last said; what this "
-                    "command had started was stopped again."
+                    f"no progress for {STILL_S:g} s, and these are not ready: "
+                    f"{startup.awaited(late)}. The processes that this command had started were "
+                    f"stopped. Check their logs with `tail {logs}`."
                 )
     return settings
 
@@ -92,7 +91,8 @@ def run(var: VarDirectory, console: Console) -> int:
         settings = var.settings()
         if processes.holder(var.supervisor_lock):
             raise CommandError(
-                f"the nodes of {var.root} run already; {var.command('stele down')} stops them."
+                f"the nodes of {var.root} are already running. Stop them with "
+                f"{var.command('stele down')}."
             )
         names = every(settings, console)
         stopped = [name for name in names if not processes.find(var, name)]
@@ -131,11 +131,14 @@ def replace(var: VarDirectory, names: Sequence[str], console: Console) -> list[S
         settings, nodes = var.settings(), named(var, names)
         if len(nodes) == len(settings.node):
             together = " ".join(node.id for node in nodes)
-            raise CommandError(f"there are no peers that {together} could be rebuilt from.")
+            raise CommandError(
+                f"cannot replace {together}, because no peer would be left to rebuild from. "
+                "Restore a backup instead."
+            )
         if running := [node.id for node in nodes if processes.find(var, node.id)]:
             raise CommandError(
-                f"{', '.join(running)} run{'s' * (len(running) == 1)}; `stele stop "
-                f"{' '.join(running)}` comes first, if the documents may go."
+                f"cannot replace running nodes: {', '.join(running)}. If their data may be "
+                f"discarded, run `stele stop {' '.join(running)}` first."
             )
         _prepare(var, settings, [node.id for node in nodes])
         put_aside(var, [node.id for node in nodes], console)
@@ -152,7 +155,10 @@ def put_aside(var: VarDirectory, names: Iterable[str], console: Console) -> None
     when = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     for name in names:
         if aside := var.put_aside(name, when):
-            say(console, f"what {name} had is in {aside} now; remove it when all is well")
+            say(
+                console,
+                f"moved the old data of {name} to {aside}; delete it once the cluster is healthy",
+            )
 
 
 def stop(var: VarDirectory, names: Sequence[str], console: Console, *, kill: bool) -> None:
@@ -189,7 +195,7 @@ def clean(var: VarDirectory, console: Console) -> None:
             stopped = _stop(var, {*processes.running(var), *var.wanted()}, console)
         before = f"stopped {stopped}; " if stopped else ""
         left = ", ".join(map(str, var.remove()))
-    stays = f"; {left} is not Stele's, or behind a link, and stays" if left else ""
+    stays = f"; kept {left} (not created by Stele, or behind a symlink)" if left else ""
     say(console, f"{before}removed the cluster in {var.root} and its documents{stays}")
 
 
@@ -238,13 +244,13 @@ def _refuse_another_plan(
         if typed[name] not in (None, value)
     ]
     if identity and identity.cluster_id != settings.cluster_id:
-        other.append("an id of its own")
+        other.append("a different cluster id")
     if config and overridden(settings, config) != settings:
-        other.append(f"other settings than {config}")
+        other.append(f"different settings than {config}")
     if other:
         raise CommandError(
-            f"{var.cluster_file} exists and has {'; '.join(other)}; what was typed counts only for "
-            "a new cluster: leave it out, or create another one with --var DIR."
+            f"{var.cluster_file} exists and has {'; '.join(other)}. These options apply only to a "
+            "new cluster. Omit them, or create another cluster with --var DIR."
         )
 
 
@@ -257,14 +263,14 @@ def starting(var: VarDirectory, names: Sequence[str], console: Console) -> Itera
         # The supervisor may have been killed, or an older release has started them.
         startup.start(var, [])
         raise CommandError(
-            f"{', '.join(running)} of {var.root} already run{'s' if len(running) == 1 else ''}; "
-            "`stele status` shows the state, `stele down` stops all."
+            f"already running in {var.root}: {', '.join(running)}. Check the cluster with `stele "
+            "status`, or stop it with `stele down`."
         )
     settings = var.settings()
     refuse_missing(var, settings, stopped)
     _prepare(var, settings, stopped)
     if running:
-        say(console, f"{', '.join(running)} already run; starting the rest")
+        say(console, f"{', '.join(running)} already running; starting the rest")
     logged = {name: startup.size(var.log_file(name)) for name in stopped}
     ask = {node.id: partial(readiness, node) for node in settings.node}
     ask[EDGE] = partial(balancer.edge_readiness, settings)
@@ -280,7 +286,7 @@ def starting(var: VarDirectory, names: Sequence[str], console: Console) -> Itera
 
 
 def _prepare(var: VarDirectory, settings: ClusterSettings, names: Sequence[str]) -> None:
-    """See that nothing keeps processes from starting, and write what the edge needs."""
+    """Check the secret and the ports, and write the load balancer's configuration."""
     read_secret(var.secret_file)
     nodes, otherwise = named(var, names), f"change the port in {var.cluster_file}"
     refuse_strangers(var, nodes)
@@ -319,8 +325,8 @@ def refuse_strangers(var: VarDirectory, nodes: Iterable[NodeSettings]) -> None:
     if strangers:
         run = "runs, but was" if len(strangers) == 1 else "run, but were"
         raise CommandError(
-            f"{', '.join(strangers)} {run} not started from {var.root}: another directory or "
-            "machine has the databases; use the command there. Nothing was changed."
+            f"{', '.join(strangers)} {run} not started from {var.root}, so nothing was changed. "
+            "Run the command in the directory or on the machine that has the databases."
         )
 
 

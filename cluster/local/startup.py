@@ -1,14 +1,14 @@
-"""Makes the directories of nodes, starts processes, and waits until they serve.
+"""Creates the nodes' databases, starts processes, and waits until they are ready.
 
 Rules
 -----
-1. A node's directory is made when the cluster is created, or when an operator replaces the node. A
-   node that finds no directory has lost its disk, and must not start on an empty one unasked.
-2. When a process ends during its start, the error has the last line that it logged.
-3. A slow machine is no failure: the command waits as long as there is progress. Progress is a sign
-   that was not seen before in this start: another reason for not being ready, with its counts and
-   percentages, or another kind of line in the log. Before the first answer, processor time that was
-   used is progress, too. A sign that goes and comes back is none.
+1. A database is created only with the cluster, or when an operator replaces the node. A node
+   without one has lost its disk, and must not silently start empty.
+2. If a process exits during startup, the error quotes its last log line.
+3. A slow machine is not a failure: the command waits as long as there is progress. Progress is any
+   sign not seen before during this start: a new reason for not being ready (including its counts),
+   a new kind of log line or, before the first response, more CPU time. A sign that returns does not
+   count.
 """
 
 import os
@@ -32,8 +32,8 @@ from cluster.local.admin import NoAnswer, readiness
 from cluster.local.processes import Process, make_command
 from cluster.local.vardir import VarDirectory
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.formatting import listed
 from kvnode.views.nodes import Readiness
-from kvnode.views.words import listed
 
 #: Stands for the reason of a process that has not answered yet.
 NO_ANSWER: Final = "no answer yet"
@@ -59,6 +59,8 @@ _STANDSTILL_S: Final = 3.0
 
 @dataclass(slots=True)
 class Starting:
+    """A process for whose readiness a command is waiting."""
+
     id: str
     #: None if it runs on another host.
     process: Process | None
@@ -85,8 +87,8 @@ class Starting:
 
     def observe(self) -> None:
         if self.process and not self.process.is_alive():
-            words = processes.why_ended(self.log, self.logged_bytes, "it said nothing")
-            raise CommandError(f"{self.id} ended at its start: {words} (log {self.log})")
+            words = processes.why_ended(self.log, self.logged_bytes, "it logged nothing")
+            raise CommandError(f"{self.id} exited during startup: {words} (log {self.log})")
         try:
             answer = self.ask(_PROBE_TIMEOUT_S)
         except NoAnswer:
@@ -117,8 +119,8 @@ def initialise_nodes(
     if process.returncode:
         words = processes.why_ended(log, logged_bytes, f"exit code {process.returncode}")
         raise CommandError(
-            f"the database of {listed(names)} could not be made ready: {words} (log {log}); "
-            "nothing is lost, and the same command can be repeated."
+            f"cannot prepare the database of {listed(names)}: {words} (log {log}). No data was "
+            "lost; fix the cause and run the command again."
         )
 
 
@@ -222,7 +224,9 @@ def wait_until_ready(
             if now_s >= look_s and all(one.unready != NO_ANSWER for one in late):
                 look_s = now_s + _STANDSTILL_S
                 if reason := standstill():
-                    raise CommandError(f"{reason}; what had been started was stopped again.")
+                    raise CommandError(
+                        f"{reason}. The processes that this command had started were stopped."
+                    )
             time.sleep(_POLL_S)
 
 
@@ -237,4 +241,4 @@ def wait_elsewhere(
     with interruptible(rest):
         late = wait_until_ready(far, _ELSEWHERE_S, console, members=members, patiently=True)
     if late:
-        raise CommandError(f"{awaited(late)}: nothing moves any more; {rest}.")
+        raise CommandError(f"no progress while waiting for {awaited(late)}; {rest}.")

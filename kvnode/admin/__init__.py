@@ -1,11 +1,14 @@
-"""Shows operators the state of a node, and carries out what they ask for.
+"""The admin API: reports a node's state to operators, and runs their commands.
 
-    listener.py    the operations listener, and which web pages may use it
-    operators.py   who may use it in a secure cluster
-    actions.py     its routes: what operators can start and say     views.py   what they can see
-    health.py      one check for each thing that can be wrong       metrics.py   every metric
-    events.py      the latest events, in memory and as a stream
-    traces.py      ``GET /admin/traces``                            otlp.py   spans for a collector
+    listener.py    the server on the operations port, and its cross-site checks
+    operators.py   authentication in a secure cluster
+    views.py       the routes that report state
+    actions.py     the routes that change state
+    health.py      the health checks
+    metrics.py     the Prometheus metrics
+    events.py      recent log events, in memory and as a stream
+    traces.py      ``GET /admin/traces``
+    otlp.py        exports spans to an OpenTelemetry collector
 
-The rule: no request of a client waits for anything here.
+Invariant: no client request waits for anything in this package.
 """

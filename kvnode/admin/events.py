@@ -4,15 +4,15 @@ An event is a line of the log. The stream has the form of server-sent events.
 
 Rules
 -----
-1. Events are numbered from 1 without gaps, and the last EVENTS_KEPT are kept. A restart drops them
-   all and begins at 1 again, so the id of an event also names the incarnation.
-2. A reader is only a position, without a queue that could grow. It is disconnected and counted if
-   its next event was dropped, or if it takes nothing for STALLED_S. Nothing waits for it.
-3. A reader that returns names the last event that it saw, in the header Last-Event-ID, and
-   continues after it. It is told how many events it has missed. Others first get all events in
-   memory. Then comes the comment ``live``, and every LOOK_S what has happened since.
-4. After HEARTBEAT_S without an event a comment is sent, so that each side notices when the other
-   one is gone.
+1. Events are numbered from 1 without gaps, and the last EVENTS_KEPT are kept. Numbering restarts
+   with the process, so an event id also contains the incarnation.
+2. A reader is only a position, with no queue that could grow. It is disconnected and counted if its
+   next event was evicted, or if it reads nothing for STALLED_S. Nothing waits for a reader.
+3. A reader resumes after the event in its Last-Event-ID header, and is told how many events it
+   missed. A new reader first gets all events in memory. The comment ``live`` follows, and then new
+   events every LOOK_S.
+4. After HEARTBEAT_S without an event, a comment is sent, so that both sides detect a dead
+   connection.
 
 Source: WHATWG HTML, section 9.2, "Server-sent events".
 """
@@ -34,6 +34,8 @@ Feed = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
 
 class Event(NamedTuple):
+    """A log line with its sequence number."""
+
     number: int
     #: A JSON object, as in the log.
     line: str
@@ -98,7 +100,9 @@ class Streams:
 
     async def serve(self, request: web.Request) -> web.StreamResponse:
         if self._readers >= self._readers_max:
-            text = f"{self._readers_max} readers are served already: end one, or come back later\n"
+            text = (
+                f"the limit of {self._readers_max} streams is reached; close one, or retry later\n"
+            )
             raise web.HTTPServiceUnavailable(text=text, headers={"Retry-After": "5"})
         response = web.StreamResponse(headers=self._headers)
         self._readers += 1
@@ -115,6 +119,8 @@ class Streams:
 
 
 class EventStreams(Streams):
+    """Serves ``GET /admin/events`` from an ``EventRing``."""
+
     def __init__(self, ring: EventRing) -> None:
         super().__init__(self._follow, READERS_MAX, {"Cache-Control": "no-store"})
         self._ring = ring

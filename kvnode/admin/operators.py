@@ -1,18 +1,17 @@
-"""Who may use the operations listener of a secure cluster.
+"""Authenticates requests to the operations port of a secure cluster.
 
 Rules
 -----
-1. An operator shows a certificate of the cluster's authority, or a token with the scope
-   ``operate``. Prometheus needs only the scope ``metrics``, for its page alone. Everybody may ask
-   whether a node lives and is ready, for load balancers do.
-2. Nodes ask each other what the console shows. Their certificates open nothing else here.
-3. A browser sends a token once, from the sign-in page, and gets a cookie with a token of its own
-   that lasts for SESSION_S at most. Scripts can't read it, and browsers don't send it along when a
-   page of another site leads here. It ends when the first token is revoked.
-4. The file of an operator can be revoked like a token, under the name of ``name_of_operator``.
-5. A refusal is a sentence that says what to do. No token is logged or sent back.
-6. Only a few wrong tokens are checked each second (``kvnode.capacity.tokenchecks``). Certificates
-   count all the time.
+1. An operator presents a certificate from the cluster's CA, or a token with the scope ``operate``.
+   The scope ``metrics`` grants only ``/metrics``. Health checks need no credentials, because load
+   balancers use them.
+2. A node's certificate grants only the snapshot that the console polls.
+3. A browser sends a token once, at sign-in, and gets a cookie with a new token that lasts at most
+   SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the first token also ends it.
+4. An operator file is revoked like a token, under the name from ``name_of_operator``.
+5. An error message says how to fix the problem. Tokens are never logged or echoed.
+6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). Certificates are
+   always accepted.
 """
 
 from collections.abc import Mapping
@@ -36,7 +35,7 @@ _METRICS: Final = "/metrics"
 #: Browsers take a cookie whose name begins like this only over TLS and from the host itself.
 COOKIE: Final = "__Host-stele-operator"
 SESSION_S: Final = 8 * 3600
-#: How long the token counts with which the console asks for a document.
+#: The lifetime of the token for one document request of the console.
 _REQUEST_S: Final = 60
 
 _HOW: Final = (
@@ -44,17 +43,16 @@ _HOW: Final = (
     "Authorization: Bearer TOKEN."
 )
 _TOO_MANY: Final = (
-    "Lately so many tokens were wrong that no new ones are checked for a moment: come again in a "
-    "second, or use the operator's file."
+    "Too many invalid tokens were sent recently. Retry in a second, or use an operator file."
 )
 
 
 class NotAdmitted(Exception):
-    """Somebody may not do this now. The text is a sentence.
+    """A request failed authentication or authorisation. The message is a sentence.
 
     Args:
-        status: That of the answer: 401 if it is not known who asks, 403 if another token or
-            certificate is needed, 429 or 503 if the same one may count in a moment.
+        status: The HTTP status: 401 without valid credentials, 403 if other credentials are needed,
+            and 429 or 503 if the same ones may work shortly.
     """
 
     def __init__(self, text: str, status: int = 401) -> None:
@@ -64,7 +62,7 @@ class NotAdmitted(Exception):
 
 
 class Operators:
-    """Decides who is admitted. Sessions of browsers are signed with the cluster's ``secret``."""
+    """Authenticates operators. Browser sessions are signed with the cluster's ``secret``."""
 
     def __init__(
         self,
@@ -93,19 +91,19 @@ class Operators:
         cookie: str | None,
         address: str,
     ) -> Grant:
-        """Return who asks, and what this operator may do.
+        """Authenticate a request, and return the operator's grant.
 
         Args:
-            certificate: The verified certificate of the connection, if there is one.
-            address: That of the client.
+            certificate: The connection's verified client certificate, if any.
+            address: The client's IP address.
 
         Raises:
-            NotAdmitted: This is no operator, or it can't be found out now.
+            NotAdmitted: The client is not an operator, or that cannot be verified now.
         """
         if authorization is not None:
             scheme, _, token = authorization.partition(" ")
             if scheme.lower() != "bearer":
-                raise NotAdmitted(f"The header Authorization has no token. {_HOW}")
+                raise NotAdmitted(f"The Authorization header has no bearer token. {_HOW}")
             return self.check(token.strip(), address, path)
         subject = subject_of(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
@@ -115,20 +113,20 @@ class Operators:
             if subject.kind == "operator" or path in _OF_NODES:
                 now_s = self._now_s
                 return Grant(subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_S)
-            text = f"The certificate of {subject.kind} {subject.name} does not open this. {_HOW}"
+            text = f"The certificate of {subject.kind} {subject.name} grants no access here. {_HOW}"
             raise NotAdmitted(text, 403)
         if cookie is not None:
             return self.check(cookie, address)
-        raise NotAdmitted(f"This is for operators. {_HOW}")
+        raise NotAdmitted(f"Operator credentials are required. {_HOW}")
 
     def check(self, token: str, address: str, path: str = "") -> Grant:
-        """Return what a token permits that opens a path; without one, all. Raises as ``admit``."""
+        """Verify that a token grants a path, or all paths if none is given. Raises NotAdmitted."""
         try:
             grant = self._checks.grant(token, address)
         except Rejected as error:
             raise NotAdmitted(str(error)) from error
         except Unchecked as error:
-            raise NotAdmitted(f"Come again in a moment: {error}.", 503) from error
+            raise NotAdmitted(f"Retry in a moment: {error}.", 503) from error
         except TooManyWrong:
             raise NotAdmitted(_TOO_MANY, 429) from None
         if self._is_revoked(grant.name, grant.issued_s):
@@ -145,20 +143,20 @@ class Operators:
         try:
             return self._revocations.is_revoked(name, issued_s)
         except Unavailable as error:
-            raise NotAdmitted(f"Nobody is admitted yet: {error}.", 503) from error
+            raise NotAdmitted(f"Credentials cannot be checked yet: {error}.", 503) from error
 
     def begin_session(self, token: str, address: str) -> tuple[str, int]:
         """The token for a browser's cookie, and how many seconds it counts. Raises NotAdmitted."""
         return self._shortened(self.check(token, address), SESSION_S)
 
     def token_for_documents(self, operator: Grant, tenant: str) -> str:
-        """A token with which the console may do for an operator what was asked.
+        """Issue a short-lived token for the console's document requests.
 
-        Operators can make tokens of any kind, so this permits nothing that they could not have.
-        Raises ValueError if no tenant can have this name.
+        Operators can issue any token, so this grants nothing new. Raises ValueError if the tenant
+        name is invalid.
         """
         if tenant and not is_name(tenant):
-            raise ValueError(f"{tenant!r} can't be the name of a tenant")
+            raise ValueError(f"{tenant!r} is not a valid tenant name")
         grant = replace(operator, scopes=frozenset(Scope), tenant=tenant)
         return self._shortened(grant, _REQUEST_S)[0]
 

@@ -1,14 +1,13 @@
-"""``GET /admin/traces`` shows the traces that this process and its peers remember.
+"""Serves ``GET /admin/traces``. Each response is a ``TracesView``.
 
-The answer is a ``TracesView``. Without more it lists the traces that this process remembers, and
-asks no other node::
+By default it lists the traces in this process's memory, without querying other nodes::
 
     ?order=newest|slowest   default newest
     ?limit=N                1..500, default 50
 
-``GET /admin/traces?document=ID`` lists the traces that concern a document. ``GET
-/admin/traces/TRACEID`` shows one trace, or none with status 404. Both ask all nodes, and include
-spans. Nodes that did not answer within ASK_WITHIN_S are named, for their spans are missing.
+``?document=ID`` lists a document's traces, and ``/admin/traces/TRACEID`` shows one trace or returns
+404. Both query all nodes and include spans. Nodes that do not respond within ASK_WITHIN_S are
+listed, because their spans are missing.
 """
 
 import re
@@ -44,12 +43,12 @@ class TraceViews(msgspec.Struct):
     async def listed(self, query: Mapping[str, str]) -> TracesView:
         for name in query:
             if name not in ("order", "limit", "document"):
-                raise Malformed("there is order, limit and document")
+                raise Malformed("unknown parameter; use order, limit or document")
         order, limit = query.get("order", "newest"), query.get("limit", str(_LIMIT))
         if order not in ("newest", "slowest"):
-            raise Malformed("order is newest or slowest")
+            raise Malformed("order must be newest or slowest")
         if not (limit.isascii() and limit.isdigit() and 1 <= int(limit) <= _LIMIT_MAX):
-            raise Malformed(f"limit is a number of 1 to {_LIMIT_MAX}")
+            raise Malformed(f"limit must be a number from 1 to {_LIMIT_MAX}")
         silent: list[NodeId] = []
         if "document" in query:
             found, silent = await self._of_document(document_id_in(query["document"]))
@@ -62,7 +61,7 @@ class TraceViews(msgspec.Struct):
     async def trace(self, text: str) -> TracesView:
         trace_id = bytes.fromhex(text) if _TRACE_ID.fullmatch(text) else None
         if trace_id is None:
-            raise Malformed("a trace's id has 32 hexadecimal digits, in lower case")
+            raise Malformed("a trace id must have 32 hexadecimal digits, in lower case")
         spans, silent = await self._gather(self.peers(), [[trace_id], b""])
         traces = [summary(spans, whole=True)] if spans else []
         return TracesView(self.tracer.node, traces, list(map(str, silent)))
@@ -96,10 +95,10 @@ class TraceViews(msgspec.Struct):
 
 
 def document_id_in(text: str) -> DocumentId:
-    """Raises Malformed."""
+    """Parse a document id. Raises Malformed."""
     document_id = parse_document_id(text)
     if document_id is None:
-        raise Malformed("an id is a UUID with hyphens")
+        raise Malformed("a document id must be a UUID with hyphens")
     return document_id
 
 

@@ -67,13 +67,13 @@ def test_a_new_cluster_has_two_regions_unless_another_number_is_typed(make_clust
     assert "different ring" not in rings
     cluster.stele("stop", "a1", "b1")
     refused = cluster.stele("replace", "a1", "b1", exit_code=1)
-    assert "there are no peers that a1 b1 could be rebuilt from" in _refusal(refused)
+    assert "cannot replace a1 b1, because no peer" in _refusal(refused)
 
 
 def test_a_second_up_says_so_and_changes_nothing(single):
     """Closing a terminal, or Ctrl-C in it, stops commands and not the cluster."""
     before = single.running()
-    assert "a1 of var already runs" in _refusal(single.up(exit_code=1))
+    assert "already running in var: a1" in _refusal(single.up(exit_code=1))
     assert single.running() == before
     assert os.getsid(before["a1"]) == before["a1"] != os.getsid(0)
     (node,) = json.loads(single.stele("status", "-o", "json").stdout)["nodes"]
@@ -138,7 +138,7 @@ def test_a_node_that_ends_at_its_start_is_quoted_and_the_others_are_stopped(make
     assert not directory.exists(), "a lost disk must not come back as an empty one"
     shutil.copytree(cluster.var.node_directory("a1"), directory)
     refused = _refusal(cluster.up(exit_code=1))
-    assert "a2 ended at its start: the database has node 'a1'" in refused
+    assert "a2 exited during startup: the database has node 'a1'" in refused
     # With the whole disk, only a new cluster and a backup help.
     directory.parent.rename(cluster.directory / "all")
     assert "`stele up --var NEW --like var`" in _refusal(cluster.up(exit_code=1))
@@ -253,7 +253,7 @@ def test_a_node_that_ends_by_itself_is_started_again(single):
     assert "), and is being restarted" in single.stele("logs", "a1").stdout
     _kill_supervisor(single)
     single.stele("status")
-    assert "a1 of var already runs" in _refusal(single.up(exit_code=1))
+    assert "already running in var: a1" in _refusal(single.up(exit_code=1))
     crashed = single.running()["a1"]
     os.kill(crashed, signal.SIGKILL)
     wait_until(lambda: single.running().get("a1", crashed) != crashed)
@@ -274,7 +274,7 @@ def test_a_cluster_runs_in_the_foreground_as_systemd_and_containers_want_it(sing
     with subprocess.Popen(command, cwd=single.directory) as running:
         wait_until(lambda: single.stele("status", exit_code=None).returncode == 0)
         code, _, said = typed(["run", "var"], single.directory)
-        assert (code, "the nodes of var run already" in said) == (1, True)
+        assert (code, "the nodes of var are already running" in said) == (1, True)
         single.stele("restart", "a1")
         running.send_signal(signal.SIGTERM)
         assert running.wait(60) == 0

@@ -80,7 +80,7 @@ def test_a_node_is_found_down_brought_back_repaired_and_replaced(cluster):
     found(cluster, [])
 
     refused = cluster.stele("replace", "a3", exit_code=1)
-    assert "a3 runs" in refused.stderr
+    assert "cannot replace running nodes: a3" in refused.stderr
     cluster.stele("stop", "a3", "--kill")
     replaced = cluster.stele("replace", "a3").stdout
     assert "a3 was rebuilt and is ready" in replaced
@@ -93,7 +93,7 @@ def test_what_asks_for_consent_does_nothing_without_it(cluster):
     """And with it, nothing where nothing is fenced."""
     refused = cluster.stele("trust", "a2", exit_code=1)
     assert "may come back" in refused.stderr
-    assert "the files of a2 count" in cluster.stele("trust", "a2", "--yes").stdout
+    assert "files of a2 are now accepted" in cluster.stele("trust", "a2", "--yes").stdout
 
 
 def test_a_repair_of_a_node_that_is_down_says_so(cluster):

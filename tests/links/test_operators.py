@@ -110,7 +110,10 @@ async def test_everybody_may_ask_whether_a_node_is_ready_and_only_operators_all_
     assert (await listening.ask(as_="operator"))[0] == 200
     assert (await listening.ask("/metrics", as_="operator"))[0] == 200
     status, text = await listening.ask(as_="node")
-    assert (status, text.split(".")[0]) == (403, "The certificate of node anna does not open this")
+    assert (status, text.split(".")[0]) == (
+        403,
+        "The certificate of node anna grants no access here",
+    )
     assert (await listening.ask("/ui/glance", as_="node"))[0] == 404, "let in, but not there"
 
 
@@ -135,7 +138,7 @@ async def test_a_token_for_metrics_opens_nothing_else(listening):
 #: The header Authorization, the status of the answer, and how it begins. ``Verifier`` has others.
 TOKENS = {
     "an operator's": (f"Bearer {token()}", 200, '{"version"'),
-    "none": ("Basic YTpi", 401, "The header Authorization has no token"),
+    "none": ("Basic YTpi", 401, "The Authorization header has no bearer token"),
     "expired": (f"Bearer {token(issued_s=1, expires_s=2)}", 401, "The token expired"),
     "revoked": (f"Bearer {token(name='eve')}", 401, "The token was revoked"),
     "for documents": (
@@ -167,7 +170,7 @@ async def test_a_flood_of_wrong_tokens_costs_few_checks(listening, monkeypatch):
         wrong = f"Bearer {number}" if number % 2 else f"{COOKIE}={number}"
         status, text = await listening.ask(**{"Authorization" if number % 2 else "Cookie": wrong})
         assert status == (401 if number < 3 else 429)
-    assert text.startswith("Lately so many tokens were wrong")
+    assert text.startswith("Too many invalid tokens")
     assert (await listening.ask(**known))[0] == 200
     assert (await listening.ask(as_="operator"))[0] == 200
     assert (await listening.ask(**new))[0] == 429
@@ -176,7 +179,7 @@ async def test_a_flood_of_wrong_tokens_costs_few_checks(listening, monkeypatch):
         form = {"token": token(name="new")}
         async with client.post(url, ssl=to_nodes(OURS), data=form) as answer:
             assert answer.status == 429
-            assert "Lately so many tokens were wrong" in await answer.text()
+            assert "Too many invalid tokens" in await answer.text()
     now_s += 1
     assert (await listening.ask(**new))[0] == 200
 

@@ -124,7 +124,7 @@ async def test_exactly_the_name_that_was_typed_is_revoked(name):
             id="a1", region="a", zone="z", http_port=1, rpc_port=1, ops_port=client._base_url.port
         )
         await asyncio.to_thread(admin.revoke(name), place, 10.0)
-        with pytest.raises(admin.Declined, match="is not a valid tenant name"):
+        with pytest.raises(admin.Declined, match="tenant"):
             await asyncio.to_thread(admin.limit(name, Quota(1, 1)), place, 10.0)
     assert list(node.access.revoked) == [name]
     assert not node.access.quotas

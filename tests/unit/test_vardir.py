@@ -124,7 +124,7 @@ def test_documents_on_another_disk_stay_and_are_named(var, tmp_path):
     launch.clean(var, Console(file=said, width=1000))
     assert not var.root.exists()
     assert (disk / "CURRENT").exists()
-    assert f"{disk} is not Stele's, or behind a link, and stays" in said.getvalue()
+    assert f"kept {disk} (not created by Stele, or behind a symlink)" in said.getvalue()
 
 
 def test_what_a_node_had_is_put_aside_within_its_directory(var):

@@ -42,11 +42,11 @@ _BACKUP_OLD_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
 APART_S: Final = 3.0
 #: An outbox for another region is reported once this share of it is used.
-_FULLNESS: Final = 0.5
+_OUTBOX_WARNING_SHARE: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
 LAYOUT_STUCK_S: Final = 300.0
 #: Tables that may depend on the machine (rule 5).
-_OWN: Final = frozenset({"storage", "http", "trace", "log", "edge"})
+_MACHINE_SPECIFIC: Final = frozenset({"storage", "http", "trace", "log", "edge"})
 #: Settings that are file paths. The paths may differ, but either all hosts or none must set them.
 #: ``jwks`` may also be a URL, which must be the same everywhere.
 _FILES: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
@@ -69,8 +69,8 @@ def diagnose(
     returned = {one: None for view in views if view.status for one in view.status.returned.items()}
     findings = [
         *besides,
-        *_unreached(views),
-        *_refusing(views),
+        *_broken_links(views),
+        *_rejected_handshakes(views),
         *(found("returned", name, host=host) for name, host in returned),
         *copies,
         *_nodes(views, stuck),
@@ -98,8 +98,8 @@ def _nodes(views: Sequence[NodeView], stuck: Container[str]) -> Iterator[Finding
     for view in sorted(views, key=lambda one: order.index(one.state)):
         if view.node.region in told:
             continue
-        is_told = view.node.id in stuck and view.status and len(view.status.reasons) == 1
-        if view.trouble and not is_told:
+        is_reported = view.node.id in stuck and view.status and len(view.status.reasons) == 1
+        if view.trouble and not is_reported:
             yield view.trouble
         for one in view.findings:
             of_others.setdefault((one.code, *one.nodes, str(one.values.get("why"))), one)
@@ -175,7 +175,7 @@ def _backups(views: Sequence[NodeView]) -> Iterator[Finding]:
 # Nodes that reject each other, or are running but disconnected
 
 
-def _refusing(views: Sequence[NodeView]) -> Iterator[Finding]:
+def _rejected_handshakes(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Attribute failed handshakes to as few nodes as possible, with one finding for each."""
     pairs: dict[tuple[str, str], str] = {}
     for view in views:
@@ -232,7 +232,7 @@ def _apart(views: Sequence[NodeView]) -> _Apart:
     return {node: frozenset(others) for node, others in apart.items()}
 
 
-def _unreached(views: Sequence[NodeView]) -> Iterator[Finding]:
+def _broken_links(views: Sequence[NodeView]) -> Iterator[Finding]:
     """One finding for all nodes that are cut off from the same others (rule 2)."""
     unready = {view.node.id for view in views if view.state is NodeState.NOT_READY}
     for these, those in _groups(_apart(views)):
@@ -332,7 +332,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
             slowest, lag_s = pair.slowest or source, pair.lag_s
             about = f"region {pair.target}"
             yield found("region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s)
-        if pair.fullness >= _FULLNESS:
+        if pair.fullness >= _OUTBOX_WARNING_SHARE:
             yield found("region-log", source, region=pair.target, fullness=pair.fullness)
         if pair.comparisons_owed:
             yield found("region-owed", source, region=pair.target, count=pair.comparisons_owed)
@@ -363,10 +363,14 @@ def layout_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         newest = max(its, key=lambda one: one.own.epoch, default=None)
         if newest is not None and not newest.own.is_stable:
             same = [one for one in its if one.own.epoch == newest.own.epoch]
-            yield _changing(newest, same, [view.node.id for view in views if view.status])
+            yield _layout_change_finding(
+                newest, same, [view.node.id for view in views if view.status]
+            )
 
 
-def _changing(newest: LayoutView, its: Sequence[LayoutView], answering: Sequence[str]) -> Finding:
+def _layout_change_finding(
+    newest: LayoutView, its: Sequence[LayoutView], answering: Sequence[str]
+) -> Finding:
     about = f"region {newest.region}"
     missing = [name for name in newest.own.ids if name not in answering]
     if newest.waits_for and missing:
@@ -393,15 +397,15 @@ def settings_findings(said: Mapping[str, Tables]) -> Iterator[Finding]:
     """Yield one finding for each node whose settings differ from the majority's."""
     known = {name: _comparable(tables) for name, tables in said.items()}
     shared = set[tuple[str, str]].intersection(*map(set, known.values())) if known else set()
-    odd: dict[str, list[str]] = {}
+    differing: dict[str, list[str]] = {}
     for table, key in sorted(shared):
         values = {name: its[table, key] for name, its in known.items()}
-        ((usual, _),) = Counter(values.values()).most_common(1)
+        ((majority, _),) = Counter(values.values()).most_common(1)
         for name, value in values.items():
-            if value != usual:
-                odd.setdefault(name, []).append(f"[{table}] {key}")
-    others = [name for name in known if name not in odd]
-    for name, keys in odd.items():
+            if value != majority:
+                differing.setdefault(name, []).append(f"[{table}] {key}")
+    others = [name for name in known if name not in differing]
+    for name, keys in differing.items():
         yield found("settings", name, others=others, keys=keys)
 
 
@@ -409,7 +413,7 @@ def _comparable(tables: Tables) -> dict[tuple[str, str], str]:
     said = {
         (table, key): repr(value)
         for table, its in tables.items()
-        if table not in _OWN
+        if table not in _MACHINE_SPECIFIC
         for key, value in its.items()
     }
     for one in _FILES.intersection(said):

@@ -47,7 +47,7 @@ from kvnode.views.nodes import JobView, RegionsView
 
 _WATCH_S: Final = 1.0
 #: Connected nodes spread a region's new state among themselves within this time.
-_HEARD_WITHIN_S: Final = 5.0
+_SPREAD_WITHIN_S: Final = 5.0
 _POLL_S: Final = 0.2
 _Share = TypeVar("_Share", bound=MemberShare)
 
@@ -144,7 +144,7 @@ def stage(
 
 def plan(call: Invocation, region: RegionOption = None) -> None:
     """Preview how much data the staged layout change would move."""
-    view = order(_where_staged(call.settings, region), "layout/plan", PlanView)
+    view = order(_staging_node(call.settings, region), "layout/plan", PlanView)
     more: dict[str, Callable[[Sequence[MemberShare]], str]] = {
         "gains": lambda its: f"{sum(one.gained for one in its):,}",
         "loses": lambda its: f"{sum(one.lost for one in its):,}",
@@ -166,7 +166,7 @@ def commit(call: Invocation, region: RegionOption = None, wait: WaitOption = Tru
 
     The change cannot be cancelled, and continues across node restarts.
     """
-    first = _where_staged(call.settings, region)
+    first = _staging_node(call.settings, region)
     view = order(first, "layout/plan", PlanView)
     _warn_about_zones(call, view.nodes)
     order(first, "layout/commit", JobView, {"epoch": view.epoch})
@@ -179,7 +179,7 @@ def revert(call: Invocation, region: RegionOption = None) -> None:
 
     Nodes that were created for it keep running, but do not join.
     """
-    staged = order(_where_staged(call.settings, region), "layout/revert", Staged)
+    staged = order(_staging_node(call.settings, region), "layout/revert", Staged)
     call.say("discarded the staged change")
     call.finish(staged)
 
@@ -233,12 +233,12 @@ def _end(call: Invocation, region: str, epoch: int, *, wait: bool) -> None:
             "rebalancing continues in the background; `stele layout --watch` shows the progress"
         )
         return
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     view = jobs.follow(call.settings, region, epoch, call.screen)
     if call.is_json:
         print_json(view)
         return
-    call.say(f"the layout change finished in {duration(time.monotonic() - began_s)}")
+    call.say(f"the layout change finished in {duration(time.monotonic() - started_s)}")
     _print(call, view, [])
 
 
@@ -277,7 +277,7 @@ def _known(settings: ClusterSettings, region: str) -> str:
     return region
 
 
-def _where_staged(settings: ClusterSettings, region: str | None) -> NodeSettings:
+def _staging_node(settings: ClusterSettings, region: str | None) -> NodeSettings:
     """Return the node that holds a region's staged change.
 
     Without a region, choose the only region that has a staged change.
@@ -400,7 +400,7 @@ def give_up(
         )
     else:
         call.say("the other regions no longer wait for it or queue writes for it")
-    call.finish(_spread(region, "gone", said, unaware), exit_code=bool(unaware))
+    call.finish(_declaration_result(region, "gone", said, unaware), exit_code=bool(unaware))
 
 
 def take_back(call: Invocation, region: RegionArgument) -> None:
@@ -428,7 +428,7 @@ def take_back(call: Invocation, region: RegionArgument) -> None:
     elif running:
         wait_elsewhere(running, "`stele status` shows the progress", call.screen)
         call.say(f"{listed([node.id for node in running])} rebuilt and ready")
-    call.finish(_spread(region, "back", said, said.missing), exit_code=bool(why))
+    call.finish(_declaration_result(region, "back", said, said.missing), exit_code=bool(why))
 
 
 def _nodes_of(settings: ClusterSettings, region: str) -> Sequence[NodeSettings]:
@@ -446,7 +446,7 @@ def _speak(settings: ClusterSettings, region: str, *, gone: bool) -> Answers[Reg
     return Answers(others, admin.post(path, RegionsView))
 
 
-def _spread(
+def _declaration_result(
     region: str, state: str, said: Answers[RegionsView], unaware: Collection[str]
 ) -> dict[str, object]:
     know = [name for name in said.given if name not in unaware]
@@ -456,7 +456,7 @@ def _spread(
 def _unaware(settings: ClusterSettings, said: Answers[RegionsView]) -> list[str]:
     """Wait briefly for a region's new state to spread, and return the nodes that lack it."""
     told = [node for node in settings.node if node.id in said.given]
-    deadline_s = time.monotonic() + _HEARD_WITHIN_S
+    deadline_s = time.monotonic() + _SPREAD_WITHIN_S
     while True:
         views = Answers(told, admin.regions).given.values()
         unaware = list(dict.fromkeys(one for view in views for one in view.unaware))

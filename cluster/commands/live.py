@@ -39,7 +39,7 @@ from kvnode.views.nodes import LogLine
 from kvnode.views.rates import Traffic, together
 
 #: The polling interval for events and logs.
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
@@ -107,7 +107,7 @@ def follow_events(
         _print(_news(nodes, last, silent), call, since_s)
 
     if follow:
-        watch(look, _LOOK_S)
+        watch(look, _POLL_S)
     else:
         look()
     if silent and not follow:
@@ -181,7 +181,7 @@ def show_logs(
             _print({name: file.read_new() for name, file in files.items()}, call)
 
         if follow:
-            watch(print_new, _LOOK_S)
+            watch(print_new, _POLL_S)
     missing = [name for name in nodes or () if name not in files]
     for name in missing:
         note(f"{name} has no log in {call.var.log_file(name).parent}: it was never started here")

@@ -26,7 +26,7 @@ from kvnode.views.traces import TracesView, together
 
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
 #: A trace has this name prefix if it started in another process, such as a document service.
-_ANOTHERS: Final = "rpc."
+_REMOTE_TRACE_PREFIX: Final = "rpc."
 
 
 def show_ring(
@@ -206,7 +206,7 @@ def show_trace(
     if services:
         found.traces = together([found, *(first_answer([one], ask) for one in services)])
     found.traces.sort(key=lambda one: one.started_us, reverse=True)
-    events, owners = _life(nodes, document, tenant) if document else ([], None)
+    events, owners = _document_history(nodes, document, tenant) if document else ([], None)
     shown: list[Shown] = []
     for trace in reversed(found.traces):
         at_ms = trace.started_us // 1000
@@ -217,16 +217,16 @@ def show_trace(
         shown += [*lines, *[""] * bool(events), *_owners(owners)]
     life = {"events": events, "owners": owners} if owners else {}
     call.finish(msgspec.to_builtins(found) | life, *shown)
-    _tell_more(call, found, wanted)
+    _print_trace_hints(call, found, wanted)
     is_known = events or (owners and any(one.record for one in owners.replicas))
     if not found.traces and not is_known:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _tell_more(call: Invocation, found: TracesView, wanted: str) -> None:
+def _print_trace_hints(call: Invocation, found: TracesView, wanted: str) -> None:
     for name in found.silent:
         note(f"{name} does not respond, so its spans are missing")
-    if any(trace.name.startswith(_ANOTHERS) for trace in found.traces):
+    if any(trace.name.startswith(_REMOTE_TRACE_PREFIX) for trace in found.traces):
         note(
             "a request started in another process; pass --at HOST:PORT to include a standalone "
             "document service"
@@ -245,7 +245,7 @@ def _tell_more(call: Invocation, found: TracesView, wanted: str) -> None:
     )
 
 
-def _life(
+def _document_history(
     nodes: Sequence[NodeSettings], document: str, tenant: str
 ) -> tuple[list[dict[str, Any]], OwnersView]:
     """Return a document's events and replicas, which exist even if no request was traced."""

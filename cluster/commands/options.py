@@ -111,7 +111,7 @@ def path(typed: str) -> Path:
     return parsed.absolute() if parsed == Path("-") else parsed
 
 
-def _meant(context: typer.Context, var: Path) -> Path:
+def _chosen_cluster(context: typer.Context, var: Path) -> Path:
     """Return the cluster given after the command, or else the one given before it."""
     source = context.get_parameter_source("var")
     is_typed = source is not None and source.name == "COMMANDLINE"
@@ -126,7 +126,7 @@ VarOption = Annotated[
         envvar=["STELE_CLUSTER", "STELE_VAR"],
         help="Cluster directory or operator file.",
         metavar="DIR",
-        callback=_meant,
+        callback=_chosen_cluster,
     ),
 ]
 

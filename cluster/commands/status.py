@@ -46,7 +46,7 @@ from kvnode.views.nodes import NodeStatus
 
 _WATCH_S: Final = 1.0
 #: This many findings fit on one screen below the table.
-_SENTENCES_MAX: Final = 10
+_FINDINGS_MAX: Final = 10
 #: With more pairs of regions than this, only lagging pairs are shown.
 _PAIRS_MAX: Final = 6
 _COLOURS: Final = {
@@ -112,7 +112,7 @@ def look(
     views = survey.look(call.var, settings.node if nodes is None else nodes, whole=call.is_json)
     edge = balancer.look(call.var, settings)
     if nodes is None:
-        besides = [*_besides(call.var, settings, views)] if thoroughly else []
+        besides = [*_extra_findings(call.var, settings, views)] if thoroughly else []
         findings = survey.examine(call.var, settings, views, edge, besides)
         return Look(views, edge, findings)
     # Problems between nodes cannot be diagnosed from a subset of them.
@@ -120,7 +120,7 @@ def look(
     return Look(views, edge, own, [node.id for node in settings.node])
 
 
-def _besides(
+def _extra_findings(
     var: VarDirectory, settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
     if answering := [view.node for view in views if view.status]:
@@ -173,9 +173,9 @@ def status_shown(var: VarDirectory, seen: Look, *, every: bool = False) -> list[
     shown.append(f"\n{seen.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
     shown += sorted({view.status.without_core for view in views if view.status} - {""})
     wrong = grouped(one for one in seen.findings if one.severity is not Severity.NOTE)
-    shown += [str(describe(one, var)) for one in wrong[:_SENTENCES_MAX]]
-    if len(wrong) > _SENTENCES_MAX:
-        shown.append(f"and {len(wrong) - _SENTENCES_MAX} more problems")
+    shown += [str(describe(one, var)) for one in wrong[:_FINDINGS_MAX]]
+    if len(wrong) > _FINDINGS_MAX:
+        shown.append(f"and {len(wrong) - _FINDINGS_MAX} more problems")
     if newer := [name for name in unnamed(views) if name not in seen.others]:
         advice = "get a newer copy from the operator who changed the cluster"
         shown.append(f"{var.cluster_file} has no address for member {listed(newer)}; {advice}")
@@ -240,10 +240,10 @@ def _share(view: NodeView) -> str:
     return f"{view.status.ring.owned / view.status.ring.partitions:.0%}" if view.status else "-"
 
 
-def _members(view: NodeView, tells_alive: bool) -> str:
+def _members(view: NodeView, shows_alive: bool) -> str:
     if doubts := doubted(view):
         return listed(doubts)
-    is_known = tells_alive and view.status and view.state is not NodeState.OUTSIDE
+    is_known = shows_alive and view.status and view.state is not NodeState.OUTSIDE
     return f"{len(view.status.members)} alive" if is_known and view.status else ""
 
 

@@ -2,11 +2,12 @@
 
 Rules
 -----
-1. If the reader exits (``stele status | head -1``), the command still finishes its work, and its
-   exit code reports the result. Further output is discarded.
-2. A command that runs indefinitely polls ``is_read``, and exits when its reader has gone.
-3. A stream that the caller has closed (``>&-``) is replaced by the null device. Otherwise the next
-   opened file or socket would get its descriptor, and with it all output.
+1. When the reader goes (``stele status | head -1``), a command still does its work to the end, and
+   its exit code tells how that went. What it prints then is dropped.
+2. A command that never ends by itself asks ``is_read`` now and then, and ends when the reader has
+   gone.
+3. A stream that the caller has closed (``>&-``) becomes the null device. Otherwise the next file or
+   socket that is opened would get its number, and all that is printed.
 """
 
 import io
@@ -23,7 +24,7 @@ _STDIN, _STDOUT, _STDERR = range(3)
 _ERRORS: Final = "backslashreplace"
 
 
-class _BrokenPipeTolerantFile(io.FileIO):
+class _Patient(io.FileIO):
     """A file that accepts and drops what is written when its reader has gone.
 
     Any other failure, such as a full disk, is raised once only. Otherwise the text that is left in
@@ -67,7 +68,7 @@ def _attached(before: TextIO | None, number: int) -> TextIO:
     if before is not None:
         before.flush()
     return io.TextIOWrapper(
-        io.BufferedWriter(_BrokenPipeTolerantFile(number, "w", closefd=False)),
+        io.BufferedWriter(_Patient(number, "w", closefd=False)),
         encoding=before.encoding if before else "utf-8",
         errors=_ERRORS,
         line_buffering=os.isatty(number) or number == _STDERR,

@@ -60,14 +60,14 @@ from kvnode.views.traces import TracesView
 #: The timeout of requests that go to many nodes.
 TIMEOUT_S: Final = 5.0
 #: This many nodes are queried concurrently. If that many hang, the rest must wait.
-_AT_ONCE_MAX: Final = 128
+_CONCURRENCY_MAX: Final = 128
 #: Larger clusters are summarised, and only some of their nodes are queried about all members.
 MANY: Final = 30
-_ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
+_RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
 #: A longer cluster id in an answer is cut off before it gets into a message.
 _ID_LENGTH_MAX: Final = 32
-_DECLINES: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
-_BARS: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
+_REJECTIONS: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
+_AUTH_ERRORS: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
 _REASON_LENGTH_MAX: Final = 200
 _Answer = TypeVar("_Answer")
 _Item = TypeVar("_Item")
@@ -153,7 +153,7 @@ class Hung(TimeoutError):
 
 
 #: The finding code for each type of request error. The first match counts.
-_TROUBLES: Final[Mapping[type[Exception], Code]] = {
+_FINDING_CODES: Final[Mapping[type[Exception], Code]] = {
     ConnectionRefusedError: "down",
     Stranger: "moved",
     Hung: "swallowed",
@@ -166,7 +166,7 @@ _TROUBLES: Final[Mapping[type[Exception], Code]] = {
 
 def trouble(node: NodeSettings, error: BaseException | None) -> Finding:
     """Return the finding for a remote node, given the error of a request to it."""
-    codes = (code for kind, code in _TROUBLES.items() if isinstance(error, kind))
+    codes = (code for kind, code in _FINDING_CODES.items() if isinstance(error, kind))
     code: Code = next(codes, "silent")
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
         code = "no-route"
@@ -248,11 +248,11 @@ def answering(
         found = response.getheader(CLUSTER_HEADER)
         if found and node.cluster_id and found != node.cluster_id:
             raise AnotherCluster(node, found[:_ID_LENGTH_MAX])
-        if response.status in (*_BARS, *_DECLINES):
-            why = response.read(_ANSWER_BYTES_MAX).decode(errors="replace").strip()
+        if response.status in (*_AUTH_ERRORS, *_REJECTIONS):
+            why = response.read(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
             if why and NEEDS_TLS.endswith(f"{why}\n".encode()):
                 raise Barred(node, "it takes only TLS")
-            if response.status in _DECLINES:
+            if response.status in _REJECTIONS:
                 raise Declined(why)
             why = why[:_REASON_LENGTH_MAX].rstrip(".") or str(response.status)
             raise Barred(node, f"it does not accept this operator: {why}")
@@ -286,7 +286,7 @@ def post(
 
     def ask(node: NodeSettings, timeout_s: float) -> _Answer:
         with answering(node, path, timeout_s, method=method, body=sent) as response:
-            return msgspec.json.decode(response.read(_ANSWER_BYTES_MAX), type=answer)
+            return msgspec.json.decode(response.read(_RESPONSE_BYTES_MAX), type=answer)
 
     return ask
 
@@ -381,7 +381,7 @@ class Unreachable(CommandError):
 
 
 def at_once(do: Callable[[_Item], _Answer], items: Sequence[_Item]) -> list[_Answer]:
-    with ThreadPoolExecutor(max_workers=min(len(items) or 1, _AT_ONCE_MAX)) as pool:
+    with ThreadPoolExecutor(max_workers=min(len(items) or 1, _CONCURRENCY_MAX)) as pool:
         return list(pool.map(do, items))
 
 

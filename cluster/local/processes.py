@@ -42,11 +42,11 @@ _FLOCK: Final = struct.Struct("hhqqi0q")
 _POLL_S: Final = 0.02
 #: A killed process releases its resources immediately, unless a disk hangs.
 _GONE_AFTER_KILL_S: Final = 5.0
-_SHOWN_WITHIN_S: Final = 5.0
+_EXEC_WITHIN_S: Final = 5.0
 #: How many lines at the end of a log are searched for one that is not blank.
 _LOG_TAIL_LINES: Final = 100
 #: The time limit for inspecting a database that was set aside.
-_LOOK_WITHIN_S: Final = 60.0
+_INSPECT_WITHIN_S: Final = 60.0
 
 
 class OutOfReach(CommandError):
@@ -125,7 +125,7 @@ def command_of(pid: int) -> list[bytes]:
     During exec, the kernel shows no command line for a few milliseconds, so this retries. Kernel
     threads never have one, and are recognised by having no memory.
     """
-    deadline_s = time.monotonic() + _SHOWN_WITHIN_S
+    deadline_s = time.monotonic() + _EXEC_WITHIN_S
     while not (command := _file(pid, "cmdline")):
         if _stat(pid)[20:21] in ([], [b"0"]) or time.monotonic() >= deadline_s:
             return []
@@ -182,7 +182,7 @@ def supervisor(var: VarDirectory) -> int | None:
     if b"cluster.local.supervisor" in command and os.fsencode(sys.executable) not in command:
         found = Process(pid or 0, var.root.resolve())
         found.send_signal(signal.SIGKILL)
-        _late([found], _GONE_AFTER_KILL_S)
+        _wait_for_exit([found], _GONE_AFTER_KILL_S)
         return None
     return pid
 
@@ -213,7 +213,7 @@ def recoverable(var: VarDirectory, node: str) -> tuple[str, ...]:
             check=False,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=_LOOK_WITHIN_S,
+            timeout=_INSPECT_WITHIN_S,
         )
         return tuple(json.loads(answer.stdout))
     except (subprocess.TimeoutExpired, ValueError):
@@ -265,14 +265,14 @@ def stop(
         var.pid_file(name).unlink(missing_ok=True)
     for process in found.values():
         process.send_signal(by)
-    late = _late(found.values(), grace_s)
+    late = _wait_for_exit(found.values(), grace_s)
     for process in late:
         process.send_signal(signal.SIGKILL)
-    _late(late, _GONE_AFTER_KILL_S)
+    _wait_for_exit(late, _GONE_AFTER_KILL_S)
     return {name: process in late for name, process in found.items()}
 
 
-def _late(processes: Iterable[Process], within_s: float) -> list[Process]:
+def _wait_for_exit(processes: Iterable[Process], within_s: float) -> list[Process]:
     """Wait until processes are gone, and return those that are not."""
     deadline_s = time.monotonic() + within_s
     while late := [process for process in processes if process.is_alive()]:

@@ -39,11 +39,11 @@ from kvnode.views.nodes import Readiness
 NO_ANSWER: Final = "no answer yet"
 _POLL_S: Final = 0.05
 #: On a busy machine a Python needs seconds before it does anything.
-_BEGUN_WITHIN_S: Final = 60.0
+_STARTED_WITHIN_S: Final = 60.0
 #: On a busy machine an answer may take as long. A node that does not listen yet refuses at once.
 _PROBE_TIMEOUT_S: Final = 2.0
 #: Between two lines about what the command waits for, where there is no terminal to show it.
-_TOLD_EVERY_S: Final = 10.0
+_REPORT_EVERY_S: Final = 10.0
 #: Before the first answer, each such piece of processor time is progress. A process that has used
 #: more than the maximum is taken for one in an endless loop.
 _CPU_STEP_S: Final = 0.25
@@ -52,7 +52,7 @@ _CPU_TO_START_MAX_S: Final = 120.0
 _SPINNER_WIDTH: Final = 2
 _NUMBERS: Final = re.compile(r"[\d.:TZ-]+")
 #: An operator who was shown what to type on another host has that long to do it.
-_ELSEWHERE_S: Final = 3600.0
+_REMOTE_START_S: Final = 3600.0
 #: Between two checks whether nodes wait for each other for ever.
 _STANDSTILL_S: Final = 3.0
 
@@ -142,7 +142,7 @@ def start(var: VarDirectory, names: Iterable[str]) -> dict[str, Process]:
     left, begun = list(names), dict[str, Process]()
     for name in left:
         var.pid_file(name).write_bytes(b"")
-    log, deadline_s = var.log_file("supervisor"), time.monotonic() + _BEGUN_WITHIN_S
+    log, deadline_s = var.log_file("supervisor"), time.monotonic() + _STARTED_WITHIN_S
     command = processes.python("cluster.local.supervisor", str(var.root.resolve()))
     supervisor: Popen[bytes] | None = None
     while left or processes.supervisor(var) is None:
@@ -201,7 +201,7 @@ def wait_until_ready(
             then, once all have answered.
     """
     late, seen, now_s = list(starting), set[str](), time.monotonic()
-    deadline_s, tell_s, look_s = now_s + within_s, now_s + _TOLD_EVERY_S, now_s + _STANDSTILL_S
+    deadline_s, tell_s, look_s = now_s + within_s, now_s + _REPORT_EVERY_S, now_s + _STANDSTILL_S
     with console.status("starting") as line:
         while True:
             for one in late:
@@ -219,7 +219,7 @@ def wait_until_ready(
             shown.truncate(console.width - _SPINNER_WIDTH, overflow="ellipsis")
             line.update(shown)
             if not console.is_terminal and now_s >= tell_s:
-                tell_s = now_s + _TOLD_EVERY_S
+                tell_s = now_s + _REPORT_EVERY_S
                 console.print(told, markup=False, highlight=False, soft_wrap=True)
             if now_s >= look_s and all(one.unready != NO_ANSWER for one in late):
                 look_s = now_s + _STANDSTILL_S
@@ -239,6 +239,6 @@ def wait_elsewhere(
     """
     far = [Starting(one.id, None, Path(), 0, partial(readiness, one)) for one in nodes]
     with interruptible(rest):
-        late = wait_until_ready(far, _ELSEWHERE_S, console, members=members, patiently=True)
+        late = wait_until_ready(far, _REMOTE_START_S, console, members=members, patiently=True)
     if late:
         raise CommandError(f"no progress while waiting for {awaited(late)}; {rest}.")

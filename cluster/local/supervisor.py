@@ -43,9 +43,9 @@ from kvnode.views.cluster import EDGE
 #: The pause before a process is started again. It doubles up to the maximum, until the process has
 #: run for longer than that.
 _AGAIN_S: Final = 2.0
-_AGAIN_MAX_S: Final = 60.0
+_RESTART_DELAY_MAX_S: Final = 60.0
 #: The polling interval for adopted processes, whose exit causes no SIGCHLD here.
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 _STOPPING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 _OTHERS: Final = (signal.SIGHUP, signal.SIGUSR1)
 #: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
@@ -139,13 +139,13 @@ class Supervisor:
                 if isinstance(process, processes.Process):
                     # Only a process's parent learns its exit status.
                     how = "exit status unknown"
-                self._again_later(name, how)
+                self._schedule_restart(name, how)
 
-    def _again_later(self, name: str, how: str) -> None:
+    def _schedule_restart(self, name: str, how: str) -> None:
         now_s, pause_s = time.monotonic(), 2 * self._pause_s.get(name, 0.0)
-        if now_s - self._due_s.get(name, now_s) > _AGAIN_MAX_S:
+        if now_s - self._due_s.get(name, now_s) > _RESTART_DELAY_MAX_S:
             pause_s = 0.0
-        self._pause_s[name] = min(max(_AGAIN_S, pause_s), _AGAIN_MAX_S)
+        self._pause_s[name] = min(max(_AGAIN_S, pause_s), _RESTART_DELAY_MAX_S)
         self._due_s[name] = now_s + self._pause_s[name]
         self._ended[name] = how
 
@@ -158,14 +158,14 @@ class Supervisor:
             except (OSError, CommandError) as error:
                 # Retry: memory or a disk may become available.
                 print(f"cannot start {name}: {error}", file=sys.stderr, flush=True)
-                self._again_later(name, str(error))
+                self._schedule_restart(name, str(error))
 
     def _pause(self, wanted: Collection[str]) -> float | None:
         """How long to wait for a signal; None: for ever."""
         due_s = [self._due_s[name] for name in wanted if name not in self._running]
         pauses_s = [max(0.0, due_s - time.monotonic()) for due_s in due_s]
         if any(isinstance(one, processes.Process) for one in self._running.values()):
-            pauses_s.append(_LOOK_S)
+            pauses_s.append(_POLL_S)
         return min(pauses_s, default=None)
 
 

@@ -67,13 +67,13 @@ def look(
     if brief:
         # One node per region provides the full member list.
         with suppress(Unreachable):
-            told = Answers(_knowing(views), node_status).given
+            told = Answers(_best_informed(views), node_status).given
             views = [replace(view, status=told.get(view.node.id, view.status)) for view in views]
     ids, gone = members(views), gone_regions(views)
-    return [_with_hearsay(view, views, ids, gone) for view in views]
+    return [_with_peer_reports(view, views, ids, gone) for view in views]
 
 
-def _knowing(views: Sequence[NodeView]) -> list[NodeSettings]:
+def _best_informed(views: Sequence[NodeView]) -> list[NodeSettings]:
     """One node of each region that uses the newest ring there."""
     answering = [(view.status.ring.epoch, view.node) for view in views[::-1] if view.status]
     newest_last = sorted(answering, key=itemgetter(0))
@@ -113,7 +113,7 @@ def _look(
     return answered(node, status, process)
 
 
-def _with_hearsay(
+def _with_peer_reports(
     view: NodeView,
     views: Sequence[NodeView],
     members: Mapping[str, Sequence[str]],
@@ -170,7 +170,7 @@ def judge(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
     """
     if not any(view.status for view in views):
         return ClusterState.UNREACHABLE
-    sound = all(
+    is_healthy = all(
         view.status is not None
         and view.status.ready
         and not view.status.warnings
@@ -179,8 +179,8 @@ def judge(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
         for view in views
         if view.state is not NodeState.OUTSIDE
     )
-    sound = sound and (edge is None or edge.state is NodeState.READY)
-    return ClusterState.OK if sound else ClusterState.DEGRADED
+    is_healthy = is_healthy and (edge is None or edge.state is NodeState.READY)
+    return ClusterState.OK if is_healthy else ClusterState.DEGRADED
 
 
 def doubted(view: NodeView) -> list[str]:
@@ -208,7 +208,7 @@ def examine(
 
 def _owners(settings: ClusterSettings, views: Sequence[NodeView]) -> dict[str, Owners]:
     try:
-        rings = list(Answers(_knowing(views), admin.ring).given.values())
+        rings = list(Answers(_best_informed(views), admin.ring).given.values())
     except Unreachable:
         return {}
     return {region: ring_of(region, rings).owners for region in settings.region_names}
@@ -263,16 +263,16 @@ def standstill(var: VarDirectory, settings: ClusterSettings) -> str:
     if not any(one.code.startswith("copies-") for one in findings):
         return ""
     # Recovery comes first, because `stele trust` would abandon the recoverable data.
-    return _said(var, findings, "recoverable") or _said(var, findings, "copies-")
+    return _first_message(var, findings, "recoverable") or _first_message(var, findings, "copies-")
 
 
 def refuse_missing(var: VarDirectory, settings: ClusterSettings, names: Sequence[str]) -> None:
     """Raise CommandError if one of these nodes has lost its disk, or another cluster runs here."""
     missing = _disks(var, look(var, settings.node))
     of_these = (one for one in missing if not {*names}.isdisjoint(one.nodes))
-    if reason := _said(var, of_these, "no-database"):
+    if reason := _first_message(var, of_these, "no-database"):
         raise CommandError(f"{reason}.")
 
 
-def _said(var: VarDirectory, findings: Iterable[Finding], code: str) -> str:
+def _first_message(var: VarDirectory, findings: Iterable[Finding], code: str) -> str:
     return next((str(describe(one, var)) for one in findings if one.code.startswith(code)), "")

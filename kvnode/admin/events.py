@@ -54,7 +54,7 @@ class EventRing:
         self.dropped_readers = 0
 
     @property
-    def _forgotten(self) -> int:
+    def _evicted(self) -> int:
         return self.newest - len(self._events)
 
     def append(self, line: str) -> None:
@@ -72,14 +72,14 @@ class EventRing:
         """
         incarnation, _, digits = (last_id or "").partition("-")
         if not last_id or not (digits.isascii() and digits.isdigit()):
-            return self._forgotten, 0
+            return self._evicted, 0
         seen = min(int(digits), self.newest) if incarnation == self._incarnation else 0
-        position = max(seen, self._forgotten)
+        position = max(seen, self._evicted)
         return position, position - seen
 
     def after(self, position: int, limit: int) -> list[Event]:
         """The next events, oldest first. Raises TimeoutError if the first of them was dropped."""
-        first = position - self._forgotten
+        first = position - self._evicted
         if first < 0:
             raise TimeoutError
         return [self._events[index] for index in range(first, len(self._events))[:limit]]

@@ -35,9 +35,9 @@ PURGE_STUCK_S: Final = 300.0
 _ROUNDS_LATE: Final = 3
 _LATE_S: Final = 60.0
 #: If gossip about a peer is this much more recent than the disconnection, other nodes reach it.
-_HEARD_S: Final = 1.0
+_GOSSIP_MARGIN_S: Final = 1.0
 #: After a shorter downtime of the whole cluster, removals are not delayed enough to mention it.
-_DOWNTIME_TOLD_S: Final = 3_600.0
+_DOWNTIME_REPORTED_S: Final = 3_600.0
 INSECURE: Final = describe(found("openness", "")).what
 #: If only these checks fail, the node still serves whatever the running nodes can serve together,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
@@ -119,8 +119,8 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
     pending = Values(jump_s=abs(jump_s), left_s=guard.confirmed_in_s)
 
-    def one(code: Code, is_so: object, **values: Unpack[Values]) -> list[Finding]:
-        return [found(code, own, **values)] if is_so else []
+    def one(code: Code, applies: object, **values: Unpack[Values]) -> list[Finding]:
+        return [found(code, own, **values)] if applies else []
 
     return {
         "disk": one("disk", replica.disk_low),
@@ -136,7 +136,9 @@ def findings(node: Node) -> dict[str, list[Finding]]:
             *one("clock-ahead", jump_s > 0 and guard.has_stepped, **pending),
             *one("clock-back", jump_s < 0, **pending),
         ],
-        "downtime": one("downtime", jump_s > _DOWNTIME_TOLD_S and not guard.has_stepped, **pending),
+        "downtime": one(
+            "downtime", jump_s > _DOWNTIME_REPORTED_S and not guard.has_stepped, **pending
+        ),
         "capacity": [found(of.value, own, why=text) for of, text in node.capacity.troubles.items()],
         "certificate": (
             list(certificate_findings(own, certificates.ending(now_s))) if certificates else []
@@ -223,7 +225,7 @@ def _apart(node: Node) -> str:
     apart = [
         peer
         for peer in node.peers
-        if apart_s(node, peer) >= max(APART_S, membership.silent_s(peer, now_s) + _HEARD_S)
+        if apart_s(node, peer) >= max(APART_S, membership.silent_s(peer, now_s) + _GOSSIP_MARGIN_S)
         and peer in membership.up
         and peer not in refused
     ]

@@ -166,7 +166,7 @@ class Console:
         app.cleanup_ctx.append(remember)
         app.on_shutdown.append(self._poller.stop)
         router = app.router
-        router.add_get("/", self._lead_there)
+        router.add_get("/", self._redirect)
         router.add_get("/ui", self._show)
         router.add_get("/ui/live", Streams(self._feed, READERS_MAX, _HEADERS).serve)
         router.add_get("/ui/glance", self._send_snapshot)
@@ -190,7 +190,7 @@ class Console:
             # step counts as over, and the next sleep covers the rest of it too.
             await asyncio.sleep(left_s if left_s > _EARLY_S else left_s + STEP_S)
 
-    async def _lead_there(self, _: web.Request) -> web.Response:
+    async def _redirect(self, _: web.Request) -> web.Response:
         raise web.HTTPFound("/ui")
 
     async def _show(self, request: web.Request) -> web.Response:

@@ -54,7 +54,7 @@ _PAUSE_FOR_WORK: Final = 20
 _PAUSE_MAX_S: Final = 2.0
 EVENTS_KEPT: Final = 2_000
 #: Older reports about a peer may be out of date.
-_LATELY_S: Final = 3.0
+_RECENT_S: Final = 3.0
 
 
 class Point(NamedTuple):
@@ -169,7 +169,7 @@ def overview(
     doubted = {
         member.id
         for one in seen.values()
-        if one.snapshot and now_s - one.answered_s <= _LATELY_S
+        if one.snapshot and now_s - one.answered_s <= _RECENT_S
         for member in one.snapshot.status.members
         if member.state != "alive"
     }
@@ -223,7 +223,7 @@ class Poller:
         self._rings = rings
         self._clock = clock
         self._seen: dict[NodeId, Seen] = {}
-        self._review()
+        self._update_members()
         self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._readers = 0
         self._unwatched_s = 0.0
@@ -290,7 +290,7 @@ class Poller:
         ticked, self._ticked = self._ticked, asyncio.Event()
         ticked.set()
 
-    def _review(self) -> None:
+    def _update_members(self) -> None:
         """Track members that join, leave or move. The cluster file overrides layouts."""
         known = {node.node_id: node for node in self._settings.node}
         members = [one for layout in self._rings.layouts.values() for one in layout.members]
@@ -379,7 +379,7 @@ class Poller:
 
     def _take(self) -> None:
         """Build the overview after all nodes were asked, and add a point to the plots."""
-        self._review()
+        self._update_members()
         now_s = self._clock.monotonic_s()
         self.overview = overview(self._settings, self._rings, self._seen, now_s)
         grown = [(one.grown, one.elapsed_s) for one in self._seen.values() if one.grown is not None]

@@ -31,7 +31,7 @@ from kvnode.views.traces import TracesView, TraceView, together
 #: Shown in place of a missing value.
 NONE: Final = "—"
 #: Marks an empty cell, which narrow screens leave out.
-_QUIET: Final = ' class="none"'
+_BLANK: Final = ' class="none"'
 _HEIGHT: Final = 100
 #: A curve is interrupted where nothing was measured for longer than this.
 _GAP_S: Final = 2.5 * STEP_S
@@ -73,7 +73,7 @@ def verdict(seen: Overview) -> str:
     """Show the worst finding in one sentence, without its explanation."""
     wrong = grouped(seen.wrong)
     if not wrong:
-        return f'<span class="dot well"></span>{_all_well(seen)}'
+        return f'<span class="dot well"></span>{_all_healthy(seen)}'
     more = f"; {len(wrong) - 1} more" if len(wrong) > 1 else ""
     kind = wrong[0].severity.value
     return f'<span class="dot {kind}"></span>{escape(describe(wrong[0]).found)}{more}'
@@ -83,10 +83,10 @@ def spoken(seen: Overview) -> str:
     """Name everything that is wrong, for screen readers."""
     wrong = grouped(seen.wrong)
     told = (f"{one.severity.value}: {describe(one).about}" for one in wrong)
-    return escape("; ".join(told)) or _all_well(seen)
+    return escape("; ".join(told)) or _all_healthy(seen)
 
 
-def _all_well(seen: Overview) -> str:
+def _all_healthy(seen: Overview) -> str:
     told = [describe(one).found for one in seen.findings if one.code == "layout"]
     return escape(
         "; ".join([f"All {sum(map(len, seen.regions.values()))} nodes are healthy", *told])
@@ -383,7 +383,7 @@ def table(shown: Table, none: str = "") -> str:
     body = "".join(
         "<tr>"
         + "".join(
-            f'<td{"" if cell else _QUIET} data-label="{escape(name)}">{escape(cell or NONE)}</td>'
+            f'<td{"" if cell else _BLANK} data-label="{escape(name)}">{escape(cell or NONE)}</td>'
             for name, cell in compress(zip(shown.head, row, strict=True), used)
         )
         + "</tr>"

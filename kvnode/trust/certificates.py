@@ -28,7 +28,7 @@ LOOK_INTERVAL_S: Final = 10.0
 _DAY_S: Final = 86_400
 #: For each certificate, the start of its warning and the warning period. Tools that renew public
 #: certificates do so a few weeks before expiry, and must not trigger a warning.
-_TOLD: Final = {
+_EXPIRY_WARNINGS: Final = {
     "node": ("has a certificate", 30 * _DAY_S),
     "authority": ("has a CA certificate", 30 * _DAY_S),
     "clients": ("serves clients with a certificate", 10 * _DAY_S),
@@ -145,7 +145,7 @@ class Certificates:
         """Return warnings about certificates that expire soon, and about a failed reload."""
         found = []
         for of, end_s in self.ends_s.items():
-            has, warned_s = _TOLD[of]
+            has, warned_s = _EXPIRY_WARNINGS[of]
             found.append(ending(of, has, end_s - now_s, warned_s))
         if self._refused:
             what = "keeps its previous certificate, because the new files cannot be loaded: "

@@ -44,13 +44,13 @@ class NodeContexts:
         #: may present one or send a token, and clients of the HTTP API send tokens.
         self.accept_nodes, self.operations, self.clients = self._newest
         for place, context in enumerate(self._newest):
-            context.sni_callback = partial(self._hand_on, place)
+            context.sni_callback = partial(self._use_newest, place)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
         """Switch to new certificates. Raises like the constructor, and then changes nothing."""
         *self._newest, self.dial_nodes = self._made(own, certificate, key)
 
-    def _hand_on(
+    def _use_newest(
         self, place: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
     ) -> None:
         """Called at the beginning of each handshake, also if the client names no host."""
@@ -64,14 +64,16 @@ class NodeContexts:
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=self._authority)
             _load(context, own.certificate, own.key)
-        operations = _for_anybody(own.certificate, own.key)
+        operations = _http_server_context(own.certificate, own.key)
         operations.verify_mode = ssl.CERT_OPTIONAL
         operations.load_verify_locations(cadata=self._authority)
-        clients = _for_anybody(certificate or own.certificate, key if certificate else own.key)
+        clients = _http_server_context(
+            certificate or own.certificate, key if certificate else own.key
+        )
         return accept, operations, clients, dial
 
 
-def _for_anybody(certificate: str, key: str) -> ssl.SSLContext:
+def _http_server_context(certificate: str, key: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(_HTTP)

@@ -129,7 +129,7 @@ class SecureServer(msgspec.Struct, eq=False):
 
     async def _accept(self, listening: socket.socket) -> None:
         while True:
-            if len(self._handshakes) >= self.handshakes_max and not self._end_oldest():
+            if len(self._handshakes) >= self.handshakes_max and not self._abort_oldest():
                 await asyncio.sleep(_FULL_PAUSE_S)
                 continue
             try:
@@ -139,11 +139,11 @@ class SecureServer(msgspec.Struct, eq=False):
             except OSError:
                 await asyncio.sleep(_PAUSE_S)
                 continue
-            task = self._loop.create_task(self._welcome(stream, str(address[0])))
+            task = self._loop.create_task(self._serve_handshake(stream, str(address[0])))
             self._handshakes[task] = self._loop.time()
             task.add_done_callback(lambda done: self._handshakes.pop(done, None))
 
-    def _end_oldest(self) -> bool:
+    def _abort_oldest(self) -> bool:
         oldest, began_s = next(iter(self._handshakes.items()))
         if self._loop.time() - began_s < YIELDS_AFTER_S:
             return False
@@ -151,9 +151,9 @@ class SecureServer(msgspec.Struct, eq=False):
         oldest.cancel()
         return True
 
-    async def _welcome(self, stream: socket.socket, address: str) -> None:
+    async def _serve_handshake(self, stream: socket.socket, address: str) -> None:
         try:
-            reason = await self._shake_hands(stream)
+            reason = await self._handshake(stream)
         except asyncio.CancelledError:
             reason = TOO_MANY if self.sockets else ""
         except (OSError, TimeoutError) as error:
@@ -165,7 +165,7 @@ class SecureServer(msgspec.Struct, eq=False):
         if reason:
             self.on_refused(address, reason)
 
-    async def _shake_hands(self, stream: socket.socket) -> str | None:
+    async def _handshake(self, stream: socket.socket) -> str | None:
         """Run the handshake. Returns None on success, or else the reason for the failure.
 
         The reason is empty if the client sent nothing, as in a load balancer's TCP health check.
@@ -182,7 +182,7 @@ class SecureServer(msgspec.Struct, eq=False):
                 )
                 return None
             if first:
-                await self._answer_plainly(stream)
+                await self._respond_in_plaintext(stream)
         return MIXED if first else ""
 
     async def _first_byte(self, stream: socket.socket) -> bytes:
@@ -197,7 +197,7 @@ class SecureServer(msgspec.Struct, eq=False):
             finally:
                 self._loop.remove_reader(stream)
 
-    async def _answer_plainly(self, stream: socket.socket) -> None:
+    async def _respond_in_plaintext(self, stream: socket.socket) -> None:
         """Send the plain answer, and read what still comes.
 
         Otherwise the kernel would reset the connection, and the answer could be lost.

@@ -18,7 +18,7 @@ _REPLICA: Final = (
     *("checksum", "remarks"),
 )
 #: Span attributes that are omitted, because the span's name already shows them.
-_SAID: Final = ("peer", "document", "http.request.method", "http.route")
+_REDUNDANT_ATTRIBUTES: Final = ("peer", "document", "http.request.method", "http.route")
 
 
 class Table(NamedTuple):
@@ -84,7 +84,7 @@ def _remarks(one: ReplicaView) -> list[str]:
         f"hint for {', '.join(one.hints_for)}": one.hints_for,
         f"has a stale copy in quarantine: {one.quarantined}": one.quarantined,
     }
-    return [remark for remark, is_so in said.items() if is_so]
+    return [remark for remark, applies in said.items() if applies]
 
 
 def hints(given: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
@@ -158,7 +158,7 @@ def spans(trace: TraceView) -> Table:
         details += [
             f"{name}={str(value).lower() if isinstance(value, bool) else value}"
             for name, value in span.attributes.items()
-            if name not in _SAID
+            if name not in _REDUNDANT_ATTRIBUTES
         ]
         rows.append(
             (

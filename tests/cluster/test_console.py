@@ -62,7 +62,7 @@ def press(page, name, answer):
     expect(page.locator("#answer")).to_contain_text(answer)
 
 
-def test_a_document_is_made_read_looked_for_and_deleted(page, two, complaints, asked):
+def test_creates_reads_inspects_and_deletes_a_document(page, two, complaints, asked):
     """All of it on one page; what it holds is shown as text, whatever it is.
 
     No font, script or picture comes from elsewhere: an operator's machine may have no way out.
@@ -146,7 +146,7 @@ def test_uploads_and_downloads_binary_content_up_to_the_configured_limit(
     assert complaints == []
 
 
-def test_a_late_answer_does_not_replace_that_to_a_later_click(page):
+def test_ignores_a_late_response_to_an_earlier_click(page):
     """Otherwise a document that was deleted seems not to be."""
     create(page, "looked for, and deleted meanwhile")
     late: list[Route] = []
@@ -163,9 +163,7 @@ def test_a_late_answer_does_not_replace_that_to_a_later_click(page):
     expect(page.locator("#inspected")).to_be_hidden()
 
 
-def test_a_killed_node_is_shown_with_what_to_do_and_its_pages_go_on_elsewhere(
-    browser, page, two, complaints
-):
+def test_shows_a_killed_node_and_fails_over_to_another_console(browser, page, two, complaints):
     """They froze. Where somebody is typing it says where to go, and comes back with its node."""
     expect(page.locator("#verdict")).to_have_text("All 6 nodes are healthy")
     with browser.new_context() as context:
@@ -191,7 +189,7 @@ def test_a_killed_node_is_shown_with_what_to_do_and_its_pages_go_on_elsewhere(
     assert complaints == []
 
 
-def test_it_is_used_with_the_keyboard_alone_and_on_a_phone_by_day_and_night(page):
+def test_works_by_keyboard_on_a_phone_in_both_themes(page):
     """The focus is seen, and stays where it is while the page changes under it.
 
     Nothing is wider than the screen; text stands out from what is behind it (WCAG AA).

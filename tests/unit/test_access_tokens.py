@@ -62,7 +62,7 @@ def part(value):
 
 
 @given(grants)
-def test_what_was_signed_is_read_by_every_node(grant):
+def test_every_node_verifies_a_signed_token(grant):
     """They share nothing but the secret and the id of the cluster."""
     assert Verifier(SECRET, CLUSTER_ID).verify(SIGNER.sign(grant), NOW_S) == grant
 
@@ -79,7 +79,7 @@ def test_any_text_is_refused_as_malformed(text):
     assert reason(text) is Reason.MALFORMED
 
 
-def test_a_token_counts_until_its_last_second():
+def test_token_is_valid_until_it_expires():
     """It may begin in the future by as much as clocks differ."""
     assert VERIFIER.verify(TOKEN, GRANT.expires_s - 0.001) == GRANT
     assert reason(TOKEN, GRANT.expires_s) is Reason.EXPIRED
@@ -119,6 +119,6 @@ def test_a_long_token_is_refused_before_it_is_parsed():
         Grant("a", "", frozenset({Scope.READ}), 0, TOKEN_LIFE_S + 1),
     ],
 )
-def test_what_makes_no_sense_is_not_signed(grant):
+def test_rejects_an_invalid_grant(grant):
     with pytest.raises(ValueError, match=r"name|scope|days"):
         SIGNER.sign(grant)

@@ -86,7 +86,7 @@ async def listening(kept=100, hosts=None):
             await runner.cleanup()
 
 
-async def test_readiness_is_what_gates_and_the_edge_is_told_who_serves_without_it():
+async def test_readyz_reports_readiness_and_degraded_serving():
     """A node alone still takes creates; one that drains, or was given up, is to get nothing."""
     async with listening() as (offered, client):
         for path in ("/readyz", SERVING_PATH):
@@ -108,7 +108,7 @@ async def test_readiness_is_what_gates_and_the_edge_is_told_who_serves_without_i
             )
 
 
-async def test_each_request_is_answered_by_its_route_or_with_what_helps():
+async def test_routes_each_request_or_explains_the_error():
     """An operator types paths by heart, and a tool shows the words of a refusal."""
     there_is = "there is status, owners/{document_id}, jobs, events, traces\n"
     async with listening() as (offered, client):
@@ -177,7 +177,7 @@ async def test_pages_of_other_sites_change_nothing():
             assert offered.done == (["b"] if may else [])
 
 
-async def test_another_name_for_this_machine_gets_nothing():
+async def test_rejects_dns_rebinding():
     """A site whose name was pointed to 127.0.0.1 is of the same origin, for a browser.
 
     An insecure cluster is used from other machines, by addresses and its own names.
@@ -231,7 +231,7 @@ def happen(ring, count):
         ring.append(json.dumps({"n": ring.newest + 1}))
 
 
-async def test_a_reader_gets_what_is_remembered_then_what_happens(monkeypatch):
+async def test_stream_replays_stored_events_then_follows(monkeypatch):
     """With a mark in between. One that comes back goes on where it was, or hears what it missed."""
     async with listening(kept=3) as (offered, client):
         ring = offered.operations.events
@@ -262,7 +262,7 @@ class SlowReader:
         self.taken.append(data.decode())
 
 
-async def test_a_reader_that_does_not_keep_up_is_let_go():
+async def test_disconnects_a_lagging_reader():
     """Nothing is queued for it: while it took one event, the next one was forgotten."""
     ring, reader = EventRing("b00t", 10), SlowReader()
     happen(ring, 1)
@@ -294,7 +294,7 @@ async def test_a_reader_that_takes_nothing_is_cut_off_and_counted(monkeypatch):
         await ended(writer)
 
 
-async def test_readers_are_few_and_all_end_with_the_process(monkeypatch):
+async def test_streams_are_limited_and_close_on_shutdown(monkeypatch):
     """A node that stops does not wait for them."""
     monkeypatch.setattr(events, "READERS_MAX", 2)
     runner = await AdminListener(Offered(9).operations).start("127.0.0.1", 0)
@@ -380,7 +380,7 @@ def test_a_reader_gets_every_event_once_in_order_or_knows_how_many_it_missed(ste
 
 
 @given(st.text() | st.sampled_from(["b00t-", "b00t-²", "-1", "b00t--1", "b00t-1-1"]))
-def test_an_id_that_is_none_is_as_good_as_no_id(last_id):
+def test_ignores_an_invalid_event_id(last_id):
     """A reader may send anything; it gets all that is remembered."""
     ring = EventRing("b00t", KEPT)
     for _ in range(10):

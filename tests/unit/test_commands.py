@@ -72,7 +72,7 @@ def commands(group, *path):
             yield " ".join([*path, name]), command
 
 
-def test_every_command_speaks_to_programs_and_has_a_whole_sentence(capsys):
+def test_every_command_has_json_output_and_untruncated_help(capsys):
     """Scripts rely on ``-o json``. At 80 columns half of the sentences ended in dots."""
     every = dict(commands(typer.main.get_command(entry.app)))
     assert {"up", "layout", "layout stage", "region gone", "prometheus targets"} <= every.keys()
@@ -89,7 +89,7 @@ def test_every_command_speaks_to_programs_and_has_a_whole_sentence(capsys):
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_a_create_without_an_answer_is_repeated_as_printed(key, tmp_path, capsys, monkeypatch):
+def test_printed_retry_of_a_create_keeps_its_key(key, tmp_path, capsys, monkeypatch):
     """A shell must make the same key of it."""
 
     def lost(*_):
@@ -132,7 +132,7 @@ backup a b                    | write `stele backup TARGET`
 
 
 @pytest.mark.parametrize("line", REFUSED.strip().splitlines())
-def test_wrong_usage_is_told_before_anything_is_done(tmp_path, monkeypatch, capsys, line):
+def test_rejects_invalid_usage_before_acting(tmp_path, monkeypatch, capsys, line):
     typed, said = line.split("|")
     (tmp_path / "var").mkdir()
     (tmp_path / "var" / "cluster.toml").write_text(render_cluster_file(SETTINGS))
@@ -153,7 +153,7 @@ def test_wrong_usage_is_told_before_anything_is_done(tmp_path, monkeypatch, caps
         (("é" * 2048).encode("utf-16"), "has more than 2,048 bytes"),
     ],
 )
-def test_what_is_no_document_is_not_put(capsys, content, said):
+def test_put_rejects_invalid_content(capsys, content, said):
     assert said in stele(capsys, "put", content=content, exit_code=2)[1]
 
 
@@ -184,7 +184,7 @@ def test_exit_codes_say_whether_everything_would_be_stored(capsys, content, code
     assert result["documents"] == content.count(b'"content"')
 
 
-def test_a_file_is_sound_or_refused_by_the_keys_name(tmp_path, capsys):
+def test_config_check_names_the_invalid_key(tmp_path, capsys):
     sound, config = tmp_path / "cluster.toml", tmp_path / "config.toml"
     sound.write_text(render_cluster_file(SETTINGS))
     check = ("config", "check")
@@ -209,7 +209,7 @@ def test_a_shell_completes_the_nodes_of_the_cluster_that_was_named(tmp_path):
     assert complete_node(context, "a3") == ["a3"]
 
 
-def test_a_change_whose_keeper_is_silent_is_told_by_its_name(tmp_path, capsys):
+def test_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsys):
     """`stele layout plan` was a traceback when the first node of another region was down."""
     two = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000, config=None)
     (tmp_path / "cluster.toml").write_text(render_cluster_file(two))
@@ -233,7 +233,7 @@ def test_a_change_whose_keeper_is_silent_is_told_by_its_name(tmp_path, capsys):
         assert "regions a, b have staged changes" in stele(capsys, *plan, exit_code=2)[1]
 
 
-def test_a_node_that_warns_is_a_degraded_cluster_and_one_that_is_no_member_is_not():
+def test_warning_degrades_the_cluster_but_a_non_member_does_not():
     """A disk that was low was told in words, and the exit code said "all is well".
 
     Whoever watches exit codes must not be woken by a node that has left, or was not let in yet.
@@ -273,7 +273,7 @@ def test_a_stopped_node_is_outside_when_no_member_counts_it(tmp_path):
         assert {view.state for view in look(var, SETTINGS.node)} == {NodeState.DOWN}
 
 
-def test_the_age_of_a_backup_is_that_of_its_last_whole_layer(tmp_path, capsys):
+def test_backup_age_is_that_of_its_last_complete_layer(tmp_path, capsys):
     """A run that could not read enough nodes is no good backup, however new it is."""
     directory = write_backup(tmp_path / 'a "b"', [], complete_to_ms=7_500)
     whole = open_backup(directory).manifest

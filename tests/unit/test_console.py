@@ -114,7 +114,7 @@ def test_each_node_has_its_state_and_the_reason():
         assert why in tiles
 
 
-def test_partitions_are_counted_by_what_of_their_owners_is_up():
+def test_counts_partitions_by_their_live_replicas():
     views = sound()
     for name, unled, unserved in zip(list(views), (0, 256, 256), (0, 0, 256), strict=True):
         silent(views, name, code="down")
@@ -128,7 +128,7 @@ HOSTILE = st.text(st.sampled_from("<>&\"'`/=!; ab\n"), max_size=12) | st.text()
 
 
 @given(HOSTILE, HOSTILE, st.dictionaries(HOSTILE, HOSTILE, max_size=3))
-def test_what_comes_from_elsewhere_is_shown_and_never_obeyed(name, node, fields):
+def test_escapes_untrusted_text(name, node, fields):
     """A log's line can hold what a client sent."""
 
     def words(text):
@@ -166,7 +166,7 @@ def test_no_curve_leaves_its_plot(values, least):
     assert svg.split('class="line lag"')[1].count("M") == 2
 
 
-def test_a_document_is_inspected_by_its_copies_and_what_happened_to_it():
+def test_inspection_shows_replicas_and_events():
     record = nodes.RecordView("created", 0, None, "ab" * 32, 5, None, None)
     deleted = replace(record, state="deleted", deleted_at_ms=60_000, delete_at_ms=120_000)
     replicas = [
@@ -192,7 +192,7 @@ def test_a_document_is_inspected_by_its_copies_and_what_happened_to_it():
     assert "b2" not in text
 
 
-def test_what_is_read_aloud_changes_only_with_what_is_wrong():
+def test_screen_reader_text_changes_only_with_the_findings():
     """Not each minute, with the time for which it lasts."""
     shown = []
     for for_s in (400.0, 500.0):
@@ -240,7 +240,7 @@ async def listening():
             yield client
 
 
-async def test_the_page_comes_whole_and_holds_itself_to_its_own_origin():
+async def test_page_is_fully_rendered_with_a_strict_csp():
     """With the state in it, before any script has run."""
     async with listening() as client:
         answer = await client.get("/")
@@ -292,7 +292,7 @@ async def test_only_what_has_changed_is_sent_again():
             pass
 
 
-async def test_a_node_remembers_an_hour_and_no_more():
+async def test_history_is_limited_to_an_hour():
     """One that was held up tells of a longer step, and seems no busier for it."""
     history, late = History(), History()
     for number in range(2 * STEPS_KEPT + 1):
@@ -335,7 +335,7 @@ async def test_the_plots_are_full_when_a_page_is_opened():
     assert shown.split('class="line reads" d="')[1].count("L") > STEPS_KEPT - 5
 
 
-def test_members_that_come_go_and_move_are_asked_where_they_are_now():
+def test_poller_follows_membership_and_address_changes():
     """A console that is open meanwhile knows it from no file."""
     rings, book = rings_of(SETTINGS).copy(), AccessBook()
     watch = Poller(SETTINGS, rings, SystemClock(), placed=book.placed)
@@ -355,7 +355,7 @@ def test_members_that_come_go_and_move_are_asked_where_they_are_now():
     assert (asked[0], asked[-1]) == (["a1", "a2", "a3", "a4"], ["a1", "a3", "a4"])
 
 
-async def test_a_node_without_a_sound_address_or_answer_is_silent_and_the_others_are_shown(
+async def test_invalid_address_or_response_affects_only_that_node(
     monkeypatch,
 ):
     """Regression: either ended the polling of all nodes, and open pages stood still."""
@@ -384,7 +384,7 @@ def crowd():
     return Poller(MANY, rings_of(MANY), SystemClock())
 
 
-def test_of_many_nodes_a_few_are_asked_each_second_and_all_in_turn():
+def test_large_cluster_is_polled_in_rotation():
     """Those that are ill more often, so that it is soon seen whether they have recovered."""
     watch, asked = crowd(), Counter()
     doubts = replace(SNAPSHOT.status, members=[nodes.MemberView("b7", "dead", zone="z1")])
@@ -402,7 +402,7 @@ def test_of_many_nodes_a_few_are_asked_each_second_and_all_in_turn():
     assert max(count for name, count in asked.items() if name != "b7") <= 2
 
 
-def test_of_many_nodes_those_that_are_not_well_have_a_tile():
+def test_large_cluster_has_tiles_only_for_unhealthy_nodes():
     """The others have their names, and a page may go on at some of them."""
     watch = crowd()
     watch._seen[NodeId("a7")].trouble = found("down", "a7")
@@ -416,7 +416,7 @@ def test_of_many_nodes_those_that_are_not_well_have_a_tile():
     assert sum(map(len, sections.sections(watch).values())) < 60_000
 
 
-async def test_rates_of_many_nodes_are_those_of_all():
+async def test_rates_are_extrapolated_to_the_whole_cluster():
     """Though only some have told theirs."""
     watch = crowd()
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)

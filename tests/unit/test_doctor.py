@@ -42,7 +42,7 @@ def says(views, *names, **changes):
         views[name] = answered(views[name].node, replace(status, **changes))
 
 
-def test_a_node_that_is_out_for_its_clock_is_not_told_to_wait_for_its_peers():
+def test_advice_for_a_wrong_clock_is_to_correct_it():
     views = sound()
     clock = found("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
     says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
@@ -67,7 +67,7 @@ def codes(views, settings=SETTINGS):
     return [(one.code, ", ".join(one.nodes)) for one in findings(views, settings)]
 
 
-def test_nothing_is_found_in_a_sound_cluster():
+def test_healthy_cluster_has_no_findings():
     """A doctor that always finds something is not listened to."""
     assert findings(sound()) == findings(sound(TWO), TWO) == []
 
@@ -158,7 +158,7 @@ def test_a_fault_is_one_finding(fault, severity, code, about, values):
     ],
     ids=["older releases", "none", "in time", "old"],
 )
-def test_the_age_of_the_latest_backup_is_seen_where_documents_matter(ages_s, code):
+def test_reports_an_old_backup_only_in_a_secure_cluster(ages_s, code):
     """It ceased, and nobody knew. A cluster on one host is for trying things out."""
     views = sound()
     for name, age_s in zip(views, ages_s, strict=True):
@@ -190,7 +190,7 @@ def test_the_node_that_all_others_refuse_is_named_once():
     assert one.values == {"others": ["a1", "a2"], "why": why}
 
 
-def test_a_partition_without_a_trusted_copy_comes_first_and_is_all_that_is_said():
+def test_fully_fenced_partition_is_the_only_finding():
     """It needs a decision, and nothing else helps: each node said that it would recover."""
     views = sound()
     says(views, *ALL, fenced=[7], ready=False, reasons=["1 partitions are fenced"])
@@ -200,7 +200,7 @@ def test_a_partition_without_a_trusted_copy_comes_first_and_is_all_that_is_said(
     assert one.values == {"count": 1, "fullest": "a2"}
 
 
-def test_a_region_that_was_given_up_and_is_lost_is_calm_and_can_be_taken_out():
+def test_region_declared_gone_is_only_a_note():
     """It was critical for ever, and told to start what there is no more."""
     views = sound(TWO)
     silent(views, "b1", "b2", "b3")
@@ -229,7 +229,7 @@ def changing(views, **changes):
         says(views, name, layout=replace(view, **changes))
 
 
-def test_a_change_of_owners_is_noted_and_warned_of_when_it_stands_still():
+def test_layout_change_is_a_note_until_it_stalls():
     """Once for the region; who holds it up is named."""
     views = sound()
     changing(views)
@@ -244,7 +244,7 @@ def test_a_change_of_owners_is_noted_and_warned_of_when_it_stands_still():
     assert ("layout-waits", "region a") in codes(views)
 
 
-def test_a_node_that_is_no_member_is_a_note_and_doubts_nobody():
+def test_non_member_is_a_note_and_its_links_are_ignored():
     views = sound()
     changing(views)
     layout = views["a3"].status.layout
@@ -314,7 +314,7 @@ STORIES = {
 
 
 @pytest.mark.parametrize("story", STORIES)
-def test_what_many_nodes_say_is_put_together(story):
+def test_combines_the_reports_of_many_nodes(story):
     said, expected = STORIES[story]
     settings = TWO if re.search(r"\bb\d", str(STORIES[story])) else SETTINGS
     views = sound(settings)
@@ -326,7 +326,7 @@ def test_what_many_nodes_say_is_put_together(story):
     assert [f"{one.code} {', '.join(one.nodes)}" for one in findings(views, settings)] == expected
 
 
-def test_a_node_that_is_filled_is_not_said_to_have_lost_its_copies():
+def test_joining_node_is_not_reported_as_rebuilding():
     """It is fenced for what it has yet to get; beyond that, a fence is a fence."""
     views = sound()
     changing(views, total=2, done=0)

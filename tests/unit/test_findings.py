@@ -66,7 +66,7 @@ def seen_in(its):
     return [(one.code, one.nodes, one.severity, one.values) for one in every]
 
 
-def test_nothing_is_found_of_a_node_that_is_well():
+def test_healthy_node_has_no_findings():
     assert seen_in(node()) == []
 
 
@@ -118,7 +118,7 @@ def test_each_fault_has_its_code(changes, code, severity, values):
     assert seen_in(its) == ([(code, ["a1"], Severity(severity), values)] if code else [])
 
 
-def test_who_holds_up_purges_is_named_once_for_each_reason():
+def test_reports_a_purge_blocker_once_per_reason():
     """A node that is away holds up every partition's purge: one finding, not 256."""
     its, long_ms = node(), 1000 * int(PURGE_STUCK_S)
     its.background.purge.vetoes = {
@@ -131,7 +131,7 @@ def test_who_holds_up_purges_is_named_once_for_each_reason():
     assert told.startswith("reports that a3 has blocked the purge of deleted documents for 5 min")
 
 
-def test_comparisons_that_get_to_no_end_are_told_of_peers_that_are_there():
+def test_reports_late_repair_only_for_connected_peers():
     """One that is down is another finding."""
     its = node()
     for peer in ("a2", "a3"):
@@ -174,7 +174,7 @@ def test_every_finding_has_a_symptom_and_advice_alone_and_merged(code):
             assert message.do or code in ("begun", "repaired")
 
 
-def test_the_same_of_many_nodes_is_said_once():
+def test_merges_the_same_finding_of_many_nodes():
     """Of few it is said of each, unless not even a number differs."""
     lacking = [found("hints", name, count=10 * at, others=["b1"]) for at, name in enumerate(NAMES)]
     assert grouped(lacking[:LISTED_MAX]) == lacking[:LISTED_MAX]
@@ -193,7 +193,7 @@ def test_the_same_of_many_nodes_is_said_once():
     )
 
 
-def test_what_differs_stays_apart():
+def test_does_not_merge_different_findings():
     """Other codes, other severities, and what is said of several nodes together."""
     apart = [found("links", "a1", name, ports=[1], hosts=["h"]) for name in NAMES[1:9]]
     clocks = [
@@ -204,7 +204,7 @@ def test_what_differs_stays_apart():
     assert grouped(mixed) == mixed
 
 
-def test_a_finding_of_another_release_is_still_told():
+def test_describes_an_unknown_finding_from_another_release():
     """Without a table that knows it, or with other values."""
     newer = Finding("tides", Severity.WARNING, ["a1"], {"height_m": 3})
     assert describe(newer).what == "reports tides (height_m=3)"
@@ -213,7 +213,7 @@ def test_a_finding_of_another_release_is_still_told():
     )
 
 
-def test_commands_are_typed_for_the_cluster_in_question():
+def test_rewrites_commands_for_the_chosen_cluster():
     """Those that name one, and those of other programs, stay as they are."""
     said = describe(found("copy", "a1", "a2", at_ms=0), OfProd())
     assert "`stele restore BACKUP --var prod` replays" in said.do
@@ -224,7 +224,7 @@ def test_commands_are_typed_for_the_cluster_in_question():
 
 
 @given(st.text("`stele up\n"))
-def test_any_text_stays_whole(text):
+def test_rewriting_commands_preserves_any_text(text):
     """Messages hold what others have written."""
     assert pasteable(text, OfProd()).replace(" --var prod", "").split() == text.split()
 
@@ -247,7 +247,7 @@ def test_any_text_stays_whole(text):
         (listener.UNKNOWN_HOST, "DNS"),
     ],
 )
-def test_a_refusal_is_told_with_what_helps(reason, helps):
+def test_each_rejection_has_its_fix(reason, helps):
     """It was said that a node without any peer "should pass by itself"."""
     assert helps in remedy(reason)
     said = describe(found("hellos", "a3", others=["a1", "a2"], why=reason))
@@ -283,7 +283,7 @@ def test_each_certificate_has_its_own_remedy_and_the_authority_is_named_once():
         assert [together.nodes for together in grouped([one, other])] == [["a1", "a2"]]
 
 
-def test_an_operators_own_file_is_reported_before_it_opens_nothing_any_more(tmp_path):
+def test_warns_before_the_operator_file_expires(tmp_path):
     """Then no node could tell."""
     settings, hosts = plan("ab" * 16, [read_place("a1=10.0.0.1")])
     create(tmp_path / "prod", settings, hosts, "cd" * 32)

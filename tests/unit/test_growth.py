@@ -153,7 +153,7 @@ def stopping(idle, monkeypatch):
 
 def test_a_restart_says_what_it_leaves_stopped(stopping):
     """Or a node is missing, and nobody knows it."""
-    with pytest.raises(Interrupted, match="`stele start a1` starts"):
+    with pytest.raises(Interrupted, match="`stele start a1` to start"):
         nodes.restart(Invocation(stopping.root), ["a1"])
 
 

@@ -36,7 +36,7 @@ def test_a_region_grows_past_its_block_of_ports():
 
 
 @pytest.mark.parametrize("layouts", some_changes(10), ids=len)
-def test_a_plan_says_what_the_change_will_have_done(layouts):
+def test_plan_predicts_the_result_of_the_change(layouts):
     """What nodes take is what others give; its steps are as many as there will be."""
     before, first, *_, last = [*layouts, layouts[-1]]
     plan = planned(before, first)
@@ -69,7 +69,7 @@ def test_a_plan_says_why_a_new_node_relieves_only_some_and_what_relieves_the_oth
 
 
 @pytest.mark.parametrize("layouts", some_changes(10), ids=len)
-def test_what_is_moved_only_grows_and_ends_with_all(layouts):
+def test_progress_is_monotonic_and_reaches_the_total(layouts):
     """A bar that goes back is believed by nobody."""
     total = planned(layouts[0], layouts[1]).moves
     told = [moved([_view(layout, total, NodeId("a1"))]) for layout in layouts[1:]]
@@ -110,7 +110,7 @@ wishes = st.builds(
 
 
 @given(st.lists(wishes, max_size=4))
-def test_of_each_node_what_was_said_last_counts(said):
+def test_latest_staged_change_of_a_node_wins(said):
     """Nobody both joins and leaves, and nothing is staged for one that leaves."""
     staged = Staged()
     for wish in said:
@@ -128,7 +128,7 @@ def test_of_each_node_what_was_said_last_counts(said):
 
 
 @given(st.lists(st.sampled_from("ab"), max_size=6), st.data())
-def test_nodes_come_and_go_in_a_file_whose_other_lines_stay(regions, data):
+def test_editing_nodes_preserves_the_rest_of_the_file(regions, data):
     """An operator's comments, and what is set, are none of a new node's business."""
     text = "# a word of mine\n" + render_cluster_file(SETTINGS)
     text = text.replace('id = "a1"\n', 'id = "a1"  # below the window\n')
@@ -172,7 +172,7 @@ def _read(text):
     ("name", "region", "reason"),
     [("a2", None, "a2 already"), ("x1", None, "--region"), ("x1", "z", "--region")],
 )
-def test_a_new_node_whose_place_is_not_clear_is_refused(name, region, reason):
+def test_rejects_a_new_node_with_ambiguous_placement(name, region, reason):
     with pytest.raises(UsageError, match=reason):
         newcomer(SETTINGS, name, region=region, zone=None, weight=1.0)
     assert newcomer(SETTINGS, "x1", region="b", zone=None, weight=2.0).region == "b"
@@ -187,7 +187,7 @@ def test_a_node_that_joins_owns_nothing_in_the_file_s_own_layout():
     assert rings_of(settings).region_of[NodeId("a4")] == "a"
 
 
-def test_a_node_that_comes_back_under_its_name_is_where_others_look_for_it():
+def test_readded_node_gets_its_former_address():
     """They remember where it was, and those that dial it would not find it elsewhere."""
     four = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
     gone = four.node[1]
@@ -227,7 +227,7 @@ seen = st.builds(
     st.dictionaries(st.sampled_from(NODES["a"]), seen),
     st.dictionaries(st.sampled_from(NODES["b"]), seen),
 )
-def test_a_pair_knows_what_the_nodes_that_answer_know_together(of_b, of_a):
+def test_region_pair_combines_the_responding_nodes(of_b, of_a):
     """The latest watermark, all that waits, and cut off only if none gets through."""
     said = {node: {"b": one} for node, one in of_b.items()}
     said |= {node: {"a": one} for node, one in of_a.items()}

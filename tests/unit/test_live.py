@@ -89,7 +89,7 @@ def test_logs_shows_the_requested_number_of_long_lines(tmp_path, capsys):
     assert [json.loads(line)["text"] for line in shown.splitlines()] == lines[2:]
 
 
-def test_logs_are_shown_by_time_and_what_is_no_event_stays_with_the_one_before(tmp_path, capsys):
+def test_logs_are_sorted_by_time_and_keep_untimed_lines_in_place(tmp_path, capsys):
     """Also of nodes that are down: the last line says why. A traceback must stay in one piece."""
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
     (tmp_path / "log").mkdir()
@@ -112,7 +112,7 @@ def test_logs_are_shown_by_time_and_what_is_no_event_stays_with_the_one_before(t
 
 @settings(max_examples=30)
 @given(st.lists(st.none() | st.sampled_from([node.id for node in NODES])))
-def test_each_event_is_told_once_and_in_order(steps):
+def test_prints_each_event_once_and_in_order(steps):
     """What happens, on which node, however often somebody looks (None)."""
     rings = {node.id: EventRing("b00t") for node in NODES}
 
@@ -135,7 +135,7 @@ def test_each_event_is_told_once_and_in_order(steps):
     assert told == [number for number, name in enumerate(steps) if name is not None]
 
 
-def test_a_node_that_falls_silent_is_named_once_and_again_when_it_is_back(monkeypatch, capsys):
+def test_reports_an_outage_and_its_end_once_each(monkeypatch, capsys):
     """If none answers from the beginning, there is nothing to follow."""
     down = {node.id for node in NODES}
 

@@ -96,13 +96,13 @@ def test_a_process_that_is_not_the_node_is_never_found(var, started, whose):
 
 
 @pytest.mark.parametrize("content", ["", "x", "-1", "0", "999999999", "1 2", "\xe9"])
-def test_a_damaged_pid_file_names_nobody(var, content):
+def test_ignores_a_corrupt_pid_file(var, content):
     """Above all not the process group 0 or everyone, -1."""
     var.pid_file("a1").write_text(content)
     assert _pid(var) is None
 
 
-def test_a_node_is_found_by_its_database_and_a_copy_of_that_is_nobodys(var, started, tmp_path):
+def test_finds_a_node_by_its_database_lock_but_not_by_a_copy(var, started, tmp_path):
     """Without ``VAR/run``. ``cp -al`` makes a copy with the same lock, which may be removed."""
     shutil.rmtree(var.root / "run")
     pid = _sleeper(started, _as_node(var), LOCKED.format(str(var.node_directory("a1") / "LOCK")))
@@ -159,7 +159,7 @@ def test_a_process_that_was_just_spawned_is_alive(var):
         assert is_alive
 
 
-def test_a_node_that_begins_anew_is_alive_all_the_time(var):
+def test_node_counts_as_alive_during_exec(var):
     """It runs its own command again after it has found its database damaged."""
     anew = (
         "import os, sys; *rest, left, place = sys.orig_argv\n"
@@ -213,7 +213,7 @@ def test_last_words_of_a_traceback_are_its_error(tmp_path):
     assert processes.last_words(tmp_path / "none", 0) == ""
 
 
-def test_what_a_test_run_leaves_behind_is_ended_and_nothing_else(tmp_path):
+def test_kills_only_the_leftover_processes_of_a_test_run(tmp_path):
     """Another run has a directory of its own, perhaps with a name that begins alike."""
     mine, other = tmp_path / "run-1", tmp_path / "run-10"
     command = [sys.executable, "-c", "import signal; signal.pause()"]
@@ -294,7 +294,7 @@ def test_a_start_that_fails_stops_only_what_it_has_started(var, monkeypatch):
     assert stopped == ["a2"]
 
 
-def test_what_ends_is_started_again_unless_it_is_wanted_no_more(monkeypatch):
+def test_restarts_an_exited_process_while_it_is_wanted(monkeypatch):
     """A crash is one thing, ``stele stop --kill`` another. With the last one it ends itself."""
     monkeypatch.setattr(supervisor, "_AGAIN_S", 0.0)
     host = Host()
@@ -316,7 +316,7 @@ def test_what_ends_is_started_again_unless_it_is_wanted_no_more(monkeypatch):
 
 
 @pytest.mark.parametrize(("code", "ends_with"), [(0, 0), (1, 1)])
-def test_a_signal_that_stops_goes_on_to_all_and_ends_it(code, ends_with):
+def test_stop_signal_is_forwarded_and_ends_the_supervisor(code, ends_with):
     """Systemd sees whether they have ended well."""
     host = Host()
 
@@ -339,7 +339,7 @@ def test_a_signal_that_stops_goes_on_to_all_and_ends_it(code, ends_with):
     assert [one.got for *_, one in host.started] == [[signal.SIGHUP, signal.SIGTERM]] * 2
 
 
-def test_the_end_of_its_terminal_ends_it_with_nodes_that_log_to_files(monkeypatch):
+def test_closed_terminal_stops_nodes_that_log_to_files(monkeypatch):
     """For them SIGHUP means to open the log again, so it alone would end nobody."""
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -436,7 +436,7 @@ def test_a_slow_start_is_waited_for_as_long_as_there_is_progress(make_machine):
     assert "waiting for a1 (499.0 partitions to go)" in machine.told.getvalue()
 
 
-def test_many_nodes_are_waited_for_in_few_words(tmp_path):
+def test_waiting_message_is_short_for_many_nodes(tmp_path):
     """A line for each of 27 nodes would fill the screen each time."""
 
     def late(name, reason):
@@ -454,7 +454,7 @@ def test_many_nodes_are_waited_for_in_few_words(tmp_path):
     assert told.endswith(" and 8 more")
 
 
-def test_a_node_that_works_before_it_answers_is_waited_for(make_machine):
+def test_cpu_time_before_the_first_response_is_progress(make_machine):
     """It reads its log, or the machine gives it little time. One that only spins is given up."""
     machine = make_machine(lambda s: None if s > 200 else startup.NO_ANSWER)
     machine.cpu_s = lambda: machine.now_s / 50
@@ -465,7 +465,7 @@ def test_a_node_that_works_before_it_answers_is_waited_for(make_machine):
 
 
 @pytest.mark.parametrize("reasons", [["no quorum"], ["a2 may yet connect", "no quorum"]])
-def test_what_only_comes_and_goes_is_no_progress(make_machine, reasons):
+def test_recurring_reason_is_not_progress(make_machine, reasons):
     """Nor is a line that is logged again and again."""
 
     def says(now_s):

@@ -79,7 +79,7 @@ def reason(text, now_s=NOW_S):
 
 
 @pytest.mark.parametrize("algorithm", KEYS)
-def test_a_key_of_each_kind_is_taken(algorithm):
+def test_accepts_each_key_type(algorithm):
     """Scopes that the provider has for others are ignored. Revocations go by when it was issued."""
     grant = Grant(
         "auth0|ann", "shop", frozenset({Scope.READ, Scope.DELETE}), NOW_S - 10, NOW_S + 10
@@ -121,7 +121,7 @@ def test_the_algorithm_is_that_of_the_key():
     assert reason(token("ES256", kid="RS256")) is Reason.SIGNATURE
 
 
-def test_a_new_key_is_asked_for_and_an_old_one_ends():
+def test_fetches_a_new_key_and_drops_the_old_one():
     """Whoever remembers tokens hears of it; keys that can't be read change nothing."""
     before, after = ec.generate_private_key(ec.SECP256R1()), KEYS["ES256"]
     checked, provider = verifier(published(old=before))
@@ -155,7 +155,7 @@ def test_scopes_can_be_in_several_claims():
     assert checked.verify(service, NOW_S).scopes == {Scope.DELETE}
 
 
-def test_a_key_is_unknown_only_to_whoever_can_read_the_keys():
+def test_unknown_key_is_retryable_while_the_provider_is_down():
     """Else the sender is to come again: the token may be signed with a new key."""
     keys = published(ES256=KEYS["ES256"])
     checked, provider = verifier(keys)
@@ -187,7 +187,7 @@ def test_a_scope_is_a_whole_word(words):
 
 
 @pytest.mark.parametrize("name", [*NAMES, "ä" * (NAME_BYTES_MAX // 2)])
-def test_whoever_is_let_in_can_be_revoked(name):
+def test_every_accepted_subject_can_be_revoked(name):
     """Regression: a name was measured in characters here, and in bytes where it is revoked."""
     book = AccessBook()
     book.revoke(VERIFIER.verify(token(sub=name), NOW_S).name, NOW_S, 0)
@@ -271,7 +271,7 @@ async def test_a_provider_that_does_not_answer_delays_the_start_by_its_deadline(
         assert provider.has_keys
 
 
-async def test_the_last_keys_count_after_a_restart_without_the_provider(tmp_path, log, logged):
+async def test_cached_keys_survive_a_restart_without_the_provider(tmp_path, log, logged):
     """But no keys of other settings: an operator may have changed them for a reason."""
     (tmp_path / "keys.json").write_bytes(OLD)
     async with identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
@@ -292,7 +292,7 @@ async def test_the_last_keys_count_after_a_restart_without_the_provider(tmp_path
     assert told.count("provider.keys_not_recalled") == 3
 
 
-async def test_the_proxy_of_the_environment_is_asked(serve, monkeypatch):
+async def test_uses_the_proxy_from_the_environment(serve, monkeypatch):
     """Hosts in companies often have no other way out."""
     proxy = await serve(web.Response(body=OLD))
     monkeypatch.setenv("http_proxy", proxy.removesuffix("/keys"))
@@ -326,7 +326,7 @@ async def serve():
         yield start
 
 
-async def test_only_a_short_answer_of_the_server_itself_is_taken(serve):
+async def test_accepts_only_a_small_direct_response(serve):
     """Another address than that of the settings could be anybody's."""
     assert await fetched(await serve(web.Response(body=OLD))) == OLD
     with pytest.raises(UnusableKeys, match="longer than"):

@@ -146,7 +146,7 @@ def test_nodes_are_chosen_by_region_zone_and_name(tmp_path):
             chosen(["a"], **typed)
 
 
-def test_of_many_nodes_only_one_in_each_region_tells_all_that_it_knows(monkeypatch, tmp_path):
+def test_large_cluster_fetches_one_full_status_per_region(monkeypatch, tmp_path):
     """It says who has left, which no other node is asked."""
     known = shown(rings_of(SMALL).layouts["a"])
     known = replace(known, members=[one for one in known.members if one.id != "a9"])
@@ -169,7 +169,7 @@ def test_of_many_nodes_only_one_in_each_region_tells_all_that_it_knows(monkeypat
     assert len(whole) == 39
 
 
-def test_writes_kept_for_many_nodes_are_shown_by_those_that_lack_the_most(capsys):
+def test_hints_table_keeps_the_largest_backlogs(capsys):
     """Each of a thousand may keep some for each other one."""
 
     def ask(node, _):

@@ -47,7 +47,7 @@ def shake(server, client, host=None):
     return theirs, ours
 
 
-def test_a_certificate_says_whose_it_is_and_when_it_ends():
+def test_certificate_has_its_subject_and_expiry():
     now_s = 1_900_000_000.0
     signs = new_authority(CLUSTER, "prod", now_s=now_s)
     node = signs.credentials("node", CLUSTER, "a1", ["10.0.0.1"], now_s=now_s)
@@ -60,7 +60,7 @@ def test_a_certificate_says_whose_it_is_and_when_it_ends():
     assert expires_s(signs.certificate) == now_s + AUTHORITY_DAYS * DAY_S
 
 
-def test_a_certificate_that_names_nobody_names_nobody():
+def test_certificate_without_a_stele_uri_has_no_subject():
     assert subject_of(None) is subject_of({}) is None
     for kind, scheme, name in (
         ("DNS", "stele", "a1"),
@@ -85,7 +85,7 @@ def test_each_side_sees_who_the_other_one_is():
         assert subject_of(accepted.getpeercert()) == subject
 
 
-def test_a_node_whose_certificate_has_ended_can_be_given_a_newer_one():
+def test_expired_certificate_can_be_renewed():
     listener = NodeContexts(OURS, credentials("a1", age_days=9)).operations
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
         shake(listener, to_nodes(OURS))
@@ -164,7 +164,7 @@ def test_a_node_file_reads_back_as_it_was_written(tmp_path, settings):
     assert read_trust(plain) is None
 
 
-def test_addresses_of_a_network_need_tls_or_a_clear_word(tmp_path, settings):
+def test_non_loopback_address_needs_tls_or_insecure(tmp_path, settings):
     path = tmp_path / "a1.stele"
     write_trusted(path, settings, TRUST)
     secure = path.read_text()

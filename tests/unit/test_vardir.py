@@ -82,7 +82,7 @@ def test_a_directory_with_other_files_is_neither_created_in_nor_cleaned(var):
     assert [path.name for path in var.root.iterdir()] == ["diary.txt"]
 
 
-def test_removing_a_cluster_leaves_what_is_not_its_own(var):
+def test_removing_a_cluster_keeps_unrelated_files(var):
     """On a new disk, what its file system has put there, and what is behind a link."""
     (var.root / "lost+found").mkdir()
     _initialise(var)
@@ -127,7 +127,7 @@ def test_documents_on_another_disk_stay_and_are_named(var, tmp_path):
     assert f"kept {disk} (not created by Stele, or behind a symlink)" in said.getvalue()
 
 
-def test_what_a_node_had_is_put_aside_within_its_directory(var):
+def test_old_data_is_moved_aside_inside_the_node_directory(var):
     """That may be a disk, which can't be renamed, and a new one holds lost+found."""
     _initialise(var)
     directory = var.node_directory("a1")
@@ -196,7 +196,7 @@ def test_an_empty_directory_stays_and_a_file_in_the_place_of_var_is_refused(var)
         pass
 
 
-def test_commands_are_shown_as_they_must_be_typed_for_this_var():
+def test_printed_commands_name_the_cluster_directory():
     """An advice that acts on another cluster would be worse than none."""
     assert VarDirectory(Path("var")).command("stele down") == "`stele down`"
     assert VarDirectory(Path("/x")).command("stele start a2") == "`stele start a2 --var /x`"

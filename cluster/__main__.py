@@ -9,133 +9,130 @@ after the change.
 import signal
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Mapping
-from importlib.metadata import version
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 from typer.core import TyperGroup
 
-from cluster.commands import (
-    backup,
-    clocks,
-    documents,
-    erase,
-    hosts,
-    layout,
-    live,
-    load,
-    looking,
-    nodes,
-    planning,
-    restore,
-    status,
-    streams,
-    upgrade,
-)
+from cluster.commands import streams
 from cluster.commands.options import as_typed, note
 from cluster.errors import CommandError, Interrupted
 
-_Command = Callable[..., None]
+
+class _Group(NamedTuple):
+    """Subcommands, with the group's help text or the command that its name alone runs."""
+
+    commands: Mapping[str, str]
+    help: str | None = None
+    default: str | None = None
 
 
-#: Commands below one name, behind what its help says of it, or the command that the name alone is.
-_Group = tuple[str | _Command, Mapping[str, _Command]]
-#: What the help lists, by section.
-_COMMANDS: Final[Mapping[str, Mapping[str, _Command | _Group]]] = {
+#: The commands by help section, each as MODULE.FUNCTION in ``cluster.commands``. A module is
+#: imported only when it is needed, because importing all of them doubles the time of a command.
+_COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
     "Local cluster": {
-        "up": nodes.up,
-        "down": nodes.down,
-        "clean": nodes.clean,
-        "start": nodes.start,
-        "stop": nodes.stop,
-        "restart": nodes.restart,
+        "up": "nodes.up",
+        "down": "nodes.down",
+        "clean": "nodes.clean",
+        "start": "nodes.start",
+        "stop": "nodes.stop",
+        "restart": "nodes.restart",
     },
     "Monitoring": {
-        "status": status.show_status,
-        "doctor": status.show_doctor,
-        "top": live.show_top,
-        "events": live.follow_events,
-        "logs": live.show_logs,
-        "ring": looking.show_ring,
-        "hints": looking.show_hints,
-        "owners": looking.show_owners,
-        "traces": looking.list_traces,
-        "trace": looking.show_trace,
+        "status": "status.show_status",
+        "doctor": "status.show_doctor",
+        "top": "live.show_top",
+        "events": "live.follow_events",
+        "logs": "live.show_logs",
+        "ring": "looking.show_ring",
+        "hints": "looking.show_hints",
+        "owners": "looking.show_owners",
+        "traces": "looking.list_traces",
+        "trace": "looking.show_trace",
     },
     "Documents": {
-        "put": documents.put,
-        "get": documents.get,
-        "rm": documents.rm,
-        "recover": nodes.recover,
-        "erase": erase.erase,
-        "load": load.load,
-        "export": restore.export,
-        "backup": backup.backup,
-        "restore": restore.restore,
+        "put": "documents.put",
+        "get": "documents.get",
+        "rm": "documents.rm",
+        "recover": "nodes.recover",
+        "erase": "erase.erase",
+        "load": "load.load",
+        "export": "restore.export",
+        "backup": "backup.backup",
+        "restore": "restore.restore",
     },
     "Repair and membership": {
-        "repair": nodes.repair,
-        "replace": nodes.replace,
-        "trust": nodes.trust,
-        "clocks": clocks.clocks,
-        "drain": nodes.drain,
-        "layout": (
-            layout.show_layout,
-            {
-                "stage": layout.stage,
-                "plan": layout.plan,
-                "commit": layout.commit,
-                "revert": layout.revert,
+        "repair": "nodes.repair",
+        "replace": "nodes.replace",
+        "trust": "nodes.trust",
+        "clocks": "clocks.clocks",
+        "drain": "nodes.drain",
+        "layout": _Group(
+            default="layout.show_layout",
+            commands={
+                "stage": "layout.stage",
+                "plan": "layout.plan",
+                "commit": "layout.commit",
+                "revert": "layout.revert",
             },
         ),
-        "leave": layout.leave,
-        "forget": layout.forget,
-        "upgrade": (
-            "Check and finalize a rolling upgrade.",
-            {"status": upgrade.status, "finalize": upgrade.finalize},
+        "leave": "layout.leave",
+        "forget": "layout.forget",
+        "upgrade": _Group(
+            help="Check and finalize a rolling upgrade.",
+            commands={"status": "upgrade.status", "finalize": "upgrade.finalize"},
         ),
-        "region": (
-            "Declare a region lost, or readmit it.",
-            {"gone": layout.give_up, "back": layout.take_back},
+        "region": _Group(
+            help="Declare a region lost, or readmit it.",
+            commands={"gone": "layout.give_up", "back": "layout.take_back"},
         ),
     },
     "Secure clusters on several hosts": {
-        "cluster": ("Create a secure cluster on several hosts.", {"new": hosts.new}),
-        "run": hosts.run,
-        "unit": hosts.unit,
-        "add": hosts.add,
-        "renew": hosts.renew,
-        "operator": (
-            "Grant and revoke operator access.",
-            {"new": hosts.new_operator, "revoke": hosts.revoke_operator},
+        "cluster": _Group(
+            help="Create a secure cluster on several hosts.", commands={"new": "hosts.new"}
         ),
-        "token": (
-            "Issue, list and revoke access tokens.",
-            {"new": hosts.new_token, "list": hosts.list_tokens, "revoke": hosts.revoke_token},
+        "run": "hosts.run",
+        "unit": "hosts.unit",
+        "add": "hosts.add",
+        "renew": "hosts.renew",
+        "operator": _Group(
+            help="Grant and revoke operator access.",
+            commands={"new": "hosts.new_operator", "revoke": "hosts.revoke_operator"},
         ),
-        "tenant": (
-            "Set rate limits for tenants.",
-            {"limit": hosts.limit_tenant},
+        "token": _Group(
+            help="Issue, list and revoke access tokens.",
+            commands={
+                "new": "hosts.new_token",
+                "list": "hosts.list_tokens",
+                "revoke": "hosts.revoke_token",
+            },
+        ),
+        "tenant": _Group(
+            help="Set rate limits for tenants.", commands={"limit": "hosts.limit_tenant"}
         ),
     },
     "Planning and configuration": {
-        "capacity": planning.capacity,
-        "config": ("Check cluster files.", {"check": planning.check_config}),
-        "edge": ("Print configurations for load balancers.", {"config": planning.configure_edge}),
-        "prometheus": (
-            "Print configuration for Prometheus.",
-            {
-                "targets": planning.list_targets,
-                "config": planning.configure_prometheus,
-                "backup": planning.show_backup_age,
+        "capacity": "planning.capacity",
+        "config": _Group(help="Check cluster files.", commands={"check": "planning.check_config"}),
+        "edge": _Group(
+            help="Print configurations for load balancers.",
+            commands={"config": "planning.configure_edge"},
+        ),
+        "prometheus": _Group(
+            help="Print configuration for Prometheus.",
+            commands={
+                "targets": "planning.list_targets",
+                "config": "planning.configure_prometheus",
+                "backup": "planning.show_backup_age",
             },
         ),
     },
 }
-#: More than any first sentence has.
-_WHOLE: Final = 1_000
+#: Longer than the first sentence of any help text.
+_SHORT_HELP_CHARS: Final = 1_000
 
 
 class _Sections(TyperGroup):
@@ -146,7 +143,7 @@ class _Sections(TyperGroup):
         for name, command in self.commands.items():
             section = getattr(command, "rich_help_panel", None)
             sections[section if isinstance(section, str) else "Commands"].append(
-                (name.ljust(width), command.get_short_help_str(_WHOLE))
+                (name.ljust(width), command.get_short_help_str(_SHORT_HELP_CHARS))
             )
         for section, rows in sections.items():
             with formatter.section(section):
@@ -165,6 +162,8 @@ def _typer(**options: Any) -> typer.Typer:  # noqa: ANN401 (those of typer)
 
 def _print_version(wanted: bool) -> None:
     if wanted:
+        from importlib.metadata import version  # noqa: PLC0415 (slow to import)
+
         typer.echo(f"stele {version('stele')}")
         raise typer.Exit
 
@@ -186,21 +185,44 @@ def stele(
     context.obj = cluster
 
 
-app = _typer(callback=stele, no_args_is_help=True)
-for _section, _named in _COMMANDS.items():
-    for _name, _command in _named.items():
-        if isinstance(_command, tuple):
-            _does, _verbs = _command
-            _below = (
-                _typer(help=_does, no_args_is_help=True)
-                if isinstance(_does, str)
-                else _typer(callback=as_typed(_does), invoke_without_command=True)
-            )
-            for _verb, _its in _verbs.items():
-                _below.command(_verb)(as_typed(_its))
-            app.add_typer(_below, name=_name, rich_help_panel=_section)
-        else:
-            app.command(_name, rich_help_panel=_section)(as_typed(_command))
+def build_app(only: str | None = None) -> typer.Typer:
+    """Build the command line, with all commands or with the one named ``only``."""
+    app = _typer(callback=stele, no_args_is_help=True)
+    for section, commands in _COMMANDS.items():
+        for name, command in commands.items():
+            if only not in (None, name):
+                continue
+            if isinstance(command, str):
+                app.command(name, rich_help_panel=section)(_load(command))
+                continue
+            if command.default is None:
+                group = _typer(help=command.help, no_args_is_help=True)
+            else:
+                group = _typer(callback=_load(command.default), invoke_without_command=True)
+            for verb, subcommand in command.commands.items():
+                group.command(verb)(_load(subcommand))
+            app.add_typer(group, name=name, rich_help_panel=section)
+    return app
+
+
+def _load(command: str) -> Callable[..., None]:
+    module, _, function = command.partition(".")
+    return as_typed(getattr(import_module(f"cluster.commands.{module}"), function))
+
+
+def _command_in(arguments: Sequence[str]) -> str | None:
+    """Return the command that is to run; None for help, completion and typos, which need all."""
+    first, *_ = *arguments, ""
+    if first.startswith("--cluster"):
+        return _command_in(arguments[1 if "=" in first else 2 :])
+    return first if any(first in commands for commands in _COMMANDS.values()) else None
+
+
+def __getattr__(name: str) -> typer.Typer:
+    """Provide ``app``, the complete command line, to tools that inspect it."""
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return build_app()
 
 
 def main() -> None:
@@ -211,10 +233,10 @@ def main() -> None:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     try:
-        app()
+        build_app(_command_in(sys.argv[1:]))()
     except CommandError as error:
-        told = ["interrupted"] if isinstance(error, Interrupted) else []
-        _fail("; ".join([*told, *map(str, error.args)]), error.exit_code)
+        reasons = ["interrupted"] if isinstance(error, Interrupted) else []
+        _fail("; ".join([*reasons, *map(str, error.args)]), error.exit_code)
     except OSError as error:
         _fail(f"{error.filename or 'the system'}: {error.strerror or error}", 1)
 

@@ -88,6 +88,14 @@ def new(
         typer.Option("--from", help="A cluster on this host that is to go on so.", metavar="VAR"),
     ] = None,
     like: LikeOption = None,
+    same_ca: Annotated[
+        bool,
+        typer.Option(
+            "--same-ca",
+            help="With --like, also keep the certificate authority, so that the nodes of both "
+            "directories trust each other. Never use it for a restore drill.",
+        ),
+    ] = False,
     name: NamesOption = None,
 ) -> None:
     """Make the files of a secure cluster: one for operators, and one for each host.
@@ -96,6 +104,9 @@ def new(
     their names, settings and documents; without --node they stay on this host.
     """
     places = [read_place(one) for one in node or ()]
+    if same_ca and like is None:
+        raise UsageError("--same-ca needs the cluster whose authority to keep; add --like OLD.")
+    signing = ClusterFiles(VarDirectory(like)).signing() if same_ca and like else None
     if source is not None:
         if per_host != 1 or config is not None or like is not None:
             raise UsageError("--from takes nodes and settings as they are; leave the others out.")
@@ -110,7 +121,7 @@ def new(
         secret = identity.secret
     else:
         raise UsageError("say which hosts there are: --node a1=10.0.0.1 --node a2=10.0.0.2.")
-    files = create(directory, settings, hosts, secret, read_names(name or ()))
+    files = create(directory, settings, hosts, secret, read_names(name or ()), signing)
     made = [
         {"file": str(file), "host": host.nodes[0].host, "nodes": [one.id for one in host.nodes]}
         for file, host in zip(files, hosts, strict=True)
@@ -228,22 +239,32 @@ def replace(call: Invocation, typed: Sequence[str], *, wait: bool) -> None:
         call.say(rest)
 
 
-def renew(call: Invocation, nodes: SomeNodesArgument = None, name: NamesOption = None) -> None:
-    """Give nodes new certificates while they run, even if the old ones have ended.
+def renew(
+    call: Invocation,
+    nodes: SomeNodesArgument = None,
+    name: NamesOption = None,
+    region: Annotated[str | None, typer.Option(help="Renew only this region's nodes.")] = None,
+) -> None:
+    """Renew the certificates of running nodes, even if they have expired.
 
-    All of them and this operator get one, if none is named. The names that --name gives take the
-    place of those before. Exit code 1: a node was not reached.
+    Without NODE, all nodes and this operator's file are renewed. --name replaces the certificates'
+    additional host names. Exit code 1: a node could not be reached.
     """
     own = ClusterFiles(call.var)
     if nodes and name:
         raise UsageError("--name is for all nodes, so name none of them.")
+    if nodes and region:
+        raise UsageError("--region cannot be combined with node names; pass only one of them.")
+    if region and region not in (regions := call.var.settings().region_names):
+        raise UsageError(f"there is no region {region}; choose one of {', '.join(regions)}.")
     names = None if name is None else read_names(name)
     if not nodes:
         own.renew_operator()
         call.say(f"{call.var.cluster_file} has a new certificate")
     settings = admin.opened(call.var.cluster_file, even_expired=True)
     members.catch_up(call.var, settings.node, call.screen)
-    chosen = named(call.var, nodes) if nodes else settings.node
+    every = settings.region_nodes(region) if region else settings.node
+    chosen = named(call.var, nodes) if nodes else every
     silent = []
     for node, credentials in own.renew(chosen, names).items():
         new = {"certificate": credentials.certificate, "key": credentials.key}

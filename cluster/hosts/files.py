@@ -103,20 +103,24 @@ def create(
     hosts: Sequence[Host],
     secret: str,
     names: Sequence[str] = (),
+    signing: Signing | None = None,
 ) -> list[Path]:
-    """Make the directory of a new cluster, and return the files of its hosts.
+    """Create the directory of a new cluster, and return the files of its hosts.
 
-    ``names`` are those of rule 4.
+    Args:
+        names: Host names that every node's certificate includes (rule 4).
+        signing: An existing certificate authority. By default a new one is generated.
     """
     if root.exists():
         raise UsageError(f"{root} exists already; choose another name, or remove it.")
     root.parent.mkdir(parents=True, exist_ok=True)
     draft = Path(mkdtemp(prefix=f"{root.name}-", dir=root.parent))
     try:
-        from kvnode.trust.authority import new_authority  # noqa: PLC0415 (as above)
+        if signing is None:
+            from kvnode.trust.authority import new_authority  # noqa: PLC0415 (as above)
 
-        authority = new_authority(settings.cluster_id, root.name, now_s=time.time())
-        signing = Signing(authority.certificate, authority.key, secret)
+            authority = new_authority(settings.cluster_id, root.name, now_s=time.time())
+            signing = Signing(authority.certificate, authority.key, secret)
         text = (
             "# Signs the certificates of nodes and operators. Whoever has it can let others into\n"
             "# the cluster. It is needed only to add and to renew, so it may be kept elsewhere.\n"

@@ -13,6 +13,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from zipfile import ZipFile
 
+#: A host without a package index cannot add an extra later, so these are always installed.
+EXTRAS = ("otel", "s3")
 #: The core may need a newer glibc than this host has. Stele then works without it.
 _WARN = """
 import sys
@@ -56,10 +58,9 @@ def main() -> int:
         venv.create(directory, symlinks=True)
         command = [str(directory / "bin" / "python"), str(pip), "install", "--isolated", "--quiet"]
         offline = ["--no-index", "--find-links", scratch, "--disable-pip-version-check"]
-        newest = ["--upgrade", "--upgrade-strategy", "eager"]
-        if code := subprocess.run(
-            [*command, *offline, *newest, str(stele)], check=False
-        ).returncode:
+        # Also when going back to an earlier build, the result has exactly this file's versions.
+        wanted = ["--force-reinstall", f"{stele}[{','.join(EXTRAS)}]"]
+        if code := subprocess.run([*command, *offline, *wanted], check=False).returncode:
             return code
         print(f"{directory}/bin/stele is {stele.name.split('-')[1]}", flush=True)
     subprocess.run([directory / "bin" / "python", "-I", "-c", _WARN], check=False)

@@ -2,7 +2,7 @@
 
 That is one file, which installs Stele on hosts that reach no package index: wheels of Stele and of
 all that it needs, with ``scripts/install.py`` as the program. Each build has a version of its own,
-so that pip tells it from the last.
+so that pip tells it from the last. The versions of all dependencies come from package-pins.txt.
 """
 
 import os
@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 import tomllib
+from argparse import ArgumentParser
 from collections.abc import Mapping, Sequence
 from email import message_from_bytes
 from pathlib import Path
@@ -28,11 +29,14 @@ from packaging.utils import canonicalize_name, parse_wheel_filename
 from scripts.corebuild.build import FAILURE, MODULE, NOTICES, OUTPUTS
 from scripts.corebuild.notices import MISSING
 from scripts.corebuild.options import Options
+from scripts.install import EXTRAS
 
 ROOT: Final = Path(__file__).parents[1]
 #: Where each distribution's pyproject.toml stands.
 PROJECTS: Final = {"stele": ".", "stele-client": "docservice"}
 PIP: Final = ("-m", "pip", "--quiet", "--disable-pip-version-check")
+PINS: Final = ROOT / "scripts" / "package-pins.txt"
+_MACHINES: Final = ("x86_64", "aarch64")
 #: The C libraries for which wheels are made, down to that of 2012.
 _LINUX: Final = ("manylinux_2_28", "manylinux_2_17", "manylinux2014", "manylinux_2_5", "manylinux1")
 _VERSION: Final = re.compile(r'(?<=__version__ = ")[^"]+')
@@ -116,40 +120,76 @@ def require_core(wheel: Path) -> None:
     )
 
 
-def collect(stele: Path, versions: Sequence[str]) -> None:
-    """Bring what Stele needs into its directory, for several releases of Python.
+def download(
+    stele: Path, to: Path, version: str, machine: str, pins: Mapping[str, str]
+) -> dict[str, str]:
+    """Download Stele's dependencies for one Python and one processor, and return their versions.
 
-    pip chooses wheels for any Python, but asks the one that it runs on whether a package is needed
-    at all. So what Stele needs is named here, and so is what these packages need besides.
+    pip selects wheels for any target, but evaluates environment markers for the Python that it runs
+    on. So this function evaluates the markers, for Stele and then for each downloaded wheel.
     """
-    platforms = [f"--platform={one}_{platform.machine()}" for one in _LINUX]
+    with TemporaryDirectory(prefix="stele-wheels-") as scratch:
+        constraints = Path(scratch, "pins.txt")
+        constraints.write_text(_pins_text(pins), encoding="utf-8")
+        options = [f"--dest={scratch}", "--only-binary=:all:", f"--python-version={version}"]
+        options += [f"--platform={name}_{machine}" for name in _LINUX]
+        options += [f"--constraint={constraints}"]
+        missing = {"pip", *needs(stele, version, machine, EXTRAS)}
+        while missing:
+            run([sys.executable, *PIP, "download", *options, *sorted(missing)], ROOT)
+            wheels = list(Path(scratch).glob("*.whl"))
+            parsed = (parse_wheel_filename(wheel.name) for wheel in wheels)
+            found: dict[str, str] = {name: str(release) for name, release, _, _ in parsed}
+            needed = {text for wheel in wheels for text in needs(wheel, version, machine)}
+            missing = {
+                text for text in needed if canonicalize_name(Requirement(text).name) not in found
+            }
+        for wheel in wheels:
+            shutil.copy(wheel, to)
+    return found
+
+
+def collect(stele: Path, versions: Sequence[str]) -> None:
+    """Download the pinned dependencies for several Python versions, next to Stele's wheel."""
+    lines = PINS.read_text(encoding="utf-8").splitlines()
+    pins = dict(line.split("==") for line in lines if not line.startswith("#"))
     for version in versions:
-        with TemporaryDirectory(prefix="stele-wheels-") as scratch:
-            what = [f"--dest={scratch}", "--only-binary=:all:", f"--python-version={version}"]
-            missing = {"pip", *needs(stele, version)}
-            while missing:
-                run([sys.executable, *PIP, "download", *what, *platforms, *sorted(missing)], ROOT)
-                wheels = list(Path(scratch).glob("*.whl"))
-                there = {parse_wheel_filename(wheel.name)[0] for wheel in wheels}
-                needed = {one for wheel in wheels for one in needs(wheel, version)}
-                missing = {
-                    one for one in needed if canonicalize_name(Requirement(one).name) not in there
-                }
-            for wheel in wheels:
-                shutil.copy(wheel, stele.parent)
+        found = download(stele, stele.parent, version, platform.machine(), pins)
+        if unpinned := sorted(found.keys() - pins.keys()):
+            raise SystemExit(
+                f"No package was made: {PINS.relative_to(ROOT)} has no version for "
+                f"{', '.join(unpinned)}. Run `python -m scripts.package --update-pins`."
+            )
 
 
-def needs(wheel: Path, version: str) -> list[str]:
-    """What a wheel needs on a release of Python, without its extras."""
-    python = {"python_version": version, "python_full_version": f"{version}.0", "extra": ""}
+def update_pins(stele: Path) -> None:
+    """Pin the newest dependencies that have wheels for every supported Python and processor."""
+    pins: dict[str, str] = {}
+    for machine in _MACHINES:
+        for version in pythons():
+            pins |= download(stele, stele.parent, version, machine, pins)
+    PINS.write_text(_pins_text(pins), encoding="utf-8")
+
+
+def _pins_text(pins: Mapping[str, str]) -> str:
+    header = (
+        "# Versions in stele.pyz and the image. Update: python -m scripts.package --update-pins\n"
+    )
+    return header + "".join(f"{name}=={version}\n" for name, version in sorted(pins.items()))
+
+
+def needs(wheel: Path, version: str, machine: str = "", extras: Sequence[str] = ()) -> list[str]:
+    """Return a wheel's requirements for a Python version, a processor and some of its extras."""
+    target = {"python_version": version, "python_full_version": f"{version}.0"}
+    target["platform_machine"] = machine or platform.machine()
     with ZipFile(wheel) as opened:
-        (told,) = (name for name in opened.namelist() if name.endswith(".dist-info/METADATA"))
-        lines = message_from_bytes(opened.read(told)).get_all("Requires-Dist", [])
-    needed = [Requirement(line) for line in lines]
+        (metadata,) = (name for name in opened.namelist() if name.endswith(".dist-info/METADATA"))
+        lines = message_from_bytes(opened.read(metadata)).get_all("Requires-Dist", [])
     return [
-        str(one).partition(";")[0].strip()
-        for one in needed
-        if one.marker is None or one.marker.evaluate(python)
+        str(requirement).partition(";")[0].strip()
+        for requirement in map(Requirement, lines)
+        if requirement.marker is None
+        or any(requirement.marker.evaluate(target | {"extra": extra}) for extra in ("", *extras))
     ]
 
 
@@ -166,9 +206,15 @@ def pack(wheels: Path, to: Path) -> None:
 
 def main() -> None:
     """Make the package, for the kind of processor that this machine has."""
+    parser = ArgumentParser(prog="python -m scripts.package", description=main.__doc__)
+    parser.add_argument("--update-pins", action="store_true", help="pin the newest versions first")
+    arguments = parser.parse_args()
     to, versions = ROOT / "dist" / "stele.pyz", pythons()
     with TemporaryDirectory(prefix="stele-wheels-") as scratch:
         stele = build(Path(scratch), time.strftime("%Y%m%d%H%M%S", time.gmtime()))
+        if arguments.update_pins:
+            with TemporaryDirectory(prefix="stele-pins-") as elsewhere:
+                update_pins(Path(shutil.copy(stele, elsewhere)))
         collect(stele, versions)
         pack(Path(scratch), to)
     print(

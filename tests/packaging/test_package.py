@@ -32,6 +32,13 @@ def test_a_host_gets_what_its_own_python_needs(tmp_path, python, needed):
     with ZipFile(wheel, "w") as made:
         made.writestr("some_thing-1.dist-info/METADATA", METADATA)
     assert needs(wheel, python) == ["always>=2", needed]
+    assert needs(wheel, python, extras=["more"]) == ["always>=2", needed, "extra"]
+
+
+def test_a_dependency_without_a_pin_stops_the_build(tmp_path, monkeypatch):
+    monkeypatch.setattr("scripts.package.download", lambda *call: {**call[-1], "newcomer": "1.0"})
+    with pytest.raises(SystemExit, match=r"no version for newcomer\. Run"):
+        collect(tmp_path / "stele.whl", ["3.12"])
 
 
 def test_an_installation_is_readable_by_the_service_user_under_any_umask(tmp_path):

@@ -1,0 +1,23 @@
+"""A node that has left the cluster does not degrade the health of the remaining nodes."""
+
+import asyncio
+
+from kvnode.admin.health import Weight, check, refused_by, troubles
+from kvnode.trust.listener import UNKNOWN_HOST
+from tests.simulation.cluster import settings_of
+from tests.simulation.run import simulated
+from tests.simulation.test_ringchange import changed
+
+
+@simulated(settings_of(nodes=4))
+async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(cluster):
+    """Regression: `stele status` stayed degraded once a removed pod's DNS name was gone."""
+    node = cluster.nodes["a1"].serving
+    node.layout_changes.leave("a4")
+    await changed(cluster)
+    cluster.kill("a3", "a4")
+    await asyncio.sleep(1.0)
+    node.transport._refuse("a4", UNKNOWN_HOST)
+    assert not [text for text in troubles(check(node), Weight.WARNING) if "a4" in text]
+    node.transport._refuse("a3", UNKNOWN_HOST)
+    assert refused_by(node) == {"a3": UNKNOWN_HOST}

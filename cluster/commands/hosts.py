@@ -37,8 +37,8 @@ from cluster.local.supervisor import run_host
 from cluster.local.vardir import OPERATOR_FILE, VarDirectory, shown_path, stele_program
 from kvnode.trust.identity import name_of_operator
 from kvnode.trust.tokens import Scope
+from kvnode.views.formatting import listed
 from kvnode.views.nodes import AccessView, Quota
-from kvnode.views.words import listed
 
 DEFAULT_FILE: Final = Path("/etc/stele/node.stele")
 #: Where the service has its databases.
@@ -46,46 +46,59 @@ DATA: Final = Path("/var/lib/stele")
 _UNIT: Final = Path(members.__file__).with_name("stele.service")
 #: What the unit names where other hosts may have something else.
 _PROGRAM: Final = "/opt/stele/bin/stele"
-_PREPARED: Final = "A new host needs Stele and its service before: docs/deploy.md has the lines."
+_PREPARED: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 _Answer = TypeVar("_Answer")
 
 NamesOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="HOST",
-        help="A name or address by which clients reach all nodes, such as that of a load balancer. "
-        "May be given several times.",
+        help=(
+            "Extra host name or address for all certificates, such as a load balancer's. May be "
+            "repeated."
+        ),
     ),
 ]
 PerHostOption = Annotated[
-    int, typer.Option("--per-host", help="Nodes on each host, for its cores.")
+    int, typer.Option("--per-host", help="Nodes per host. Each node uses about one core.")
 ]
 TokenArgument = Annotated[
-    str, typer.Argument(metavar="NAME", help="Of the application, as a rule.")
+    str, typer.Argument(metavar="NAME", help="Token name, usually that of the application.")
 ]
-OperatorArgument = Annotated[str, typer.Argument(metavar="NAME", help="Whose file it is.")]
+OperatorArgument = Annotated[str, typer.Argument(metavar="NAME", help="Operator name.")]
 
 
 def new(
     call: Result,
-    directory: Annotated[Path, typer.Argument(metavar="NAME", help="The directory to be made.")],
+    directory: Annotated[
+        Path, typer.Argument(metavar="NAME", help="Directory to create for the cluster's files.")
+    ],
     node: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NODE=HOST",
-            help="A node and its host: a1=10.0.0.1 or a1=node1.example. Put ,region=eu or ,zone=z1 "
-            "behind it if there are several, ,weight=2 for its share, and ,advertise=HOST if "
-            "others reach it under another address than it listens on.",
+            help=(
+                "A node and its host, such as a1=10.0.0.1 or a1=node1.example. Optionally append "
+                ",region=eu or ,zone=z1 or ,weight=2, and ,advertise=HOST if peers reach it at "
+                "another address than it listens on. May be repeated."
+            ),
         ),
     ] = None,
     per_host: PerHostOption = 1,
     port_base: Annotated[
-        int, typer.Option(help="For clients; other nodes and operators are 1000 and 2000 above it.")
+        int,
+        typer.Option(
+            help="Port for clients. The RPC port is 1000 higher, and the operations port 2000."
+        ),
     ] = PORT_BASE_DEFAULT,
     config: ConfigOption = None,
     source: Annotated[
         Path | None,
-        typer.Option("--from", help="A cluster on this host that is to go on so.", metavar="VAR"),
+        typer.Option(
+            "--from",
+            help="Convert this local cluster instead of creating an empty one.",
+            metavar="VAR",
+        ),
     ] = None,
     like: LikeOption = None,
     same_ca: Annotated[
@@ -98,10 +111,10 @@ def new(
     ] = False,
     name: NamesOption = None,
 ) -> None:
-    """Make the files of a secure cluster: one for operators, and one for each host.
+    """Create the CA, operator file and node files of a secure cluster.
 
-    Nothing is started. With --from, the files are for the nodes of a local cluster, which keep
-    their names, settings and documents; without --node they stay on this host.
+    Starts nothing. With --from, the nodes of a local cluster keep their names, settings and
+    documents; without --node they stay on this host.
     """
     places = [read_place(one) for one in node or ()]
     if same_ca and like is None:
@@ -109,7 +122,10 @@ def new(
     signing = ClusterFiles(VarDirectory(like)).signing() if same_ca and like else None
     if source is not None:
         if per_host != 1 or config is not None or like is not None:
-            raise UsageError("--from takes nodes and settings as they are; leave the others out.")
+            raise UsageError(
+                "--from keeps the existing nodes and settings. Omit --per-host, --config and "
+                "--like."
+            )
         old = VarDirectory(source)
         settings, hosts = moved(old.settings(), places, port_base=port_base)
         secret = read_secret(old.secret_file).hex()
@@ -130,8 +146,9 @@ def new(
     if like is not None:
         restore = VarDirectory(directory).command("stele restore BACKUP").strip("`")
         said.append(
-            "\nTokens of the old cluster count here too. Which of them were revoked is in its\n"
-            f"backup, so restore that before you let clients in:\n\n  {restore}"
+            "\nThe old cluster's tokens are valid here too, and its revocations are in its "
+            "backup.\n"
+            f"Restore that backup before you let clients in:\n\n  {restore}"
         )
     call.finish({"directory": str(directory), "files": made}, *said)
 
@@ -148,9 +165,9 @@ def _welcome(
     more = len(pairs) - 1 if len(pairs) > MANY else 0
     pairs = pairs[: len(pairs) - more]
     made = [
-        (str(directory / KEY_FILE), "signs certificates; keep it here, or somewhere safer"),
-        (str(directory / CERTIFICATE_FILE), "tells applications that they talk with the cluster"),
-        (str(directory / OPERATOR_FILE), "opens the cluster to operators, from anywhere"),
+        (str(directory / KEY_FILE), "signs certificates; keep it secret, and back it up"),
+        (str(directory / CERTIFICATE_FILE), "lets applications verify the cluster"),
+        (str(directory / OPERATOR_FILE), "gives operator access from any machine"),
         *(
             (str(file), f"runs {listed([one.id for one in host.nodes])} on {host.nodes[0].host}")
             for file, host in pairs
@@ -197,18 +214,22 @@ def add(
     place: Annotated[
         str,
         typer.Argument(
-            metavar="NODE=HOST", help="Such as a4=10.0.0.4; ,region=... and ,zone=... may follow."
+            metavar="NODE=HOST",
+            help="The new node and its host, such as a4=10.0.0.4,region=eu,zone=z1.",
         ),
     ],
     per_host: PerHostOption = 1,
     wait: WaitOption = True,
 ) -> None:
-    """Add a host to a secure cluster. Nothing has to be changed on the others."""
+    """Add a host to a secure cluster, and rebalance the data.
+
+    The other hosts need no changes.
+    """
     where = read_place(place)
     if not call.var.remote:
         raise UsageError(
-            f"{call.var.root} is a cluster on this host alone, where "
-            f"`stele layout stage --add {where.name}` adds a node."
+            f"{call.var.root} is a local cluster. Add a node with `stele layout stage --add "
+            f"{where.name}`."
         )
     with call.var.changing():
         file, names = members.add(call.var, where, per_host, call.screen)
@@ -245,18 +266,18 @@ def renew(
     name: NamesOption = None,
     region: Annotated[str | None, typer.Option(help="Renew only this region's nodes.")] = None,
 ) -> None:
-    """Renew the certificates of running nodes, even if they have expired.
+    """Rotate the nodes' TLS certificates without a restart.
 
-    Without NODE, all nodes and this operator's file are renewed. --name replaces the certificates'
-    additional host names. Exit code 1: a node could not be reached.
+    Works even if they have expired. Without NODE, renews all nodes and this operator file. --name
+    replaces the previous extra names. Exit code 1: a node could not be reached.
     """
     own = ClusterFiles(call.var)
     if nodes and name:
-        raise UsageError("--name is for all nodes, so name none of them.")
+        raise UsageError("--name applies to all nodes. Omit the NODE arguments.")
     if nodes and region:
-        raise UsageError("--region cannot be combined with node names; pass only one of them.")
+        raise UsageError("--region cannot be combined with NODE arguments. Omit one of them.")
     if region and region not in (regions := call.var.settings().region_names):
-        raise UsageError(f"there is no region {region}; choose one of {', '.join(regions)}.")
+        raise UsageError(f"There is no region {region}. Choose one of {', '.join(regions)}.")
     names = None if name is None else read_names(name)
     if not nodes:
         own.renew_operator()
@@ -273,8 +294,8 @@ def renew(
             renew_it(node_named(settings, node), admin.TIMEOUT_S)
         except (Declined, NoAnswer) as error:
             silent.append(node)
-            again = f"`stele renew {node}` tries again, or bring its host the new file"
-            call.say(f"{node} has the old one still: {error}; {again}")
+            again = f"retry with `stele renew {node}`, or copy the new node file to its host"
+            call.say(f"{node} still has its old certificate: {error}; {again}")
         else:
             call.say(f"{node} uses a new certificate")
     renewed = [one.id for one in chosen if one.id not in silent]
@@ -282,7 +303,7 @@ def renew(
 
 
 def new_operator(call: Invocation, name: OperatorArgument) -> None:
-    """Make a file that lets somebody else operate the cluster, under a name of their own."""
+    """Create an operator file for another person."""
     path = ClusterFiles(call.var).new_operator(name)
     status = VarDirectory(path).command("stele status")
     said = f"{path} lets {name} operate the cluster, as in {status}"
@@ -290,7 +311,7 @@ def new_operator(call: Invocation, name: OperatorArgument) -> None:
 
 
 def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
-    """Have all nodes refuse the files that an operator has had until now."""
+    """Revoke all operator files issued under a name so far."""
     found = _asked(call, admin.revoke(name_of_operator(name)))
     call.finish(found, f"files of operator {name} are refused from now on")
 
@@ -299,39 +320,41 @@ def run(
     file: Annotated[
         Path,
         typer.Argument(
-            metavar="FILE", help="Made by `stele cluster new`; or VAR, for `stele up`'s."
+            metavar="FILE",
+            help="Node file from `stele cluster new`, or the directory of a local cluster.",
         ),
     ],
     directory: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="For the databases; one is made if there is none."),
+        typer.Option(metavar="DIR", help="Data directory; created if it does not exist."),
     ] = None,
     config: Annotated[
         Path | None,
-        typer.Option(metavar="TOML", help="Settings to be written into FILE before."),
+        typer.Option(metavar="TOML", help="Settings to merge into FILE before starting."),
     ] = None,
 ) -> None:
-    """Run the nodes of this host, until a signal stops them."""
+    """Run this host's nodes in the foreground."""
     if VarDirectory(file).has_cluster() and file.is_dir():
         if directory or config:
             raise UsageError(
-                f"{file} has databases and settings of its own; leave out the options."
+                f"{file} is a local cluster with its own data and settings. Omit --directory and "
+                "--config."
             )
         raise typer.Exit(launch.run(VarDirectory(file), console()))
     if directory is None:
-        raise UsageError("say where the databases are: --directory DIR.")
+        raise UsageError("no data directory given. Pass --directory DIR.")
     raise typer.Exit(run_host(file, directory, config))
 
 
 def unit(
     call: Result,
     file: Annotated[
-        Path, typer.Argument(metavar="[FILE]", help="Where the host has its file.")
+        Path, typer.Argument(metavar="[FILE]", help="Path of the node file on the host.")
     ] = DEFAULT_FILE,
 ) -> None:
     """Print a systemd unit that runs the nodes of this host.
 
-    If a disk is mounted for their databases now, the service waits for it at each start.
+    If the data directory is a mount point now, the service requires that mount at every start.
     """
     if not file.is_absolute() or file.parent.name != DEFAULT_FILE.parent.name:
         raise UsageError(
@@ -363,21 +386,19 @@ def new_token(
     allow: Annotated[
         str,
         typer.Option(
-            help="What it may do: create, read, delete, operate, metrics.", metavar="LIST"
+            help="Comma-separated scopes: create, read, delete, operate, metrics.", metavar="LIST"
         ),
     ] = "create,read,delete",
-    tenant: Annotated[
-        str, typer.Option(help="Whose documents it works on; each tenant sees only its own.")
-    ] = "",
-    days: Annotated[float, typer.Option(help="How long it is good for.")] = 90,
+    tenant: Annotated[str, typer.Option(help="Tenant whose documents the token can access.")] = "",
+    days: Annotated[float, typer.Option(help="Days until the token expires (at most 400).")] = 90,
 ) -> None:
-    """Make a token, and print it. It is shown only once."""
+    """Issue a token and print it. It cannot be shown again."""
     try:
         scopes = [Scope(one.strip()) for one in allow.split(",")]
     except ValueError as error:
         raise UsageError(f"--allow {allow}: {error}; there are {', '.join(Scope)}.") from None
     if days <= 0:
-        raise UsageError(f"--days {days:g} is over already; write it as --days 90.")
+        raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
     made = _asked(call, admin.new_token(name, scopes, tenant, days))
     if not call.is_json:
         of = f" for tenant {tenant}" if tenant else ""
@@ -386,15 +407,15 @@ def new_token(
 
 
 def list_tokens(call: Invocation) -> None:
-    """List what tokens there are and when they end, revoked names, and the quotas of tenants.
+    """List issued tokens, revocations and tenant quotas.
 
-    Tokens themselves are kept nowhere. Those that nodes of earlier releases have made are missing.
+    The tokens themselves are not stored. Tokens issued by nodes of earlier releases are not listed.
     """
     _finish(call, _asked(call, admin.access))
 
 
 def revoke_token(call: Invocation, name: TokenArgument) -> None:
-    """Refuse all tokens of this name that were made until now. Every node hears of it."""
+    """Revoke all tokens issued under a name so far, on every node."""
     found = _asked(call, admin.revoke(name))
     said = f"tokens of {name} are refused from now on; a new one may have the same name"
     call.finish(found, said)
@@ -402,13 +423,19 @@ def revoke_token(call: Invocation, name: TokenArgument) -> None:
 
 def limit_tenant(
     call: Invocation,
-    tenant: Annotated[str, typer.Argument(metavar="TENANT")],
+    tenant: Annotated[
+        str,
+        typer.Argument(metavar="TENANT", help="Tenant name, or _default for the default tenant."),
+    ],
     requests_per_s: Annotated[
-        float, typer.Option(min=0, help="At each node; 0: as many as it likes.")
+        float, typer.Option(min=0, help="Request rate limit per node (0 = unlimited).")
     ] = 0,
-    bytes_per_s: Annotated[float, typer.Option(min=0, help="The same for its documents.")] = 0,
+    bytes_per_s: Annotated[
+        float,
+        typer.Option(min=0, help="Limit on document bytes per second and node (0 = unlimited)."),
+    ] = 0,
 ) -> None:
-    """Bound what a tenant may ask of each node. Beyond it, its clients get 429 and wait."""
+    """Set a tenant's rate limits. Requests over a limit get 429."""
     quota = Quota(requests_per_s, bytes_per_s)
     _finish(call, _asked(call, admin.limit(tenant, quota)))
 

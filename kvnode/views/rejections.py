@@ -15,6 +15,7 @@ class Rejection(Enum):
     SECRET = auto()
     CLUSTER_ID = auto()
     PROTOCOL_VERSION = auto()
+    CLUSTER_FORMAT = auto()
     LAYOUT = auto()
     NO_HANDSHAKE = auto()
     CERTIFICATE_EXPIRED = auto()
@@ -33,6 +34,7 @@ _PREFIXES: Final = {
     "cluster secret": Rejection.SECRET,
     "cluster id": Rejection.CLUSTER_ID,
     "protocol version": Rejection.PROTOCOL_VERSION,
+    "cluster format is": Rejection.CLUSTER_FORMAT,
     "layouts": Rejection.LAYOUT,
     "no handshake": Rejection.NO_HANDSHAKE,
     "its certificate has expired": Rejection.CERTIFICATE_EXPIRED,
@@ -54,6 +56,9 @@ REMEDIES: Final[Mapping[Rejection, str]] = {
     ),
     Rejection.PROTOCOL_VERSION: (
         "the releases are too far apart; upgrade the older one, a release at a time"
+    ),
+    Rejection.CLUSTER_FORMAT: (
+        "upgrade it, because the cluster was finalized at a newer format; see docs/upgrade.md"
     ),
     Rejection.LAYOUT: (
         "its cluster file has different copies, partitions or nodes; start it with the same "

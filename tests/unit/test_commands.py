@@ -18,6 +18,7 @@ import typer
 from cluster import __main__ as entry
 from cluster.backup.manifest import Layer, write_manifest
 from cluster.backup.reading import open_backup
+from cluster.backup.storage import Directory
 from cluster.commands import documents
 from cluster.commands.options import complete_node
 from cluster.config.clusterfile import render_cluster_file
@@ -280,7 +281,7 @@ def test_backup_age_is_that_of_its_last_complete_layer(tmp_path, capsys):
     doubtful = Layer(complete_to_ms=9_000, finished_ms=9_000, doubtful=[3])
     journal = Layer(complete_to_ms=9_500, finished_ms=9_500, kind="deletions")
     layers = [*whole.layers, doubtful, journal]
-    write_manifest(directory, msgspec.structs.replace(whole, layers=layers))
+    write_manifest(Directory(directory), msgspec.structs.replace(whole, layers=layers))
     age = ("prometheus", "backup", str(directory))
     name = "stele_backup_complete_timestamp_seconds"
     last = stele(capsys, *age)[0].splitlines()[-1]

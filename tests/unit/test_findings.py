@@ -237,6 +237,7 @@ def test_rewriting_commands_preserves_any_text(text):
         ("protocol version differs: this side speaks 2", "upgrade the older one"),
         ("layouts of region a differ at epoch 1: the two sides read ...", "copies, partitions"),
         ("a3 answers where a2 is looked for", "its ports are correct"),
+        ("cluster format is 5, and a3 supports 4", "docs/upgrade.md"),
         (listener.EXPIRED, "`stele renew`"),
         (listener.NOT_YET, "correct its clock"),
         (listener.FOREIGN, "its own node file"),

@@ -12,27 +12,30 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 import typer
-from rich.console import Console, RenderableType
-from rich.live import Live
-from rich.progress import Progress, TextColumn
 
 from cluster.commands import streams
-from cluster.commands.tables import Shown, show
 from cluster.config.topology import PORT_MAX
 from cluster.encodings import known_encoding
 from cluster.errors import CommandError, UsageError
 from cluster.local.admin import MANY
-from cluster.local.launch import named, say
 from cluster.local.vardir import DEFAULT_ROOT, VarDirectory
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.pasting import wrapped
+
+# rich and the launcher take longer to import than `stele get` takes to run, so the functions that
+# need them import them.
+# ruff: noqa: PLC0415
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
+
+    from cluster.commands.tables import Shown
 
 #: In a pipe or a file, no column has to be left out, and no line wrapped.
 _WIDTH_WITHOUT_TERMINAL: Final = 1_000
@@ -45,8 +48,10 @@ class Output(StrEnum):
     JSON = "json"
 
 
-def console(*, beside: bool = False) -> Console:
+def console(*, beside: bool = False) -> "Console":
     """Return the console for messages. With ``beside``, it uses stderr to keep stdout for JSON."""
+    from rich.console import Console
+
     stream = sys.stderr if beside else sys.stdout
     return Console(
         stderr=beside,
@@ -70,13 +75,19 @@ class Result:
 
     def __init__(self, output: OutputOption = Output.TABLE) -> None:
         self.is_json = output is Output.JSON
-        self.screen = console(beside=self.is_json)
+
+    @cached_property
+    def screen(self) -> "Console":
+        """The console for messages."""
+        return console(beside=self.is_json)
 
     def say(self, text: str) -> None:
         """Print a progress message."""
+        from cluster.local.launch import say
+
         say(self.screen, self.var.pasteable(text))
 
-    def finish(self, value: object, *shown: Shown, exit_code: int = 0) -> None:
+    def finish(self, value: object, *shown: "Shown", exit_code: int = 0) -> None:
         """Print the result, and exit if ``exit_code`` is not 0.
 
         ``value`` is the result for JSON output, and ``shown`` is the same as tables and text.
@@ -84,6 +95,8 @@ class Result:
         if self.is_json:
             print_json(value)
         else:
+            from cluster.commands.tables import show
+
             its = (self.var.pasteable(one) if isinstance(one, str) else one for one in shown)
             show(self.screen, *its)
         if exit_code:
@@ -149,6 +162,8 @@ class Invocation(Result):
         names: Sequence[str] | None = None,
     ) -> Sequence[NodeSettings]:
         """Return the nodes that match the filter options; all nodes if there are none."""
+        from cluster.local.launch import named
+
         nodes = named(self.var, names) if names else self.settings.node
         found = [
             node
@@ -287,11 +302,13 @@ def watch(
 
 
 @contextmanager
-def redrawn() -> Iterator[Callable[[RenderableType], None]]:
+def redrawn() -> Iterator[Callable[["RenderableType"], None]]:
     """Yield a function that redraws its previous output in place.
 
     In a pipe or a dumb terminal, the function appends instead.
     """
+    from rich.live import Live
+
     screen = console()
     if screen.is_terminal and not screen.is_dumb_terminal:
         with Live(console=screen, auto_refresh=False) as live:
@@ -305,11 +322,13 @@ Advance = Callable[..., None]
 
 
 @contextmanager
-def bars(screen: Console) -> Iterator[Callable[[str, int], Advance]]:
+def bars(screen: "Console") -> Iterator[Callable[[str, int], Advance]]:
     """Yield a function that starts a progress bar, given its name and number of steps.
 
     The bar shows documents per second and the remaining time. It is hidden without a terminal.
     """
+    from rich.progress import Progress, TextColumn
+
     columns = *Progress.get_default_columns(), TextColumn("{task.fields[rate]:>10}")
     hidden = not screen.is_terminal
     with Progress(*columns, console=screen, transient=True, disable=hidden) as progress:
@@ -334,5 +353,7 @@ def print_json(value: object, *, one_line: bool = False) -> None:
 
 
 def note(sentence: str) -> None:
+    from rich.console import Console
+
     screen = Console(stderr=True, emoji=False)
     typer.echo(wrapped(sentence, screen.width) if screen.is_terminal else sentence, err=True)

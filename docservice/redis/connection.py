@@ -26,7 +26,13 @@ import msgspec
 
 from docservice.redis.client import HANDSHAKE_BYTES_MAX, Client
 from docservice.redis.dispatch import Command, Dispatcher, KeyCommand
-from docservice.redis.parser import ARGUMENTS_MAX, CommandTooLarge, Parser, ProtocolError
+from docservice.redis.parser import (
+    ARGUMENTS_MAX,
+    CommandTooLarge,
+    Parser,
+    ProtocolError,
+    parse_pair,
+)
 from docservice.redis.replies import CommandError, short_of_memory
 from kvnode.capacity.capacity import MemoryReservation
 from kvnode.capacity.listener import Admission, ClientListener
@@ -110,9 +116,18 @@ class Connection(ClientSocket):
             self._serve()
 
     def data_received(self, data: bytes) -> None:
-        if not self._is_closing:
-            if self._shared.sends_away:
-                self._shared.send_away(self._address())
+        if self._is_closing:
+            return
+        shared = self._shared
+        if shared.sends_away:
+            shared.send_away(self._address())
+        is_busy = self._slots or self._input.size or self._blocked or self.writing_paused
+        if not is_busy and (arguments := parse_pair(data)):
+            self._active_s = shared.now_s
+            self._start(arguments)
+            if self.writing_paused or self._client.has_quit:
+                self._serve()
+        else:
             self._parser.feed(data)
             self._serve()
 

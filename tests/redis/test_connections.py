@@ -111,6 +111,17 @@ async def test_a_client_that_never_reads_holds_limited_memory_for_a_limited_time
     wire.abort()
 
 
+async def test_a_value_that_arrives_alone_is_not_taken_for_a_command(served, wire):
+    value = command("GET", "k")
+    wire.send(command("ECHO", value).removesuffix(value + b"\r\n"))
+    await until(lambda: served.http.capacity.held_bytes)
+    held = served.http.capacity.held_bytes
+    wire.send(value)
+    await until(lambda: served.http.capacity.held_bytes > held)
+    wire.send(b"\r\n")
+    assert await wire.reply() == bulk(value)
+
+
 async def test_a_command_without_room_gets_an_error(served, wire):
     served.http.capacity.held_bytes_max = 10_000
     wire.send(command("SET", "k", bytes(90_000))[:-9])

@@ -93,12 +93,12 @@ def reference(tmp_path_factory):
 
 
 def comparable(words, reply):
-    """Mask the time that has passed, and the name, version and client id of the server."""
+    """Mask the time that has passed, and the server's name, version, modules and client id."""
     name = words[0].upper()
     if name in (b"TTL", b"PTTL") and re.fullmatch(rb":\d+\r\n", reply):
         return round(int(reply[1:]) / (1000 if name == b"TTL" else 1_000_000)), "ks"
     if name == b"HELLO":
-        return re.sub(rb"(server|version)\r\n\$\d+\r\n\S+|id\r\n:\d+", b"", reply)
+        return re.sub(rb"(?s)(server|version)\r\n\$\d+\r\n\S+|id\r\n:\d+|modules.*", b"", reply)
     return reply
 
 

@@ -13,6 +13,7 @@ from docservice.redis.parser import (
     CommandTooLarge,
     Parser,
     ProtocolError,
+    parse_pair,
 )
 from tests.redis.support import command
 
@@ -112,6 +113,18 @@ def fuzz(seeds):
 
 def test_mutated_input_parses_the_same_however_it_is_split():
     fuzz(range(3000))
+
+
+def test_the_fast_path_agrees_with_the_parser():
+    random, accepted = Random(1), 0
+    for _ in range(5000):
+        data = bytearray(command(b"GET", b"".join(random.choices(PIECES, k=2))))
+        at = random.randint(0, len(data))
+        data[at : at + random.randint(0, 1)] = random.choice([b"", *PIECES])
+        if pair := parse_pair(bytes(data)):
+            accepted += 1
+            assert parsed([bytes(data) + command(b"PING")], 512) == [pair, [b"PING"]]
+    assert accepted > 100
 
 
 @pytest.mark.long

@@ -1,0 +1,36 @@
+"""The cluster file's check of the Redis ports."""
+
+import pytest
+
+from cluster.config.topology import newcomer, of_redis, plan_cluster, with_tables
+from cluster.errors import UsageError
+
+
+def planned(**redis):
+    settings = plan_cluster(cluster_id="0" * 32, nodes=3, regions=1, port_base=8000, config=None)
+    return with_tables(settings, {"redis": redis}, "file")
+
+
+def test_the_port_is_3000_above_the_http_port_if_enabled():
+    on, off = planned(enabled=True), planned(port_offset=0)
+    assert [port for _, port, _ in of_redis(on, on.node)] == [11101, 11102, 11103]
+    assert list(of_redis(off, off.node)) == []
+
+
+@pytest.mark.parametrize(
+    ("offset", "problem"),
+    [
+        (1, "8102, which is also http_port of node a2"),
+        (1000, "9101, which is also rpc_port of node a1"),
+        (-21, "8080, which is also"),
+        (60000, "68101, which is not from 1 to 65535"),
+        (-8101, "0, which is not from 1 to 65535"),
+    ],
+)
+def test_a_collision_names_the_setting_and_both_listeners(offset, problem):
+    with pytest.raises(UsageError, match=f"redis.port_offset = {offset} .* a1 {problem}"):
+        planned(enabled=True, port_offset=offset)
+
+
+def test_a_new_node_avoids_the_redis_ports():
+    assert newcomer(planned(enabled=True, port_offset=3), "a4").http_port == 8107

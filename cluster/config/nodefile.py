@@ -27,7 +27,7 @@ import stat
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -36,12 +36,15 @@ from cluster.config.clusterfile import render_cluster_file
 from cluster.config.tomlfile import parsed, read_text
 from cluster.config.topology import CREDENTIALS_TABLES, read_cluster_file
 from cluster.errors import UsageError
-from kvnode.log import Log
 from kvnode.storage.disk import replace_file, write_synced
 from kvnode.topology.settings import ClusterSettings, is_address
-from kvnode.trust.certificates import Certificates, Shown
 from kvnode.trust.identity import ANY_IPV4, Credentials, Hidden
 from kvnode.trust.listener import ANYWHERE
+
+# Every command reads node files, and cryptography and structlog are slow to import.
+if TYPE_CHECKING:
+    from kvnode.log import Log
+    from kvnode.trust.certificates import Certificates
 
 _TABLE_BEGINS: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 _HEADS: Final = {
@@ -194,7 +197,7 @@ class ProcessCredentials(NamedTuple):
     settings: ClusterSettings
     secret: bytes
     #: None if the cluster is plain.
-    certificates: Certificates | None = None
+    certificates: "Certificates | None" = None
     #: Where to listen if that is not where others reach the process.
     listen: str = ""
 
@@ -205,7 +208,7 @@ def only_name(path: Path) -> str | None:
 
 
 def read_credentials(
-    path: Path, name: str | None, secret_file: Path | None, log: Log
+    path: Path, name: str | None, secret_file: Path | None, log: "Log"
 ) -> ProcessCredentials:
     """What a process needs to take part in its cluster.
 
@@ -233,8 +236,10 @@ def read_credentials(
 
 
 def _certificates(
-    path: Path, trust: Trust, own: Credentials, settings: ClusterSettings, log: Log
-) -> Certificates:
+    path: Path, trust: Trust, own: Credentials, settings: ClusterSettings, log: "Log"
+) -> "Certificates":
+    from kvnode.trust.certificates import Certificates, Shown  # noqa: PLC0415
+
     # The paths may be relative to the node file.
     for_clients = [path.parent / one for one in (settings.tls.certificate, settings.tls.key) if one]
     files = [path, *for_clients]

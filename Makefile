@@ -115,7 +115,8 @@ pythons: $(INSTALLED_DEV) ## Run a fresh clone with each Python, as far as they 
 lint: $(INSTALLED_DEV) ## Check style, format and types
 	@$(BIN)/ruff check
 	@$(BIN)/ruff format --check
-	@$(BIN)/clang-format --dry-run -Werror $(CORE) $(wildcard tests/native/*.cc) scripts/corebuild/probe.cc
+	@$(BIN)/clang-format --dry-run -Werror $(CORE) $(wildcard tests/native/*.cc) scripts/corebuild/probe.cc \
+	  scripts/bench/peers/floor.c
 	@$(BIN)/mypy
 
 .PHONY: venv
@@ -163,12 +164,12 @@ kubernetes: $(INSTALLED_DEV) ## Try the Helm chart on the cluster of KUBECONFIG:
 ##@ Measurements and pictures
 
 .PHONY: bench
-bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make bench ONLY=requests AGAINST=main DOCUMENTS=5000 ROUNDS=8 SECURE=1 PEERS=1 LATENCY=10 PAGE=1
+bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make bench ONLY=requests AGAINST=main DOCUMENTS=5000 ROUNDS=8 SECURE=1 PEERS=1 LATENCY=10 RATE=2000 PAGE=1
 	@$(BIN)/python -m scripts.bench $(foreach one,$(AGAINST),--against "$(one)") \
 	  $(foreach name,$(ONLY),--only "$(name)") $(if $(DOCUMENTS),--documents $(DOCUMENTS)) \
 	  $(if $(ROUNDS),--rounds $(ROUNDS)) \
-	  $(if $(SECURE),--secure) $(if $(PEERS)$(PAGE),--peers) $(if $(LATENCY),--latency "$(LATENCY)") \
-	  $(if $(PAGE),--page)
+	  $(if $(SECURE),--secure) $(if $(PEERS),--peers) $(if $(LATENCY),--latency "$(LATENCY)") \
+	  $(if $(RATE),--rate $(RATE)) $(if $(PAGE),--page)
 
 .PHONY: failover
 failover: $(INSTALLED_DEV) ## Measure what clients notice when a node or a region fails

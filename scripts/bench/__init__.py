@@ -7,8 +7,9 @@
 
     kinds.py       the requests that real clients send  traffic.py   measures them side by side
     tables.py      the tables of these measurements
-    operations.py  each API operation, next to a bare handler (bare.py) and other stores (peers.py)
+    operations.py  each API operation, next to a bare handler (bare.py)
+    peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
 
-``latency.py``, ``regions.py``, ``repair.py`` and ``growth.py`` start clusters of their own, and
-``databases.py`` needs none.
+``latency.py``, ``large.py``, ``regions.py``, ``repair.py`` and ``growth.py`` start clusters of
+their own, and ``databases.py`` needs none.
 """

@@ -14,12 +14,13 @@ import msgspec
 import typer
 import uvloop
 
-from scripts.bench import peers
 from scripts.bench.databases import measure_databases
 from scripts.bench.growth import measure_growth
 from scripts.bench.kinds import DEFAULT_CLUSTER, KINDS, Kind, with_baselines
+from scripts.bench.large import measure_large
 from scripts.bench.latency import measure_latency
 from scripts.bench.operations import measure_operations
+from scripts.bench.peers import table as peers
 from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
@@ -38,6 +39,7 @@ _REQUESTS: Final = (15, 1_000)
 _DEFAULT: Final = (5, 6_000)
 _OPERATIONS: Final = (20, 2_000)
 _OPERATIONS_COMPARED: Final = (60, 600)
+_PEER_ROUNDS: Final = 10
 _QUICK: Final = (3, 600)
 _QUICK_DOCUMENTS: Final = 2_000
 #: The names of the rows in each table.
@@ -45,7 +47,10 @@ _TABLES: Final = {
     "default": [kind.name for kind in DEFAULT_CLUSTER],
     "requests": [kind.name for kind in KINDS],
     "operations": [row.name for row in ROWS],
+    "peers": list(peers.ROWS_BY_NAME),
 }
+#: These are measured if no row is named.
+_DEFAULT_TABLES: Final = ("default", "requests", "operations")
 #: Takes an empty directory, and the number of documents to load (None: its own default).
 _Measure = Callable[[Path, int | None], Coroutine[Any, Any, Table | list[Table]]]
 _OTHERS: Final[dict[str, _Measure]] = {
@@ -54,6 +59,7 @@ _OTHERS: Final[dict[str, _Measure]] = {
     "repair": measure_repair,
     "databases": measure_databases,
     "growth": measure_growth,
+    "large": measure_large,
 }
 _ONLY_HELP: Final = " ".join(
     (
@@ -92,11 +98,15 @@ def bench(
         bool, typer.Option("--secure", help="Also measure the operations with TLS and tokens.")
     ] = False,
     with_peers: Annotated[
-        bool, typer.Option("--peers", help="Compare the operations with etcd and Redis.")
+        bool, typer.Option("--peers", help="Measure the table peers: PostgreSQL, Valkey, etcd, C.")
     ] = False,
     latency: Annotated[
         float | None,
         typer.Option(metavar="MINUTES", min=0.2, help="Measure only the latency at half load."),
+    ] = None,
+    rate: Annotated[
+        float | None,
+        typer.Option(metavar="PER_S", min=100, help="Load for --latency, instead of half load."),
     ] = None,
     on_page: Annotated[
         bool, typer.Option("--page", help="Write the results into the docs and the README.")
@@ -106,10 +116,11 @@ def bench(
     ] = Path("bench"),
 ) -> None:
     """Measure the throughput and the CPU cost of requests."""
-    names = _row_names(only or [*_TABLES, *(["regions"] if on_page else [])], on_page=on_page)
+    by_default = ["peers"] if with_peers else _DEFAULT_TABLES
+    if on_page:
+        by_default = [*_TABLES, "regions"]
+    names = _row_names(only or by_default, on_page=on_page)
     documents = documents or (_QUICK_DOCUMENTS if quick else None)
-    for sentence in peers.missing() if with_peers else ():
-        _say(sentence)
     directory.mkdir(parents=True, exist_ok=True)
     versions = {THIS_TREE: ROOT}
 
@@ -133,14 +144,20 @@ def bench(
                 say=_say,
                 versions=versions,
                 secure=secure,
-                with_peers=with_peers,
                 rounds=size.rounds,
                 requests=size.requests,
             )
         )
+    if peers.ROWS_BY_NAME.keys() & names:
+        for sentence in peers.missing():
+            _say(sentence)
+        count = plan((_PEER_ROUNDS, 0)).rounds
+        work.append(
+            partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
+        )
     work += [measure for name, measure in _OTHERS.items() if name in names]
     if latency is not None:
-        work = [lambda place, _: measure_latency(place, latency)]
+        work = [lambda place, _: measure_latency(place, latency, rate, versions)]
     try:
         versions |= {commit: check_out(commit, directory / "versions") for commit in against or ()}
         _run_all(work, directory, documents, on_page=on_page)

@@ -4,20 +4,21 @@ Rules
 -----
 1. First, clients that each wait for their answer find out how much the cluster takes, for long
    enough that LevelDB has to write out and compact what they create. The load is then half of that,
-   at fixed times.
+   at fixed times. If a rate is given, that is the load.
 2. One node serves no clients. Again and again it is killed, misses writes, and is repaired when it
    is back: by hints, which may hold little, and by comparisons.
 3. A bare handler, which needs no disk and no other process, is asked now and then. It shows how
    long whoever shares these cores has to wait for one.
 4. Documents are deleted all the time and purged soon after, since deletions are remembered for
    seconds. LevelDB compacts what is written.
+5. Versions are measured one after the other at the same rate, because each needs the whole machine.
 """
 
 import asyncio
 import gc
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import islice, takewhile
 from math import ceil
@@ -25,10 +26,12 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from scripts.bench.clusters import Stele
 from scripts.bench.load import Answers, Endpoint, connected
 from scripts.bench.requests import BARE, ROWS, Material, contents, mixed
 from scripts.bench.results import Line, Table, machine, two_digits
 from scripts.bench.servers import bare_handler, endpoints, fill
+from scripts.bench.versions import THIS_TREE
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.quantile import quantile
 
@@ -72,19 +75,38 @@ clock_skew_max_s = 0.2
 """
 
 
-async def measure_latency(directory: Path, minutes: float) -> Table:
-    """Measure a cluster of its own that writes to an empty directory. Raises ClusterError."""
-    notes, between_s = list(machine(directory)), 60 * minutes / _KILLS
-    with closing(LocalCluster(directory, config=_settings(between_s))) as cluster:
-        cluster.up()
-        nodes = endpoints(cluster)
-        texts = list(contents(_DOCUMENTS, Random(1)))
-        material = Material(await fill(nodes, texts), texts)
-        with bare_handler(cluster.http_url("a1"), texts) as bare, _preferred():
-            work = bare.work(ROWS[0])
-            assert work is not None
-            endpoint = work[0][0]
-            return await _measured(cluster, nodes[:-1], endpoint, material, between_s, notes)
+async def measure_latency(
+    directory: Path, minutes: float, per_s: float | None, versions: Mapping[str, Path]
+) -> Table:
+    """Measure a cluster of each version, this tree first. Raises ClusterError."""
+    notes, between_s, tables = list(machine(directory)), 60 * minutes / _KILLS, {}
+    texts = list(contents(_DOCUMENTS, Random(1)))
+    for number, (name, source) in enumerate(versions.items()):
+        cluster = Stele(directory / f"cluster-{number}", source, config=_settings(between_s))
+        with closing(cluster):
+            cluster.up()
+            nodes = endpoints(cluster)
+            material = Material(await fill(nodes, texts), texts)
+            with bare_handler(cluster.http_url("a1"), texts) as bare, _preferred():
+                work = bare.work(ROWS[0])
+                assert work is not None
+                per_s = per_s or await _half_load(nodes[:-1], material, 60 * minutes)
+                tables[name] = await _measured(
+                    cluster, nodes[:-1], work.endpoints[0], material, between_s, per_s
+                )
+    ours = tables.pop(THIS_TREE)
+    for name, table in tables.items():
+        ours.rows.extend(row | {"request": f"{row['request']}, {name}"} for row in table.rows)
+        ours.notes.extend(f"{name}: {note}" for note in table.notes)
+    ours.notes.extend(notes)
+    return ours
+
+
+async def _half_load(serving: Sequence[Endpoint], material: Material, seconds: float) -> float:
+    async with connected(serving, _CONNECTIONS) as few:
+        until_s, requests = time.monotonic() + _SATURATED * seconds, mixed(_MIX, material)
+        most = await few.send(takewhile(lambda _: time.monotonic() < until_s, requests))
+    return most.count / most.seconds / 2
 
 
 async def _measured(
@@ -93,13 +115,9 @@ async def _measured(
     bare: Endpoint,
     material: Material,
     between_s: float,
-    notes: list[str],
+    per_s: float,
 ) -> Table:
     requests, seconds = mixed(_MIX, material), between_s * _KILLS
-    async with connected(serving, _CONNECTIONS) as few:
-        until_s = time.monotonic() + _SATURATED * seconds
-        most = await few.send(takewhile(lambda _: time.monotonic() < until_s, requests))
-    per_s = most.count / most.seconds / 2
     await asyncio.sleep(_REST_S)
     async with connected(serving, _CONNECTIONS_MANY) as many, connected([bare], 1) as one:
         asked = islice(BARE[0].sent(material), ceil(_BARE_PER_S * seconds))
@@ -117,17 +135,16 @@ async def _measured(
         "latency",
         [*rows, _line("a bare handler", beside, "read")],
         [
-            f"{per_s:,.0f} requests a second at fixed times, half of what the cluster takes beside "
-            f"the generator: five reads, four creates, a delete; {answers.refused:,} refused.",
+            f"{per_s:,.0f} requests a second at fixed times: five reads, four creates and a delete "
+            f"in ten; {answers.refused:,} failed.",
             f"Meanwhile a third node was killed {_KILLS} times, and got {delivered:,} copies by "
-            f"hints and {repaired:,} by comparisons; each node removed "
-            f"{lifecycles[0]['purged']:,} deleted documents for good.",
-            f"99 % of the ticks of the generator were late by less than "
-            f"{quantile(sorted(answers.late_ms), 0.99):.1f} ms.",
-            *notes,
+            f"hinted handoff and {repaired:,} by anti-entropy; each node purged "
+            f"{lifecycles[0]['purged']:,} tombstones.",
+            f"99 % of the generator's ticks were less than "
+            f"{quantile(sorted(answers.late_ms), 0.99):.1f} ms late.",
         ],
-        f"At half load, 99 of 100 reads take less than {limits[0]} ms, and creates less than "
-        f"{limits[1]} ms.",
+        f"At {per_s:,.0f} requests a second, 99 % of reads take less than {limits[0]} ms, and of "
+        f"creates less than {limits[1]} ms.",
     )
 
 
@@ -135,7 +152,7 @@ def _line(title: str, answers: Answers, kind: str) -> Line:
     took_ms = sorted(answers.took_ms[kind])
     shares = {"p50 ms": 0.5, "p99 ms": 0.99, "p999 ms": 0.999, "slowest": 1.0}
     found = {name: quantile(took_ms, share) or 0.0 for name, share in shares.items()}
-    return {"at half load": title, **found, "p999 / p50": found["p999 ms"] / found["p50 ms"]}
+    return {"request": title, **found, "p999 / p50": found["p999 ms"] / found["p50 ms"]}
 
 
 async def _kill_again_and_again(cluster: LocalCluster, between_s: float) -> None:

@@ -41,6 +41,8 @@ class Endpoint(NamedTuple):
     port: int
     #: What a connection to it needs, if it is encrypted.
     tls: ssl.SSLContext | None = None
+    #: Requests that each connection sends first, such as a login.
+    greeting: Sequence[Request] = ()
 
 
 class Link(asyncio.Protocol):
@@ -208,7 +210,10 @@ async def connected(endpoints: Sequence[Endpoint], each: int) -> AsyncIterator[L
     links: list[Link] = []
     try:
         for endpoint in endpoints:
-            links += [await _link(endpoint) for _ in range(each)]
+            for _ in range(each):
+                links.append(await _link(endpoint))
+                if endpoint.greeting:
+                    (await Load(links[-1:]).send(iter(endpoint.greeting))).all_good()
         yield Load(links)
     finally:
         for link in links:

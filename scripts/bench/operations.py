@@ -1,4 +1,4 @@
-"""Measures each operation of the API next to a bare HTTP handler, other versions and other stores.
+"""Measures each operation of the API next to a bare HTTP handler and other versions.
 
 The cost of an operation is the mean of all rounds, so it includes compactions.
 """
@@ -10,7 +10,6 @@ from random import Random
 from statistics import fmean
 from typing import Final
 
-from scripts.bench import peers
 from scripts.bench.clusters import SecureStele, Stele
 from scripts.bench.requests import Row, contents
 from scripts.bench.results import Line, Table, machine
@@ -27,18 +26,11 @@ from scripts.bench.servers import Side, Work, bare_handler
 from scripts.bench.versions import THIS_TREE
 from scripts.stage.quantile import quantile
 
-#: Other stores are loaded one write at a time, which would take minutes for all documents.
-_PEER_DOCUMENTS_MAX: Final = 20_000
 _NOTES: Final = (
     "CPU: microseconds per operation, summed over all server processes, minus their idle use. An "
     "operation is one document, also in a bulk request; latencies are per request.",
     "x bare: relative to one aiohttp + uvloop process that responds with the same bytes and does "
     "nothing else. Creates are compared with its POST, all other rows with its GET.",
-)
-_PEERS: Final = (
-    "etcd: three members, over its JSON gateway. Redis: a master with two replicas, which syncs "
-    "every write and, at W=2, waits for a replica; it keeps everything in memory. Both hold at "
-    f"most {_PEER_DOCUMENTS_MAX:,} documents at the start."
 )
 _COMPARED: Final = (
     "This tree: its CPU time relative to that row's, as the median of the ratios within a round, ± "
@@ -73,7 +65,6 @@ async def measure_operations(
     say: Callable[[str], None],
     versions: Mapping[str, Path],
     secure: bool = False,
-    with_peers: bool = False,
     rounds: int,
     requests: int,
 ) -> Table:
@@ -84,7 +75,6 @@ async def measure_operations(
         documents: At least this many are loaded; None: DOCUMENTS.
         versions: Source trees by name, this tree first.
         secure: Whether to measure this tree with TLS and tokens as well.
-        with_peers: Whether etcd and Redis take part.
         requests: Per burst.
 
     Raises:
@@ -106,21 +96,18 @@ async def measure_operations(
             running.callback(cluster.close)
             ours.append(await _loaded(name, cluster, texts))
         bare = running.enter_context(bare_handler(clusters[THIS_TREE].http_url("a1"), texts))
-        few = texts[: min(documents, _PEER_DOCUMENTS_MAX)]
-        others = await peers.start(directory, few, running) if with_peers else []
-        await measure_idle([[side.servers for side in ours], *([side.servers] for side in others)])
+        await measure_idle([[side.servers for side in ours]])
         found: list[Line] = []
         for row in rows:
             say(f"{row.title} ...")
-            found += await _measured(row, [bare, *ours, *others], rounds, requests)
+            found += await _measured(row, [bare, *ours], rounds, requests)
     notes.insert(
         0,
         f"3 nodes, 3 copies, every write synced before it is acknowledged; {len(texts):,} "
         f"documents of 1 KB loaded. {rounds} rounds of {requests:,} requests over "
         f"{3 * CONNECTIONS} connections; a bulk request counts as {BULK_WEIGHT}.",
     )
-    optional = {_PEERS: others, _COMPARED: [*ours[1:], *others]}
-    notes[1:1] = [*_NOTES, *(note for note, sides in optional.items() if sides)]
+    notes[1:1] = [*_NOTES, *([_COMPARED] if len(ours) > 1 else [])]
     return Table("rows", found, notes)
 
 

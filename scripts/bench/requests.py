@@ -138,9 +138,9 @@ def _creates(of: Material, query: str = "", key: str = "") -> list[Request]:
     return [Request(build({"content": text}), succeeds, "create") for text in of.contents[:256]]
 
 
-def _deletes(of: Material) -> list[Request]:
+def _deletes(of: Material, query: str = "") -> list[Request]:
     build = partial(http, "DELETE", token=of.token)
-    return [Request(build(f"/documents/{one}"), succeeds, "delete") for one in of.ids]
+    return [Request(build(f"/documents/{one}{query}"), succeeds, "delete") for one in of.ids]
 
 
 def _bulk_reads(of: Material) -> list[Request]:
@@ -173,7 +173,7 @@ class Row(NamedTuple):
         made = self.requests(material)
         Random(1).shuffle(made)
         for number, request in enumerate(cycle(made)):
-            if self.name == "create-keyed":
+            if "keyed" in self.name:
                 content = request.content.replace(_KEY, b"bench-%d" % number, 1)
                 yield request._replace(content=content)
             else:
@@ -198,6 +198,11 @@ ROWS: Final = (
     Row("delete", "delete, W=1", _deletes),
     Row("bulk-create", "bulk create, W=1", _bulk_creates, BULK_DOCUMENTS),
 )
+#: These are measured only against other stores, whose writes always have a key.
+KEYED_2: Final = Row(
+    "keyed-2", "create with key, W=2", partial(_creates, query="?w=2", key=_KEY.decode())
+)
+DELETE_2: Final = Row("delete-2", "delete, W=2", partial(_deletes, query="?w=2"))
 
 
 def mixed(kinds: Sequence[str], material: Material) -> Iterator[Request]:

@@ -84,7 +84,7 @@ class Lane:
         prepared = list(islice(work.requests, requests))
         balancer = work.balancer or Servers([])
         began_s, balancer_s, own_s = time.monotonic(), balancer.cpu_s(), time.process_time()
-        answers, cpu_us = await self._servers.burst(load, iter(prepared))
+        answers, cpu_us = await self._servers.burst(load, iter(prepared), work.rate_per_s)
         self._last_used_s = time.monotonic()
         balancer_s += balancer.idle_cores * (time.monotonic() - began_s)
         self.generator_cpu_us.append((time.process_time() - own_s) * 1e6 / operations)

@@ -56,22 +56,28 @@ class Servers:
             before_s = now_s
             await asyncio.sleep(window_s)
 
-    async def burst(self, load: Load, requests: Iterator[Request]) -> tuple[Answers, float]:
+    async def burst(
+        self, load: Load, requests: Iterator[Request], rate_per_s: float | None = None
+    ) -> tuple[Answers, float]:
         """Send requests. Returns the answers, and the microseconds of processor time for all.
 
         It ends when the servers are idle again: late replicas and compactions belong to it.
         """
         began_s, before_s = time.monotonic(), self.cpu_s()
-        answers = (await load.send(requests)).all_good()
+        answers = (await load.send(requests, rate_per_s)).all_good()
         await self.settle(self._pause_s, 5.0)
         idle_s = self.idle_cores * (time.monotonic() - began_s)
         return answers, (self.cpu_s() - before_s - idle_s) * 1e6
 
 
+def cpu_clock(pid: int) -> int:
+    """Return the id of a process's CPU clock, as the kernel's MAKE_PROCESS_CPUCLOCK does."""
+    return ~pid << 3 | 2
+
+
 def _cpu_ns(pid: int) -> int:
     try:
-        # The kernel's MAKE_PROCESS_CPUCLOCK. Python can name such a clock only for a thread.
-        return time.clock_gettime_ns(~pid << 3 | 2)
+        return time.clock_gettime_ns(cpu_clock(pid))
     except OSError as error:
         raise ClusterError(f"server process {pid} has ended in the middle of it.") from error
 
@@ -89,6 +95,8 @@ class Work(NamedTuple):
     balancer: Servers | None = None
     #: To each endpoint; 0 for the default.
     connections: int = 0
+    #: None: each connection sends its next request as soon as it has the last response.
+    rate_per_s: float | None = None
 
 
 class Side(NamedTuple):

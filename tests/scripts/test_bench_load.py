@@ -7,8 +7,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from scripts.bench import peers, requests
+from scripts.bench import requests
 from scripts.bench.load import Link, Load, LoadError
+from scripts.bench.peers import postgres, valkey
 from scripts.bench.requests import Request
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 5\r\n\r\nhello"
@@ -24,12 +25,15 @@ JUDGED = [
     (requests.all_succeed, BUSY, False),
     (requests.is_text, TEXT, True),
     (requests.is_text, OK, False),
-    (peers.redis(1), b"+OK\r\n", True),
-    (peers.redis(1), b"-ERR unknown\r\n", False),
-    (peers.redis(1), b"$4\r\na\r\nb\r\n", True),
-    (peers.redis(1), b"$-1\r\n", False),
-    (peers.redis(2, least=1), b"+OK\r\n:1\r\n", True),
-    (peers.redis(2, least=1), b"+OK\r\n:0\r\n", False),
+    (postgres.judge(rows=1), b"C\0\0\0\x0dDELETE 1\0Z\0\0\0\5I", True),
+    (postgres.judge(rows=1), b"C\0\0\0\x0dDELETE 0\0Z\0\0\0\5I", False),
+    (postgres.judge(rows=None), b"E\0\0\0\x0bSERROR\0Z\0\0\0\5I", False),
+    (valkey.redis(1), b"+OK\r\n", True),
+    (valkey.redis(1), b"-ERR unknown\r\n", False),
+    (valkey.redis(1), b"$4\r\na\r\nb\r\n", True),
+    (valkey.redis(1), b"$-1\r\n", False),
+    (valkey.redis(2, least=1), b"+OK\r\n:1\r\n", True),
+    (valkey.redis(2, least=1), b"+OK\r\n:0\r\n", False),
 ]
 REQUEST = Request(b"a request", requests.succeeds, "read")
 

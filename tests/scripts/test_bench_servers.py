@@ -2,25 +2,28 @@
 
 import asyncio
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
 from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import typer
 from typer.testing import CliRunner
 
-from scripts.bench import peers, versions
+from scripts.bench import versions
 from scripts.bench.__main__ import bench
 from scripts.bench.load import connected
-from scripts.bench.requests import ROWS
+from scripts.bench.peers import etcd, floor, postgres, valkey
+from scripts.bench.peers import table as peers
+from scripts.bench.peers.hosting import Host
 from scripts.bench.servers import Servers
 from scripts.bench.versions import check_out
 from scripts.stage.cluster import ClusterError
 
-TEXTS = [f"{number:04}" * 256 for number in range(20)]
+TEXTS = [f"{number:04}" * 256 for number in range(60)]
 
 
 @pytest.fixture
@@ -105,23 +108,27 @@ def test_the_time_of_a_process_counts_until_it_is_gone():
         Servers([os.getpid(), process.pid]).cpu_s()
 
 
-def test_peers_that_are_not_installed_are_left_out(monkeypatch, tmp_path):
-    """In a sentence, which names the package that brings them."""
+def test_a_missing_peer_is_named_with_the_command_that_installs_it(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert "`apt install etcd-server`" in " ".join(peers.missing())
-    assert asyncio.run(peers.start(tmp_path, TEXTS, ExitStack())) == []
+    monkeypatch.setattr(postgres, "_bin", lambda: None)
+    assert [sentence.count("`apt install") for sentence in peers.missing()] == [1] * 4
+    assert asyncio.run(peers.start_peers(Host(tmp_path, TEXTS, ExitStack()), ["read-1"])) == []
 
 
 @pytest.mark.cluster
-@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
-async def test_installed_peers_answer_all_that_they_are_asked(tmp_path):
-    """Every kind of request, several times; and nothing of them is left."""
-    with ExitStack() as running:
-        sides = await peers.start(tmp_path, TEXTS, running)
+@pytest.mark.parametrize(
+    "peer",
+    [floor, *(pytest.param(one, marks=pytest.mark.long) for one in (postgres, valkey, etcd))],
+)
+async def test_a_peer_serves_each_of_its_operations_and_is_stopped(peer):
+    if peer.missing():
+        pytest.skip(peer.missing())
+    # Unlike tmp_path, this directory can be opened to PostgreSQL's user.
+    with TemporaryDirectory() as directory, ExitStack() as running:
+        sides = await peer.start(Host(Path(directory), TEXTS, running))
         for side in sides:
-            works = [work for row in ROWS if (work := side.work(row))]
-            assert works
-            for work in works:
+            assert side.works.keys() <= {row.name for row in peers.OPERATIONS}
+            for work in side.works.values():
                 async with connected(work.endpoints, 2) as load:
                     answers, cpu_us = await side.servers.burst(load, islice(work.requests, 50))
                     assert answers.count == 50

@@ -1,0 +1,126 @@
+"""Starts the processes of other stores, and generates the requests that they all get."""
+
+import asyncio
+import os
+import re
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from itertools import count, cycle, islice
+from pathlib import Path
+from random import Random
+from typing import Final, NamedTuple
+
+from scripts.bench.load import Endpoint, LoadError, connected
+from scripts.bench.requests import Request
+from scripts.bench.servers import Servers, Work, cpu_clock
+
+HOST: Final = "127.0.0.1"
+COPIES: Final = 3
+_START_S_MAX: Final = 30.0
+_POLL_S: Final = 0.1
+
+#: Builds the request that stores a text under a key.
+Put = Callable[[str, str], Request]
+
+
+class Store(NamedTuple):
+    """A running store, filled with documents."""
+
+    name: str
+    servers: Servers
+    #: By the name of an operation in ``table.OPERATIONS``.
+    works: Mapping[str, Work]
+
+
+class Host:
+    """Runs programs until ``running`` ends.
+
+    Args:
+        texts: The documents that each store is filled with.
+    """
+
+    def __init__(self, directory: Path, texts: Sequence[str], running: ExitStack) -> None:
+        self.directory, self.texts = directory, texts
+        self._running = running
+
+    def run(self, name: str, *command: str, user: int | None = None) -> int:
+        """Start a program in the subdirectory ``name``, and return its process id."""
+        directory = self.directory / name
+        directory.mkdir(exist_ok=True)
+        with (directory / "log").open("wb") as log:
+            # In its own session, so that Ctrl-C reaches only the benchmark, which then stops it.
+            process = subprocess.Popen(
+                command, cwd=directory, stdout=log, stderr=log, start_new_session=True, user=user
+            )
+        self._running.callback(_stop, process)
+        return process.pid
+
+    def puts(self, put: Put, name: str) -> Iterator[Request]:
+        """Return endless requests that each store a text under a new key."""
+        return (put(f"{name}-{turn}", text) for turn, text in zip(count(), cycle(self.texts)))
+
+    def on_loaded(self, request: Callable[[str], Request]) -> Iterator[Request]:
+        """Return a request for each key that ``fill`` stores, in random order, endlessly."""
+        order = Random(1).sample(range(len(self.texts)), len(self.texts))
+        return (request(f"loaded-{turn}") for turn in cycle(order))
+
+    async def fill(self, endpoints: Sequence[Endpoint], put: Put) -> None:
+        async with connected(endpoints, 8) as load:
+            (await load.send(islice(self.puts(put, "loaded"), len(self.texts)))).all_good()
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    # After SIGQUIT, PostgreSQL stops its child processes and frees its shared memory.
+    process.send_signal(signal.SIGQUIT if "postgres" in str(process.args) else signal.SIGKILL)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(_START_S_MAX)
+    process.kill()
+    process.wait()
+
+
+class ProcessTrees(Servers):
+    """Servers whose child processes count too, such as PostgreSQL's one for each connection."""
+
+    def cpu_s(self) -> float:
+        total_s = super().cpu_s()
+        for stat in Path("/proc").glob("[0-9]*/stat"):
+            # A process may exit while it is being read. Its parent has its time then.
+            with suppress(OSError):
+                pid, fields = int(stat.parent.name), stat.read_bytes().rpartition(b")")[2].split()
+                if pid in self.pids:
+                    # cutime and cstime in proc_pid_stat(5): the children that have exited.
+                    total_s += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+                elif int(fields[1]) in self.pids:
+                    total_s += time.clock_gettime(cpu_clock(pid))
+        return total_s
+
+
+async def wait_until_served(endpoint: Endpoint, request: Request) -> None:
+    """Return once a server responds with success. Raises LoadError."""
+    deadline_s = time.monotonic() + _START_S_MAX
+    while True:
+        try:
+            async with connected([endpoint], 1) as load:
+                (await load.send(iter([request]))).all_good()
+                return
+        except LoadError:
+            if time.monotonic() > deadline_s:
+                raise
+            await asyncio.sleep(_POLL_S)
+
+
+def with_version(name: str, program: str) -> str:
+    """Return a store's name with the major and minor version of its program."""
+    output = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
+    found = re.search(r"\d+\.\d+", output.stdout)
+    return f"{name} {found[0]}" if found else name
+
+
+def free_ports(number: int) -> list[int]:
+    with ExitStack() as held:
+        probes = [held.enter_context(socket.create_server((HOST, 0))) for _ in range(number)]
+        return [probe.getsockname()[1] for probe in probes]

@@ -1,0 +1,164 @@
+"""A PostgreSQL primary with two streaming replicas, and prepared statements.
+
+Source: the PostgreSQL manual, "Frontend/Backend Protocol" (extended query, message formats).
+"""
+
+import hashlib
+import os
+import pwd
+import shutil
+import struct
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from scripts.bench.load import Endpoint, LoadError
+from scripts.bench.peers.hosting import (
+    COPIES,
+    HOST,
+    Host,
+    ProcessTrees,
+    Store,
+    free_ports,
+    wait_until_served,
+    with_version,
+)
+from scripts.bench.requests import Judge, Request
+from scripts.bench.servers import Work
+
+_PROTOCOL_3: Final = 196_608
+_STATEMENTS: Final = {
+    b"get": b"select content from documents where id = $1",
+    b"put": b"insert into documents values ($1, $2)",
+    b"delete": b"delete from documents where id = $1",
+}
+_SYNC: Final = b"S\0\0\0\4"
+
+
+def missing() -> str:
+    return "" if _bin() else "PostgreSQL is not installed: `apt install postgresql`"
+
+
+def _bin() -> Path | None:
+    """Return the directory of the server's programs. Debian keeps them off the path."""
+    packaged = sorted(Path("/usr/lib/postgresql").glob("[0-9][0-9]/bin/postgres"))
+    found = shutil.which("postgres") or (packaged[-1] if packaged else None)
+    return Path(found).resolve().parent if found else None
+
+
+async def start(host: Host) -> list[Store]:
+    ports = free_ports(COPIES)
+    pids = [_start_server(host, ports[0], "initdb", "--auth=trust", "--encoding=UTF8")]
+    table = _query(b"create table documents (id uuid primary key, content text not null)")
+    await wait_until_served(Endpoint(HOST, ports[0], greeting=(_startup("local"),)), table)
+    copy = "pg_basebackup", "--write-recovery-conf", "--checkpoint=fast", f"--host={HOST}"
+    pids += [_start_server(host, port, *copy, f"--port={ports[0]}") for port in ports[1:]]
+    # The primary gets as many connections as three nodes.
+    alone, with_replica = ([_endpoint(ports[0], level)] * COPIES for level in ("local", "on"))
+    everyone = [_endpoint(port, "local") for port in ports]
+    await host.fill(alone, _put)
+    for endpoint in everyone:
+        await wait_until_served(endpoint, _get(f"loaded-{len(host.texts) - 1}"))
+    works = {
+        "read-1": Work(everyone, host.on_loaded(_get)),
+        "read-2": Work(alone, host.on_loaded(_get)),
+        "create-1": Work(alone, host.puts(_put, "create-1")),
+        "create-2": Work(with_replica, host.puts(_put, "create-2")),
+        "keyed-2": Work(with_replica, host.puts(_put, "keyed-2")),
+        "delete-2": Work(with_replica, host.on_loaded(lambda key: _execute(b"delete", key))),
+    }
+    return [Store(with_version("PostgreSQL", f"{_bin()}/postgres"), ProcessTrees(pids), works)]
+
+
+def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
+    """Create a data directory with ``program``, start a server on it, and return its process id."""
+    name = f"postgres-{port}"
+    directory, user = host.directory / name, None
+    directory.mkdir()
+    if os.geteuid() == 0:
+        # PostgreSQL refuses to run as root.
+        user = pwd.getpwnam("nobody").pw_uid
+        host.directory.chmod(0o711)
+        os.chown(directory, user, -1)
+    command = [f"{_bin()}/{program}", "--pgdata=data", "--username=bench", *arguments]
+    done = subprocess.run(
+        command, cwd=directory, user=user, capture_output=True, text=True, check=False
+    )
+    if done.returncode:
+        raise LoadError(
+            f"{program} failed: {done.stderr.strip()}\nIf it cannot reach {host.directory}, pass "
+            "--directory with a path that the user nobody can enter."
+        )
+    settings = (
+        f"listen_addresses={HOST}",
+        "unix_socket_directories=",
+        "synchronous_standby_names=ANY 1 (*)",
+    )
+    options = [word for setting in (f"port={port}", *settings) for word in ("-c", setting)]
+    return host.run(name, f"{_bin()}/postgres", "-D", "data", *options, user=user)
+
+
+def _endpoint(port: int, synchronous_commit: str) -> Endpoint:
+    parses = b"".join(_message(b"P", b"%b\0%b\0\0\0" % pair) for pair in _STATEMENTS.items())
+    prepare = Request(parses + _SYNC, judge(rows=None))
+    return Endpoint(HOST, port, greeting=(_startup(synchronous_commit), prepare))
+
+
+def _startup(synchronous_commit: str) -> Request:
+    fields = f"user\0bench\0database\0postgres\0synchronous_commit\0{synchronous_commit}\0\0"
+    return Request(
+        _message(b"", struct.pack(">I", _PROTOCOL_3) + fields.encode()), judge(rows=None)
+    )
+
+
+def _query(sql: bytes) -> Request:
+    return Request(_message(b"Q", sql + b"\0"), judge(rows=None))
+
+
+def _get(key: str) -> Request:
+    return _execute(b"get", key)
+
+
+def _put(key: str, text: str) -> Request:
+    return _execute(b"put", key, text.encode())
+
+
+def _execute(statement: bytes, key: str, *more: bytes) -> Request:
+    """Bind binary parameters to a prepared statement, and run it in a transaction of its own."""
+    values = [hashlib.blake2b(key.encode(), digest_size=16).digest(), *more]
+    bind = b"\0%b\0%b" % (statement, struct.pack(">HHH", 1, 1, len(values)))
+    bind += b"".join(struct.pack(">I", len(value)) + value for value in values) + b"\0\0"
+    return Request(_message(b"B", bind) + _message(b"E", bytes(5)) + _SYNC, _ONE_ROW)
+
+
+def _message(kind: bytes, body: bytes) -> bytes:
+    return kind + struct.pack(">I", 4 + len(body)) + body
+
+
+def _messages(received: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the kind and the body of each complete message."""
+    at = 0
+    while (end := at + 1 + int.from_bytes(received[at + 1 : at + 5])) <= len(received):
+        if at + 5 > len(received):
+            return
+        yield received[at : at + 1], received[at + 5 : end]
+        at = end
+
+
+def judge(*, rows: int | None) -> Judge:
+    """Return a judge of the messages up to ReadyForQuery. ``rows`` is the expected row count."""
+    ending = b" %d\0" % rows if rows is not None else b""
+
+    def judged(received: bytes) -> bool | None:
+        bodies = dict(_messages(received))
+        if b"E" in bodies and b"SFATAL" in bodies[b"E"]:
+            return False
+        if b"Z" not in bodies:
+            return None
+        return b"E" not in bodies and bodies.get(b"C", b"").endswith(ending)
+
+    return judged
+
+
+_ONE_ROW: Final = judge(rows=1)

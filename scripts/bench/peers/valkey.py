@@ -1,0 +1,127 @@
+"""A Valkey primary with two replicas, or Redis if only that is installed.
+
+Where webdis is installed, the same servers are also measured behind it, over HTTP.
+"""
+
+import shutil
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from scripts.bench.load import Endpoint
+from scripts.bench.peers.hosting import (
+    COPIES,
+    HOST,
+    Host,
+    Store,
+    free_ports,
+    wait_until_served,
+    with_version,
+)
+from scripts.bench.requests import Judge, Request, http, is_text, succeeds
+from scripts.bench.servers import Servers, Work
+
+_PROGRAMS: Final = {"valkey-server": "Valkey", "redis-server": "Redis"}
+
+
+def missing() -> str:
+    if any(map(shutil.which, _PROGRAMS)):
+        return ""
+    return "Valkey is not installed: `apt install valkey-server`, or redis-server before Debian 13"
+
+
+async def start(host: Host) -> list[Store]:
+    program = next(filter(shutil.which, _PROGRAMS))
+    endpoints = [Endpoint(HOST, port) for port in free_ports(COPIES)]
+    primary, pids = endpoints[0], []
+    for endpoint in endpoints:
+        # Snapshots and log rewrites are off, in Valkey's favour.
+        words = [program, "--bind", HOST, "--port", str(endpoint.port), "--save", ""]
+        words += ["--appendonly", "yes", "--appendfsync", "always"]
+        words += ["--auto-aof-rewrite-percentage", "0"]
+        if endpoint != primary:
+            words += ["--replicaof", HOST, str(primary.port)]
+        pids.append(host.run(f"valkey-{endpoint.port}", *words))
+    everywhere = _write(COPIES - 1, "SET", "a key", "a text")
+    await wait_until_served(primary, everywhere)
+    # The primary gets as many connections as three nodes.
+    primaries = [primary] * COPIES
+    await host.fill(primaries, partial(_write, 0, "SET"))
+    # Replicas serve reads too, so they must have caught up.
+    await wait_until_served(primary, everywhere)
+    works = {
+        "read-1": Work(endpoints, host.on_loaded(_get)),
+        "read-2": Work(primaries, host.on_loaded(_get)),
+        "create-1": Work(primaries, host.puts(partial(_write, 0, "SET"), "create-1")),
+        "create-2": Work(primaries, host.puts(partial(_write, 1, "SET"), "create-2")),
+        "keyed-2": Work(primaries, host.puts(partial(_write, 1, "SET"), "keyed-2")),
+        "delete-2": Work(primaries, host.on_loaded(partial(_write, 1, "DEL"))),
+    }
+    stores = [Store(with_version(_PROGRAMS[program], program), Servers(pids), works)]
+    return [*stores, await _webdis(host, primary, pids)] if shutil.which("webdis") else stores
+
+
+def _get(key: str) -> Request:
+    return Request(resp("GET", key), redis(1))
+
+
+def _write(replicas: int, *words: str) -> Request:
+    """Build a write that waits for replicas. With ``appendfsync always`` they have synced it."""
+    wait = resp("WAIT", str(replicas), "10000") if replicas else b""
+    return Request(resp(*words) + wait, redis(2 if replicas else 1, replicas))
+
+
+async def _webdis(host: Host, primary: Endpoint, pids: Sequence[int]) -> Store:
+    """Start webdis. It shares its connections to the server, so no write can wait for replicas."""
+    (port,) = free_ports(1)
+    settings = {"redis_host": HOST, "redis_port": primary.port, "http_host": HOST}
+    file = host.directory / "webdis.json"
+    file.write_bytes(msgspec.json.encode(settings | {"http_port": port}))
+    pid = host.run("webdis", "webdis", str(file))
+    front = Endpoint(HOST, port)
+    await wait_until_served(front, Request(http("GET", "/PING"), succeeds))
+
+    def put(key: str, text: str) -> Request:
+        return Request(http("PUT", f"/SET/{key}", text.encode()), succeeds)
+
+    def get(key: str) -> Request:
+        return Request(http("GET", f"/GET/{key}"), is_text)
+
+    works = {
+        "read-1": Work([front] * COPIES, host.on_loaded(get)),
+        "create-1": Work([front] * COPIES, host.puts(put, "http")),
+    }
+    return Store("behind webdis", Servers([*pids, pid]), works)
+
+
+def resp(*words: str) -> bytes:
+    """Encode a command in the Redis protocol. All texts are ASCII."""
+    parts = "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
+    return f"*{len(words)}\r\n{parts}".encode()
+
+
+def redis(replies: int, least: int = 0) -> Judge:
+    """Return a judge of replies in the Redis protocol.
+
+    Args:
+        replies: How many commands were sent at once.
+        least: What a reply must be at least if it is a number.
+    """
+
+    def judge(received: bytes) -> bool | None:
+        good, start = True, 0
+        for _ in range(replies):
+            line_end = received.find(b"\r\n", start)
+            if line_end < 0:
+                return None
+            kind, rest = received[start : start + 1], received[start + 1 : line_end]
+            start = line_end + 2
+            if kind == b"$" and rest != b"-1":
+                start += int(rest) + 2
+            elif kind != b"+":
+                good = good and kind == b":" and int(rest) >= least
+        return good if len(received) >= start else None
+
+    return judge

@@ -53,6 +53,7 @@ from kvnode.services.membership.checkin import LEASE_SHARE, CheckIn
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.dismissal import Dismissal
 from kvnode.services.membership.gossip import Gossip, MayRest
+from kvnode.services.membership.upgrade import Upgrade
 from kvnode.services.regions.links import Reachability, RegionLinks
 from kvnode.services.repair.exchange import TreeReader
 from kvnode.services.runner import Periodic, Runner
@@ -294,6 +295,7 @@ class Node:
         context.hear_clock = self.clocks.observe
         self.access_news = AccessNews(context, self.access)
         self.access.changed.append(self._meet_moved)
+        self.upgrade = Upgrade(context)
         self.region_links = RegionLinks(context)
         context.agrees, context.answers = self.region_links.agrees, self.region_links.hears
         self.background = Background(context, self.watermarks)
@@ -320,6 +322,7 @@ class Node:
             *(ReplicaHandlers(self.replica), TreeReader(self.replica), coordinated),
             *(self.gossip, self.checkin, self.region_links, self.access_news, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
+            self.upgrade,
         )
         handlers = {op: handler for part in parts for op, handler in part.handlers().items()}
         return Dispatch(handlers, self.tracer)
@@ -400,6 +403,7 @@ class Node:
         self.gossip.peer_silent(peer)
 
     def _on_linked(self, peer: NodeId, versions: list[Version]) -> None:
+        self.upgrade.linked(peer)
         self.region_links.linked(peer)
         self.layouts.linked(peer, versions)
         self.access_news.linked(peer)

@@ -86,6 +86,8 @@ def routes(node: "Node", in_file: ClusterSettings) -> Sequence[Route]:
         Route("POST", "restore", background.restoring.answer, Batch),
         Route("POST", "repair", background.antientropy.repair_now),
         Route("POST", "trust", background.ledger.trust),
+        Route("GET", "upgrade", node.upgrade.view),
+        Route("POST", "upgrade/finalize", node.upgrade.finalize),
         Route("GET", "clock", node.clocks.view),
         Route("POST", "clock/confirm", node.clocks.confirm),
         Route("POST", "nodes/{node}/drain", partial(drain, node)),

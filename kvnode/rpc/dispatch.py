@@ -10,7 +10,7 @@ Rules
 2. An error of the store is an answer: [FAILED, request id, code, detail, acked, required].
 3. A request that needs only this node has no task. It is answered before its handler returns, or
    when the disk has what the answer says. One that must wait for other nodes runs in a task, and
-   the number of such tasks is bounded (``OpenRequests``).
+   such tasks are limited in number and in bytes (``OpenRequests``).
 """
 
 import asyncio
@@ -25,12 +25,14 @@ from kvnode.tracing import OpenSpan, Tracer, spans_for, spans_to_wire, working_f
 
 #: How many requests may wait for other nodes at the same time.
 OPEN_REQUESTS_MAX: Final = 10_000
+#: How many bytes of records they may hold.
+OPEN_BYTES_MAX: Final = 64 * 1024 * 1024
 
 #: The handlers of these operations get the sender's name as their first field. The handshake has
 #: proved it.
 _SIGNED: Final = (
     *(Op.CHECKIN, Op.WATERMARK, Op.REPORT, Op.STANDING, Op.LAYOUT, Op.ACCESS),
-    *(Op.FOLLOW, Op.SEEN),
+    *(Op.FOLLOW, Op.SEEN, Op.FORMAT),
 )
 
 #: Operations that ask further nodes, which become a part of the trace.
@@ -47,24 +49,34 @@ Answer = tuple[Fields, int]
 
 
 class OpenRequests:
-    """The requests that wait for other nodes. Their number is bounded."""
+    """The requests that wait for other nodes."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        #: The size of each task's request.
+        self._tasks: dict[asyncio.Task[None], int] = {}
+        self._size_bytes = 0
 
     def start(
-        self, connection: Answers, request_id: int, operation: Coroutine[Any, Any, Answer]
+        self,
+        connection: Answers,
+        request_id: int,
+        operation: Coroutine[Any, Any, Answer],
+        size_bytes: int = 0,
     ) -> None:
         """Run an operation in a task, and answer the request when it has ended."""
-        if len(self._tasks) >= OPEN_REQUESTS_MAX:
+        if len(self._tasks) >= OPEN_REQUESTS_MAX or self._size_bytes + size_bytes > OPEN_BYTES_MAX:
             operation.close()
-            detail = f"{OPEN_REQUESTS_MAX} requests are under way"
+            detail = f"{len(self._tasks)} requests with {self._size_bytes} bytes are in flight"
             connection.fail(request_id, "overloaded", detail)
             return
         task = self._loop.create_task(_answer(connection, request_id, operation))
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        self._tasks[task] = size_bytes
+        self._size_bytes += size_bytes
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: "asyncio.Task[None]") -> None:
+        self._size_bytes -= self._tasks.pop(task)
 
     async def close(self) -> None:
         for task in self._tasks:

@@ -27,6 +27,7 @@ import msgpack
 import msgspec
 
 from kvnode.rpc.frames import Message, ProtocolError
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.rings import Version
 from kvnode.trust.identity import subject_of
 
@@ -34,8 +35,12 @@ PROTOCOL_VERSION: Final = 2
 #: What only nodes speak, and all of them do: they can be asked for signs of life, do without a link
 #: while nobody needs it, and report watermarks. So a node at rest costs the same in any cluster.
 OF_NODES: Final = ("quiet", "rest", "reports")
+#: The features that say which cluster formats a process supports, beyond the oldest one.
+_FORMATS: Final = {
+    f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
+}
 #: What this release speaks beyond what all releases with the same version do.
-FEATURES: Final = ("access", *OF_NODES)
+FEATURES: Final = ("access", *OF_NODES, *_FORMATS)
 NONCE_BYTES: Final = 16
 #: The names of document services start with this. A node's id can't.
 CLIENT_PREFIX: Final = "client/"
@@ -43,7 +48,7 @@ CLIENT_PREFIX: Final = "client/"
 #: Enough random ones are left, because a nonce need only be unique.
 MARK: Final = b"stele+"
 #: By feature, its bit in that byte. What only makes sense on encrypted links has none.
-_BITS: Final = {feature: 1 << place for place, feature in enumerate(OF_NODES)}
+_BITS: Final = {feature: 1 << place for place, feature in enumerate((*OF_NODES, *_FORMATS))}
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_LENGTH_MAX: Final = 32
 #: Where these fields are in HELLO, in all versions, so that each side can say which it refuses.
@@ -105,6 +110,11 @@ class Handshake:
         self.peer_features: frozenset[str] = frozenset()
         #: The process of the other side; empty if that does not say it.
         self.peer_process = b""
+
+    @property
+    def peer_format(self) -> int:
+        """The newest cluster format that the other side supports."""
+        return max(_FORMATS.get(feature, OLDEST_FORMAT) for feature in ("", *self.peer_features))
 
     def hello(self) -> list[Any]:
         return self._own_fields

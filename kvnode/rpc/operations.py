@@ -87,6 +87,9 @@ class Op(IntEnum):
     # Changes of layouts (kvnode.services.layout.phases).
     LAYOUT = 38
 
+    # The cluster's format (kvnode.services.membership.upgrade). Only to nodes with format 5.
+    FORMAT = 55
+
     # Another request, together with the spans that wait for it (kvnode.tracing).
     TRACED = 37
 
@@ -166,6 +169,7 @@ ANSWERS: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.LAYOUT: _fields(
         versions=list[Any], layouts=list[bytes], region=str, epoch=int, stages=list[Any]
     ),
+    Op.FORMAT: _fields(number=int),
     Op.ACCESS_PAGE: _fields(rows=list[tuple[bytes, bytes]]),
     Op.CREATE: _STORED,
     Op.DELETE: _STORED,

@@ -20,6 +20,7 @@ Rules
 7. A host that was lost may come back, although another one has its node's name by now. Then this
    side refuses it, and keeps its link with the successor (``outdated``). If nobody has replaced the
    node, and two processes have its name, the first stays for as long as it gives signs of life.
+8. A node or document service that does not support the cluster's format is refused.
 """
 
 import asyncio
@@ -42,8 +43,9 @@ from kvnode.rpc.handshake import (
 )
 from kvnode.rpc.links import Dialling, Resting, Waiting
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.refusals import TAKEN, UNKNOWN, Refusals, is_about_name
+from kvnode.rpc.refusals import TAKEN, UNKNOWN, Refusals, is_about_name, outdated_release
 from kvnode.rpc.timers import Coalescing
+from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Version
 from kvnode.trust.contexts import NodeContexts
@@ -61,8 +63,8 @@ STRANGERS_MAX: Final = 32
 OnRequest = Callable[[Connection, str, Message], None]
 OnPeerChange = Callable[[NodeId, bool, str], None]
 #: These requests are accepted from every linked peer. Two change what ``may_talk`` says, and what
-#: the third tells holds in every region.
-_ALWAYS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS)
+#: the others tell holds in every region.
+_ALWAYS: Final = (Op.STANDING, Op.LAYOUT, Op.ACCESS, Op.FORMAT)
 #: How many fields a request has before its own.
 _HEADER_FIELDS: Final = 3
 
@@ -133,6 +135,7 @@ class Transport:
         #: Returns why a connection is by the former host of a node, which it may tell (rule 7).
         self.outdated: Callable[[NodeId, Connection], str] = lambda *_: ""
         self._process = process
+        self._required_format = OLDEST_FORMAT
         self._tls = tls
         self._refusals = Refusals()
         #: The node that this side wanted to reach with a connection.
@@ -227,6 +230,21 @@ class Transport:
         for node, link in list(self.links.items()):
             if reason := self.outdated(node, link):
                 link.refuse(reason)
+
+    def require_format(self, number: int) -> None:
+        """Refuse peers that do not support a format, including the linked ones (rule 8)."""
+        self._required_format = number
+        for connection, peer in list(self._names.items()):
+            self._is_too_old(connection, peer)
+
+    def format_of(self, node: NodeId) -> int | None:
+        """Return the newest format that a peer supports; None if it is not linked."""
+        link = self.links.get(node)
+        return None if link is None else link.handshake.peer_format
+
+    def formats(self) -> dict[str, int]:
+        """Return the same for every open connection, also those of document services."""
+        return {peer: link.handshake.peer_format for link, peer in self._names.items()}
 
     def connected(self, node: NodeId) -> bool:
         """Return whether ``node`` is there, so that requests to it can be sent."""
@@ -354,7 +372,7 @@ class Transport:
         if shown := self._other_owner(connection, peer):
             connection.refuse(f"{peer} shows the certificate of {shown}")
             return
-        if peer.startswith(CLIENT_PREFIX):
+        if self._is_too_old(connection, peer) or peer.startswith(CLIENT_PREFIX):
             return
         node = NodeId(peer)
         wanted = self._dialled.get(connection, node)
@@ -383,6 +401,13 @@ class Transport:
             self._connect(node, connection)
         elif self.peers.pop(node, None) is not None:
             self.on_peer_change(node, False, "replaced by a newer connection")
+
+    def _is_too_old(self, connection: Connection, peer: str) -> bool:
+        """Refuse a peer that does not support the cluster's format; see rule 8."""
+        supported = connection.handshake.peer_format
+        if supported < self._required_format:
+            connection.refuse(outdated_release(peer, supported, self._required_format))
+        return supported < self._required_format
 
     def _is_usurped(self, node: NodeId, connection: Connection) -> bool:
         """Refuse a connection whose name belongs to another host or process; see rule 7."""

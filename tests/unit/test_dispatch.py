@@ -34,6 +34,7 @@ from kvnode.services.access import AccessNews
 from kvnode.services.layout.phases import Layouts
 from kvnode.services.membership.checkin import CheckIn
 from kvnode.services.membership.gossip import Gossip
+from kvnode.services.membership.upgrade import Upgrade
 from kvnode.services.regions.links import RegionLinks
 from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.purge import Purge
@@ -120,6 +121,7 @@ def _ignore(*_, **__):
 
 TRANSPORT = SimpleNamespace(
     **dict.fromkeys(("tell", "review", "review_names", "connected", "doubt"), _ignore),
+    require_format=_ignore,
     is_secure=True,
 )
 
@@ -153,6 +155,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **CoordinatorHandlers(coordinator, watermarks, requests).handlers(),
             **gossip.handlers(),
             **checkin.handlers(),
+            **Upgrade(context).handlers(),
             **region_links.handlers(),
             **AccessNews(context, AccessBook(engine)).handlers(),
             **layouts.handlers(),
@@ -248,6 +251,7 @@ RECORDED = {
     Op.WATERMARK: ([1], [NOW_MS]),
     Op.REPORT: ([None, [["b", 1, 5, 4, "b1"]]], [NOW_MS, []]),
     Op.COMPARED_SINCE: (["b", [[0, None]]], [bytes(8), 0, [False]]),
+    Op.FORMAT: ([4], [5]),
     Op.STANDING: ([[]], []),
     Op.LAYOUT: ([VERSIONS, [], "b", 1, []], [VERSIONS, [], "a", 1, []]),
     Op.ACCESS: ([[[b"tshop", (NOW_MS // 1000).to_bytes(8, "big")]], False], []),

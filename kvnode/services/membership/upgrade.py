@@ -1,0 +1,101 @@
+"""``Upgrade``: raises the cluster's format number, and spreads it (``kvnode.topology.formats``).
+
+Rules
+-----
+1. An operator finalizes an upgrade on any node. That node raises the number only if it is linked
+   with every member of every region that is not gone, and all connected processes support the new
+   format.
+2. A node sends its number first on each new connection, and to all linked peers when it rises. A
+   receiver keeps the larger number. So a node learns of a raise before any record that needs it.
+3. From then on the node refuses older releases (``kvnode.rpc.transport``, rule 8). That includes a
+   node that was rolled back just after the check: it has to be upgraded again, and loses nothing.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from kvnode.errors import Refused
+from kvnode.rpc.connection import Answers, Handler, Lost
+from kvnode.rpc.operations import Fields, Op
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
+from kvnode.topology.ids import NodeId
+
+#: How long to wait for links that rest. A thousand are opened in 10 s.
+LINK_WITHIN_S: Final = 15.0
+_POLL_S: Final = 0.1
+
+
+class Upgrade(NodePart):
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context)
+        self._format = context.replica.format
+        self._transport.require_format(self._format.number)
+
+    def handlers(self) -> Mapping[int, Handler]:
+        return {Op.FORMAT: self._hear}
+
+    def linked(self, peer: NodeId) -> None:
+        """Send the number to a peer on a new connection; see rule 2."""
+        # At the oldest format, the peer may be of a release without this operation.
+        if self._format.number > OLDEST_FORMAT:
+            self._transport.tell(Op.FORMAT, [self._format.number], self._deadline_s(), only=peer)
+
+    def _hear(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+        peer, number = fields
+        if not (isinstance(number, int) and OLDEST_FORMAT <= number <= NEWEST_FORMAT):
+            raise ValueError("not a format that this release supports")
+        self._raise_to(number, source=peer)
+        connection.reply(request_id, [self._format.number], 0)
+
+    def _raise_to(self, number: int, *, source: str) -> None:
+        if self._format.raise_to(number):
+            self._log.info("upgrade.finalized", format=number, source=source)
+            self._transport.require_format(number)
+            self._transport.tell(Op.FORMAT, [number], self._deadline_s())
+
+    async def finalize(self) -> UpgradeView:
+        """Raise the number if rule 1 allows it. The result says if not. Raises Refused."""
+        before = await self.view()
+        if before.finalized or before.named("outdated") or before.named("down"):
+            return before
+        if self._replica.out_of_space:
+            raise Refused(f"the disk of {self._node} is full: free space on it first")
+        self._raise_to(NEWEST_FORMAT, source="an operator")
+        await self._replica.durable()
+        return await self.view()
+
+    async def view(self) -> UpgradeView:
+        """Find out which members support the newest format, and which format each one uses."""
+        is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
+        members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
+        await self._link(members)
+        supported = self._transport.formats()
+        able = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
+        replies = await self._asker.ask_all(able, Op.FORMAT, [self._format.number])
+        used: dict[str, int] = {self._node: self._format.number}
+        used |= {node: reply[0] for node, reply in replies if not isinstance(reply, Lost)}
+
+        def participant(name: str) -> Participant:
+            region = region_of.get(NodeId(name), "")
+            if supported.get(name, NEWEST_FORMAT) < NEWEST_FORMAT:
+                return Participant(name, region, "outdated", supported[name] if region else None)
+            return Participant(name, region, "ready" if name in used else "down", used.get(name))
+
+        others = [
+            name
+            for name, number in sorted(supported.items())
+            if number < NEWEST_FORMAT and name not in members
+        ]
+        number, nodes = self._format.number, [*map(participant, [*members, *others])]
+        return UpgradeView(number, NEWEST_FORMAT, number == NEWEST_FORMAT, nodes)
+
+    async def _link(self, members: list[NodeId]) -> None:
+        """Open the links that rest, because only a handshake shows a peer's release."""
+        resting = self._transport.resting
+        resting.link_all()
+        for _ in range(round(LINK_WITHIN_S / _POLL_S)):
+            if not any(node in resting for node in members):
+                return
+            await asyncio.sleep(_POLL_S)

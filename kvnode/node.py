@@ -323,6 +323,7 @@ class Node:
             *(self.gossip, self.checkin, self.region_links, self.access_news, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
             self.upgrade,
+            self.background.erase_requests,
         )
         handlers = {op: handler for part in parts for op, handler in part.handlers().items()}
         return Dispatch(handlers, self.tracer)

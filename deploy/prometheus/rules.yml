@@ -173,6 +173,13 @@ groups:
         annotations:
           summary: "purging of deleted documents waits since {{ $value | humanizeDuration }} ({{ $labels.reason }})"
           do: "`stele doctor` names the node that it waits for, and what helps. Deleted documents keep their space till then."
+      - alert: SteleErasureOverdue
+        expr: stele_erasure_overdue_seconds > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} may hold erased or expired content {{ $value | humanizeDuration }} past the erasure deadline"
+          do: "Run `stele doctor`: a full disk, a wrong clock or replicas that are down delay erasure. If all is healthy, raise lifecycle.erasure_deadline_s."
       - alert: SteleRemovedAlive
         expr: stele_purge_contradicted_total > 0
         labels: {severity: critical}

@@ -20,10 +20,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 
 from kvnode.admin import views
+from kvnode.admin.erasure import erase
 from kvnode.admin.listener import Answer, Route, decoded
 from kvnode.codec import decode
 from kvnode.errors import KeyDeleted, Malformed, Refused, StoreError
-from kvnode.record import Create, Record, Status
+from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.replica.access import Entry
 from kvnode.services.backup.lines import record_of
 from kvnode.services.jobs import Job
@@ -33,6 +34,7 @@ from kvnode.topology.settings import ClusterSettings, host_and_port
 from kvnode.trust.identity import is_name
 from kvnode.trust.tokens import CLOCK_SKEW_S, TOKEN_LIFE_S, Grant, Scope
 from kvnode.views.backup import AskRecords, Batch, Line, Rows
+from kvnode.views.erasure import EraseRequest
 from kvnode.views.layout import CommitRequest, Staged
 from kvnode.views.nodes import (
     AccessView,
@@ -82,6 +84,7 @@ def routes(node: "Node", in_file: ClusterSettings) -> Sequence[Route]:
         Route(
             "POST", "tenants/{tenant}/recover/{document_id}", partial(recover, node), bytes, True
         ),
+        Route("POST", "erase", partial(erase, node), EraseRequest, True),
         Route("POST", "backup", background.reading.answer, bytes),
         Route("POST", "restore", background.restoring.answer, Batch),
         Route("POST", "repair", background.antientropy.repair_now),
@@ -156,7 +159,9 @@ async def recover(
     cluster_id = bytes.fromhex(node.settings.cluster_id)
     new_id = uuid8_of_key(cluster_id, tenant, f"{_RECOVERED_KEY}{text}")
     new = format_document_id(new_id)
-    found = Create(lost.content, now_ms, lost.expires_at_ms, lost.checksum)
+    # The fingerprint is needed only to cover attributes.
+    fingerprint = lost.fingerprint if lost.attributes else bytes(FINGERPRINT_BYTES)
+    found = msgspec.structs.replace(lost, created_at_ms=now_ms, fingerprint=fingerprint)
     options = WriteOptions(node.coordinator.copies // 2 + 1, sloppy=False, keyed=True)
     deadline_s = node.clock.monotonic_s() + _RECOVERED_WITHIN_S
     try:
@@ -180,12 +185,17 @@ async def _content_of(node: "Node", stored_id: DocumentId, text: str, now_ms: in
         why = "was never there, or its deletion has been forgotten" if rows.absent else "is unknown"
         raise Refused(f"{text} {why}: no owner that answers has anything of it")
     record = decode(*record_of(msgspec.json.decode(rows.rows[0].line, type=Line)))
+    if record.tombstone is not None and record.tombstone.erased:
+        raise Refused(f"{text} can't be recovered: its content was erased")
     if record.create is None:
         raise Refused(f"{text} was deleted, and no owner that answers has its content")
     if record.tombstone is None and record.status(now_ms) is Status.ACTIVE:
         raise Refused(f"{text} is not deleted")
     if Record(record.create).status(now_ms) is not Status.ACTIVE:
         raise Refused(f"the time to live of {text} has passed")
+    ends_ms = node.replica.lifecycle.content_ends_ms(record)
+    if ends_ms is not None and ends_ms <= now_ms and node.replica.format.allows_v2:
+        raise Refused(f"{text} can't be recovered: its recovery window has passed")
     return record.create
 
 

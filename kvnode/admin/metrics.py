@@ -126,6 +126,12 @@ counter stele_purge_contradicted = background.verify.contradicted_count: Removed
     owner still serves.
 counter stele_partitions_compacted = background.reclaim.compacted_count: Partitions compacted to
     free the space of removed records.
+gauge stele_erasure_pending_seconds = background.erasure.pending_s: Age of the oldest dropped
+    content that may still be in a file.
+gauge stele_erasure_overdue_seconds = background.erasure_overdue_s: By how much the oldest content
+    that may still be in a file has missed the erasure deadline.
+counter stele_erasure_rewritten_bytes = background.erasure.rewritten_bytes: Bytes rewritten to
+    remove dropped content from files.
 gauge stele_purge_vetoed_seconds{reason}: How long the purge of a partition has been held up, the
     longest of each reason.
 gauge stele_quarantined_copies: Stale copies whose document's owners are being asked.

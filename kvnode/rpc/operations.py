@@ -103,6 +103,9 @@ class Op(IntEnum):
     INSPECT = 48
     TRACES = 49
 
+    # For ``stele erase`` (kvnode.services.removal.receipts).
+    ERASE = 70
+
 
 @unique
 class FetchResult(IntEnum):
@@ -149,7 +152,7 @@ def _fields(**types: object) -> type[msgspec.Struct]:
 _STORED: Final = _fields(record=bytes, acked=int, required=int, copies=int, hints=int)
 _READ: Final = _fields(record=bytes | None, answered=int, required=int, copies=int)
 #: Missing are the operations whose answers nobody reads, and those whose readers check them: MERGE,
-#: INSPECT, TRACES, what gossip asks, and what owners compare.
+#: INSPECT, TRACES, ERASE, what gossip asks, and what owners compare.
 ANSWERS: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.FETCH: _fields(result=int, record=bytes | None),
     Op.VOTE: _fields(fingerprint=bytes, record=bytes | None),

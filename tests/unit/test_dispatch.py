@@ -37,7 +37,9 @@ from kvnode.services.membership.gossip import Gossip
 from kvnode.services.membership.upgrade import Upgrade
 from kvnode.services.regions.links import RegionLinks
 from kvnode.services.regions.watermark_tree import WatermarkTree
+from kvnode.services.removal.erasure import Erasure
 from kvnode.services.removal.purge import Purge
+from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.repair.exchange import TreeReader
 from kvnode.services.repair.ledger import ComparisonLedger
 from kvnode.storage.commit import GATHERED_BYTES_MAX
@@ -163,6 +165,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **TreeReader(replica).handlers(),
             **ComparisonLedger(context_of(replica=replica, rings=RINGS)).handlers(),
             **Purge(context).handlers(),
+            **EraseRequests(context, Erasure(context)).handlers(),
         }
         dispatch = Dispatch(handlers, tracer)
         answers = Answers()
@@ -264,6 +267,7 @@ RECORDED = {
     Op.WRITE_HERE: ([ID, ENCODED], [ENCODED, 2, 2, 3, 0]),
     Op.INSPECT: ([ID], [True, None, None, False, [], None]),
     Op.TRACES: ([[], b""], [[]]),
+    Op.ERASE: ([ID, encode(ID, Record(None, Tombstone(1, 2, True)))], [None, "", [], 0, []]),
 }
 
 

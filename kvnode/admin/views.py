@@ -206,6 +206,8 @@ def backup(node: "Node") -> About:
         secret_id=node.secret_id,
         now_ms=node.clock.wall_ms(),
         access=node.access.portable(),
+        record_version=2 if node.replica.format.allows_v2 else 1,
+        content_bytes_max=node.settings.documents.content_bytes_max,
     )
 
 

@@ -392,7 +392,7 @@ class DocumentService:
         create = result.record.create
         assert create is not None
         self._note_shown(session, document_id, create, now_ms)
-        replayed = create.created_at_ms != wanted.created_at_ms
+        replayed = result.replayed or create.created_at_ms != wanted.created_at_ms
         if events is not None and not replayed:
             events.created(self.tenant, document_id, result, origin)
         return Created(document_id, create, result, replayed)

@@ -40,7 +40,7 @@ help: ## List the targets
 	  /^[a-z-]+:.*## / { sub(/: make /, sprintf("\n%17smake ", ""), $$2); \
 	    printf "  %-13s  %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-##@ A cluster on this host
+##@ Local cluster
 
 .PHONY: up
 up: $(INSTALLED) ## Start a local cluster, and return when it is ready: make up REGIONS=2 NODES=3
@@ -55,7 +55,7 @@ clean: $(INSTALLED) ## Stop the cluster and remove its documents
 	@$(STELE) clean --var "$(VAR)"
 
 .PHONY: status
-status: $(INSTALLED) ## Show every node
+status: $(INSTALLED) ## Show the state of every node
 	@$(STELE) status --var "$(VAR)"
 
 .PHONY: load
@@ -64,7 +64,7 @@ load: $(INSTALLED) ## Load documents from a file or directory: make load FILE=do
 	@$(STELE) load "$(FILE)" --var "$(VAR)"
 
 .PHONY: package
-package: $(INSTALLED_DEV) ## Make dist/stele.pyz, which installs Stele on other hosts, without a network
+package: $(INSTALLED_DEV) ## Build dist/stele.pyz, an offline installer for other hosts
 	@$(BIN)/python -m scripts.package
 
 .PHONY: image
@@ -73,7 +73,7 @@ image: package ## Build an image with podman or docker: make image IMAGE=stele
 	  BUILDAH_FORMAT=docker "$$with" build --tag "$(or $(IMAGE),stele)" --file deploy/Containerfile dist
 
 .PHONY: fast
-fast: ## Build the native core again, and a wheel with it for other hosts
+fast: ## Rebuild the native core, and a wheel for other hosts
 	@rm -rf $(INSTALLED) .venv/core dist/compiled
 	@$(MAKE) --no-print-directory $(INSTALLED)
 	@$(NEED_CORE)
@@ -85,7 +85,7 @@ need-core: $(INSTALLED)
 	@$(NEED_CORE)
 
 .PHONY: plain
-plain: ## Remove the core, until `make fast` or an installation builds it
+plain: ## Remove the native core until the next build
 	@rm -rf kvnode/native/core.*.so kvnode/native/core.*.txt kvnode/native/core.libs
 
 ##@ Tests
@@ -95,20 +95,20 @@ test: $(INSTALLED_TEST) ## Run the tests, on all cores
 	@$(PYTEST) -m "not long"
 
 .PHONY: test-long
-test-long: $(INSTALLED_DEV) ## Run the tests that take too long for `make test`
+test-long: $(INSTALLED_DEV) ## Run the tests that are too slow for `make test`
 	@$(PYTEST) -m long
 
 .PHONY: test-fast
-test-fast: $(INSTALLED_TEST) ## Run the tests of real clusters, if they have the native core
+test-fast: $(INSTALLED_TEST) ## Run the real-cluster tests; requires the native core
 	@$(NEED_CORE)
 	@$(PYTEST) -m "cluster and not long" tests/cluster
 
 .PHONY: oldest
-oldest: $(INSTALLED_DEV) ## Run a node and a client with the oldest libraries that they admit
+oldest: $(INSTALLED_DEV) ## Test with the oldest supported library versions
 	@$(BIN)/pytest -n 0 -m long tests/packaging/test_oldest.py
 
 .PHONY: pythons
-pythons: $(INSTALLED_DEV) ## Run a fresh clone with each Python, as far as they can be had here
+pythons: $(INSTALLED_DEV) ## Test a fresh clone with each available Python version
 	@$(BIN)/pytest -n 0 -rs -m long tests/packaging/test_pythons.py
 
 .PHONY: lint
@@ -120,48 +120,48 @@ lint: $(INSTALLED_DEV) ## Check style, format and types
 	@$(BIN)/mypy
 
 .PHONY: venv
-venv: $(INSTALLED_DEV) ## Make .venv with everything, for development
+venv: $(INSTALLED_DEV) ## Create .venv with the development tools
 
-##@ Faults, on purpose
+##@ Fault injection
 
 .PHONY: demo
-demo: $(INSTALLED_DEV) ## Break two regions in use, and show what their clients see: make demo FILE=docs.jsonl
+demo: $(INSTALLED_DEV) ## Show what clients see while two regions fail: make demo FILE=docs.jsonl
 	@$(BIN)/python -m scripts.demo $(if $(FILE),"$(FILE)")
 
 .PHONY: scenarios
-scenarios: $(INSTALLED) ## Break a cluster in nine ways, and see it heal: make scenarios NAME=old-copy
+scenarios: $(INSTALLED) ## Run nine failure scenarios: make scenarios NAME=old-copy
 	@$(BIN)/python -m scripts.scenarios $(NAME)
 
 .PHONY: chaos
-chaos: $(INSTALLED_DEV) ## Break real processes under load, and judge what clients saw: make chaos DURATION=300 REGIONS=2 NODES=3 SEED=1 FAULTS=kill
+chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make chaos DURATION=300 REGIONS=2 NODES=3 SEED=1 FAULTS=kill
 	@$(BIN)/python -m scripts.chaos $(if $(DURATION),--duration $(DURATION)) $(if $(REGIONS),--regions $(REGIONS)) \
 	  $(if $(NODES),--nodes $(NODES)) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults "$(FAULTS)") $(if $(PLAN),--plan "$(PLAN)")
 
 .PHONY: simulate
-simulate: $(INSTALLED_DEV) ## Break simulated clusters, from a seed and in virtual time: make simulate SEEDS=1000 SEED=0 KIND=all RESUME=file
+simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=1000 SEED=0 KIND=all RESUME=file
 	@$(BIN)/python -m tests.simulate $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) \
 	  $(if $(KIND),--kind $(KIND)) $(if $(RESUME),--resume "$(RESUME)")
 
 .PHONY: drill
-drill: $(INSTALLED_DEV) ## Practise a restore, in a cluster that is removed again: make drill BACKUP=dir
+drill: $(INSTALLED_DEV) ## Rehearse a restore in a temporary cluster: make drill BACKUP=dir
 	@[ -n "$(BACKUP)" ] || { echo "make drill: say which backup, as in make drill BACKUP=/backup/stele" >&2; exit 2; }
 	@$(BIN)/python -m scripts.drill "$(BACKUP)"
 
 .PHONY: disaster
-disaster: $(INSTALLED_DEV) ## Lose all disks, and restore a million documents from a backup
+disaster: $(INSTALLED_DEV) ## Measure a restore of a million documents
 	@$(BIN)/python -m scripts.disaster
 
 .PHONY: hosts
-hosts: $(INSTALLED_DEV) ## Deploy, break and upgrade a cluster on test hosts; as root
+hosts: $(INSTALLED_DEV) ## Test deployment, failures and upgrades (needs root)
 	@$(BIN)/python -m scripts.hosts
 
 .PHONY: kubernetes
-kubernetes: $(INSTALLED_DEV) ## Try the Helm chart on the cluster of KUBECONFIG: make kubernetes IMAGE=stele:1 LATER=stele:2 VALUES=file.yaml ADDRESS=10.0.0.1
+kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG: make kubernetes IMAGE=stele:1 LATER=stele:2 VALUES=file.yaml ADDRESS=10.0.0.1
 	@$(BIN)/python -m scripts.kubernetes $(if $(IMAGE),--image "$(IMAGE)") $(if $(LATER),--later "$(LATER)") \
 	  $(if $(VALUES),--values "$(VALUES)") $(if $(ADDRESS),--address "$(ADDRESS)")
 
-##@ Measurements and pictures
+##@ Benchmarks and documentation
 
 .PHONY: bench
 bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make bench ONLY=requests AGAINST=main DOCUMENTS=5000 ROUNDS=8 SECURE=1 PEERS=1 LATENCY=10 RATE=2000 PAGE=1
@@ -176,20 +176,20 @@ failover: $(INSTALLED_DEV) ## Measure what clients notice when a node or a regio
 	@$(BIN)/python -m scripts.failover
 
 .PHONY: growth
-growth: $(INSTALLED_DEV) ## Measure what clusters of 3 to some hundred nodes cost
+growth: $(INSTALLED_DEV) ## Measure how overhead scales with cluster size
 	@$(BIN)/python -m scripts.bench --only growth --page
 	@$(BIN)/python -m tests.simulate.growth
 
 .PHONY: session-reads
-session-reads: $(INSTALLED_DEV) ## Measure what a session token is worth in another region
+session-reads: $(INSTALLED_DEV) ## Measure cross-region reads with and without a session
 	@$(BIN)/python -m scripts.bench --only sessions
 
 .PHONY: repair-cost
-repair-cost: $(INSTALLED_DEV) ## Measure what repairing replicas costs, with a million documents
+repair-cost: $(INSTALLED_DEV) ## Measure anti-entropy repair with a million documents
 	@$(BIN)/python -m scripts.bench --only repair
 
 .PHONY: ablations
-ablations: $(INSTALLED_DEV) ## Take out each safeguard in turn, and see that a test notices
+ablations: $(INSTALLED_DEV) ## Disable each safeguard and check that a test fails
 	@$(PYTEST) -v tests/simulation/test_ablations.py
 
 .PHONY: crash-points
@@ -197,16 +197,20 @@ crash-points: $(INSTALLED_DEV) ## Kill nodes at each step of an operation
 	@STELE_STRIDE=1 $(PYTEST) -v tests/simulation/test_crash_points.py
 
 .PHONY: mutants
-mutants: $(INSTALLED_DEV) ## Make small mistakes in the code, and list those no test notices: make mutants SEED=1 COUNT=100 MINUTES=30 AT=kvnode/replica
+mutants: $(INSTALLED_DEV) ## List code mutations that no test detects: make mutants SEED=1 COUNT=100 MINUTES=30 AT=kvnode/replica
 	@$(BIN)/python -m scripts.mutants $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) \
 	  $(if $(MINUTES),--minutes $(MINUTES)) $(if $(AT),--at "$(AT)")
 
+.PHONY: reference
+reference: $(INSTALLED) ## Regenerate docs/reference and docs/troubleshooting.md
+	@$(BIN)/python -m scripts.reference
+
 .PHONY: screenshot
-screenshot: $(INSTALLED_DEV) ## Take the picture of the console for the README
+screenshot: $(INSTALLED_DEV) ## Update the README's screenshot of the console
 	@$(BIN)/python -m scripts.screenshot
 
 .PHONY: whiteboard
-whiteboard: ## Say where the picture of the whole is
+whiteboard: ## Show where the architecture diagram is
 	@echo "docs/whiteboard.svg is the picture; it is edited by hand"
 
 # A virtual environment has its own path in it, and a link to its Python. It is of no use once either

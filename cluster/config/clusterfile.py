@@ -14,27 +14,27 @@ from typing import Final
 import msgspec
 
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.words import duration, size
+from kvnode.views.formatting import duration, size
 
 _WIDTH: Final = 96
 #: Larger numbers of seconds and bytes are also written with their unit.
 _EASY_MAX: Final = 120
 
 _HEAD = """\
-# A Stele cluster: every setting and every node. Nodes read this file when they start, so an edit
-# takes effect with the next restart. `stele config check FILE` says whether it is sound.
-# Units are in the names: _s seconds, _ms milliseconds, _bytes bytes.
+# The settings and nodes of a Stele cluster. Nodes read this file when they start, so restart them
+# after an edit. Validate it with `stele config check FILE`.
+# A name ends in its unit: _s seconds, _ms milliseconds, _bytes bytes.
 
-# Made once. A node whose directory belongs to another cluster refuses to start.
+# Never change this id. A node whose data directory belongs to another cluster refuses to start.
 cluster_id = {cluster_id}
 """
 
 _SECURE: Final = """
-# Links are encrypted, and clients and operators must show who they are.
+# All connections use TLS, and clients and operators must authenticate.
 secure = true
 """
 _INSECURE: Final = """
-# Whoever reaches the nodes may read and delete everything.
+# No authentication: anyone who can reach the nodes can read and delete every document.
 insecure = true
 """
 _INITIAL_FORMAT: Final = """
@@ -65,17 +65,22 @@ _EXAMPLES: Final = {"lifecycle.recovery_window_s": 86_400}
 _OF_SECURE: Final = frozenset({"tls", "auth"})
 
 WHY: Final = {
-    "replication.copies": "Copies of each document in each region, each on its own node (N).",
+    "replication.copies": (
+        "Replication factor (N): replicas of each document in each region, each on its own node."
+    ),
     "replication.read_quorum": (
-        'Copies that must answer a read (R): "one", "quorum", "all" or a count. Requests may ask '
-        "for others. R + W above N gives read-your-writes on every node."
+        "Replicas that must respond to a read (R): one, quorum, all (in quotation marks) or a "
+        "number. A request can override it. R + W > N gives read-your-writes on every node."
     ),
     "replication.write_quorum": (
-        'Nodes that must have a write on disk (W): "one", "quorum", "all" or a count.'
+        "Nodes that must have a write on disk before it is acknowledged (W). Takes the same values "
+        "as read_quorum."
     ),
-    "replication.sloppy": "Whether hints on fallback nodes count toward W while an owner is down.",
+    "replication.sloppy": (
+        "Sloppy quorum: whether hints on fallback nodes count toward W while a replica is down."
+    ),
     "replication.partitions": (
-        "Pieces of the id space, a power of two. Fixed for the life of the cluster."
+        "Number of partitions on the ring, a power of two. Cannot be changed later."
     ),
     "documents.content_bytes_max": (
         "Size limit of a document's content, from 2048 to 1000000. Lowering it leaves larger "
@@ -86,20 +91,25 @@ WHY: Final = {
         "(0 = no expiry)."
     ),
     "storage.fsync": (
-        '"always": a write is acknowledged after fsync. "interval": fsync each second, which a '
-        'power cut may cost. "os": never; a killed process loses nothing, a power cut may.'
+        '"always": a write is acknowledged after fsync. "interval": fsync once a second; a '
+        'power cut can lose that second. "os": no fsync; a power cut can lose writes, but a killed '
+        "process cannot."
     ),
-    "storage.ballast_bytes": "Kept allocated, so that deletes still work on a full disk.",
-    "storage.disk_low_bytes": "With less free space than this, creates are refused (507).",
-    "hints.window_s": "A hint older than this is dropped, and repair fills the gap.",
-    "hints.target_bytes_max": "Hints that one node keeps for one other node.",
-    "hints.total_bytes_max": "Hints that one node keeps for all others together.",
-    "hints.rate_bytes_per_s": "Speed of delivering hints. Low enough to leave room for clients.",
-    "antientropy.interval_s": "How often a node compares its documents with each other owner's.",
-    "antientropy.rate_bytes_per_s": "Speed of comparing and repairing, below that of clients.",
+    "storage.ballast_bytes": (
+        "Disk space that is reserved so that deletes still work on a full disk."
+    ),
+    "storage.disk_low_bytes": "A node with less free disk space than this rejects creates (507).",
+    "hints.window_s": (
+        "Hinted handoff drops hints older than this; anti-entropy repair then fills the gap."
+    ),
+    "hints.target_bytes_max": "Size limit of the hints that a node holds for one other node.",
+    "hints.total_bytes_max": "Size limit of all hints on a node.",
+    "hints.rate_bytes_per_s": "Throttle for hint delivery, to leave capacity for clients.",
+    "antientropy.interval_s": "Interval of anti-entropy repair between the replicas of a region.",
+    "antientropy.rate_bytes_per_s": "Throttle for anti-entropy repair and rebalancing.",
     "lifecycle.tombstone_retention_s": (
-        "How long a deletion is remembered. Longer than any outage a node may come back from, and "
-        "not less than clocks may differ."
+        "How long the tombstone of a deleted document is kept. Choose more than the longest node "
+        "outage that you expect, and at least clock_skew_max_s."
     ),
     "lifecycle.recovery_window_s": (
         "How long `stele recover` can restore a deleted document. Its content is erased after that "
@@ -111,46 +121,48 @@ WHY: Final = {
         "deadline costs more compaction."
     ),
     "lifecycle.purge_bucket_s": (
-        "What has ended leaves the disk in whole buckets of this length. Fixed for the life of the "
-        "cluster."
+        "Expired documents and old tombstones are purged in time buckets of this length. Cannot be "
+        "changed later."
     ),
-    "lifecycle.sweep_interval_s": "How often what has ended is looked for and removed.",
+    "lifecycle.sweep_interval_s": (
+        "How often a node checks for expired documents and old tombstones to remove."
+    ),
     "lifecycle.clock_skew_max_s": (
-        "How far the clocks of two nodes may differ. A node whose clock is further from most "
-        "others' takes itself out of service."
+        "Maximum clock skew between nodes. A node whose clock is further from most others takes "
+        "itself out of service."
     ),
     "regions.outbox_bytes_max": (
-        "Writes that one node keeps for regions that have yet to get them. Beyond it the oldest "
-        "are dropped, and their partitions compared instead."
+        "Size limit of a node's queue of writes for other regions. Beyond it, the oldest writes "
+        "are dropped and their partitions are repaired instead."
     ),
-    "regions.batch_bytes_max": "Size of one batch of writes on its way to another region.",
+    "regions.batch_bytes_max": "Size limit of one batch of writes sent to another region.",
     "regions.ship_interval_s": (
-        "How often new writes are sent, and the other regions told how far this node has come."
+        "How often a node sends new writes and its watermark to the other regions."
     ),
-    "regions.compare_interval_s": (
-        "How often a node compares its documents with each other owner's in another region."
-    ),
-    "gossip.interval_s": "Time between two rounds. Shorter notices a dead node sooner.",
-    "http.request_timeout_ms": "A request that names no deadline gets this one, none gets more.",
-    "http.header_timeout_s": "A client must have sent its headers by then (408).",
-    "http.body_timeout_s": "A client must have sent its body by then (408).",
-    "http.idle_timeout_s": "A connection without a request is closed after this.",
+    "regions.compare_interval_s": "Interval of anti-entropy repair between regions.",
+    "gossip.interval_s": "Interval between gossip rounds. A shorter one detects failures sooner.",
+    "http.request_timeout_ms": "Deadline of a request; a client can only shorten it.",
+    "http.header_timeout_s": "Time limit for receiving a request's headers (408).",
+    "http.body_timeout_s": "Time limit for receiving a request's body (408).",
+    "http.idle_timeout_s": "An idle connection is closed after this time.",
     "http.connections_max": (
-        "Connections to one node. When there are as many, the one that has been idle for longest "
-        "is closed for a new one; when all are in use, the new one is refused (503)."
+        "Connection limit per node. At the limit, a new connection replaces the one that has been "
+        "idle longest, or is rejected (503) if none is idle."
     ),
-    "http.requests_max": "Requests that one node serves at once; more are refused (429).",
+    "http.requests_max": (
+        "Limit on concurrent requests per node; further requests are rejected (429)."
+    ),
     "http.memory_bytes_max": (
-        "What all clients of one node together may hold of its memory: bulk requests, requests "
-        "sent ahead, and answers that they do not read. Beyond it 503 is answered."
+        "Limit on the memory that a node uses for bulk requests, pipelined requests and unread "
+        "responses. Beyond it, requests are rejected (503)."
     ),
     "http.cors_origins": (
-        'Web pages that may use the documents, as ["https://app.example.com"] or ["*"] for any. '
-        "Pages of a node itself always may."
+        'Origins allowed by CORS, such as ["https://app.example.com"] or ["*"] for any. '
+        "A node's own pages are always allowed."
     ),
     "http.trusted_proxies": (
-        "Addresses or networks of load balancers, whose X-Forwarded-For is believed, so that logs "
-        "and bounds are about the client itself."
+        "Addresses or networks of load balancers whose X-Forwarded-For header is trusted, so that "
+        "logs and limits apply to the real client address."
     ),
     "redis.enabled": "Whether each node serves a write-once subset of the Redis protocol.",
     "redis.port_offset": "A node listens for the Redis protocol on its HTTP port plus this number.",
@@ -164,62 +176,63 @@ WHY: Final = {
         "value is lost. SET NX, GETDEL and DEL always need every region."
     ),
     "trace.sample_ratio": (
-        "Share of requests that leave a trace, of those whose traceparent does not say so itself. "
-        "0: none, 1: all."
+        "Fraction of requests to trace, from 0 to 1. A request's traceparent header overrides it."
     ),
-    "trace.per_s_max": "Traces that one node begins a second, whoever asks for them.",
+    "trace.per_s_max": (
+        "Limit on the traces that a node starts per second, including those that clients request."
+    ),
     "trace.slow_ms": (
-        "A request that takes longer, or fails with 5xx, leaves a span even if it was not traced, "
-        "and its trace is remembered for longer."
+        "A request that takes longer than this, or fails with 5xx, always records a span, and its "
+        "trace is kept longer."
     ),
     "trace.otlp_endpoint": (
         'Traces are sent to this OpenTelemetry collector, as "http://127.0.0.1:4318". Needs the '
-        "extra: pip install 'stele[otel]'. Empty: they stay in the nodes' memory."
+        "package extra otel. If empty, traces stay in the nodes' memory."
     ),
-    "trace.otlp_queue_max": "Spans that wait to be sent there; more are dropped, and counted.",
+    "trace.otlp_queue_max": (
+        "Limit on the spans that wait for export; further spans are dropped and counted."
+    ),
     "log.documents_per_s": (
-        "Lines a second in a node's log for documents that are created, for those that are "
-        "deleted, and for keys that were given two bodies. The others are counted."
+        "Limit on log lines per second, each for creates, deletes and key conflicts. Further "
+        "events are only counted."
     ),
-    "edge.host": "Where the edge listens: a loopback address, unless the cluster is secure.",
+    "edge.host": "Address of the load balancer. Must be loopback unless the cluster is secure.",
     "edge.port": (
-        "One URL for clients. The ports after it prefer one region each, in the order of the nodes "
-        "below. 0: no edge is started."
+        "Port of the load balancer (0 = none). The following ports each prefer one region, in the "
+        "order of the nodes in the cluster file."
     ),
-    "edge.admin_port": "Statistics of the edge itself, for operators.",
+    "edge.admin_port": "Port for the load balancer's own statistics.",
     "edge.drain_s": (
-        "A node that stops says so on /readyz and serves on for this long, so that no load "
-        "balancer sends it anything when it is gone."
+        "How long a stopping node keeps serving while it fails /readyz, so that load balancers can "
+        "take it out of rotation."
     ),
     "tls.certificate": (
-        "File with the certificate that clients of the documents see, and those that lead to its "
-        "authority. It is read again when it changes. Empty: the node's own, by the cluster's "
-        "authority."
+        "File with the certificate chain for the HTTP API, reloaded when it changes. If empty, the "
+        "node uses its own certificate from the cluster's CA."
     ),
-    "tls.key": "File with the key of that certificate.",
+    "tls.key": "File with the private key for tls.certificate.",
     "auth.jwks": (
-        "Where an identity provider publishes its keys: an https URL or a file. Empty: only tokens "
-        "of the cluster are taken."
+        "HTTPS URL or file with an identity provider's keys. If empty, only the cluster's own "
+        "tokens are accepted."
     ),
-    "auth.issuer": "The issuer that the provider's tokens must name.",
-    "auth.audience": "The audience that they must name.",
+    "auth.issuer": "Required iss claim of the provider's tokens.",
+    "auth.audience": "Required aud claim of the provider's tokens.",
     "auth.scope_claim": (
-        'The claim with the scopes, such as "create read", or several as ["scp", "roles"].'
+        'Name of the claim that holds the scopes, or a list of names such as ["scp", "roles"].'
     ),
-    "auth.tenant_claim": "The claim with the tenant.",
-    "auth.metrics_open": "Whether /metrics is answered without a token.",
+    "auth.tenant_claim": "Name of the claim that holds the tenant.",
+    "auth.metrics_open": "Whether /metrics is served without a token.",
 }
 
 _TABLE_BEGINS: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
 _NODES = """\
 
-# The nodes. Each region has all documents; weight is a node's share of its region's, relative to
-# the others (default 1). The copies in a region go to different zones. host is the address at which
-# the others reach the node: a loopback address, unless the cluster is secure. One with joins = true
-# was added to a cluster that was there already: it takes no part before `stele layout commit` lets
-# it in. Nodes keep on their disks who takes part since then, so weights and zones here count for a
-# new cluster only.
+# The nodes. Each region stores all documents, and places their replicas in different zones.
+# weight is a node's relative share of its region's data (default 1). host is the address at which
+# other nodes reach it, and must be loopback unless the cluster is secure. joins = true marks a node
+# that was added later; it holds no data until `stele layout commit`. Nodes store the current layout
+# on disk, so the weights and zones here apply only when the cluster is created.
 """
 
 

@@ -30,58 +30,58 @@ groups:
         for: 2s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} in region {{ $labels.node_region }} is down, or refuses Prometheus"
-          do: "`stele status` says which. Down: `stele start {{ $labels.node }}`; its log's last line says why it ended. One that hangs: `stele restart {{ $labels.node }}`. If it runs, Prometheus needs a new token: `stele token new prometheus --allow metrics --days 400`."
+          summary: "{{ $labels.node }} in region {{ $labels.node_region }} is down, or rejects Prometheus"
+          do: "Check `stele status`. If the node is down, its last log line has the reason; run `stele start {{ $labels.node }}`. If it hangs, run `stele restart {{ $labels.node }}`. If it is healthy, Prometheus needs a new token: `stele token new prometheus --allow metrics --days 400`."
       - alert: SteleNodeDoubted
         expr: sum by (node_region) (stele_members{state=~"suspect|dead"}) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "nodes of region {{ $labels.node_region }} doubt each other"
-          do: "`stele doctor` says whom. If the doubted node answers, look at the network between the two."
+          summary: "nodes in region {{ $labels.node_region }} suspect that a peer has failed"
+          do: "`stele doctor` names the peer. If the peer responds, check the network between the nodes."
       - alert: SteleNodesApart
         expr: stele_trouble{check="links"} == 1
         for: 2s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} does not reach a node that others do"
-          do: "`stele doctor` says which, and on which port: look at the network and the firewalls between the two."
+          summary: "{{ $labels.node }} cannot reach a node that others can"
+          do: "This is a partial network partition. `stele doctor` names the node and port; look at the network and the firewalls between the two."
       - alert: SteleNotReady
         expr: stele_trouble{weight="unready",check!~"draining|membership"} == 1
         for: 2s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} is not ready ({{ $labels.check }})"
-          do: "`stele doctor`; bring its peers up. Partitions that join or are rebuilt come back by themselves once their owners are."
+          do: "A readiness check fails. Run `stele doctor`, and start the node's peers. Joining and fenced partitions recover by themselves once their replicas are up."
       - alert: SteleLeftDrained
         expr: stele_trouble{check="draining"} == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has been out of service for 15 minutes, as an operator asked"
-          do: "`stele drain --back {{ $labels.node }}` has it serve again, if it was forgotten."
+          summary: "{{ $labels.node }} has been drained for 15 minutes"
+          do: "An operator drained the node. If that was forgotten, run `stele drain --back {{ $labels.node }}`."
       - alert: SteleNoQuorum
         expr: max by (node_region) (stele_partitions_without_quorum) > 0
         for: 2s
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} partitions of region {{ $labels.node_region }} have no quorum"
-          do: "Bring the nodes that are down up: `stele status` names them. No data is lost."
+          do: "Most replicas of these partitions are down; no data is lost. Start the nodes that `stele status` lists as down."
       - alert: SteleUnderReplicated
         expr: max by (node_region) (stele_under_replicated_partitions) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} partitions of region {{ $labels.node_region }} are short of copies"
-          do: "Bring the missing node up, or replace it: `stele replace NODE`."
+          summary: "{{ $value }} partitions of region {{ $labels.node_region }} are under-replicated"
+          do: "A node has been down for five minutes. Start it, or replace it with `stele replace NODE`."
       - alert: SteleLayoutStuck
         # A node that fills its disk for hours goes on all the time, and counts for nothing here.
         expr: max by (node_region) (stele_layout_still_seconds) > 300
         for: 2s
         labels: {severity: warning}
         annotations:
-          summary: "a change of owners in region {{ $labels.node_region }} stands still for {{ $value | humanizeDuration }}"
-          do: "`stele doctor` says who holds it up. Every member must be up; one whose disk is lost is replaced: `stele replace NODE`. Nothing is purged meanwhile."
+          summary: "rebalancing in region {{ $labels.node_region }} has made no progress for {{ $value | humanizeDuration }}"
+          do: "Every member must be up, and nothing is purged meanwhile. `stele doctor` names the blocking node. If its disk is lost, run `stele replace NODE`."
 
   - name: stele-disks-and-clocks
     rules:
@@ -90,22 +90,22 @@ groups:
         for: 2s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} is low on disk: it refuses creates"
-          do: "Free space on its disk, or add some; it recovers without a restart. Deletes are still taken."
+          summary: "{{ $labels.node }} is low on disk space and rejects creates"
+          do: "Free space on its disk, or enlarge the disk. The node still accepts deletes, and recovers without a restart."
       - alert: SteleDiskSlow
         expr: stele_trouble{check="commits"} == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.node }} is slow: writes wait for it"
-          do: "Look at the disk's health, and at what else uses it; `stele doctor` says how long a write takes."
+          summary: "the disk of {{ $labels.node }} is slow, which delays writes"
+          do: "Check the disk's health, and what else uses the disk. `stele doctor` shows the write latency."
       - alert: SteleClockSkewed
         expr: stele_trouble{check="clock"} == 1
         for: 2s
         labels: {severity: critical}
         annotations:
-          summary: "the clock of {{ $labels.node }} is far from those of most of its peers"
-          do: "Set it, and see that a time service runs: expiry and purge rely on it. `stele doctor` says how far it is."
+          summary: "the clock of {{ $labels.node }} differs from most of its peers"
+          do: "Expiry and purging depend on the clock. Correct it, and check that a time service such as NTP is running. `stele doctor` shows the skew."
       - alert: SteleClocksJumped
         expr: stele_trouble{check="jump"} == 1
         for: 30s
@@ -118,8 +118,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} can't read the keys of the identity provider"
-          do: "`stele doctor` says why. The last keys count meanwhile; a node without any answers 503 to the provider's users."
+          summary: "{{ $labels.node }} cannot fetch the identity provider's keys"
+          do: "`stele doctor` shows the reason. The node uses its cached keys meanwhile; without any, it returns 503 for the provider's tokens."
       - alert: SteleCertificateEnds
         # What clients see may come from a program that renews it a few weeks before its end.
         expr: |
@@ -127,14 +127,14 @@ groups:
           or stele_certificate_expires_timestamp_seconds{certificate="clients"} - time() < 10 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "a certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }} ({{ $labels.certificate }})"
-          do: "`stele renew {{ $labels.node }}`, without a restart. For clients: replace the files that [tls] names. `stele doctor` says more."
+          summary: "a certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }} ({{ $labels.certificate }})"
+          do: "Run `stele renew {{ $labels.node }}`; no restart is needed. For the certificate that clients see, replace the files named under [tls]. `stele doctor` has details."
       - alert: SteleCorruption
         expr: increase(stele_scrub_corrupt_total[10m]) + increase(stele_corrupt_records_total[10m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} has met damaged records"
-          do: "Look at the disk's health; keep the other owners up, they have sound copies. `stele replace {{ $labels.node }}` if it goes on."
+          summary: "{{ $labels.node }} found corrupt records"
+          do: "Check the disk's health, and keep the other replicas up so that the records can be repaired. If it recurs, run `stele replace {{ $labels.node }}`."
 
   - name: stele-regions
     rules:
@@ -142,21 +142,21 @@ groups:
         expr: max by (node_region, region) (stele_region_connected_nodes) == 0
         labels: {severity: critical}
         annotations:
-          summary: "region {{ $labels.node_region }} reaches no node of region {{ $labels.region }}"
-          do: "Bring the region or the network to it back. Both serve meanwhile, and level by themselves; purges wait."
+          summary: "region {{ $labels.node_region }} cannot reach region {{ $labels.region }}"
+          do: "Bring the region or the network back. Both regions keep serving and catch up by themselves; purges wait."
       - alert: SteleRegionLags
         expr: stele:region_lag_seconds:min > 60
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "region {{ $labels.node_region }} lacks what {{ $labels.region }} wrote in the last {{ $value | humanizeDuration }}"
-          do: "`stele status` names the node that holds it up; bring it up, or replace it."
+          summary: "replication from region {{ $labels.region }} to region {{ $labels.node_region }} lags by {{ $value | humanizeDuration }}"
+          do: "A node is down or cut off with unsent writes. `stele status` names it; start or replace it."
       - alert: SteleOutboxDropped
         expr: increase(stele_outbox_dropped_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "the log of writes for other regions on {{ $labels.node }} has overflowed"
-          do: "Nothing is lost: whole partitions are compared in their place. Bring the other region back; raise regions.outbox_bytes_max if outages are long."
+          summary: "the outbox for other regions on {{ $labels.node }} has overflowed"
+          do: "No data is lost: anti-entropy repair takes over. Restore the other region, and raise regions.outbox_bytes_max if outages are long."
 
   - name: stele-documents
     rules:
@@ -166,13 +166,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests in region {{ $labels.node_region }} fail"
-          do: "`stele doctor` says what is wrong; `stele top` which node it is."
+          do: "`stele doctor` shows the cause, and `stele top` shows which nodes return errors."
       - alert: StelePurgeStuck
         expr: max by (reason) (stele_purge_vetoed_seconds) > 300
         labels: {severity: warning}
         annotations:
-          summary: "purging of deleted documents waits since {{ $value | humanizeDuration }} ({{ $labels.reason }})"
-          do: "`stele doctor` names the node that it waits for, and what helps. Deleted documents keep their space till then."
+          summary: "the purge of deleted documents has been blocked for {{ $value | humanizeDuration }} ({{ $labels.reason }})"
+          do: "`stele doctor` names the node that blocks it, and the fix. Deleted documents keep using disk space until then."
       - alert: SteleErasureOverdue
         expr: stele_erasure_overdue_seconds > 0
         for: 5m
@@ -184,20 +184,20 @@ groups:
         expr: stele_purge_contradicted_total > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} found removed documents alive elsewhere"
-          do: "Keep the logs (`purge.contradicted` names them) and report this as a bug."
+          summary: "{{ $labels.node }} purged documents that another node holds as live"
+          do: "Keep the logs (the `purge.contradicted` events have the ids) and report this as a bug."
       - alert: SteleHintsDropped
         expr: increase(stele_hints_dropped_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has given up hints ({{ $labels.reason }})"
-          do: "Nothing is lost: the partitions are compared in their place. Bring the node they were for up, then `stele repair`."
+          summary: "{{ $labels.node }} has dropped hints ({{ $labels.reason }})"
+          do: "No data is lost: anti-entropy repair takes over. Start the node that the hints were for, then run `stele repair`."
       - alert: SteleOrphans
         expr: stele_orphans_total > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has set aside {{ $value }} copies of documents that no owner knows"
-          do: "Nothing serves them; a restored backup, as a rule. /admin/quarantine on its operations listener lists them."
+          summary: "{{ $labels.node }} has quarantined {{ $value }} stale copies that no replica knows"
+          do: "These copies are not served, and usually come from a restored backup. /admin/quarantine on the node's operations port lists them."
 
   - name: stele-backups
     rules:
@@ -206,5 +206,5 @@ groups:
         expr: time() - max_over_time(stele_backup_complete_timestamp_seconds[30d]) > 26 * 3600
         labels: {severity: warning}
         annotations:
-          summary: "the last whole backup in {{ $labels.backup }} is {{ $value | humanizeDuration }} old"
-          do: "`journalctl -u stele-backup` on the host that takes it says why. A run that was broken off goes on where it was."
+          summary: "the last complete backup in {{ $labels.backup }} is {{ $value | humanizeDuration }} old"
+          do: "Check `journalctl -u stele-backup` on the backup host. An interrupted backup resumes where it stopped."

@@ -65,6 +65,8 @@ class Service:
     ) -> None:
         self.region = region
         self.settings = settings
+        #: This process's replica, if it has one.
+        self.own = own
         #: Reads and writes session tokens.
         self.sessions = Tokens(secret)
         self.authenticator = authenticator

@@ -61,6 +61,7 @@ from docservice.http.replies import (
     Reply,
     ReplyWriter,
 )
+from docservice.http.routing import RoutingHints
 from docservice.http.server.messages import ClientGone, Exchange, Headers, Request, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
@@ -106,6 +107,7 @@ class DocumentApi:
         self._now_s = clock.monotonic_s
         self._timeout_ms_max = http.request_timeout_ms
         self._bodies = BodyReader()
+        self._routing = RoutingHints(service.own, service.settings, clock.monotonic_s)
         self._bulks = BulkRunner(service, replies)
         content_bytes_max = service.documents.content_bytes_max
         self._pages = Pages(
@@ -174,6 +176,7 @@ class DocumentApi:
             document_id = require_document_id(path[_ID_AT:])
         if method == "DELETE":
             reply = await self._delete(documents, document_id, query, session, headers)
+            reply.head += self._routing.line(document_id, documents.tenant)
             return replies.located(reply, document_id) if by_key else reply
         quorums = self.quorums(query)
         within_ms = self._timeout_ms_max
@@ -190,6 +193,7 @@ class DocumentApi:
         else:
             reply = replies.document(document_id, found, session, by_key=by_key)
         reply.native = is_local
+        reply.head += self._routing.line(document_id, documents.tenant)
         return replies.located(reply, document_id) if by_key else reply
 
     async def _delete(
@@ -299,6 +303,9 @@ class DocumentApi:
             try:
                 representation = PREFER in headers and wants_representation(headers)
                 reply = replies.created(result, call.session, request_id, representation)
+                if call.key is not None:
+                    tenant = call.caller.documents.tenant
+                    reply.head += self._routing.line(result.document_id, tenant)
             except Exception as error:  # noqa: BLE001 (see rule 2)
                 reply = replies.refused(error, headers, call.session)
         elif isinstance(result, ClientGone):

@@ -20,8 +20,8 @@ _ANY: Final = "*"
 #: What a page may read of an answer, beside what it always may.
 _EXPOSED: Final = (
     "Access-Control-Expose-Headers: Content-Location, ETag, Idempotency-Replayed, Location, "
-    "Preference-Applied, Retry-After, Stele-Acks, Stele-Region, Stele-Session, traceparent, "
-    "X-Request-Id\r\n"
+    "Preference-Applied, Retry-After, Stele-Acks, Stele-Region, Stele-Routing, Stele-Session, "
+    "traceparent, X-Request-Id\r\n"
 )
 #: ``*`` stands for the headers that libraries add, but never for Authorization. Chromium remembers
 #: the answer for two hours at most, and for five seconds if it isn't told how long.

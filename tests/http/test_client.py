@@ -240,7 +240,7 @@ class Kept(logging.Handler):
     def flush(self):  # at the very end
         print(client.get(client.create("last").id).content)
 logging.getLogger().addHandler(Kept())
-""", "1\nlast"),
+""", "0\nlast"),
     "a fork": ("""
 warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 advises against it
 client = Client(URL)

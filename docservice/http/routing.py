@@ -1,0 +1,54 @@
+"""Tells clients which partitions this node serves, after a request that needed an extra hop.
+
+``docservice.client.routing`` describes the header Stele-Routing and its use. The salt is the
+cluster id, which is no secret: every token names it, and tenants are kept apart by their masks.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from kvnode.store import OwnDisk
+from kvnode.topology.ids import partition_of
+from kvnode.topology.settings import ClusterSettings
+
+#: With more partitions, the header would exceed what proxies accept by default.
+PARTITIONS_MAX: Final = 4096
+_CACHED_S: Final = 1.0
+_BITS_PER_DIGIT: Final = 4
+
+
+class RoutingHints:
+    """Formats the header Stele-Routing.
+
+    Args:
+        own: This process's replica. A document service without one sends no header.
+    """
+
+    def __init__(
+        self, own: OwnDisk | None, settings: ClusterSettings, now_s: Callable[[], float]
+    ) -> None:
+        self._partitions = settings.replication.partitions
+        self._own = own if self._partitions <= PARTITIONS_MAX else None
+        self._salt = settings.cluster_id
+        self._now_s = now_s
+        self._bitmap, self._cached_until_s = "", -inf
+
+    def line(self, document_id: bytes, tenant: str) -> bytes:
+        """Return the header line for a response about a document; empty if this node serves it."""
+        own, partitions = self._own, self._partitions
+        if own is None or own.may_answer(partition_of(document_id, partitions)):
+            return b""
+        if self._now_s() >= self._cached_until_s:
+            self._cached_until_s = self._now_s() + _CACHED_S
+            # Bits are repeated to fill one digit, which leaves each id with the same bit.
+            repeat = max(1, _BITS_PER_DIGIT // partitions)
+            bits = "".join("01"[own.may_answer(number)] * repeat for number in range(partitions))
+            # A node that serves nothing is starting or being rebuilt, which may end at any moment.
+            digits = len(bits) // _BITS_PER_DIGIT
+            self._bitmap = f"{int(bits, 2):0{digits}x}" if "1" in bits else ""
+        if not self._bitmap:
+            return b""
+        prefix = (len(tenant).to_bytes(2, "big") + tenant.encode()).hex()
+        fields = f"partitions={self._bitmap}; salt={self._salt}; prefix={prefix}"
+        return f"Stele-Routing: {fields}\r\n".encode()

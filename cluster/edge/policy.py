@@ -32,8 +32,7 @@ from typing import Any, Final
 
 import msgspec
 
-from docservice.client.errors import CATALOGUE
-from docservice.http.problems import TYPE_PREFIX
+from docservice.client.errors import CATALOGUE, TYPE_PREFIX
 from kvnode.errors import Outcome
 from kvnode.topology.settings import ClusterSettings, NodeSettings, is_address, is_loopback
 from kvnode.views.cluster import EDGE

@@ -15,11 +15,10 @@ from importlib.resources import files
 from string import Template
 from typing import Final
 
-from docservice.client.errors import CATALOGUE, Problem
+from docservice.client.errors import CATALOGUE, TYPE_PREFIX, Problem
 from docservice.http.headers import prefers_html
 from docservice.http.openapi import openapi_json
 from docservice.http.problems import (
-    TYPE_PREFIX,
     WITH_TOKENS,
     method_not_allowed,
     quoted,

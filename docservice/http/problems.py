@@ -15,11 +15,10 @@ from typing import Final
 import msgspec
 
 from docservice.authentication import TokenMissing
-from docservice.client.errors import CATALOGUE
+from docservice.client.errors import CATALOGUE, TYPE_PREFIX
 from docservice.http.server.messages import RequestRefused
 from kvnode.errors import Outcome, StoreError
 
-TYPE_PREFIX: Final = "/problems/"
 MEDIA_TYPE: Final = "application/problem+json"
 _QUOTED_MAX: Final = 60
 #: Only a secure cluster answers with these.

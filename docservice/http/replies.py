@@ -15,12 +15,13 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Final
 
+from docservice.client.errors import TYPE_PREFIX
 from docservice.documents import Created, Found
 from docservice.http.bodies import BodyWriter, created_json, encoded
 from docservice.http.cors import Cors
 from docservice.http.credentials import challenge
 from docservice.http.headers import trace_id
-from docservice.http.problems import MEDIA_TYPE, TYPE_PREFIX, Problem, problem_of
+from docservice.http.problems import MEDIA_TYPE, Problem, problem_of
 from docservice.http.server.messages import Headers, RequestRefused, Response
 from docservice.quotas import QuotaExceeded
 from docservice.session import Session, Tokens

@@ -152,6 +152,10 @@ drill: $(INSTALLED_DEV) ## Rehearse a restore in a temporary cluster: make drill
 disaster: $(INSTALLED_DEV) ## Measure a restore of a million documents
 	@$(BIN)/python -m scripts.disaster
 
+.PHONY: programs
+programs: $(INSTALLED_DEV) ## Run SnapPass, ccache, Turborepo and Redis clients while a node is killed
+	@$(BIN)/python -m scripts.programs
+
 .PHONY: hosts
 hosts: $(INSTALLED_DEV) ## Test deployment, failures and upgrades (needs root)
 	@$(BIN)/python -m scripts.hosts
@@ -170,6 +174,10 @@ bench: $(INSTALLED_DEV) ## Measure throughput and CPU time per request: make ben
 	  $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECURE),--secure) $(if $(PEERS),--peers) $(if $(LATENCY),--latency "$(LATENCY)") \
 	  $(if $(RATE),--rate $(RATE)) $(if $(PAGE),--page)
+
+.PHONY: redis-bench
+redis-bench: $(INSTALLED_DEV) ## Compare the Redis port with HTTP and with Valkey
+	@$(BIN)/python -m scripts.programs.benchmark
 
 .PHONY: failover
 failover: $(INSTALLED_DEV) ## Measure what clients notice when a node or a region fails

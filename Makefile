@@ -138,6 +138,10 @@ chaos: $(INSTALLED_DEV) ## Inject faults into real processes under load: make ch
 	  $(if $(NODES),--nodes $(NODES)) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults "$(FAULTS)") $(if $(PLAN),--plan "$(PLAN)")
 
+.PHONY: takes
+takes: $(INSTALLED_DEV) ## Race eight takes for each document on real nodes, through faults: make takes DOCUMENTS=10000
+	@$(BIN)/python -m scripts.takes $(if $(DOCUMENTS),--documents $(DOCUMENTS))
+
 .PHONY: simulate
 simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make simulate SEEDS=1000 SEED=0 KIND=all RESUME=file
 	@$(BIN)/python -m tests.simulate $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) \

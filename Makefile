@@ -147,6 +147,10 @@ simulate: $(INSTALLED_DEV) ## Run deterministic simulations with faults: make si
 	@$(BIN)/python -m tests.simulate $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED)) \
 	  $(if $(KIND),--kind $(KIND)) $(if $(RESUME),--resume "$(RESUME)")
 
+.PHONY: erasure
+erasure: $(INSTALLED_DEV) ## Erase documents in two regions under faults, and search all files for them
+	@$(BIN)/python -m scripts.erasure
+
 .PHONY: drill
 drill: $(INSTALLED_DEV) ## Rehearse a restore in a temporary cluster: make drill BACKUP=dir
 	@[ -n "$(BACKUP)" ] || { echo "make drill: say which backup, as in make drill BACKUP=/backup/stele" >&2; exit 2; }
@@ -199,6 +203,10 @@ session-reads: $(INSTALLED_DEV) ## Measure cross-region reads with and without a
 .PHONY: repair-cost
 repair-cost: $(INSTALLED_DEV) ## Measure anti-entropy repair with a million documents
 	@$(BIN)/python -m scripts.bench --only repair
+
+.PHONY: erasure-cost
+erasure-cost: $(INSTALLED_DEV) ## Measure what the erasure deadline costs, with two million documents
+	@$(BIN)/python -m scripts.erasure.cost
 
 .PHONY: ablations
 ablations: $(INSTALLED_DEV) ## Disable each safeguard and check that a test fails

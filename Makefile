@@ -164,6 +164,14 @@ disaster: $(INSTALLED_DEV) ## Measure a restore of a million documents
 programs: $(INSTALLED_DEV) ## Run SnapPass, ccache, Turborepo and Redis clients while a node is killed
 	@$(BIN)/python -m scripts.programs
 
+.PHONY: upgrade-check
+upgrade-check: $(INSTALLED_DEV) ## Upgrade the last release under load, roll back, and finalize
+	@$(BIN)/python -m scripts.hosts.upgrade
+
+.PHONY: large-check
+large-check: $(INSTALLED_DEV) ## Follow 1 MB documents through repair, regions and backups
+	@$(BIN)/python -m scripts.hosts.large
+
 .PHONY: hosts
 hosts: $(INSTALLED_DEV) ## Test deployment, failures and upgrades (needs root)
 	@$(BIN)/python -m scripts.hosts

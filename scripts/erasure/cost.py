@@ -66,8 +66,8 @@ def main(
     typer.echo(f"gone {ended_s - erased_s:.0f} s after the erasure; deadline: {deadline_s:g} s")
     started_s = ended_s - event["duration_s"] - 1
     for method, name in (("GET", "reads"), ("POST", "creates")):
-        before = [took for at, how, took in samples if how == method and at < started_s]
-        during = [took for at, how, took in samples if how == method and at >= started_s]
+        before = [took for at, how, took in samples if how == method and at + took < started_s]
+        during = [took for at, how, took in samples if how == method and at + took >= started_s]
         typer.echo(f"{name:<8} before: {_quantiles(before)}   during: {_quantiles(during)}")
 
 
@@ -108,6 +108,8 @@ def _use_until_rewritten(cluster: LocalCluster, ids: list[str], limit_s: float) 
 
 
 def _quantiles(latencies_s: list[float]) -> str:
+    if not latencies_s:
+        return "no requests"
     ordered = sorted(latencies_s)
     p50, p99 = (1000 * ordered[int(len(ordered) * share)] for share in (0.5, 0.99))
     return f"p50 {p50:.1f} ms, p99 {p99:.1f} ms"

@@ -1,23 +1,22 @@
-"""The operations listener serves health, metrics and the requests of operators over HTTP.
+"""The HTTP server on the operations port: health checks, metrics and the admin API.
 
-Any page that a browser of an operator shows can send requests to it. Such a page can't read the
-answers, but by then a POST has taken effect: hence rules 1 and 2.
+Any web page in an operator's browser can send requests to it. Such a page cannot read the response,
+but a POST has taken effect by then: hence rules 1 and 2.
 
 Rules
 -----
-1. A listener without TLS serves ``/admin/`` and ``/ui`` under loopback names only, so that another
-   site can't point its own name here (DNS rebinding). If the cluster file says that the cluster is
-   insecure, addresses and the names of its nodes will do as well. With TLS another site has no
-   certificate for its name, and ``kvnode.admin.operators`` decides who is served.
-2. A request that changes something is refused if the browser says that a page of another origin
-   sent it. Browsers say so in Sec-Fetch-Site, and older ones in Origin. curl, the ``stele`` command
-   and other programs send neither header.
-3. Two clusters on one machine may use the same ports, so each answer names its cluster. A request
-   that names another cluster is refused before anything is done; one that names none is served.
-4. The listener must answer while clients of the document API are refused, so its connections have a
-   bound of their own. Beyond CONNECTIONS_MAX, the oldest connection without an open request is
-   closed. From REFUSED_FROM connections on, when nearly all have one, new ones are refused.
-5. A stream of events ends soon after its reader's token has expired or was revoked.
+1. Without TLS, ``/admin/`` and ``/ui`` are served only under loopback host names, to prevent DNS
+   rebinding. With ``insecure = true``, IP addresses and the nodes' host names are accepted too.
+   With TLS, another site has no certificate for its name, and ``kvnode.admin.operators``
+   authenticates.
+2. A request that changes state is rejected if the browser marks it as cross-origin, in
+   Sec-Fetch-Site or (older browsers) in Origin. curl, ``stele`` and other programs send neither.
+3. Two clusters on one machine may be configured with the same ports, so each response names its
+   cluster. A request that names another cluster is rejected; one that names none is served.
+4. This server must respond while the HTTP API is overloaded, so it has its own connection limit.
+   Above CONNECTIONS_MAX, the oldest idle connection is closed. At REFUSED_FROM connections, when
+   nearly all are busy, new ones are rejected.
+5. An event stream is closed soon after its reader's token expires or is revoked.
 
 Sources: Fetch Metadata Request Headers, W3C; RFC 6454, section 7.
 """
@@ -55,16 +54,16 @@ _GUARDED: Final = ("/admin/", "/ui")
 #: Values of the header Host that name this machine.
 _LOOPBACK: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
 _PORT: Final = re.compile(r":\d{1,5}\Z")
-#: Where a request has its operator, if only operators are served.
+#: The request key for the authenticated operator, in a secure cluster.
 OPERATOR: Final = web.RequestKey("operator", Grant)
 _HARMLESS: Final = frozenset({"GET", "HEAD"})
-#: By status, what stands in the head of a refusal.
+#: The extra response headers for each error status.
 _REFUSED_WITH: Final = {
     401: {hdrs.WWW_AUTHENTICATE: 'Bearer realm="stele operators"'},
     429: {hdrs.RETRY_AFTER: "1"},
     503: {hdrs.RETRY_AFTER: "1"},
 }
-#: How often it is checked that the reader of a long answer is still an operator; see rule 5.
+#: How often a long-running response checks its operator's credentials again; see rule 5.
 ADMITTED_AGAIN_S = 5.0
 #: Both bounds include event streams; see rule 4.
 CONNECTIONS_MAX: Final = 48
@@ -73,30 +72,31 @@ REFUSED_FROM: Final = 64
 _LINE_BYTES_MAX: Final = TOKEN_LENGTH_MAX + 1024
 #: A connection that waits for its next request is closed after this time.
 IDLE_S: Final = 75.0
-_TOO_MANY: Final = b"too many connections to this listener: close some, or come back soon\n"
+_TOO_MANY: Final = b"too many connections to the operations port; close some, or retry later\n"
 _REFUSAL: Final = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 2\r\nConnection: close\r\n"
     b"Content-Type: text/plain\r\nContent-Length: %d\r\n\r\n%b" % (len(_TOO_MANY), _TOO_MANY)
 )
 
-#: What a route answers. A job is sent as its state with status 202. None is sent as the readiness
-#: that ``/readyz`` reports afterwards, and bytes as they are. Where a GET has no names in its path,
-#: the release is added.
+#: A route's result. A job is sent as its state with status 202, None as the readiness after the
+#: action, and bytes unchanged. A GET without path parameters also gets the release's version.
 Answer = Job | msgspec.Struct | dict[str, Any] | bytes | None
 
 
 class Route(NamedTuple):
+    """One route of the admin API."""
+
     method: Literal["GET", "POST", "DELETE"]
     #: The path below ``/admin/``. Texts in place of names in braces are passed to ``run`` in order.
     #: In place of ``{document_id}`` only the id of a document is accepted.
     path: str
-    #: It may raise Malformed, which is answered with 400, and Refused, which is answered with 409.
+    #: It may raise Malformed (400) or Refused (409).
     run: Callable[..., Answer | Awaitable[Answer]]
-    #: What the request's body says in JSON, and is passed to ``run`` as; bytes: as it came.
+    #: The type into which the JSON body is decoded for ``run``; ``bytes`` passes it unchanged.
     body: Any = None
-    #: Whether the operator's name is passed behind it, which is empty if nobody has to sign in.
+    #: Whether ``run`` also gets the operator's name, which is empty without authentication.
     takes_operator: bool = False
-    #: Whether the query may ask for less (``kvnode.admin.views``).
+    #: Whether the route accepts ``?brief`` (``kvnode.admin.views``).
     takes_brief: bool = False
 
 
@@ -217,7 +217,7 @@ class AdminListener:
         own_id = self._offered.cluster_id
         try:
             if request.method not in _HARMLESS and _is_foreign(request):
-                return _refused(403, "A page of another site has sent this: refused.")
+                return _refused(403, "Cross-site requests are not allowed.")
             if request.headers.get(CLUSTER_HEADER, own_id) != own_id:
                 return _refused(421, f"This is cluster {own_id}.")
             return await handler(request)
@@ -270,11 +270,11 @@ class AdminListener:
         if not request.path.startswith(_GUARDED) or _LOOPBACK.fullmatch(request.host):
             return ""
         if hosts is None:
-            return "This answers to loopback addresses and localhost only."
+            return "Host name not allowed. Use localhost or a loopback address."
         name = _PORT.sub("", request.host)
         if name in hosts or is_address(name.strip("[]")):
             return ""
-        return "This answers to addresses, and to the names of the cluster file, only."
+        return "Host name not allowed. Use an IP address, or a host name from the cluster file."
 
     # Answers
 
@@ -367,7 +367,7 @@ def _while_admitted(request: web.Request, ask: Callable[[], object]) -> Iterator
         try:
             ask()
         except NotAdmitted as error:
-            # The reader was admitted before, so a doubt that may pass changes nothing.
+            # The reader was already authenticated, so a transient failure does not end the stream.
             if not error.may_pass:
                 if request.transport is not None:
                     request.transport.abort()
@@ -410,7 +410,7 @@ def _readiness(checks: list[Check]) -> dict[str, Any]:
 
 
 def decoded(body: bytes, form: Any) -> Any:  # noqa: ANN401 (what a route takes)
-    """Raises Malformed."""
+    """Decode a request body as the type ``form``. Raises Malformed."""
     try:
         return body if form is bytes else msgspec.json.decode(body, type=form)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

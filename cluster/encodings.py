@@ -22,7 +22,7 @@ from typing import Final
 from cluster.errors import UsageError
 
 UTF_8: Final = "utf-8"
-#: Longer than any document in any form: 2,048 bytes, each escaped to six, and a key.
+#: The limit of a line, row or object, unless documents are larger (``entry_bytes_max``).
 ENTRY_BYTES_MAX: Final = 64 * 1024
 ENDLESS_BYTES: Final = 16 * 1024 * 1024
 #: The number of the line, from 1, and its bytes.
@@ -61,6 +61,11 @@ class Unreadable(Exception):
     def __init__(self, reason: str, line: int = 0) -> None:
         super().__init__(reason)
         self.line = line
+
+
+def entry_bytes_max(content_bytes_max: int) -> int:
+    """Return a length that holds any document in any format: a JSON escape takes six bytes."""
+    return max(ENTRY_BYTES_MAX, 6 * content_bytes_max + 32 * 1024)
 
 
 def shown(value: object) -> str:
@@ -154,7 +159,7 @@ def count_breaks(text: str) -> int:
     return text.count("\n") + text.count("\r") - text.count("\r\n")
 
 
-def lines_in(blocks: Iterable[bytes]) -> Iterator[Line]:
+def lines_in(blocks: Iterable[bytes], limit: int = ENTRY_BYTES_MAX) -> Iterator[Line]:
     """The lines of a text. Raises Unreadable by rule 2."""
     number = 1
     begun = b""
@@ -163,10 +168,10 @@ def lines_in(blocks: Iterable[bytes]) -> Iterator[Line]:
         for piece in block.splitlines(keepends=True):
             line = begun + piece if begun else piece
             if line.endswith((b"\n", b"\r")):
-                yield number, line[: ENTRY_BYTES_MAX + 1]
+                yield number, line[: limit + 1]
                 number, begun, dropped = number + 1, b"", 0
                 continue
-            begun = line[: ENTRY_BYTES_MAX + 1]
+            begun = line[: limit + 1]
             dropped += len(line) - len(begun)
             if dropped > ENDLESS_BYTES:
                 raise Unreadable(f"this line has no end within {ENDLESS_BYTES:,} bytes", number)

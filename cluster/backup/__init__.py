@@ -1,16 +1,18 @@
-"""Backups: a directory that has everything a cluster knew at some time, and what changed since.
+"""Incremental backups of a running cluster, and restores into any cluster.
 
     FORMAT.md      the format, for programs that read it without Stele
-    manifest.py    names the files of a backup
-    reading.py     the newest state of each document, and whether all files are sound
+    storage.py     the files, in a directory or a tar stream     s3.py     in S3
+    locations.py   chooses the storage for a path or URL
+    manifest.py    lists the files of a backup
+    reading.py     reads the newest state of each document, and verifies files
 
-    taking.py      one run                         index.py       what the backup has
-    comparing.py   finds what the backup lacks     nodes.py       reaches the nodes by HTTP
-    writing.py     writes layers, and merges them
+    taking.py      one backup run                  index.py       the records that a backup holds
+    comparing.py   finds what the backup lacks     nodes.py       queries the nodes over HTTP
+    writing.py     writes and merges layers        erasing.py     removes erased content
 
-    restoring.py   brings documents into a cluster
-    exporting.py   writes them as files that ``stele load`` reads
+    restoring.py   sends documents to a cluster
+    exporting.py   writes documents as files that ``stele load`` reads
 
-The rule: no file is changed once it is written, except the manifest. That names only what is
-durable, so a backup is never worse than before a run, however the run ends.
+The rule: no file changes once it is written, except the manifest. The manifest names only durable
+files, so a run that fails at any point leaves a usable backup.
 """

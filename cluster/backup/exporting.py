@@ -4,7 +4,8 @@ Rules
 -----
 1. What is read back is equal: the text, and the rest of the time to live. A text that a format
    can't hold so is left out and counted.
-2. Two documents with the same text stay two, because each gets an idempotency key from its id.
+2. Two documents with the same text stay two, because each gets an idempotency key from its id,
+   unless its record has the original key.
 3. With ids, a line is that of the backup. ``stele load --with-ids`` makes the same record from it.
 """
 
@@ -22,8 +23,9 @@ from typing import Final, TextIO
 import msgspec
 
 from cluster.encodings import Unreadable
-from cluster.loading.documents import FIELDS, Place
+from cluster.loading.documents import FIELDS, Document, Place
 from cluster.loading.files import Source, read_lines
+from kvnode.attributes import NO_ATTRIBUTES, decode_attributes
 from kvnode.topology.ids import parse_document_id
 from kvnode.views.backup import Line
 
@@ -114,7 +116,7 @@ def _writer(stream: TextIO, form: Form, now_ms: int, *, with_ids: bool, marked: 
     if form is Form.JSONL:
 
         def write_json(line: Line) -> bool:
-            found: object = line if with_ids else dict(_fields(line, now_ms))
+            found: object = line if with_ids else _fields(line, now_ms)
             stream.write(msgspec.json.encode(found).decode() + "\n")
             return True
 
@@ -125,8 +127,8 @@ def _writer(stream: TextIO, form: Form, now_ms: int, *, with_ids: bool, marked: 
     rows.writerow(FIELDS)
 
     def write_row(line: Line) -> bool:
-        fields, content = dict(_fields(line, now_ms)), line.content or ""
-        if not _is_text(content) or (content[0] == " " and content.lstrip().startswith('"')):
+        fields, content = _fields(line, now_ms), line.content or ""
+        if not _is_text(line) or (content[0] == " " and content.lstrip().startswith('"')):
             return False
         rows.writerow([fields.get(name, "") for name in FIELDS])
         return True
@@ -136,20 +138,24 @@ def _writer(stream: TextIO, form: Form, now_ms: int, *, with_ids: bool, marked: 
 
 def _write_text(directory: Path, line: Line) -> bool:
     content = line.content or ""
-    if not _is_text(content) or content.startswith(_BYTE_ORDER_MARK):
+    if not _is_text(line) or content.startswith(_BYTE_ORDER_MARK):
         return False
     (directory / f"{line.id}.txt").write_text(content, encoding="utf-8", newline="")
     return True
 
 
-def _fields(line: Line, now_ms: int) -> Iterator[tuple[str, object]]:
-    """The fields of a document as ``cluster.loading`` knows them."""
-    yield "content", line.content
-    yield "idempotency_key", f"export-{line.id}"
-    if line.expires_at_ms:
-        yield "ttl_seconds", max(1, (line.expires_at_ms - now_ms) // 1000)
+def _fields(line: Line, now_ms: int) -> dict[str, object]:
+    """Return a document as the JSON object that ``cluster.loading`` reads."""
+    stored = decode_attributes(line.attributes)
+    content = line.data if line.encoding else line.content or ""
+    ttl_s = max(1, (line.expires_at_ms - now_ms) // 1000) if line.expires_at_ms else None
+    key, attributes = stored.key or f"export-{line.id}", msgspec.to_builtins(stored.public)
+    return Document(Place(""), content, key, ttl_s, attributes).as_json()
 
 
-def _is_text(content: str) -> bool:
-    """Whether it is taken for a text where nothing says that it is one."""
+def _is_text(line: Line) -> bool:
+    """Whether a document can be loaded from a format without escapes and attributes."""
+    if line.encoding or decode_attributes(line.attributes).public != NO_ATTRIBUTES:
+        return False
+    content = line.content or ""
     return bool(content.strip()) and "\0" not in content

@@ -1,4 +1,4 @@
-"""The commands that create, read and delete single documents: put, get, rm.
+"""The commands that create, read and delete single documents: put, get, take, rm.
 
 Rules, also for ``load``
 ------------------------
@@ -9,6 +9,7 @@ Rules, also for ``load``
 """
 
 import asyncio
+import base64
 import logging
 import math
 import os
@@ -18,7 +19,7 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from io import BytesIO, TextIOWrapper
+from io import BytesIO
 from pathlib import Path
 from typing import Annotated, Any, Final, cast
 
@@ -47,7 +48,17 @@ from cluster.local.admin import MANY, Answers, first_answer, new_token, readines
 from cluster.local.vardir import DEFAULT_ROOT, VarDirectory
 from docservice.client import Options, Retrying
 from docservice.client.errors import InvalidHeader, Outcome
-from docservice.client.wire import Answer, Operation, about, creating, result_in, single_request
+from docservice.client.wire import (
+    Answer,
+    Operation,
+    about,
+    creating,
+    erasing,
+    result_in,
+    single_request,
+)
+from kvnode.record import V1_CONTENT_BYTES_MAX
+from kvnode.views.backup import About
 
 #: The header ``Stele-Acks`` of the document API.
 _ACKS: Final = re.compile(
@@ -88,6 +99,30 @@ KeyOption = Annotated[
         callback=_utf_8_key,
     ),
 ]
+
+
+MediaTypeOption = Annotated[
+    str | None, typer.Option(metavar="TYPE", help="Media type to store, such as image/png.")
+]
+
+
+def attributes_of(media_type: str | None) -> dict[str, Any] | None:
+    """Return the attributes that the options of ``put`` and ``load`` specify."""
+    return None if media_type is None else {"media_type": media_type}
+
+
+def content_limit(var: VarDirectory) -> int:
+    """Return the cluster's ``documents.content_bytes_max``, or the default without a cluster.
+
+    A node is queried, because an operator's file does not have the current settings.
+    """
+    limit = V1_CONTENT_BYTES_MAX
+    # A dry run needs no cluster, and other commands report the failure with their next request.
+    with suppress(CommandError, admin.Declined):
+        settings = var.settings()
+        limit = settings.documents.content_bytes_max
+        limit = first_answer(settings.node, admin.get("/admin/backup", About)).content_bytes_max
+    return limit
 
 
 def client_options(patience_s: float) -> Options:
@@ -166,6 +201,11 @@ def put(
         Path | None, typer.Argument(metavar="[FILE]", help="Standard input otherwise.", parser=path)
     ] = None,
     encoding: EncodingOption = None,
+    binary: Annotated[
+        bool,
+        typer.Option("--binary", help="Store the bytes unchanged, without reading them as text."),
+    ] = False,
+    media_type: MediaTypeOption = None,
     empty: Annotated[bool, typer.Option("--empty", help="An empty document is meant.")] = False,
     ttl: Annotated[int | None, typer.Option(metavar="SECONDS", help="How long it lives.")] = None,
     key: Annotated[
@@ -180,7 +220,11 @@ def put(
     If the outcome is unknown, its key is printed: repeat the command with --key.
     """
     key = key or secrets.token_hex(_KEY_BYTES)
-    document = stele.NewDocument(_content(file, encoding, empty=empty), ttl, key)
+    if binary and encoding:
+        raise UsageError("--binary never converts the input; leave out --encoding.")
+    asked = Asked(Form.BINARY if binary else Form.TEXT, encoding)
+    content = _content(file, asked, call.var, empty=empty)
+    document = stele.NewDocument(content, ttl, key, attributes=attributes_of(media_type))
     with _telling(f"the same command with --key {_quoted(key)} can't make a second one"):
         create = creating(document, InvalidHeader)
         [(node, answer)] = call.answers([create])
@@ -203,14 +247,44 @@ def get(
     with _telling():
         read = about("get", document, key)
         [(_, answer)] = call.answers([read])
-    found: dict[str, Any] = msgspec.json.decode(answer.body)
+        found = cast("stele.Document", result_in(answer, read)[0])
+    if not _print_document(call, answer, found):
+        raise UsageError("the document is binary; redirect the output to a file, or use -o json.")
+
+
+def take(
+    call: Access,
+    document: Annotated[
+        str | None, typer.Argument(metavar="[ID]", help="The document's id.")
+    ] = None,
+    key: KeyOption = None,
+) -> None:
+    """Read a document once: print it, and erase it.
+
+    At most one caller ever gets the document. With -o json, all its fields are printed.
+    """
+    _check_one_given(document, key)
+    with _telling():
+        operation = about("take", document, key)
+        [(_, answer)] = call.answers([operation])
+        found = cast("stele.Document", result_in(answer, operation)[0])
+    if not _print_document(call, answer, found):
+        # It is erased already, so an error would lose it.
+        note("The document is binary, so it is shown in Base64.")
+        typer.echo(base64.b64encode(found.data).decode())
+
+
+def _print_document(call: Access, answer: Answer, document: stele.Document) -> bool:
+    """Print a document. Returns False in place of sending binary content to a terminal."""
     if call.is_json:
-        print_json(found)
-        return
-    # A document's text is UTF-8, whatever encoding the terminal has.
-    if isinstance(sys.stdout, TextIOWrapper):
-        sys.stdout.reconfigure(encoding="utf-8")
-    typer.echo(found["content"], nl=sys.stdout.isatty())
+        print_json(msgspec.json.decode(answer.body))
+        return True
+    is_terminal = sys.stdout.isatty()
+    if is_terminal and (isinstance(document.content, bytes) or "\0" in document.content):
+        return False
+    # Given text, ``echo`` would encode it for the locale, and drop escape sequences in a pipe.
+    typer.echo(document.data, nl=is_terminal)
+    return True
 
 
 def rm(
@@ -219,6 +293,9 @@ def rm(
         list[str] | None, typer.Argument(metavar="[ID]...", help="Documents' ids.")
     ] = None,
     key: KeyOption = None,
+    erase: Annotated[
+        bool, typer.Option("--erase", help="Drop the content too, so that it can't be recovered.")
+    ] = False,
 ) -> None:
     """Delete documents. It is no error if one is unknown or deleted already.
 
@@ -229,14 +306,18 @@ def rm(
         deletes = {one: about("delete", one) for one in documents or []}
         if key:
             deletes = {key: about("delete", None, key)}
-        found = call.answers(deletes.values())
+        found = call.answers(erasing(delete, erase) for delete in deletes.values())
         for name, (node, answer) in zip(deletes, found, strict=True):
             if call.is_json:
                 _, document = result_in(answer, deletes[name])
                 named = {"id": document, "key": key} if key else {"id": name}
-                print_json(named | {"deleted": True, "acks": _acks(answer)}, one_line=True)
+                erased = {"erased": True} if erase else {}
+                print_json(
+                    named | {"deleted": True, **erased, "acks": _acks(answer)}, one_line=True
+                )
             else:
-                note(f"{printable(name)} deleted by {node}: {_replicas(answer)}")
+                done = "erased" if erase else "deleted"
+                note(f"{printable(name)} {done} by {node}: {_replicas(answer)}")
 
 
 @contextmanager
@@ -249,6 +330,8 @@ def _telling(again: str = "") -> Iterator[None]:
         yield
     except stele.SteleError as error:
         what, code = f"no node answers ({error})", EXIT_UNREACHABLE
+        if isinstance(error, stele.TakeOutcomeUnknown):
+            what = str(error)
         if isinstance(error, stele.ProblemError):
             problem = error.problem
             what = f"{problem.title}: {problem.detail}" if problem.detail else problem.title
@@ -281,8 +364,8 @@ def how(consistency: str | None, *, sloppy: bool | None = None) -> stele.How:
         raise UsageError(f"--{error}.") from None
 
 
-def _content(file: Path | None, encoding: str | None, *, empty: bool) -> str:
-    """The text of a file or of standard input, as ``stele load --format text`` reads it."""
+def _content(file: Path | None, asked: Asked, var: VarDirectory, *, empty: bool) -> str | bytes:
+    """Return the content of a file or of standard input, read as ``stele load`` reads it."""
     try:
         if file is not None and file.is_dir():
             raise UsageError(f"{file} is a folder; `stele load` stores the files in it.")
@@ -295,7 +378,11 @@ def _content(file: Path | None, encoding: str | None, *, empty: bool) -> str:
             "them into `stele put`."
         ) from error
     with closing(source):
-        [item] = read_items([source], Asked(Form.TEXT, encoding))
+        [item] = read_items([source], asked)
+        if not isinstance(item, Document):
+            # Only now is the cluster's limit worth a request.
+            larger = msgspec.structs.replace(asked, content_bytes_max=content_limit(var))
+            [item] = read_items([source], larger)
         if isinstance(item, Document):
             return item.content
         with suppress(OSError), source.open() as stream:
@@ -306,7 +393,9 @@ def _content(file: Path | None, encoding: str | None, *, empty: bool) -> str:
                     f"{source.name} is empty; type --empty if that is to be a document."
                 )
     assert isinstance(item, Refusal), item
-    raise UsageError(f"{source.name}: {item.reason}.")
+    is_final = asked.form is Form.BINARY or "content_bytes_max" in item.reason
+    advice = "" if is_final else "; to store the bytes unchanged, add --binary"
+    raise UsageError(f"{source.name}: {item.reason}{advice}.")
 
 
 def _acks(answer: Answer) -> dict[str, int]:

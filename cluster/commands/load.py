@@ -16,7 +16,14 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.commands.documents import client_options, how, reached
+from cluster.commands.documents import (
+    MediaTypeOption,
+    attributes_of,
+    client_options,
+    content_limit,
+    how,
+    reached,
+)
 from cluster.commands.options import EncodingOption, Invocation, TenantOption, bars, note, path
 from cluster.commands.restore import load_with_ids
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, Interrupted, UsageError, interruptible
@@ -25,6 +32,7 @@ from cluster.loading.documents import Refusals
 from cluster.loading.files import find_sources
 from cluster.loading.forms import Asked, Form
 from cluster.loading.sending import Survey
+from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.views.words import LISTED_MAX
 
 _SEPARATORS: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
@@ -80,6 +88,13 @@ def load(
     encoding: EncodingOption = None,
     separator: SeparatorOption = None,
     column: ColumnOption = None,
+    media_type: MediaTypeOption = None,
+    max_bytes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=CONTENT_BYTES_MAX, help="Size limit of a document (default: the cluster's)."
+        ),
+    ] = None,
     keep_equal: Annotated[
         bool, typer.Option("--keep-equal", help="Store equal texts as often as they are there.")
     ] = False,
@@ -109,7 +124,12 @@ def load(
     if with_ids and (url or ids or dry_run or keep_equal):
         raise UsageError("--with-ids goes with none of --url, --ids, --dry-run and --keep-equal.")
     _check_writable(ids, dry_run=dry_run)
-    asked = Asked(form, encoding, separator, column, keep_equal=keep_equal)
+    if media_type is not None and form not in (Form.TEXT, Form.BINARY):
+        raise UsageError("--media-type applies to whole files; add --format text or binary.")
+    if encoding and form is Form.BINARY:
+        raise UsageError("--format binary never converts files; leave out --encoding.")
+    limit = max_bytes or content_limit(call.var)
+    asked = Asked(form, encoding, separator, column, keep_equal, limit, attributes_of(media_type))
     with interruptible("nothing was stored"), ExitStack() as opened:
         sources = find_sources(files, getattr(sys.stdin, "buffer", None))
         for source in sources:
@@ -150,10 +170,7 @@ def _show(call: Invocation, survey: Survey) -> int:
     escape = sys.stdout.encoding.lower() != "utf-8"
     for document in survey.look():
         if not call.is_json:
-            fields = {"content": document.content, "idempotency_key": document.idempotency_key}
-            lifetime = document.ttl_seconds
-            line = fields if lifetime is None else fields | {"ttl_seconds": lifetime}
-            sys.stdout.write(json.dumps(line, ensure_ascii=escape) + "\n")
+            sys.stdout.write(json.dumps(document.as_json(), ensure_ascii=escape) + "\n")
     if call.is_json:
         counts = {"documents": survey.documents, "duplicates": survey.duplicates}
         call.finish(counts | _as_json(refused=survey.refused))

@@ -299,7 +299,9 @@ def export(
         note(f"{written:,} documents written")
     if left_out:
         note(
-            f"stele: {left_out:,} documents are blank or have signs that {chosen} can't hold, and "
+            f"stele: {left_out:,} documents are blank or binary, or have characters or "
+            f"attributes that {chosen} can't hold, and "
+            ""
             "were left out; --format jsonl takes all."
         )
     if left_out or incomplete:

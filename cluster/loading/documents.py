@@ -10,16 +10,16 @@ Rules
 3. What the server would refuse is refused here, where the file and the line are known.
 """
 
+import base64
 import hashlib
 import re
 from collections.abc import Collection
-from typing import ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
 from cluster.encodings import shown
 from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
-from docservice.client.wire import CONTENT_BYTES_MAX
 
 FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
 #: Other names for fields, as dumps of key-value stores have them.
@@ -42,11 +42,27 @@ class Place(NamedTuple):
         return f"{self.file}{line}" + (f" (object {self.item})" if self.item else "")
 
 
-class Document(msgspec.Struct, frozen=True, gc=False):
+class Document(msgspec.Struct, frozen=True):
     place: Place
-    content: str
+    #: Bytes only if the content is not UTF-8.
+    content: str | bytes
     idempotency_key: str
     ttl_seconds: int | None = None
+    #: A JSON object that is passed to the cluster unchanged.
+    attributes: dict[str, Any] | None = None
+
+    @property
+    def data(self) -> bytes:
+        return self.content.encode() if isinstance(self.content, str) else self.content
+
+    def as_json(self) -> dict[str, object]:
+        """Return the JSON object that ``stele load`` reads back as this document."""
+        fields: dict[str, object] = {"content": self.content}
+        if isinstance(self.content, bytes):
+            fields = {"content": base64.b64encode(self.content).decode(), "encoding": "base64"}
+        fields["idempotency_key"] = self.idempotency_key
+        optional = {"ttl_seconds": self.ttl_seconds, "attributes": self.attributes}
+        return fields | {name: value for name, value in optional.items() if value}
 
 
 class Refusal(msgspec.Struct, frozen=True, gc=False):
@@ -88,7 +104,12 @@ class Skipped(msgspec.Struct, frozen=True, gc=False):
 Item = Document | Refusal | Skipped
 
 
-def key_of(content: bytes, ttl_seconds: int | None, earlier: int = 0) -> str:
+def key_of(
+    content: bytes,
+    ttl_seconds: int | None,
+    earlier: int = 0,
+    attributes: dict[str, Any] | None = None,
+) -> str:
     """The idempotency key of a document that has none of its own; see rule 2.
 
     Args:
@@ -96,7 +117,9 @@ def key_of(content: bytes, ttl_seconds: int | None, earlier: int = 0) -> str:
     """
     lifetime = "" if ttl_seconds is None else f"-{ttl_seconds}s"
     number = f"-{earlier + 1}" if earlier else ""
-    return f"load-{hashlib.sha256(content).hexdigest()}{lifetime}{number}"
+    encoded = msgspec.json.encode(attributes, order="sorted") if attributes else b""
+    variant = f"-{hashlib.sha256(encoded).hexdigest()[:16]}" if encoded else ""
+    return f"load-{hashlib.sha256(content).hexdigest()}{lifetime}{variant}{number}"
 
 
 def document(
@@ -106,6 +129,8 @@ def document(
     ttl: object = None,
     *,
     raw: bool = False,
+    binary: bool = False,
+    attributes: dict[str, Any] | None = None,
     names: tuple[str, str] = ("idempotency_key", "ttl_seconds"),
 ) -> Document | Refusal:
     """A document, or a refusal if its content, key or time to live is not valid.
@@ -114,6 +139,7 @@ def document(
         content: The text in UTF-8; it may turn out to be no text.
         key: As it stands in the file; None: it is derived from the rest.
         raw: Whether the text has no escapes. Then a NUL shows that it is no text.
+        binary: Whether any bytes are allowed.
         names: What the file calls the key and the TTL.
     """
     seconds = None if ttl is None else ttl_in(ttl)
@@ -125,15 +151,16 @@ def document(
         reason = _wrong(names[0], key, allowed)
     elif ttl is not None and seconds is None:
         reason = _wrong(names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}")
-    elif len(content) > CONTENT_BYTES_MAX:
-        reason = f"{len(content):,} bytes, more than {CONTENT_BYTES_MAX:,}"
     if reason:
         return Refusal(place, reason)
+    value: str | bytes = content
     try:
-        text = content.decode()
+        value = content.decode()
     except UnicodeDecodeError as error:
-        return Refusal(place, not_text(error.start))
-    return Document(place, text, str(key) if key else key_of(content, seconds), seconds)
+        if not binary:
+            return Refusal(place, not_text(error.start))
+    chosen_key = str(key) if key else key_of(content, seconds, attributes=attributes)
+    return Document(place, value, chosen_key, seconds, attributes or None)
 
 
 class Columns(NamedTuple):
@@ -154,7 +181,15 @@ class Columns(NamedTuple):
         return cls(key, ttl, [name for name in names if name not in (content, key, ttl)])
 
     def document(
-        self, place: Place, content: bytes, key: object, ttl: object, *, raw: bool = False
+        self,
+        place: Place,
+        content: bytes,
+        key: object,
+        ttl: object,
+        *,
+        raw: bool = False,
+        binary: bool = False,
+        attributes: dict[str, Any] | None = None,
     ) -> Document | Refusal:
         """Like ``document``, for the values of these columns."""
         if self.ttl in ALIASES and (ttl_in(ttl) or 0) >= _UNIX_TIME_MIN:
@@ -163,7 +198,16 @@ class Columns(NamedTuple):
                 f"{self.ttl} is {shown(ttl)}, which looks like a Unix time; convert it to the "
                 "seconds that remain, or name the column ttl_seconds if it is a duration",
             )
-        return document(place, content, key, ttl, raw=raw, names=(self.key, self.ttl))
+        return document(
+            place,
+            content,
+            key,
+            ttl,
+            raw=raw,
+            binary=binary,
+            attributes=attributes,
+            names=(self.key, self.ttl),
+        )
 
 
 def not_text(position: int) -> str:

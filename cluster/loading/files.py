@@ -16,6 +16,7 @@ import struct
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from gzip import BadGzipFile, GzipFile
 from io import BufferedReader
 from itertools import chain
@@ -26,7 +27,7 @@ from typing import IO, BinaryIO, Final
 
 import msgspec
 
-from cluster.encodings import Line, Unreadable, lines_in
+from cluster.encodings import Line, Unreadable, entry_bytes_max, lines_in
 from cluster.errors import EXIT_USAGE, CommandError
 from cluster.loading import forms
 from cluster.loading.documents import (
@@ -41,6 +42,7 @@ from cluster.loading.documents import (
 )
 from cluster.loading.forms import Asked
 from cluster.zstd import zstd
+from kvnode.record import CONTENT_BYTES_MAX
 
 STANDARD_INPUT: Final = "-"
 _BLOCK_BYTES: Final = 64 * 1024
@@ -212,7 +214,7 @@ def read_documents(
             yield item
             continue
         (file, *where), key = item.place, item.idempotency_key
-        body = digest(f"{item.ttl_seconds} {item.content}")
+        body = digest(key_of(item.data, item.ttl_seconds, attributes=item.attributes))
         own = _FIRST.pack(body, numbers[file], *where)
         first = seen.setdefault(digest(key), own)
         first_body, number, *where = _FIRST.unpack(first)
@@ -230,10 +232,10 @@ def _told_apart(items: Iterable[Item]) -> Iterator[Item]:
     seen: Counter[bytes] = Counter()
     for item in items:
         if isinstance(item, Document):
-            content = item.content.encode()
-            if item.idempotency_key == key_of(content, item.ttl_seconds):
+            content, attributes = item.data, item.attributes
+            if item.idempotency_key == key_of(content, item.ttl_seconds, 0, attributes):
                 made = digest(item.idempotency_key)
-                key = key_of(content, item.ttl_seconds, earlier=seen[made])
+                key = key_of(content, item.ttl_seconds, seen[made], attributes)
                 seen[made] += 1
                 yield msgspec.structs.replace(item, idempotency_key=key)
                 continue
@@ -248,7 +250,12 @@ def _read_source(source: Source, asked: Asked) -> Iterator[Item]:
     begun = False
     try:
         with source.open() as stream:
-            for item in forms.read(source.name, _unpacked(stream), asked):
+            # A binary file is stored as it is, even if it is an archive.
+            is_binary = asked.form is forms.Form.BINARY
+            blocks = (
+                iter(partial(stream.read, _BLOCK_BYTES), b"") if is_binary else _unpacked(stream)
+            )
+            for item in forms.read(source.name, blocks, asked):
                 yield item
                 begun = True
     except Unreadable as error:
@@ -261,7 +268,7 @@ def _read_source(source: Source, asked: Asked) -> Iterator[Item]:
 def read_lines(source: Source) -> Iterator[Line]:
     """Read the lines of one source, which is in UTF-8. Raises Unreadable, OSError."""
     with source.open() as stream:
-        yield from lines_in(_unpacked(stream))
+        yield from lines_in(_unpacked(stream), entry_bytes_max(CONTENT_BYTES_MAX))
 
 
 def _unpacked(stream: BufferedReader) -> Iterator[bytes]:

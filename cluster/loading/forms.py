@@ -14,14 +14,14 @@ import re
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from cluster.encodings import (
-    ENTRY_BYTES_MAX,
     Line,
     Unreadable,
+    entry_bytes_max,
     in_utf_8,
     lines_in,
     recognise,
@@ -37,7 +37,7 @@ from cluster.loading.documents import (
     Skipped,
     document,
 )
-from docservice.client.wire import CONTENT_BYTES_MAX
+from kvnode.record import V1_CONTENT_BYTES_MAX
 
 
 class Form(StrEnum):
@@ -48,6 +48,8 @@ class Form(StrEnum):
     FORTUNE = "fortune"
     LINES = "lines"
     TEXT = "text"
+    #: Each file is one document, byte for byte. Never chosen automatically.
+    BINARY = "binary"
 
 
 class Asked(msgspec.Struct, frozen=True):
@@ -61,6 +63,10 @@ class Asked(msgspec.Struct, frozen=True):
     column: str | None = None
     #: A text without a key of its own is stored as often as it stands in the files.
     keep_equal: bool = False
+    #: The cluster's limit.
+    content_bytes_max: int = V1_CONTENT_BYTES_MAX
+    #: The attributes of documents that are whole files.
+    attributes: dict[str, Any] | None = None
 
 
 _ENDINGS: Final = {
@@ -84,6 +90,18 @@ _ARRAY_BEGINS: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
 def read(name: str, blocks: Iterator[bytes], asked: Asked) -> Iterator[Item]:
     """Read the documents of one file, in whatever encoding and format it has. Raises Unreadable."""
+    limit = asked.content_bytes_max
+    for item in _read(name, blocks, asked):
+        if isinstance(item, Document) and (size := len(item.data)) > limit:
+            yield Refusal(item.place, f"{size:,} bytes, more than {limit:,}")
+        else:
+            yield item
+
+
+def _read(name: str, blocks: Iterator[bytes], asked: Asked) -> Iterator[Item]:
+    if asked.form is Form.BINARY:
+        yield _read_whole(name, blocks, asked)
+        return
     first = next(blocks, b"")
     encoding, mark = recognise(first, asked.encoding)
     text = in_utf_8(chain([first[mark:]], blocks), encoding)
@@ -94,21 +112,22 @@ def read(name: str, blocks: Iterator[bytes], asked: Asked) -> Iterator[Item]:
         yield Skipped(Place(name), "it is empty")
         return
     form = asked.form or form_of(name, head)
-    whole = chain([head], text)
+    whole, limit = chain([head], text), entry_bytes_max(asked.content_bytes_max)
+    lines = lines_in(whole, limit)
     match form:
         case Form.JSON | Form.JSONL if has_object_lines(head):
-            yield from jsontexts.read_lines(name, lines_in(whole), asked.column)
+            yield from jsontexts.read_lines(name, lines, asked.column, limit)
         case Form.JSON | Form.JSONL:
-            yield from jsontexts.read_objects(name, whole, asked.column)
+            yield from jsontexts.read_objects(name, whole, asked.column, limit)
         case Form.CSV | Form.TSV:
             separators = tables.SEPARATORS if form is Form.CSV else tables.TAB_FIRST
             chosen = [asked.separator] if asked.separator else separators
             header = tables.find_header(head.splitlines(), chosen, asked.column)
-            yield from tables.read_table(name, lines_in(whole), header)
+            yield from tables.read_table(name, lines, header, limit)
         case Form.FORTUNE | Form.LINES:
-            yield from _read_texts(name, lines_in(whole), apart=form is Form.LINES)
+            yield from _read_texts(name, lines, limit, apart=form is Form.LINES)
         case Form.TEXT:
-            yield _read_whole(name, whole)
+            yield _read_whole(name, whole, asked)
 
 
 def form_of(name: str, head: bytes) -> Form:
@@ -176,33 +195,39 @@ def _is_separator(line: bytes) -> bool:
     return line.rstrip() == b"%"
 
 
-def _read_texts(file: str, lines: Iterable[Line], *, apart: bool) -> Iterator[Document | Refusal]:
+def _read_texts(
+    file: str, lines: Iterable[Line], limit: int, *, apart: bool
+) -> Iterator[Document | Refusal]:
     """Read a document from each line (``apart``), or from what stands between separators."""
     first, text = 1, bytearray()
     for number, line in lines:
         separates = not apart and _is_separator(line)
-        if not separates and len(text) <= ENTRY_BYTES_MAX:
+        if not separates and len(text) <= limit:
             text += line
         if separates or apart:
-            yield from _text(Place(file, first), text)
+            yield from _text(Place(file, first), text, limit)
             first, text = number + 1, bytearray()
-    yield from _text(Place(file, first), text)
+    yield from _text(Place(file, first), text, limit)
 
 
-def _text(place: Place, text: bytearray) -> Iterator[Document | Refusal]:
-    if len(text) > ENTRY_BYTES_MAX:
-        yield Refusal(place, f"over {ENTRY_BYTES_MAX:,} bytes, more than {CONTENT_BYTES_MAX:,}")
+def _text(place: Place, text: bytearray, limit: int) -> Iterator[Document | Refusal]:
+    if len(text) > limit:
+        yield Refusal(place, f"over {limit:,} bytes, more than the cluster accepts")
     elif text.strip():
         yield document(place, bytes(text).removesuffix(b"\n").removesuffix(b"\r"), raw=True)
 
 
-def _read_whole(file: str, blocks: Iterable[bytes]) -> Document | Refusal:
+def _read_whole(file: str, blocks: Iterable[bytes], asked: Asked) -> Document | Refusal:
     """Read the whole file as one document, with its last line break. Raises Unreadable."""
-    content = b""
+    content, limit, binary = b"", asked.content_bytes_max, asked.form is Form.BINARY
     for block in blocks:
         content += block
-        if len(content) > CONTENT_BYTES_MAX:
-            raise Unreadable(f"it has more than {CONTENT_BYTES_MAX:,} bytes, so it is no document")
-    if not content.strip():
+        if len(content) > limit:
+            raise Unreadable(
+                f"it has more than {limit:,} bytes, the limit in documents.content_bytes_max"
+            )
+    if not (content if binary else content.strip()):
         raise Unreadable("it is empty")
-    return document(Place(file), content, raw=True)
+    return document(
+        Place(file), content, raw=not binary, binary=binary, attributes=asked.attributes
+    )

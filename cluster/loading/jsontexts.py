@@ -10,16 +10,19 @@ Rules
    lines that begin with ``#`` or ``//`` are comments.
 3. Where each object has a line of its own, only a line that can't be read is left out. Elsewhere it
    is not certain where the next object begins, so reading ends there.
-4. Bytes that are not UTF-8 are decoded to lone surrogates, which no document may have.
+4. Unless the user has named the field of the texts, an object may also have ``attributes``, and
+   ``"encoding": "base64"`` for binary content, as in the HTTP API.
+5. Bytes that are not UTF-8 are decoded to lone surrogates, which no document may have.
 """
 
+import base64
 import codecs
 import difflib
 import json
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -41,11 +44,12 @@ from cluster.loading.documents import (
     Skipped,
     not_text,
 )
+from kvnode.attributes import Attributes
 
 COMMENTS: Final = (b"#", b"//")
-_TOO_LONG: Final = f"longer than {ENTRY_BYTES_MAX:,} bytes, and a document has at most 2,048"
-#: So much is read to find the end of an object that is too long for a document.
-_OBJECT_MAX: Final = 4 * ENTRY_BYTES_MAX
+_TOO_LONG: Final = "longer than {:,} bytes, more than the cluster accepts"
+#: To find the end of an object that is too long, up to this multiple of the limit is read.
+_LOOKAHEAD: Final = 4
 _EXCERPT: Final = 20
 #: How many ignored fields of a file are named. Each object may have fields of its own.
 _REPORTED_MAX: Final = 100
@@ -62,7 +66,9 @@ def is_whole_object(line: bytes) -> bool:
         return False
 
 
-def read_lines(file: str, lines: Iterable[Line], field: str | None = None) -> Iterator[Item]:
+def read_lines(
+    file: str, lines: Iterable[Line], field: str | None = None, limit: int = ENTRY_BYTES_MAX
+) -> Iterator[Item]:
     """Read a document from each line.
 
     Args:
@@ -75,8 +81,8 @@ def read_lines(file: str, lines: Iterable[Line], field: str | None = None) -> It
             continue
         begun = True
         place = Place(file, number)
-        if len(line) > ENTRY_BYTES_MAX:
-            yield Refusal(place, f"the line is {_TOO_LONG}")
+        if len(line) > limit:
+            yield Refusal(place, f"the line is {_TOO_LONG.format(limit)}")
             continue
         decoded = text.decode(errors="surrogateescape")
         try:
@@ -89,7 +95,9 @@ def read_lines(file: str, lines: Iterable[Line], field: str | None = None) -> It
             yield from _items(place, found, field, reported)
 
 
-def read_objects(file: str, blocks: Iterable[bytes], field: str | None = None) -> Iterator[Item]:
+def read_objects(
+    file: str, blocks: Iterable[bytes], field: str | None = None, limit: int = ENTRY_BYTES_MAX
+) -> Iterator[Item]:
     """Read documents from objects that span lines, or share one. Raises Unreadable."""
     pieces = codecs.iterdecode(whole_breaks(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
@@ -112,14 +120,14 @@ def read_objects(file: str, blocks: Iterable[bytes], field: str | None = None) -
             else:
                 item += 1
                 place = Place(file, line, item)
-                if at - begin > ENTRY_BYTES_MAX:
-                    yield Refusal(place, f"the object is {_TOO_LONG}")
+                if at - begin > limit:
+                    yield Refusal(place, f"the object is {_TOO_LONG.format(limit)}")
                 else:
                     yield from _items(place, found, field, reported)
                 line += count_breaks(text[begin:at])
                 continue
         # The rest of the object may be in the next piece.
-        piece = next(pieces, "") if len(text) - begin <= _OBJECT_MAX else ""
+        piece = next(pieces, "") if len(text) - begin <= _LOOKAHEAD * limit else ""
         if not piece:
             break
         text, at = text[begin:] + piece, 0
@@ -180,8 +188,13 @@ def _items(place: Place, found: object, field: str | None, reported: set[str]) -
             reason = f"the field {shown(found.field)} stands there twice; leave one of them out"
         yield Refusal(place, reason)
         return
+    is_base64 = field is None and found.get("encoding") == "base64"
+    if is_base64:
+        del found["encoding"]
+    has_attributes = field is None and isinstance(found.get("attributes"), dict)
+    attributes = found.pop("attributes") if has_attributes else None
     columns = Columns.among(found, field or "content")
-    item = _document(place, found, field, columns)
+    item = _document(place, found, field, columns, attributes, is_base64=is_base64)
     for name in columns.ignored if isinstance(item, Document) else ():
         if name not in reported and len(reported) <= _REPORTED_MAX:
             reported.add(name)
@@ -191,7 +204,13 @@ def _items(place: Place, found: object, field: str | None, reported: set[str]) -
 
 
 def _document(
-    place: Place, found: dict[str, object], field: str | None, columns: Columns
+    place: Place,
+    found: dict[str, object],
+    field: str | None,
+    columns: Columns,
+    attributes: dict[str, Any] | None,
+    *,
+    is_base64: bool,
 ) -> Document | Refusal:
     """The document in an object, or why it is none."""
     others = columns.ignored
@@ -209,10 +228,18 @@ def _document(
     if not isinstance(content, str):
         return Refusal(place, f"{field} is {shown(content)}; it must be text in quotes")
     try:
-        encoded = content.encode()
+        encoded = base64.b64decode(content, validate=True) if is_base64 else content.encode()
+        if attributes:
+            msgspec.json.decode(json.dumps(attributes), type=Attributes)
     except UnicodeEncodeError as error:
         reason = f"{field} holds half a character, a lone surrogate such as \\ud800"
         if "\udc80" <= content[error.start] <= "\udcff":
             reason = not_text(len(content[: error.start].encode()))
-        return Refusal(place, reason)
-    return columns.document(place, encoded, found.get(columns.key), found.get(columns.ttl))
+    except msgspec.MsgspecError as error:
+        reason = f"invalid attributes: {shown(str(error))}"
+    except ValueError:
+        reason = f"{field} is not valid Base64"
+    else:
+        key, ttl = found.get(columns.key), found.get(columns.ttl)
+        return columns.document(place, encoded, key, ttl, binary=is_base64, attributes=attributes)
+    return Refusal(place, reason)

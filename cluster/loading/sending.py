@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
-from itertools import cycle, islice
+from itertools import cycle
 from typing import Final
 
 import docservice.client as stele
@@ -31,6 +31,8 @@ from docservice.client import Options
 _CONCURRENCY: Final = 4
 #: Documents in one request.
 _BATCH: Final = 200
+#: A batch also ends once its content reaches this size.
+_BATCH_BYTES: Final = 1024 * 1024
 _AGAIN_AFTER_S: Final = 0.5
 #: How far this machine's clock may be behind those of the nodes.
 _CLOCK_SKEW_S: Final = 60.0
@@ -132,7 +134,7 @@ class Load:
         self, clients: Clients, documents: Iterable[Document], advance: Callable[[int], None]
     ) -> None:
         """Store documents in batches, by the clients in turn, and close those. Raises LoadError."""
-        left, turns = iter(documents), cycle(clients)
+        turns = cycle(clients)
 
         async def store(batch: Sequence[Document]) -> None:
             await self._store(next(turns), batch)
@@ -141,11 +143,14 @@ class Load:
         async with AsyncExitStack() as opened:
             for client in clients:
                 await opened.enter_async_context(client)
-            await side_by_side(store, iter(lambda: list(islice(left, _BATCH)), []), _CONCURRENCY)
+            await side_by_side(store, _batches(documents), _CONCURRENCY)
 
     async def _store(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
         news = [
-            stele.NewDocument(one.content, one.ttl_seconds, one.idempotency_key) for one in batch
+            stele.NewDocument(
+                one.content, one.ttl_seconds, one.idempotency_key, attributes=one.attributes
+            )
+            for one in batch
         ]
         results = await client.create_many(news, concurrency=1, how=self.how)
         stored: dict[str, tuple[Document, stele.CreatedDocument]] = {}
@@ -191,7 +196,7 @@ class Load:
         found: stele.Document | stele.SteleError,
     ) -> None:
         if isinstance(found, stele.Document):
-            if found.content == document.content:
+            if found.data == document.data:
                 self.verified += 1
                 return
             what = "it has another content"
@@ -215,6 +220,19 @@ class Load:
         if isinstance(error, stele.ProblemError):
             return LoadError(error.problem.detail or error.problem.title)
         return LoadError(str(error))
+
+
+def _batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
+    batch: list[Document] = []
+    size = 0
+    for document in documents:
+        batch.append(document)
+        size += len(document.data)
+        if len(batch) == _BATCH or size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 def _code(result: object) -> str:

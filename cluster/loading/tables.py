@@ -120,7 +120,9 @@ def names_in(line: str, separator: str) -> tuple[str, ...]:
         return ()
 
 
-def read_table(file: str, lines: Iterable[Line], header: Header) -> Iterator[Item]:
+def read_table(
+    file: str, lines: Iterable[Line], header: Header, limit: int = ENTRY_BYTES_MAX
+) -> Iterator[Item]:
     """Read a document from each row. Raises Unreadable."""
     lines = iter(lines)
     above = [line for _, line in (next(lines) for _ in range(header.line))][:-1]
@@ -137,15 +139,16 @@ def read_table(file: str, lines: Iterable[Line], header: Header) -> Iterator[Ite
         nonlocal length
         for _, line in lines:
             length += len(line)
-            if length > ENTRY_BYTES_MAX:
+            if length > limit:
                 raise Unreadable(
-                    f"the row that begins here has no end within {ENTRY_BYTES_MAX:,} bytes; is a "
+                    f"the row that begins here has no end within {limit:,} bytes; is a "
                     "quote not closed?",
                     begins,
                 )
             yield line.decode(errors="surrogateescape")
 
     spaced = header.is_spaced
+    csv.field_size_limit(max(csv.field_size_limit(), limit))
     rows = csv.reader(feed(), delimiter=header.separator, strict=True, skipinitialspace=spaced)
     while True:
         begins, length = header.line + rows.line_num + 1, 0

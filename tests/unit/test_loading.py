@@ -310,7 +310,7 @@ def test_the_bound_is_in_bytes_of_utf_8(length, character):
 
 def test_the_limits_are_those_of_the_server():
     """What is refused here names the line; the server could only name the document."""
-    here = (limits.CONTENT_BYTES_MAX, limits.TTL_SECONDS_MAX)
+    here = (Asked().content_bytes_max, limits.TTL_SECONDS_MAX)
     assert here == (CONTENT_BYTES_MAX, TTL_SECONDS_MAX)
 
 

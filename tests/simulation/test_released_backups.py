@@ -1,0 +1,48 @@
+"""Backups that released versions wrote can be restored, and an old format rejects version 2.
+
+Each directory in ``released_backups`` was written by that commit's own code, in two runs. "kept"
+and "added" are live, and "deleted" was deleted between the runs.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from cluster.backup.reading import open_backup
+from cluster.backup.restoring import batches, items
+from kvnode.errors import Refused
+from kvnode.services.backup.lines import line_of
+from kvnode.storage.keys import record_key
+from kvnode.topology.ids import format_document_id, parse_document_id
+from kvnode.views.backup import Batch, Line
+from tests.simulation.run import simulated
+
+
+@pytest.mark.parametrize("commit", ["933b0182", "8609ff15"])
+@simulated()
+async def test_backup_of_a_released_version_is_restored(cluster, commit):
+    backup = open_backup(Path(__file__).with_name("released_backups") / commit)
+    assert not any(fault for _, fault in backup.faults())
+    for phase in items(backup):
+        for _, batch in batches(phase, [["a1"]]):
+            restored = await cluster.nodes["a1"].serving.background.restoring.answer(batch)
+            assert not restored.missed
+    lines = list(backup.newest())
+    assert {line.content: line.deleted_at_ms is None for line in lines} == {
+        "kept": True,
+        "added": True,
+        "deleted": False,
+    }
+    for line in lines:
+        document_id = parse_document_id(line.id)
+        stored = cluster.nodes["a2"].disk.values[record_key(document_id)]
+        assert line_of(document_id, stored) == line
+
+
+@simulated()
+async def test_restoring_version_2_before_finalizing_names_the_command(cluster, monkeypatch):
+    node = cluster.nodes["a1"].serving
+    monkeypatch.setattr(node.replica.format, "allows_v2", False)
+    batch = Batch([Line(format_document_id(bytes(16)), "x" * 2049, 1)])
+    with pytest.raises(Refused, match="stele upgrade finalize"):
+        await node.background.restoring.answer(batch)

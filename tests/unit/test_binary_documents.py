@@ -1,0 +1,110 @@
+"""Binary content, attributes and large documents in put, get, take, load, export and backups."""
+
+import json
+import sys
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from cluster.backup.exporting import Form as Written
+from cluster.backup.exporting import read_back, writing_to
+from cluster.backup.locations import storage_at
+from cluster.backup.restoring import Item, batches
+from cluster.backup.storage import BackupError
+from cluster.loading.documents import Document, Refusal
+from cluster.loading.files import Source, read_items
+from cluster.loading.forms import Asked, Form
+from kvnode.attributes import StoredAttributes, encode_attributes
+from kvnode.codec import encode
+from kvnode.errors import Refused
+from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
+from kvnode.services.backup import reading
+from kvnode.services.backup.lines import line_of, record_of
+from kvnode.views.backup import REQUEST_BYTES_MAX, AskRecords, Rows
+from tests.support.owners import virtually
+from tests.unit.test_backup_reading import A2, ALIVE, DOCUMENTS, Cluster
+
+ID = bytes(16)
+LARGE = Asked(content_bytes_max=CONTENT_BYTES_MAX)
+
+
+def line_with(content, **attributes):
+    stored = encode_attributes(StoredAttributes(**attributes))
+    return line_of(ID, encode(ID, Record(Create(content, 1, 0, bytes(32), attributes=stored))))
+
+
+@settings(max_examples=25, deadline=None)
+@given(st.binary(max_size=20), st.sampled_from([1, 1, 9_000]), st.sampled_from([None, "a/b"]))
+def test_export_then_load_keeps_content_attributes_and_key(tmp_path_factory, some, times, media):
+    path, content = tmp_path_factory.getbasetemp() / "binary.jsonl", some * times
+    line = line_with(content, media_type=media, key="the key")
+    with writing_to(path, Written.JSONL, 0) as write:
+        write(line)
+    (loaded,) = read_items([Source(path)], LARGE)
+    assert (loaded.data, loaded.idempotency_key) == (content, "the key")
+    assert loaded.attributes == (media and {"media_type": media})
+    with writing_to(path, Written.JSONL, 0, with_ids=True) as write:
+        write(line)
+    assert list(read_back([Source(path)])) == [line]
+
+
+@pytest.mark.parametrize("content", [b"\x1f\x8b\x08", b"\xff\xfea\0", b"a\0b", b" "])
+def test_only_the_binary_format_stores_a_file_unchanged(tmp_path, content):
+    (path := tmp_path / "file").write_bytes(content)
+    (binary,), (text,) = (read_items([Source(path)], Asked(f)) for f in (Form.BINARY, Form.TEXT))
+    assert binary.data == content
+    assert isinstance(text, Refusal) or text.data != content
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"content": "?", "encoding": "base64"}, "not valid Base64"),
+        ({"content": "x", "encoding": "latin-1"}, "encoding"),
+        ({"content": "x", "attributes": {"colour": 1}}, "invalid attributes"),
+        ({"content": "x", "attributes": {"media_type": "\ud800"}}, "invalid attributes"),
+    ],
+)
+def test_invalid_encoding_or_attributes_are_rejected(tmp_path, fields, reason):
+    (path := tmp_path / "a.jsonl").write_text(json.dumps(fields))
+    (item,) = read_items([Source(path)], Asked())
+    assert reason in item.reason
+    *_, item = read_items([Source(path)], Asked(column="content"))
+    assert isinstance(item, Document), "--column still ignores all other fields"
+
+
+@pytest.mark.parametrize("byte", [b"\x01", b"\xff"])
+def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
+    line = line_with(byte * CONTENT_BYTES_MAX, key="k" * 255)
+    for _, batch in batches([Item(line, 0)] * 2, [["a1"]]):
+        assert len(msgspec.json.encode(batch)) < REQUEST_BYTES_MAX
+        assert [record_of(sent) for sent in batch.lines] == [record_of(line)]
+
+
+@virtually
+async def test_node_limits_records_in_bytes_and_rejects_an_old_command(monkeypatch):
+    cluster = Cluster()
+    await cluster.hint(A2, DOCUMENTS[0], Record(tombstone=Tombstone(2_000, 10**9, erased=True)))
+    await cluster.hint(A2, DOCUMENTS[1], ALIVE)
+    monkeypatch.setattr(reading, "PAGE_BYTES", 1)
+
+    async def ask(*fields):
+        response = await cluster.reading.answer(msgspec.msgpack.encode(AskRecords(*fields)))
+        return msgspec.msgpack.decode(response, type=Rows)
+
+    page = await ask(DOCUMENTS[:2], 0, 2)
+    assert (len(page.rows), page.skipped) == (1, 1)
+    assert len((await ask(DOCUMENTS[1:2])).rows) == 1
+    with pytest.raises(Refused, match="upgrade the `stele` command"):
+        await ask(DOCUMENTS[:2])
+
+
+def test_s3_without_the_extra_names_the_install_command(monkeypatch):
+    monkeypatch.delitem(sys.modules, "cluster.backup.s3", raising=False)
+    monkeypatch.setitem(sys.modules, "boto3", None)
+    with pytest.raises(BackupError, match=r"pip install 'stele\[s3\]'"):
+        storage_at("s3://bucket/prefix")
+    with pytest.raises(BackupError, match="not a supported location"):
+        storage_at("gs://bucket/prefix")

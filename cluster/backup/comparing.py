@@ -1,26 +1,23 @@
-"""``Comparison``: brings what a backup has of some partitions up to what their owners have.
+"""``Comparison`` finds the records of some partitions that their replicas have and a backup lacks.
 
-It asks nodes and hands out lines. How nodes are reached and where lines go is up to the caller, so
-the simulation runs this as it is.
+The caller provides the transport and receives the lines, so the simulator runs this code unchanged.
 
 Rules
 -----
-1. All owners that can be reached are asked, so a write is found if one of them has it. The first
-   one costs what has changed. The others have the same digests, unless copies differ.
-2. Hints are asked for first. One that is delivered meanwhile is in the trees that are read then.
-3. A partition of which nothing is known is read from one owner, page by page. In any other case
-   lists of ids and digests are compared, and one node is asked what all owners have of the ids that
-   differ. So a copy that lacks a deletion never takes it back. Nor does a region that has not heard
-   of it: what is deleted or erased in the backup stays so until the deletion may be forgotten.
-4. What is in the backup and on none of the nodes that were read was purged, if most owners in each
-   region say so. A line tells that. But a document that was not deleted in the backup is *lost* if
-   its owners have forgotten no deletion since: their disks may be old copies. It stays in the
-   backup.
-5. Buckets that are over are dropped without a line: each record in them says when it ended. What
-   has expired in a bucket that is not over yet isn't taken into the backup.
-6. When a node fails, the next owner goes on where it was.
-7. A partition is doubtful if less than a majority of its owners in some region was read, or if they
-   could not say what became of a document.
+1. Every reachable replica is queried, so a write is found if any replica has it. The cost of the
+   first replica is proportional to the changes. The others usually have the same digests.
+2. Hints are read first. A hint that is delivered meanwhile is in the hash trees that are read next.
+3. A partition that the backup does not have yet is read from one replica, page by page. Otherwise
+   ids and digests are compared, and one node merges all replicas' records for the ids that differ.
+   So a stale replica or region never undoes a delete or an erasure that the backup already has.
+4. A record that is in the backup and on no node was purged, if a majority of the replicas in every
+   region confirms its absence. A ``purged`` line records that. But a live document is *lost* if its
+   replicas have purged no tombstone since: their disks may be old copies. It stays in the backup.
+5. Buckets that have ended leave the index without a line, because each record has its end time.
+   An expired document of an open bucket is not added to the backup.
+6. When a node fails, the next replica continues from the same point.
+7. A partition is doubtful if less than a majority of its replicas in some region was read, or if
+   they could not determine the state of a document.
 """
 
 import asyncio

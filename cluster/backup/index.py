@@ -1,7 +1,7 @@
-"""The index of a backup: by leaf and bucket of the hash trees, which records the backup has.
+"""The index lists a backup's records by *place*: a leaf or a bucket of the nodes' hash trees.
 
-Nodes tell the digests of their trees. With the index a run finds the few places that differ, and in
-them the few records that are new, without reading what it wrote before. Only ``stele backup`` needs
+A run compares the nodes' digests with the index. That finds the few places that differ, and the new
+records in them, without reading the data of earlier runs. Only ``stele backup`` needs
 it; all documents can be read without.
 
 Rules

@@ -1,11 +1,11 @@
-"""``Nodes`` reaches the nodes' operations listeners for a backup or a restore.
+"""``Nodes`` sends the requests of a backup or restore to the nodes' operations ports.
 
 Rules
 -----
-1. Connections stay open, for a backup has thousands of questions.
-2. Whatever is sent may be sent twice, so what failed on a connection from before is sent again on a
-   new one: the node may have closed it meanwhile.
-3. A node that gave no answer is left alone for a while.
+1. Connections are kept alive, because a backup sends thousands of requests.
+2. All requests are idempotent. A request that fails on a reused connection is retried on a new
+   connection, because the node may have closed the idle connection.
+3. A node that did not respond is skipped for a while.
 """
 
 import asyncio

@@ -1,15 +1,14 @@
-"""Sends the documents of a backup to a cluster of any shape.
+"""Sends the documents of a backup to a cluster of any size.
 
 Rules
 -----
-1. A batch goes to a node that is an owner of all its documents. The node brings them to the others
+1. A batch goes to a replica of all its documents, which forwards them to the other replicas
    (``kvnode.services.backup.restoring``).
-2. Living documents go first, and deletions last. A deletion that is old enough is forgotten as soon
-   as it has arrived everywhere, and then nodes would hold back documents that are older than it.
-3. What a node can't take is sent to another owner, and again after a while, as long as anything
-   gets on. Only a full disk ends the restore at once, because all owners need space.
-4. A restore keeps no state of its own. After an interruption it is run again, and what has arrived
-   before changes nothing.
+2. Live documents go first, and tombstones last. An old tombstone is purged as soon as every replica
+   has it, and nodes would then hold back the documents that are older than that tombstone.
+3. A batch that fails is retried on another replica, as long as the restore makes progress. Only a
+   full disk stops the restore at once, because every replica needs space.
+4. A restore is idempotent and keeps no state. After an interruption it is simply run again.
 """
 
 import asyncio

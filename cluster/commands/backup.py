@@ -1,6 +1,6 @@
-"""The command ``backup``: takes backups, and checks them.
+"""The command ``backup``, which takes and verifies backups.
 
-The rule, also for ``restore`` and ``export``: a command that could not vouch for something says so,
+The rule, also for ``restore`` and ``export``: a command whose result may be incomplete reports that
 and does not exit with 0.
 """
 
@@ -38,9 +38,9 @@ from kvnode.views.words import moment, size
 #: In place of a directory: standard output.
 _STREAM: Final = "-"
 _VERIFY: Final = "verify"
-_GOES_ON: Final = "the same command goes on where this one was"
-#: What helps when there is no room for what is written only for a while.
-TEMPORARY: Final = "make room there, or name another place in TMPDIR"
+_GOES_ON: Final = "run the same command to continue"
+#: The remedy when temporary files can't be written.
+TEMPORARY: Final = "free some space there, or set TMPDIR to another directory"
 
 
 def backup(
@@ -54,13 +54,13 @@ def backup(
     ],
     deletions: Annotated[bool, typer.Option("--deletions", hidden=True)] = False,  # noqa: ARG001
     live: Annotated[
-        bool, typer.Option("--live", help="With verify: compare with the cluster as well.")
+        bool, typer.Option("--live", help="With verify: also compare the backup with the cluster.")
     ] = False,
 ) -> None:
-    """Back up all documents while clients work, or check a backup.
+    """Back up a running cluster, or verify a backup.
 
-    The first run to a directory writes everything, and each later one only what has changed. A run
-    that was broken off goes on where it was.
+    The first run to a target writes all documents. Later runs add the changes, and remove erased
+    and expired content. After an interruption, run the same command to continue.
     """
     verifying = len(words) == 2 and words[0] == _VERIFY
     if not verifying and (len(words) != 1 or live):
@@ -70,12 +70,12 @@ def backup(
         return
     began_s, settings = time.monotonic(), call.settings
     if words[-1] == _STREAM:
-        # Standard output has the backup, and words stand beside it.
+        # Standard output carries the backup, so messages go to standard error.
         call.is_json, call.screen = False, console(beside=True)
         target, taken = _stream(settings, call.screen)
     else:
         target = storage_at(words[-1])
-        with writing(target, f"when that is mended, {_GOES_ON}"):
+        with writing(target, f"fix that, then {_GOES_ON}"):
             taken = run(settings, target, call.screen, told=_GOES_ON)
     layer = taken.layer
     if layer.is_sure:
@@ -106,12 +106,12 @@ def _stream(settings: ClusterSettings, screen: Console) -> tuple[Storage, Taken]
             stream.finish()
             return stream, taken
     except BrokenPipeError as error:
-        raise CommandError("the program that reads the backup has ended before it.") from error
+        raise CommandError("the pipe was closed before the backup was complete.") from error
 
 
 @contextmanager
 def writing(where: Path | Storage, remedy: str) -> Iterator[None]:
-    """Say which file could not be written, and what to do. Raises CommandError."""
+    """Turn an OSError into a CommandError that names the file and the remedy."""
     try:
         yield
     except BrokenPipeError:
@@ -133,7 +133,7 @@ def now_ms() -> int:
 
 
 def _tell(call: Invocation, taken: Taken, target: str, began_s: float) -> None:
-    """Say what was written, and what could not be vouched for, and end the command."""
+    """Print the result of a run and any gaps in it, and exit."""
     layer, manifest, seconds = taken.layer, taken.manifest, time.monotonic() - began_s
     value = {
         "target": target,
@@ -233,7 +233,7 @@ def until(manifest: Manifest) -> str:
 
 
 def vouched(manifest: Manifest) -> dict[str, object]:
-    """What ``until`` and ``tell_doubts`` say, for programs."""
+    """Return the JSON fields that describe how complete a backup is."""
     return {
         "complete_to_ms": manifest.complete_to_ms,
         "unread": {node: why for one in manifest.newest for node, why in one.unread.items()},
@@ -242,7 +242,7 @@ def vouched(manifest: Manifest) -> dict[str, object]:
 
 
 def tell_doubts(layers: Sequence[Layer], screen: Console) -> bool:
-    """Say which nodes were not read. Returns whether something may be missing for that."""
+    """Print the nodes that could not be read. Returns whether the backup may be incomplete."""
     for layer in layers:
         for node, why in layer.unread.items():
             say(screen, f"{node} was not read to the end: {why}")

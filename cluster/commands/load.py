@@ -54,7 +54,7 @@ def _separator(given: str | None) -> str | None:
 
 SeparatorOption = Annotated[
     str | None,
-    typer.Option(help="What parts the cells of a table, such as ';' or tab.", callback=_separator),
+    typer.Option(help="Column separator of CSV files, such as ';' or tab.", callback=_separator),
 ]
 ColumnOption = Annotated[
     str | None,
@@ -62,11 +62,15 @@ ColumnOption = Annotated[
 ]
 IdsOption = Annotated[
     Path | None,
-    typer.Option("--ids", help="Write each text's id, file, line and key there.", metavar="FILE"),
+    typer.Option(
+        "--ids", help="Write each document's id, file, line and key to FILE.", metavar="FILE"
+    ),
 ]
 WithIdsOption = Annotated[
     bool,
-    typer.Option("--with-ids", help="Keep ids and times, in files of `stele export --with-ids`."),
+    typer.Option(
+        "--with-ids", help="Load files of `stele export --with-ids`, keeping ids and times."
+    ),
 ]
 
 
@@ -80,10 +84,10 @@ def load(
     ],
     url: Annotated[
         list[str] | None,
-        typer.Option(help="A node; may be repeated. All nodes of the cluster otherwise."),
+        typer.Option(help="URL of a node; may be repeated (default: all nodes)."),
     ] = None,
     form: Annotated[
-        Form | None, typer.Option("--format", help="Where it can't be told from the file.")
+        Form | None, typer.Option("--format", help="Input format (default: detected).")
     ] = None,
     encoding: EncodingOption = None,
     separator: SeparatorOption = None,
@@ -96,7 +100,7 @@ def load(
         ),
     ] = None,
     keep_equal: Annotated[
-        bool, typer.Option("--keep-equal", help="Store equal texts as often as they are there.")
+        bool, typer.Option("--keep-equal", help="Store duplicates as separate documents.")
     ] = False,
     ids: IdsOption = None,
     dry_run: Annotated[
@@ -104,21 +108,23 @@ def load(
     ] = False,
     tenant: TenantOption = "",
     with_ids: WithIdsOption = False,
-    patience_s: Annotated[float, typer.Option(help="Give up after this without progress.")] = 60.0,
+    patience_s: Annotated[
+        float, typer.Option(help="Seconds without progress before giving up.")
+    ] = 60.0,
     consistency: Annotated[
-        str, typer.Option(help="Copies on disk before a document counts as created.")
+        str, typer.Option(help="Write consistency: one, two, quorum or all.")
     ] = "quorum",
     strict: Annotated[bool, typer.Option("--strict", hidden=True)] = False,  # noqa: ARG001
 ) -> None:
-    """Load documents from files, and read everything back. Safe to repeat.
+    """Load documents from files and verify them. Safe to repeat.
 
     JSON, one object a line or an array: {"content": "...", "idempotency_key": "...",
     "ttl_seconds": 60}, the last two optional, and also accepted as "key" and "ttl". CSV and TSV
     with columns of these names. Fortune files: texts separated by lines of %. With --format text
-    each file is a document, with --format lines each line. All of them also compressed by gzip or
-    zstd. Of a directory, files at any depth are loaded; hidden ones are named and left out.
+    or binary each file is a document, and with --format lines each line. Except with binary, gzip
+    and zstd files are decompressed. Directories are loaded recursively, without hidden files.
 
-    Exit code 0: all that the files hold is stored and was read back. 1: some of it is not, and is
+    Exit code 0: all documents were stored and read back. 1: some were not, and they are
     listed. 2: there was nothing to store, or an option is wrong.
     """
     if with_ids and (url or ids or dry_run or keep_equal):

@@ -1,4 +1,4 @@
-"""The commands ``restore``, which brings a backup into a cluster, and ``export``, into files."""
+"""The commands ``restore``, from a backup into a cluster, and ``export``, into files."""
 
 import asyncio
 import sys
@@ -57,7 +57,9 @@ def location(typed: str) -> str:
 
 TimeOption = Annotated[
     int | None,
-    typer.Option(metavar="TIME", help="In UTC, as 2026-12-31 or 2026-12-31T23:59.", parser=_in_ms),
+    typer.Option(
+        metavar="TIME", help="Creation time in UTC: 2026-12-31 or 2026-12-31T23:59.", parser=_in_ms
+    ),
 ]
 
 
@@ -72,23 +74,23 @@ def restore(
         ),
     ],
     gently: Annotated[
-        bool, typer.Option("--gently", help="Leave most of the nodes' time to clients.")
+        bool, typer.Option("--gently", help="Throttle the restore, to keep client latency low.")
     ] = False,
     new_identity: Annotated[
         bool,
         typer.Option(
             "--new-identity",
-            help="Also where clients can't find the documents of tenants: see docs/backup.md.",
+            help="Restore even if the cluster's secret differs, which hides tenants' documents.",
         ),
     ] = False,
     patience_s: Annotated[
-        float, typer.Option("--patience", help="Give up after so many seconds without progress.")
+        float, typer.Option("--patience", help="Seconds without progress before giving up.")
     ] = 60.0,
 ) -> None:
-    """Bring the documents of a backup into a cluster of any shape.
+    """Restore a backup into a cluster of any size.
 
-    Safe to repeat. What was deleted there stays deleted. Documents keep their ids and the rest of
-    their time to live.
+    Safe to repeat. Documents keep their ids and remaining TTL. Documents that were deleted in the
+    cluster stay deleted.
     """
     settings = call.settings
     about = first_answer(settings.node, ask_about)
@@ -183,7 +185,7 @@ def _check_identity(about: About, manifest: Manifest, *, secure: bool, accepted:
 
 
 def _bring_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> bool:
-    """Bring what operators have said of tokens and tenants. Returns whether all arrived."""
+    """Restore token revocations and tenant quotas. Returns whether all were stored."""
     if access is None:
         if settings.secure:
             note(
@@ -214,9 +216,9 @@ def bring(
     patience_s: float,
     share: float = 1.0,
 ) -> Restored:
-    """Bring so many documents into a cluster under their ids, one phase after the other."""
+    """Send ``count`` documents to a cluster under their ids, one phase after the other."""
     owners = first_answer(call.settings.node, admin.ring).owners
-    told = "what has arrived stays, and the same command goes on"
+    told = "restored documents are kept; run the same command to continue"
     with interruptible(told), Nodes(call.settings) as nodes, bars(call.screen) as begin:
         advance = begin("restoring", count)
         sending = Sending(owners, nodes.restore, advance, patience_s=patience_s, share=share)
@@ -224,13 +226,13 @@ def bring(
             asyncio.run(sending.run(*phases))
         except RestoreError as error:
             raise CommandError(
-                f"{error}; what has arrived stays, and the same command can be repeated."
+                f"{error}; restored documents are kept, and the command can be repeated."
             ) from error
     return sending.total
 
 
 def _tell(call: Invocation, total: Restored, began_s: float, *more: str, **vouched: object) -> None:
-    """Say what became of the documents, and ``more`` to people, and ``vouched`` to programs."""
+    """Print the counts, followed by ``more`` as text or with ``vouched`` as JSON fields."""
     seconds = time.monotonic() - began_s
     counts = {name: getattr(total, name) for name in _WORDS}
     said = [f"{count:>11,}  {_WORDS[name]}" for name, count in counts.items() if count]
@@ -243,7 +245,7 @@ def export(
     target: Annotated[
         Path,
         typer.Argument(
-            metavar="TARGET", help="A new file or directory; - standard output.", parser=path
+            metavar="TARGET", help="A new file or directory, or - for standard output.", parser=path
         ),
     ],
     source: Annotated[
@@ -256,23 +258,26 @@ def export(
         ),
     ] = None,
     form: Annotated[
-        Form | None, typer.Option("--format", help="Where TARGET does not end with it.")
+        Form | None,
+        typer.Option("--format", help="Output format (default: from TARGET's extension)."),
     ] = None,
     with_ids: Annotated[
         bool,
-        typer.Option("--with-ids", help="Ids and times as well, for `stele load --with-ids`."),
+        typer.Option("--with-ids", help="Include ids and times, for `stele load --with-ids`."),
     ] = False,
     excel: Annotated[
         bool,
-        typer.Option("--excel", help="A table with a byte-order mark, for umlauts in Excel."),
+        typer.Option(
+            "--excel", help="Start CSV with a byte-order mark, so that Excel reads UTF-8."
+        ),
     ] = False,
     since: TimeOption = None,
     until: TimeOption = None,
 ) -> None:
-    """Write all documents that exist now to files.
+    """Export all live documents to files.
 
-    As JSON lines, a table, or a file each. --since and --until choose by the time at which
-    documents were created.
+    The formats are JSON lines, CSV, and one text file per document. --since and --until select
+    documents by their creation time.
     """
     chosen = form or _form_of(target)
     if with_ids and chosen is not Form.JSONL:
@@ -284,7 +289,7 @@ def export(
     if target == _STREAM and chosen is Form.TEXT:
         raise UsageError("texts are written to a directory; name a new one in place of -.")
     at_ms = now_ms()
-    # Words stand beside the documents.
+    # Standard output may carry the documents, so messages go to standard error.
     call.screen = console(beside=True)
     with (
         _backup(call, source) as backup,
@@ -315,7 +320,7 @@ def _form_of(target: Path) -> Form:
         return Form(target.suffix.removeprefix("."))
     except ValueError:
         raise UsageError(
-            f"{target} does not say what to write; end it with .jsonl or .csv, or add --format."
+            f"{target} has no known extension; use .jsonl or .csv, or add --format."
         ) from None
 
 

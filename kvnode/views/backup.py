@@ -1,13 +1,13 @@
-"""What a command asks of nodes for a backup, and a record as a line of JSON.
+"""The requests and responses of backup and restore, and a record as a line of JSON.
 
-Questions and answers are msgpack, for most of it is digests and finished lines. A node answers a
-bounded page at a time. What it can't answer in full, it says where to go on.
+Backup messages are MessagePack, because they are mostly digests and encoded lines. A node responds
+with one limited page, and with the position at which to continue.
 
-The fields have the names and meanings of ``kvnode.record``. Absent parts are left out: a document
-that was never deleted has no ``deleted_at_ms``, and a bare deletion has no ``content``.
+Fields have the names and meanings of ``kvnode.record``. Absent parts are omitted: a document that
+was never deleted has no ``deleted_at_ms``, and a bare tombstone has no ``content``.
 
-What operators have said of tokens and tenants is in entries, each with a key and a value. Of two
-values for a key the greater one counts. Only nodes look into them (``kvnode.replica.access``).
+Token revocations and tenant quotas are entries with a key and a value. Of two values for a key, the
+greater wins. Only nodes interpret entries (``kvnode.replica.access``).
 """
 
 import base64

@@ -1,8 +1,8 @@
-"""What a node does for backups.
+"""The node's side of backup and restore.
 
-    lines.py      turns records into lines of a backup, and back
-    reading.py    answers a command that takes a backup, a bounded page at a time
-    restoring.py  takes in documents of a backup, and brings them to all their owners
+    lines.py      converts between records and the lines of a backup
+    reading.py    serves ``stele backup``, one limited page at a time
+    restoring.py  stores the documents of a backup and forwards them to all replicas
 
 The rule: a record that was backed up and restored has the same bytes.
 """

@@ -1,12 +1,11 @@
-"""``Reading``: answers a command that takes a backup, from this node's copies and hints.
+"""``Reading`` serves the requests of ``stele backup`` from this node's records and hints.
 
 Rules
 -----
-1. An answer is a page: it reads at most PAGE_RECORDS records at once. Then the node rests, as after
-   any unit of background work, before it answers. So a backup takes no more of the event loop than
-   the budget grants, whatever the command asks for.
-2. Only an owner that believes its copy tells what is in it.
-3. Where copies differ, the command asks one node what all owners have, and gets the merged record.
+1. A response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node then pauses,
+   as after any background work, so a backup never exceeds its share of the event loop.
+2. A replica reports the records of a partition only if that partition is not fenced.
+3. Where replicas differ, the command has one node fetch the records of all replicas and merge them.
 """
 
 import asyncio

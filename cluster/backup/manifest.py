@@ -10,6 +10,7 @@ from typing import IO, Final, Literal
 
 import msgspec
 
+from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import Storage
 from kvnode.views.backup import About, Entry
@@ -139,8 +140,9 @@ def known_until(layers: Sequence[Layer]) -> Callable[[int], int]:
     return lambda partition: max((ms for ms, but in whole if partition not in but), default=0)
 
 
-def read_manifest(storage: Storage) -> Manifest | None:
+def read_manifest(location: Location) -> Manifest | None:
     """Return the manifest of a backup, or None if there is none. Raises BackupError."""
+    storage = storage_at(location)
     path = f"{storage}/{MANIFEST}"
     try:
         with storage.open(MANIFEST) as stream:
@@ -160,9 +162,10 @@ def read_manifest(storage: Storage) -> Manifest | None:
     return found
 
 
-def write_manifest(storage: Storage, manifest: Manifest) -> Manifest:
+def write_manifest(location: Location, manifest: Manifest) -> Manifest:
     """Replace the manifest, which commits the files that it names. Returns it with its version."""
     versions = (part.record_version for layer in manifest.layers for part in layer.parts)
     manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))
-    storage.replace(MANIFEST, msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n")
+    content = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
+    storage_at(location).replace(MANIFEST, content + b"\n")
     return manifest

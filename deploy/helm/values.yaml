@@ -1,54 +1,209 @@
-# At least three. `helm upgrade --set nodes=5` lets two more join; fewer hand over and leave first.
+# docs/kubernetes.md explains how to install, scale, back up and upgrade a release.
+
+# The number of nodes, at least three. When it is lowered, the last nodes hand over their data
+# before their pods and volumes are deleted.
 nodes: 3
 
 image:
+  # A complete image reference. Ignored if repository is set.
   name: stele
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  # For example sha256:0123...; takes precedence over tag.
+  digest: ""
   pullPolicy: IfNotPresent
+  # Names of Secrets with registry credentials.
   pullSecrets: []
 
-# A volume for each node. The class can't be changed later.
+# One volume per node. Kubernetes cannot change these in place; see "Enlarge the volumes".
 storage:
   size: 10Gi
   class: ""
 
+# Of each node.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 4Gi}
 
-# Each makes a Secret for an application, with its token and the cluster's certificate:
+# Settings in the cluster file's TOML syntax, such as "[http]\ntrusted_proxies = [\"10.0.0.9\"]".
+# A change restarts the nodes one at a time. A setting that is removed reverts to its default.
+config: ""
+
+# Each application gets a Secret NAME-token-APPLICATION with a token and the CA certificate:
 #   tokens: {shop: {allow: [create, read, delete], tenant: shop}}
+# Removing an application or one of its scopes, or changing its tenant, revokes its tokens.
 tokens: {}
 
-# By which clients outside reach the nodes. Their certificates have these names, and that of the ingress.
+# A Secret with the cluster's id, secret and certificate authority, in the keys ca.key and
+# operator.stele. The chart only reads it. By default the chart generates a new identity.
+existingSecret: ""
+
+tls:
+  # A kubernetes.io/tls Secret, for example from cert-manager, with the certificate that clients
+  # see. Nodes reload it when it changes. By default they use a certificate of the cluster's own CA.
+  existingSecret: ""
+
+auth:
+  # The public keys of an identity provider, as a JWKS file in a Secret or a ConfigMap. Set the
+  # issuer and the audience under [auth] in config.
+  jwks:
+    secret: ""
+    configMap: ""
+    key: jwks.json
+
+# Additional host names or addresses for the nodes' certificates, for clients outside Kubernetes.
 names: []
 
-# How they do: ClusterIP (not at all), NodePort or LoadBalancer.
+# For a multi-region cluster, install one release per region. All need the same regions, config and
+# existingSecret. Regions cannot be added later.
+#   region: eu
+#   regions:
+#     eu: {namespace: stele-eu}
+#     us: {namespace: stele-us, host: "stele-{n}.us.example.com"}
+# name is a region's fullname, if it differs from this release's. host is the DNS name of its pod
+# number {n}, if the pods are in another Kubernetes cluster.
+region: ""
+regions: {}
+
+redis:
+  # Also serve the Redis protocol, over TLS and with the same tokens.
+  enabled: false
+  # The Service's port.
+  port: 6379
+
+upgrade:
+  # Set this to the new cluster format (5 for Stele 0.2) to enable the new release's features. It
+  # runs `stele upgrade finalize`, after which you cannot roll back to the previous image.
+  finalizeFormat: 0
+
 service:
+  # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
   annotations: {}
+  loadBalancerSourceRanges: []
 
 ingress:
+  # No host, no Ingress.
   host: ""
   class: ""
-  # Nodes speak HTTPS. Controllers other than nginx have an annotation of their own for that.
+  # Nodes serve HTTPS. Ingress controllers other than nginx need their own annotation for that.
   annotations: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS}
   # A Secret with the certificate that clients see.
   tlsSecret: ""
 
-# Settings as in the cluster file, such as "[http]\ntrusted_proxies = [\"10.0.0.9\"]". Nodes restart
-# one after the other when they change.
-config: ""
+networkPolicy:
+  # Restrict incoming connections to the nodes. Each list below holds NetworkPolicy peers.
+  enabled: false
+  # May use the HTTPS and Redis ports. Empty allows everyone.
+  clients: []
+  # May use the admin port, for example Prometheus.
+  operators: []
+  # Regions in other Kubernetes clusters. The namespaces in regions are always allowed.
+  peers: []
 
-# Each night, into a volume of its own. No size: no backups.
+# Scheduled backups: to a volume if size is set, or to S3-compatible storage if url is set.
 backup:
+  schedule: "30 2 * * *"
   size: ""
   class: ""
-  schedule: "30 2 * * *"
+  # For example s3://BUCKET/PREFIX.
+  url: ""
 
-# Needs the Prometheus operator.
+# Used for s3:// URLs in backup.url and restore.from.
+s3:
+  # Empty for Amazon S3.
+  endpoint: ""
+  region: ""
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Without it, pods use the credentials
+  # of their service account or machine.
+  existingSecret: ""
+
+# Start a new release from another cluster's backup. It has no effect on an existing cluster.
+restore:
+  # An s3:// URL, or /backup/stele together with existingClaim.
+  from: ""
+  # A volume claim that holds the backup; it is mounted at /backup.
+  existingClaim: ""
+  # A copy of the other cluster's Secret, without which tenants cannot read their documents. The
+  # new cluster gets its own certificate authority, so it cannot connect to the other cluster.
+  identitySecret: ""
+
+# These two need the Prometheus operator.
 serviceMonitor:
   enabled: false
   labels: {}
+prometheusRule:
+  enabled: false
+  labels: {}
 
+rbac:
+  create: true
+  # Lets the controller read the machines' zone labels. Set it to false if you may not create
+  # ClusterRoles. Each machine then counts as a zone, unless pods have zone labels themselves.
+  clusterRole: true
+
+serviceAccount:
+  # By default the controller has one account, and nodes and backups share another.
+  create: true
+  # The account for all pods, if create is false.
+  name: ""
+  annotations: {}
+
+# The prefix of all object names. It defaults to the release's name, or RELEASE-stele in a subchart.
+# Neither can change after installation.
+fullnameOverride: ""
+nameOverride: ""
+clusterDomain: cluster.local
+
+# For all objects.
+commonLabels: {}
+commonAnnotations: {}
+
+# For all pods.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+# On OpenShift, the chart omits runAsUser and fsGroup. Elsewhere, set them to null to omit them.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# For the nodes' pods.
+podLabels: {}
+podAnnotations: {}
+affinity: {}
+# By default, nodes are spread over zones and machines where possible.
+topologySpreadConstraints: []
+# Each overrides single fields of the chart's probe, such as {timeoutSeconds: 5}.
+startupProbe: {}
+livenessProbe: {}
+readinessProbe: {}
+# How long a removed node's pod may keep running to hand over its data. If that takes longer, the
+# pod is restarted and continues. Any other termination takes at most 60 seconds.
+terminationGracePeriodSeconds: 3600
+podDisruptionBudget:
+  enabled: true
+
+# For the other pods: the controller, backups, the check of config, and `helm test`.
+jobs:
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+    limits: {cpu: "1", memory: 512Mi}
+  podLabels: {}
+  podAnnotations: {}
+  affinity: {}
+
+# Do not change. It tells the templates that these defaults are present.
+valuesVersion: 2

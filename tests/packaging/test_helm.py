@@ -1,50 +1,172 @@
-"""The Helm chart, as it is rendered. `make kubernetes` tries it on a cluster."""
+"""The Helm chart's rendered manifests. `make kubernetes` tests the chart on a cluster."""
 
+import json
 import shutil
+from functools import cache
 
 import pytest
 
+from deploy.helm.stele_chart.release import Release
 from scripts.package import ROOT, run
 
-# `make test` does without it, and without what it reads YAML with.
+# Both are development dependencies, which `make test` does not install.
 kubernetes_validate = pytest.importorskip("kubernetes_validate")
 yaml = pytest.importorskip("yaml")
 pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed")
 
 CHART = ROOT / "deploy" / "helm"
-ALL = [
+#: Every value of chart 0.1.0 that has an effect.
+RELEASED = (
     *("backup.size=1Gi", "backup.class=slow", "ingress.host=stele.example", "ingress.class=nginx"),
     *("ingress.tlsSecret=tls", "names={a.example,10.0.0.1}", "tokens.shop.allow={create,read}"),
     *("storage.class=fast", "image.pullSecrets={registry}", "nodeSelector.disk=ssd", "nodes=5"),
     *("config=[http]\ntrusted_proxies = []", "serviceMonitor.enabled=true"),
     *("serviceMonitor.labels.release=prometheus", "tolerations[0].operator=Exists"),
-]
+)
+ADDED = (
+    *("image.repository=example/stele", "existingSecret=identity", "tls.existingSecret=tls"),
+    *("auth.jwks.configMap=keys", "region=eu", "regions.eu.namespace=prod", "redis.enabled=true"),
+    *("regions.us.namespace=us", "networkPolicy.enabled=true", "prometheusRule.enabled=true"),
+    *("backup.url=s3://b/new", "restore.from=s3://b/old", "s3.existingSecret=s3", "s3.region=x"),
+    *("commonLabels.team=a", "commonAnnotations.note=b", "podLabels.c=d", "podAnnotations.e=f"),
+    *("priorityClassName=high", "extraEnv[0].name=A", "extraEnvFrom[0].secretRef.name=env"),
+    *("extraVolumes[0].name=more", "extraVolumes[0].secret.secretName=more", "jobs.podLabels.g=h"),
+    *("extraVolumeMounts[0].name=more", "extraVolumeMounts[0].mountPath=/more"),
+    *("livenessProbe.timeoutSeconds=9", "upgrade.finalizeFormat=5"),
+)
 
 
-def rendered(*values):
-    """What Kubernetes gets."""
-    options = [f"--set={value}" for value in values]
-    return list(yaml.safe_load_all(run(["helm", "template", "stele", CHART, *options], ROOT)))
+@cache
+def rendered(*values, name="docs", chart=CHART):
+    """Return the manifests by kind and name. Values that start with -- are options."""
+    options = [value if value.startswith("--") else f"--set={value}" for value in values]
+    text = run(["helm", "template", name, chart, "--namespace=prod", *options], ROOT)
+    manifests = [found for found in yaml.safe_load_all(text) if found]
+    by_name = {(found["kind"], found["metadata"]["name"]): found for found in manifests}
+    assert len(by_name) == len(manifests)
+    return by_name
 
 
-@pytest.mark.parametrize("values", [[], ALL], ids=["defaults", "all"])
+def pod_specs(manifests):
+    for (kind, _), manifest in manifests.items():
+        spec = manifest.get("spec", {})
+        spec = spec.get("jobTemplate", {"spec": spec})["spec"]
+        if kind == "Pod" or "template" in spec:
+            yield spec.get("template", manifest)["spec"]
+
+
+def controller_release(manifests):
+    spec = manifests["Deployment", "docs-controller"]["spec"]["template"]["spec"]
+    env = {variable["name"]: variable.get("value") for variable in spec["containers"][0]["env"]}
+    return Release(**json.loads(env["STELE_RELEASE"]))
+
+
+@pytest.mark.parametrize("values", [RELEASED, ADDED], ids=["released", "added"])
 @pytest.mark.parametrize("version", ["1.27", "1.34"])
-def test_the_api_knows_every_key(values, version):
-    """In the oldest Kubernetes that the chart admits, and in a new one."""
-    objects = rendered(*values)
-    for one in objects:
-        if one["kind"] != "ServiceMonitor":  # not one of Kubernetes' own
-            kubernetes_validate.validate(one, version, strict=True)
-    assert len({(one["kind"], one["metadata"]["name"]) for one in objects}) == len(objects)
+def test_manifests_match_the_kubernetes_schema(values, version):
+    for manifest in rendered(*values).values():
+        if not manifest["apiVersion"].startswith("monitoring."):
+            kubernetes_validate.validate(manifest, version, strict=True)
 
 
-def test_helm_finds_nothing_to_complain_of():
-    """Neither an error nor a warning."""
+def test_helm_lint_passes():
     run(["helm", "lint", "--strict", CHART], ROOT)
 
 
-@pytest.mark.parametrize("wrong", ["nodes=2", "node=5", "tokens.shop.allow={write}"])
-def test_a_wrong_value_is_refused(wrong):
-    """Before anything is changed."""
-    with pytest.raises(AssertionError, match="values don't meet"):
-        rendered(wrong)
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        (["nodes=2"], "values don't meet"),
+        (["node=5"], "values don't meet"),
+        (["tokens.shop.allow={write}"], "values don't meet"),
+        (["image.tag=v2"], r"need image\.repository"),
+        (["restore.from=s3://b/old"], r"needs restore\.identitySecret"),
+        ([*ADDED, "backup.url=s3://b/old/"], "another cluster's backup"),
+        ([*ADDED, "regions.eu.namespace=elsewhere"], "describes another release"),
+        ([*ADDED, "existingSecret="], "must share one identity"),
+    ],
+)
+def test_invalid_values_are_rejected(values, message):
+    with pytest.raises(AssertionError, match=message):
+        rendered(*values)
+
+
+def test_the_controller_understands_its_values():
+    release = controller_release(rendered(*ADDED))
+    assert release.place(1, "z", "us") == "us-1=docs-1.docs-nodes.us.svc,zone=z,region=us"
+    assert release.tables().keys() == {"redis", "tls", "auth"}
+    assert "docs.prod.svc.cluster.local" in release.names
+    assert release.finalize_format == 5
+
+
+def test_scaling_declares_replicas_and_restarts_no_node():
+    before, after = (
+        rendered(*RELEASED, *more)["StatefulSet", "docs"]["spec"] for more in ([], ["nodes=7"])
+    )
+    assert (before["replicas"], after["replicas"]) == (5, 7)
+    assert before["template"] == after["template"]
+
+
+def test_a_change_alters_nothing_immutable_and_nothing_that_running_nodes_mount():
+    before, after = rendered(*RELEASED), rendered(*RELEASED, "image.name=b", "config=[log]")
+    for kind, name in before.keys() & after.keys():
+        if kind in ("Job", "Pod") or name == "docs-scripts":
+            assert before[kind, name] == after[kind, name]
+    volumes = before["StatefulSet", "docs"]["spec"]["template"]["spec"]["volumes"]
+    assert [v["configMap"]["name"] for v in volumes if "configMap" in v] == ["docs-scripts"]
+
+
+def test_immutable_fields_are_those_of_the_first_chart_version():
+    spec = rendered(*ADDED)["StatefulSet", "docs"]["spec"]
+    labels = {"app.kubernetes.io/name": "stele", "app.kubernetes.io/instance": "docs"}
+    assert spec["selector"] == {"matchLabels": {**labels, "app.kubernetes.io/component": "node"}}
+    assert spec["volumeClaimTemplates"][0]["metadata"] == {"name": "data", "labels": labels}
+    assert (spec["serviceName"], spec["podManagementPolicy"]) == ("docs-nodes", "Parallel")
+
+
+def test_reuse_values_from_the_first_chart_version_gets_the_new_defaults(tmp_path):
+    """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
+    chart = shutil.copytree(CHART, tmp_path / "stele")
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    keys = "nodes image storage resources tokens names service ingress config backup serviceMonitor"
+    old = {key: values[key] for key in (*keys.split(), "nodeSelector", "tolerations")}
+    old["image"] = {key: old["image"][key] for key in ("name", "pullPolicy", "pullSecrets")}
+    del old["backup"]["url"], old["service"]["loadBalancerSourceRanges"]
+    (chart / "values.yaml").write_text(json.dumps(old))
+    assert rendered(*RELEASED, chart=chart) == rendered(*RELEASED)
+
+
+def test_every_container_has_resources_and_every_claim_a_first_consumer():
+    specs = list(pod_specs(rendered(*RELEASED)))
+    for spec in specs:
+        for container in (*spec["containers"], *spec.get("initContainers", ())):
+            assert container["resources"].keys() == {"requests", "limits"}
+    jobs = {key: found for key, found in rendered(*RELEASED).items() if key[0] == "Job"}
+    assert '"claimName": "docs-backup"' in json.dumps(list(pod_specs(jobs)))
+
+
+def test_permissions_are_limited_to_the_release():
+    manifests = rendered("rbac.clusterRole=false", "--api-versions=security.openshift.io/v1")
+    assert not [kind for kind, _ in manifests if kind.startswith("Cluster")]
+    for rule in (rule for found in manifests.values() for rule in found.get("rules", ())):
+        if rule["verbs"] != ["create"]:
+            assert rule["resourceNames"]
+            assert all("docs" in name for name in rule["resourceNames"])
+        if "delete" in rule["verbs"]:
+            assert "data-docs-2" not in rule["resourceNames"]
+    assert not [spec for spec in pod_specs(manifests) if "runAsUser" in spec["securityContext"]]
+
+
+@pytest.mark.parametrize("name", ["x" * 53, "1.st"])
+def test_any_release_name_gives_valid_object_names(name):
+    for kind, object_name in rendered(*RELEASED, name=name):
+        if not kind.startswith("Cluster"):
+            assert len(object_name) <= (52 if kind in ("CronJob", "StatefulSet") else 63)
+            assert object_name[0].isalpha()
+            assert "." not in object_name
+
+
+def test_a_subchart_does_not_take_its_parents_name(tmp_path):
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
+    shutil.copytree(CHART, tmp_path / "charts" / "stele")
+    assert all("docs-stele" in name for _, name in rendered(chart=tmp_path))

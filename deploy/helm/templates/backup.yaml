@@ -1,55 +1,51 @@
-{{- if .Values.backup.size }}
+{{- include "stele.defaults" . }}
+{{- $backup := .Values.backup }}
+{{- $claim := ternary (printf "%s-backup" (include "stele.fullname" .)) "" (not (empty $backup.size)) }}
+{{- if $claim }}
 apiVersion: v1
 kind: PersistentVolumeClaim
-metadata:
-  name: {{ .Release.Name }}-backup
-  labels: {{ include "stele.labels" . | nindent 4 }}
-  annotations: {helm.sh/resource-policy: keep}
+metadata: {{- include "stele.metadata" (dict "root" . "component" "backup" "suffix" "-backup" "annotations" (dict "helm.sh/resource-policy" "keep" "argocd.argoproj.io/sync-options" "Prune=false,Delete=false")) | nindent 2 }}
 spec:
   accessModes: [ReadWriteOnce]
-  {{- with .Values.backup.class }}
-  storageClassName: {{ . }}
+  {{- with $backup.class }}
+  storageClassName: {{ quote . }}
   {{- end }}
-  resources: {requests: {storage: {{ .Values.backup.size }}}}
-{{- $run := dict "backup" "stele backup /backup/stele && stele backup verify /backup/stele" "restore" "stele restore /backup/stele" }}
-{{- range $name, $command := $run }}
+  resources: {requests: {storage: {{ quote $backup.size }}}}
+---
+{{- $pod := include "stele.jobPod" (dict
+  "root" . "component" "volume" "restartPolicy" "Never" "claim" $claim "bare" true
+  "command" (list "test" "-w" "/backup")
+) }}
+# With WaitForFirstConsumer, the claim is bound only when a pod uses it, and `helm --wait` waits for
+# that. A Job is immutable, so its name includes a hash of its content.
+apiVersion: batch/v1
+kind: Job
+metadata: {{- include "stele.metadata" (dict "root" . "component" "volume" "suffix" (print "-volume-" (sha256sum $pod | trunc 8))) | nindent 2 }}
+spec:
+  backoffLimit: 3
+  template: {{- $pod | nindent 4 }}
+{{- end }}
+{{- if or $claim $backup.url }}
+{{- $commands := dict "backup" `stele backup "$TARGET" && stele backup verify "$TARGET"` "restore" `stele restore "$TARGET"` }}
+{{- range $component, $command := $commands }}
 ---
 apiVersion: batch/v1
 kind: CronJob
-metadata:
-  name: {{ $.Release.Name }}-{{ $name }}
-  labels: {{ include "stele.labels" $ | nindent 4 }}
+metadata: {{- include "stele.metadata" (dict "root" $ "component" $component "suffix" (print "-" $component)) | nindent 2 }}
 spec:
-  schedule: {{ $.Values.backup.schedule | quote }}
-  # A restore begins when somebody makes a Job of this.
-  suspend: {{ eq $name "restore" }}
+  schedule: {{ quote $backup.schedule }}
+  # The restore is never scheduled. It is a template for `kubectl create job --from`.
+  suspend: {{ eq $component "restore" }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
       backoffLimit: 3
       template:
-        metadata:
-          labels: {{ include "stele.labels" $ | nindent 12 }}
-        spec:
-          {{- include "stele.pod" $ | nindent 10 }}
-          restartPolicy: OnFailure
-          containers:
-            - name: {{ $name }}
-              {{- include "stele.container" $ | nindent 14 }}
-              command: [sh, -c, {{ $command | quote }}]
-              env:
-                - {name: STELE_CLUSTER, value: /files/operator.stele}
-              volumeMounts:
-                - {name: files, mountPath: /files}
-                - {name: backup, mountPath: /backup}
-                - {name: scratch, mountPath: /tmp}
-          volumes:
-            - name: files
-              secret:
-                secretName: {{ $.Release.Name }}
-                defaultMode: 0440
-                items: [{key: operator.stele, path: operator.stele}]
-            - {name: backup, persistentVolumeClaim: {claimName: {{ $.Release.Name }}-backup}}
-            - {name: scratch, emptyDir: {}}
+        {{- include "stele.jobPod" (dict
+          "root" $ "component" $component "restartPolicy" "OnFailure" "account" "node"
+          "operator" true "claim" $claim "s3" (not $claim)
+          "env" (dict "TARGET" ($backup.url | default "/backup/stele"))
+          "command" (list "sh" "-c" $command)
+        ) | nindent 8 }}
 {{- end }}
 {{- end }}

@@ -1,25 +1,23 @@
+{{- include "stele.defaults" . }}
 {{- with .Values.ingress }}
 {{- if .host }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-metadata:
-  name: {{ $.Release.Name }}
-  labels: {{ include "stele.labels" $ | nindent 4 }}
-  annotations: {{ toYaml .annotations | nindent 4 }}
+metadata: {{- include "stele.metadata" (dict "root" $ "component" "node" "annotations" .annotations) | nindent 2 }}
 spec:
   {{- with .class }}
-  ingressClassName: {{ . }}
+  ingressClassName: {{ quote . }}
   {{- end }}
   rules:
-    - host: {{ .host }}
+    - host: {{ quote .host }}
       http:
         paths:
           - path: /
             pathType: Prefix
-            backend: {service: {name: {{ $.Release.Name }}, port: {name: https}}}
+            backend: {service: {name: {{ include "stele.fullname" $ | quote }}, port: {name: https}}}
   {{- with .tlsSecret }}
   tls:
-    - {hosts: [{{ $.Values.ingress.host }}], secretName: {{ . }}}
+    - {hosts: [{{ quote $.Values.ingress.host }}], secretName: {{ quote . }}}
   {{- end }}
 {{- end }}
 {{- end }}

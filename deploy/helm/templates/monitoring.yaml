@@ -1,18 +1,34 @@
+{{- include "stele.defaults" . }}
+{{- $name := include "stele.fullname" . }}
 {{- if .Values.serviceMonitor.enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{ merge (dict) .Values.serviceMonitor.labels (include "stele.labels" . | fromYaml) | toYaml | nindent 4 }}
+metadata: {{- include "stele.metadata" (dict "root" . "component" "monitoring" "labels" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector:
-    matchLabels: {{ include "stele.labels" . | nindent 6 }}
+    matchLabels: {{- include "stele.selector" . | nindent 6 }}
   endpoints:
     - port: ops
       scheme: https
       authorization:
-        credentials: {name: {{ .Release.Name }}-token-prometheus, key: token}
+        credentials: {name: {{ $name }}-token-prometheus, key: token}
       tlsConfig:
-        ca: {secret: {name: {{ .Release.Name }}-token-prometheus, key: ca.crt}}
-        serverName: {{ .Release.Name }}
+        ca: {secret: {name: {{ $name }}-token-prometheus, key: ca.crt}}
+        serverName: {{ quote $name }}
+      # The labels that the alert rules and the dashboard expect.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: stele}
+        - {action: replace, targetLabel: node_region, replacement: {{ .Values.region | default "a" | quote }}}
+        - action: replace
+          targetLabel: node
+          sourceLabels: [__meta_kubernetes_pod_name]
+          regex: ".*-([0-9]+)"
+          replacement: {{ printf "%s-${1}" (.Values.region | default $name) | quote }}
+{{- end }}
+{{- if .Values.prometheusRule.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: {{- include "stele.metadata" (dict "root" . "component" "monitoring" "labels" .Values.prometheusRule.labels) | nindent 2 }}
+spec: {{- .Files.Get "prometheus-rules.yml" | nindent 2 }}
 {{- end }}

@@ -1,0 +1,28 @@
+"""The programs that the Helm chart runs in its pods.
+
+Decisions, without IO:
+
+    errors.py      transient failures, and those that need an operator
+    release.py     the chart's values, and the names that follow from them
+    settings.py    how the `config` value is merged into cluster files
+    state.py       the cluster's files and the controller's state, as kept in a Secret
+    plan.py        the controller's next step, and when a terminating node may stop
+    tokens.py      which application tokens to issue and revoke
+
+Adapters:
+
+    kube.py        the Kubernetes API
+    admin.py       the nodes' admin API
+    cli.py         the `stele` commands that edit the cluster's files
+    store.py       the Secrets that hold these files
+
+Entry points:
+
+    controller.py  the Deployment that makes the cluster match the values
+    startup.py     a node's init container
+    shutdown.py    a node's preStop hook
+    smoke.py       `helm test`
+
+The chart ships this package in a ConfigMap and must also work with the previous release's image. So
+the package uses only the standard library, the `stele` command and the admin API.
+"""

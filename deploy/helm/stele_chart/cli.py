@@ -1,0 +1,74 @@
+"""Runs `stele` commands on a temporary copy of the cluster's files."""
+
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from .errors import Blocked, Transient
+from .settings import Tables, to_toml
+
+
+class Result(NamedTuple):
+    #: The cluster's files after the command, even if it failed.
+    files: dict[str, str]
+    output: str
+    #: Empty if the command succeeded.
+    error: str
+
+    def check(self) -> "Result":
+        if self.error:
+            raise Transient(self.error)
+        return self
+
+
+def run(files: Mapping[str, str], *words: str) -> Result:
+    """Run a command for an existing cluster."""
+    with TemporaryDirectory() as scratch:
+        _write(Path(scratch), files)
+        output, error = stele(words, scratch)
+        return Result(_read(Path(scratch)), output, error)
+
+
+def create(
+    name: str, options: Sequence[str], tables: Tables, like: Mapping[str, str] | None
+) -> dict[str, str]:
+    """Return the files of a new cluster, optionally with another one's identity. Raises Blocked."""
+    with TemporaryDirectory() as scratch:
+        directory, config, old = (Path(scratch, part) for part in (name, "config.toml", ".like"))
+        config.write_text(to_toml(tables), encoding="utf-8")
+        words = ["cluster", "new", str(directory), f"--config={config}", *options]
+        if like is not None:
+            _write(old, like)
+            words.append(f"--like={old}")
+        if error := stele(words, str(directory))[1]:
+            raise Blocked(error)
+        return _read(directory)
+
+
+def stele(words: Sequence[str], cluster: str) -> tuple[str, str]:
+    """Run the image's `stele`. Return its output, and a description of its failure if it failed."""
+    done = subprocess.run(  # noqa: S603 (no shell, and the arguments are the operator's values)
+        ["stele", *words],  # noqa: S607
+        env={**os.environ, "STELE_CLUSTER": cluster},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    message = " ".join((done.stderr.strip() or done.stdout).split())
+    return done.stdout, f"`stele {words[0]}` failed: {message}" if done.returncode else ""
+
+
+def _write(directory: Path, files: Mapping[str, str]) -> None:
+    directory.mkdir(mode=0o700, exist_ok=True)
+    for name, text in files.items():
+        (directory / name).touch(0o600)
+        (directory / name).write_text(text, encoding="utf-8")
+
+
+def _read(directory: Path) -> dict[str, str]:
+    files = (path for path in directory.iterdir() if path.is_file())
+    return {path.name: path.read_text(encoding="utf-8") for path in files}

@@ -1,0 +1,373 @@
+"""The controller: observes the release, takes the step that `plan` chooses, and repeats.
+
+Its pod becomes ready once the cluster matches the values, which is what `helm --wait` and GitOps
+tools wait for. It stays ready during later repairs, unless it is blocked.
+"""
+
+import json
+import signal
+import sys
+import time
+from dataclasses import replace
+from datetime import datetime
+from itertools import count
+from pathlib import Path
+from typing import Any, Final, assert_never
+
+from . import cli
+from .admin import Admin
+from .errors import Blocked, Transient
+from .kube import ZONE_LABEL, Forbidden, Kubernetes, Object, data_of, pod_of
+from .plan import Action, Layout, Observed, Pod, Step, founder_zone, next_step, zone_for
+from .release import Release, zone_name
+from .settings import copies_of
+from .state import Cluster, State, check_can_create, stamp_of
+from .store import Store
+from .tokens import LIFETIME_DAYS, Change, changes_for, read_token, rights_of
+
+REVISION: Final = "stele/revision"
+STAMP: Final = "stele/cluster"
+#: The readiness probe prints the first file, and checks that the second exists.
+_STATUS: Final = Path("/tmp/status")  # noqa: S108 (the pod's own volume)
+_READY: Final = Path("/tmp/ready")  # noqa: S108
+_BUSY_S: Final = 2.0
+_IDLE_S: Final = 15.0
+
+
+def log(text: str) -> None:
+    print(time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), text, flush=True)
+
+
+class Pass:
+    """One observation of the release, and the step that follows from it."""
+
+    def __init__(self, kubernetes: Kubernetes, release: Release) -> None:
+        self._kubernetes = kubernetes
+        self._release = release
+        self._store = Store(kubernetes, release)
+
+    def run(self) -> Step:
+        """Take the next step, and return it. Raises Blocked and Transient."""
+        release = self._release
+        self._set = self._kubernetes.get("statefulsets", release.name) or {"metadata": {}}
+        # During an upgrade, the old controller must not undo what the new manifest has applied.
+        if self._set["metadata"].get("annotations", {}).get(REVISION) != release.revision:
+            return Step(Action.WAIT, detail="the StatefulSet of this revision")
+        try:
+            release.tables()
+        except ValueError as error:
+            raise Blocked(f"The value `config` is invalid: {error}") from error
+        self._seen = seen = self._observe(self._store.load())
+        if seen.state is not None:
+            self._publish()
+            # Before the plan, so that an unhealthy node cannot delay a revocation.
+            if seen.layout is not None and not seen.state.restore_pending:
+                self._sync_tokens(min(seen.layout.known_by))
+        step = next_step(release, seen)
+        self._take(step)
+        return step
+
+    def _observe(self, cluster: Cluster | None) -> Observed:
+        release, status = self._release, self._set.get("status", {})
+        files = frozenset(cluster.node_files(release) if cluster else ())
+        replicas = self._set["spec"]["replicas"]
+        known = max([release.nodes, replicas, *(n + 1 for n in files)])
+        pods: dict[int, Pod] = {}
+        claims: dict[int, str] = {}
+        for n in count():
+            pod = self._kubernetes.get("pods", release.pod(n))
+            claim = self._kubernetes.get("persistentvolumeclaims", release.claim(n))
+            if n >= known and not (pod or claim):
+                break
+            if pod:
+                pods[n] = pod_of(pod)
+            if claim and "deletionTimestamp" not in claim["metadata"]:
+                claims[n] = claim["metadata"].get("annotations", {}).get(STAMP, "")
+        is_current = status.get("observedGeneration") == self._set["metadata"]["generation"]
+        revision = status.get("updateRevision", "") if is_current else ""
+        seen = Observed(replicas, pods, time.time(), revision, claims)
+        if cluster is None:
+            return seen
+        self._cluster = cluster
+        addresses = {n: pod.address for n, pod in pods.items() if pod.address}
+        self._admin = Admin(cluster.operator, addresses)
+        layout = self._admin.layout()
+        leaving = layout.leaving & layout.known_by if layout else ()
+        return replace(
+            seen,
+            state=cluster.state,
+            files=files,
+            regions=frozenset(cluster.regions),
+            layout=layout,
+            undrained=frozenset(
+                n for n in leaving if self._admin.request(n, "GET", "status")["stage"] == "serving"
+            ),
+        )
+
+    def _publish(self) -> None:
+        """Give the pods their files."""
+        release = self._release
+        self._store.write(f"{release.name}-nodes", self._cluster.for_pods(release))
+        for n, pod in self._seen.pods.items():
+            if pod.machine and not pod.address and n in self._seen.files:
+                # The kubelet refreshes a mounted Secret once a minute, or when the pod changes.
+                woken = str(int(self._seen.now_s) // 10)
+                self._kubernetes.annotate("pods", release.pod(n), "stele/woken", woken)
+
+    def _save(self, cluster: Cluster, **state: Any) -> None:  # noqa: ANN401
+        self._cluster = replace(cluster, state=replace(cluster.state, **state))
+        self._store.save(self._cluster)
+        self._publish()
+
+    def _edit(self, *words: str) -> None:
+        """Run a command that changes the cluster's files, and store them."""
+        self._save(self._cluster.edited(cli.run(self._cluster.files, *words).check().files))
+
+    def _take(self, step: Step) -> None:  # noqa: C901, PLR0912 (one branch per action)
+        release, nodes = self._release, step.nodes
+        if step.action not in (Action.WAIT, Action.DONE):
+            log(" ".join([step.action, *map(release.pod, nodes), step.detail]).strip())
+        match step.action:
+            case Action.WAIT:
+                pass
+            case Action.SCALE:
+                self._scale(len(nodes))
+            case Action.CREATE:
+                self._create()
+            case Action.STAMP:
+                for claim in map(release.claim, nodes):
+                    stamp = self._cluster.stamp
+                    self._kubernetes.annotate("persistentvolumeclaims", claim, STAMP, stamp)
+            case Action.ADD:
+                self._edit("add", release.place(nodes[0], self._zone_for(nodes[0])), "--no-wait")
+            case Action.REPLACE:
+                place = f"{release.node_id(nodes[0])}={release.host(nodes[0])}"
+                self._edit("replace", place, "--no-wait")
+            case Action.JOIN:
+                self._join(nodes)
+            case Action.LEAVE:
+                self._rebalance({"remove": [release.node_id(n) for n in nodes]})
+            case Action.DRAIN:
+                # Clients move to other nodes before these stop accepting writes.
+                for n in nodes:
+                    self._admin.request(n, "POST", f"nodes/{release.node_id(n)}/drain")
+            case Action.DELETE_CLAIM:
+                self._kubernetes.request(
+                    "DELETE", "persistentvolumeclaims", release.claim(nodes[0])
+                )
+            case Action.FORGET:
+                self._edit("forget", release.node_id(nodes[0]))
+            case Action.FORGET_REGION:
+                self._edit("forget", *self._cluster.nodes_of(step.detail))
+            case Action.ACCEPT:
+                self._save(self._cluster.accepting(release.tables()))
+            case Action.RENEW:
+                self._renew()
+            case Action.RESTORE:
+                self._restore()
+            case Action.DONE:
+                self._check_identity()
+                self._finalize()
+            case _:
+                assert_never(step.action)
+
+    def _scale(self, replicas: int) -> None:
+        # The resource version makes this fail if a new manifest was applied in the meantime.
+        version = {"resourceVersion": self._set["metadata"]["resourceVersion"]}
+        patch: Object = {"metadata": version, "spec": {"replicas": replicas}}
+        self._kubernetes.request("PATCH", "statefulsets", f"{self._release.name}/scale", patch)
+
+    def _real_zone(self, ordinal: int) -> str:
+        """Return a pod's zone. Without zones each machine is one, which keeps copies apart."""
+        pod = self._seen.pods.get(ordinal, Pod())
+        if pod.zone or not pod.machine:
+            return zone_name(pod.zone)
+        try:
+            machine = self._kubernetes.get("nodes", pod.machine) or {"metadata": {}}
+        except Forbidden:
+            log(f"no permission to read the zone of {pod.machine}; using the machine as its zone")
+            return zone_name(pod.machine)
+        return zone_name(machine["metadata"].get("labels", {}).get(ZONE_LABEL, pod.machine))
+
+    @property
+    def _layout(self) -> Layout:
+        assert self._seen.layout is not None, "the plan waits for a layout"
+        return self._seen.layout
+
+    def _zone_for(self, ordinal: int) -> str:
+        members = self._layout.members
+        founders = {n: self._real_zone(n) for n in members if members[n] == founder_zone(n)}
+        # Nodes that were added just before are not members yet, but count for their zones.
+        listed = self._cluster.nodes_of(self._release.own_region)
+        zones = [node["zone"] for node in listed.values()]
+        return zone_for(self._real_zone(ordinal), zones, founders)
+
+    def _create(self) -> None:
+        release, seen, tables = self._release, self._seen, self._release.tables()
+        cluster_id, like = self._store.identity() or ("", None)
+        derived = bool(release.existing_secret)
+        check_can_create(
+            release,
+            set(filter(None, seen.claims.values())),
+            running=any(pod.address for pod in seen.pods.values()),
+            stamp=stamp_of(cluster_id, derived=True) if derived else "",
+        )
+        if derived:
+            regions, founders = sorted(release.regions) or [""], range(copies_of(tables))
+            places = [release.place(n, founder_zone(n), r) for r in regions for n in founders]
+        else:
+            places = [release.place(n, self._real_zone(n)) for n in range(release.nodes)]
+        options = [f"--node={place}" for place in places] + ["--same-ca"] * derived
+        options += [f"--name={name}" for name in release.names]
+        created = Cluster(cli.create(release.name, options, tables, like), State())
+        # Each region issues the certificates of its own nodes.
+        others = {
+            f"{node}.stele"
+            for region in created.regions - {release.own_region}
+            for node in created.nodes_of(region)
+        }
+        self._save(
+            replace(created, files={k: v for k, v in created.files.items() if k not in others}),
+            derived=derived,
+            accepted=tables,
+            names=sorted(release.names),
+            renewed_s=seen.now_s,
+            restore_pending=bool(release.restore_from),
+        )
+
+    def _join(self, nodes: tuple[int, ...]) -> None:
+        listed = self._cluster.nodes_of(self._release.own_region)
+        ids = [self._release.node_id(n) for n in nodes]
+        for n, node in zip(nodes, ids, strict=True):
+            # It is still drained if it left just before a rollback.
+            self._admin.request(n, "DELETE", f"nodes/{node}/drain")
+        self._rebalance({"add": [listed[node] | {"joins": True} for node in ids]})
+
+    def _rebalance(self, change: Object) -> None:
+        """Start a layout change. Whatever an interrupted step left staged is dropped first."""
+        first = self._layout.first
+        self._admin.request(first, "POST", "layout/revert")
+        self._admin.request(first, "POST", "layout/stage", change)
+        self._admin.request(first, "POST", "layout/commit", {"epoch": self._layout.epoch})
+
+    def _renew(self) -> None:
+        release = self._release
+        options = [f"--name={name}" for name in release.names]
+        options += [f"--region={release.region}"] if release.regions else []
+        result = cli.run(self._cluster.files, "renew", *options)
+        # Even if a node was unreachable: it reads its new certificate when its pod starts.
+        self._save(self._cluster.edited(result.files))
+        result.check()
+        self._save(self._cluster, names=sorted(release.names), renewed_s=self._seen.now_s)
+
+    def _restore(self) -> None:
+        if source := self._release.restore_from:
+            result = cli.run(self._cluster.files, "restore", source)
+            if result.error:
+                raise Blocked(f"{result.error} Fix `restore`, or clear restore.from to skip it.")
+            log(result.output.strip())
+        self._save(self._cluster, restore_pending=False)
+
+    def _check_identity(self) -> None:
+        name = self._release.existing_secret
+        if name and (identity := self._store.identity()) and identity[0] != self._cluster.id:
+            raise Blocked(
+                f"existingSecret={name} is for cluster {identity[0]}, but this release runs "
+                f"cluster {self._cluster.id}. A cluster's identity cannot change; revert the value."
+            )
+
+    def _finalize(self) -> None:
+        wanted = self._release.finalize_format
+        if wanted <= self._cluster.state.finalized_format:
+            return
+        status = cli.run(self._cluster.files, "upgrade", "status", "--output=json").check()
+        formats = json.loads(status.output)
+        if formats["format"] < wanted:
+            if formats["newest_format"] != wanted:
+                raise Blocked(
+                    f"upgrade.finalizeFormat is {wanted}, but this image finalizes to format "
+                    f"{formats['newest_format']}. Correct the value or the image."
+                )
+            log(f"finalize the upgrade to format {wanted}")
+            cli.run(self._cluster.files, "upgrade", "finalize").check()
+        self._save(self._cluster, finalized_format=wanted)
+
+    def _sync_tokens(self, node: int) -> None:
+        release, authority = self._release, self._cluster.files["ca.crt"]
+        book = self._admin.request(node, "GET", "tokens")
+        revoked = {
+            r["name"]: datetime.fromisoformat(r["until"]).timestamp() for r in book["revoked"]
+        }
+        for name in sorted({*release.tokens, *release.former_tokens, *self._cluster.state.rights}):
+            wanted = rights_of(release.tokens[name]) if name in release.tokens else frozenset()
+            recorded = self._cluster.state.rights.get(name)
+            granted, token = frozenset(recorded or ()), None
+            if wanted or recorded is None:
+                secret = data_of(self._store.read(release.token_secret(name)))
+                token = read_token(secret, self._cluster.id, authority)
+            if recorded is None and token is not None:
+                # The first chart version recorded nothing, but the nodes know what it issued.
+                issued = (rights_of(grant) for grant in book["issued"] if grant["name"] == name)
+                granted = granted.union(*issued)
+            times = {"revoked_s": revoked.get(name, 0), "now_s": self._seen.now_s}
+            for change in changes_for(wanted, granted, token, **times):
+                (self._revoke if change is Change.REVOKE else self._issue)(node, name)
+            if wanted and name not in self._cluster.state.rights:
+                self._record(name, wanted)
+
+    def _record(self, name: str, rights: frozenset[str]) -> None:
+        recorded = {**self._cluster.state.rights, name: sorted(rights)}
+        self._save(self._cluster, rights={app: its for app, its in recorded.items() if its})
+
+    def _revoke(self, node: int, name: str) -> None:
+        log(f"revoke the tokens of {name}")
+        self._admin.request(node, "DELETE", f"tokens/{name}")
+        if name not in self._release.tokens:
+            secret = self._release.token_secret(name)
+            try:
+                self._kubernetes.request("DELETE", "secrets", secret)
+            except Forbidden:
+                # Without Helm's lookup, the Role cannot name the Secrets of removed applications.
+                log(f"the Secret {secret} holds a revoked token, and can be deleted")
+        self._record(name, frozenset())
+
+    def _issue(self, node: int, name: str) -> None:
+        log(f"issue a token for {name}")
+        grant = self._release.tokens[name]
+        self._record(name, rights_of(grant))
+        wanted = {"name": name, "days": LIFETIME_DAYS, **grant}
+        token = self._admin.request(node, "POST", "tokens", wanted)["token"]
+        data = {"token": token, "ca.crt": self._cluster.files["ca.crt"]}
+        self._store.write(self._release.token_secret(name), data)
+
+
+def main() -> None:
+    # As process 1 of its container, Python would otherwise ignore SIGTERM.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    release = Release.from_environment()
+    kubernetes = Kubernetes(release.namespace)
+    reported = ""
+    while True:
+        try:
+            step = Pass(kubernetes, release).run()
+        except Transient as error:
+            status, pause_s = f"Retrying: {error}", _BUSY_S
+        except Blocked as error:
+            status, pause_s = f"Blocked: {error}", _IDLE_S
+            _READY.unlink(missing_ok=True)
+        else:
+            if step.action is Action.DONE:
+                status, pause_s = "The cluster matches the values.", _IDLE_S
+                _READY.touch()
+            elif step.action is Action.WAIT:
+                status, pause_s = f"Waiting for {step.detail}", _BUSY_S
+            else:
+                status, pause_s = reported, 0.2
+        if status != reported:
+            log(reported := status)
+            _STATUS.write_text(status, encoding="utf-8")
+        time.sleep(pause_s)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,264 @@
+"""Decides the controller's next step, and when a terminating node may stop.
+
+Rules
+-----
+1. Each step follows from the values and the observed state alone. So an interrupted change resumes,
+   even if the values were rolled back in the meantime.
+2. A member of the layout always has a pod. The manifest lowers `replicas` at once, so the preStop
+   hook keeps a surplus member running until it has handed over its data. If its pod is gone anyway,
+   the controller raises `replicas` again.
+3. A volume claim is deleted only after its node has left the layout and its pod is gone, while all
+   remaining nodes are ready and agree on the layout.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+from .errors import Blocked
+from .release import Release
+from .state import State
+
+_DAY_S: Final = 86_400
+RENEW_AFTER_S: Final = 30 * _DAY_S
+#: Certificates last 820 days. From this age on they are renewed even if the cluster is unhealthy.
+OVERDUE_S: Final = 400 * _DAY_S
+
+
+@dataclass(frozen=True)
+class Pod:
+    #: The machine it is scheduled on; empty until then.
+    machine: str = ""
+    #: Its zone label, which Kubernetes copies from the machine since version 1.35.
+    zone: str = ""
+    #: Its address once the node's container has started; empty until then.
+    address: str = ""
+    ready: bool = False
+    terminating: bool = False
+    revision: str = ""
+    #: Why it runs with the last accepted settings instead of its own; empty if it does not.
+    rejected: str = ""
+
+    @property
+    def serves(self) -> bool:
+        return self.ready and not self.terminating
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The newest layout of the release's region. Nodes are identified by their ordinals."""
+
+    epoch: int
+    #: The zone of each member.
+    members: Mapping[int, str]
+    stable: bool = True
+    leaving: frozenset[int] = frozenset()
+    #: The member at which changes start.
+    first: int = 0
+    #: The nodes that reported this epoch.
+    known_by: frozenset[int] = frozenset()
+
+
+@dataclass(frozen=True)
+class Observed:
+    replicas: int
+    pods: Mapping[int, Pod]
+    now_s: float
+    #: The pod revision that the StatefulSet is rolling out; empty until it has computed it.
+    update_revision: str = ""
+    #: The stamp on each existing volume claim; empty for a claim without one.
+    claims: Mapping[int, str] = field(default_factory=dict)
+    #: None before the cluster is created.
+    state: State | None = None
+    #: The nodes that have a file.
+    files: frozenset[int] = frozenset()
+    #: The regions that the files list.
+    regions: frozenset[str] = frozenset()
+    #: None if no node responds.
+    layout: Layout | None = None
+    #: The leaving members that still accept clients.
+    undrained: frozenset[int] = frozenset()
+
+
+class Action(StrEnum):
+    WAIT = "wait"
+    SCALE = "scale"
+    CREATE = "create"
+    STAMP = "stamp"
+    ADD = "add"
+    REPLACE = "replace"
+    JOIN = "join"
+    LEAVE = "leave"
+    DRAIN = "drain"
+    DELETE_CLAIM = "delete the claim of"
+    FORGET = "forget"
+    FORGET_REGION = "forget region"
+    ACCEPT = "accept the settings"
+    RENEW = "renew the certificates"
+    RESTORE = "restore"
+    DONE = "done"
+
+
+class Step(NamedTuple):
+    action: Action
+    #: The ordinals that the step applies to. For SCALE, all ordinals that should have a pod.
+    nodes: tuple[int, ...] = ()
+    #: For WAIT, what is awaited. For FORGET_REGION, the region.
+    detail: str = ""
+
+
+def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a list of rules)
+    """Return the next step towards the values. Raises Blocked."""
+    if seen.replicas == 0:
+        return _wait("replicas: the StatefulSet was scaled to zero")
+    members = seen.layout.members if seen.layout else {}
+    needed = max([release.nodes, *(n + 1 for n in members if n not in seen.pods)])
+    if seen.replicas < needed:
+        return Step(Action.SCALE, tuple(range(needed)))
+    if seen.state is None:
+        return _when_scheduled(Action.CREATE, tuple(range(release.nodes)), release, seen)
+    all_run = all(seen.pods.get(n, Pod()).address for n in seen.files)
+    if all_run and 0 < seen.state.renewed_s < seen.now_s - OVERDUE_S:
+        return Step(Action.RENEW)
+    if seen.layout is None:
+        return _wait("a node to respond")
+    if unstamped := tuple(n for n in sorted(members) if seen.claims.get(n) == ""):
+        return Step(Action.STAMP, unstamped)
+    return (
+        _regions(release, seen)
+        or _membership(release, seen, seen.layout)
+        or _rollout(release, seen)
+        or _cleanup(release, seen, seen.layout)
+        or _upkeep(release, seen, seen.state)
+    )
+
+
+def _wait(what: str) -> Step:
+    return Step(Action.WAIT, detail=what)
+
+
+def _pods(release: Release, ordinals: list[int]) -> str:
+    return ", ".join(map(release.pod, ordinals))
+
+
+def _when_scheduled(
+    action: Action, nodes: tuple[int, ...], release: Release, seen: Observed
+) -> Step:
+    """A node's file names its zone, which is known only when its pod is scheduled."""
+    pending = [n for n in nodes if not seen.pods.get(n, Pod()).machine]
+    return _wait(f"{_pods(release, pending)} to be scheduled") if pending else Step(action, nodes)
+
+
+def _regions(release: Release, seen: Observed) -> Step | None:
+    wanted = set(release.regions or [release.own_region])
+    if added := sorted(wanted - seen.regions):
+        raise Blocked(
+            f"Region {added[0]} cannot be added to an existing cluster. Remove it from `regions`, "
+            "or restore a backup into new releases that list all regions."
+        )
+    removed = sorted(seen.regions - wanted)
+    return Step(Action.FORGET_REGION, detail=removed[0]) if removed else None
+
+
+def _membership(release: Release, seen: Observed, layout: Layout) -> Step | None:  # noqa: PLR0911
+    if lost := [n for n in sorted(layout.members) if n not in seen.files]:
+        return Step(Action.REPLACE, (lost[0],))
+    if seen.undrained:
+        return Step(Action.DRAIN, tuple(sorted(seen.undrained)))
+    if not layout.stable:
+        return _wait("the rebalancing to finish (`stele layout` shows its progress)")
+    missing = [n for n in range(release.nodes) if n not in layout.members]
+    if unknown := [n for n in missing if n not in seen.files]:
+        return _when_scheduled(Action.ADD, (unknown[0],), release, seen)
+    starting = [
+        n for n in missing if not (pod := seen.pods.get(n, Pod())).address or pod.terminating
+    ]
+    if starting:
+        return _wait(f"{_pods(release, starting)} to start")
+    if missing:
+        return Step(Action.JOIN, tuple(missing))
+    if surplus := tuple(n for n in sorted(layout.members) if n >= release.nodes):
+        return Step(Action.LEAVE, surplus)
+    if seen.replicas > release.nodes:
+        return Step(Action.SCALE, tuple(range(release.nodes)))
+    return None
+
+
+def _rollout(release: Release, seen: Observed) -> Step | None:
+    pods = {n: seen.pods.get(n, Pod()) for n in range(release.nodes)}
+    updated = {n: pod for n, pod in pods.items() if pod.revision == seen.update_revision}
+    for n, pod in updated.items():
+        if pod.rejected:
+            raise Blocked(
+                f"{release.pod(n)} rejected the new settings and runs with the previous ones: "
+                f"{pod.rejected}"
+            )
+    behind = [n for n, pod in pods.items() if n not in updated or not pod.serves]
+    return _wait(f"{_pods(release, behind)} to be updated and ready") if behind else None
+
+
+def _cleanup(release: Release, seen: Observed, layout: Layout) -> Step | None:
+    """Remove what remains of former members (rule 3)."""
+    if stopping := [n for n in sorted(seen.pods) if n >= release.nodes]:
+        return _wait(f"{_pods(release, stopping)} to stop")
+    if unaware := [n for n in range(release.nodes) if n not in layout.known_by]:
+        return _wait(f"{_pods(release, unaware)} to report the current layout")
+    for n in sorted({*seen.claims, *seen.files}, reverse=True):
+        if n < release.nodes:
+            break
+        # No node has ever left the first layout. A former member's claim is then left over from
+        # before the other volumes were lost, and may hold the only copies of documents.
+        if n in seen.claims and (layout.epoch > 1 or not seen.claims[n]):
+            return Step(Action.DELETE_CLAIM, (n,))
+        if n in seen.files:
+            return Step(Action.FORGET, (n,))
+    return None
+
+
+def _upkeep(release: Release, seen: Observed, state: State) -> Step:
+    if state.accepted != release.tables():
+        return Step(Action.ACCEPT)
+    if state.names != sorted(release.names) or state.renewed_s < seen.now_s - RENEW_AFTER_S:
+        return Step(Action.RENEW)
+    return Step(Action.RESTORE if state.restore_pending else Action.DONE)
+
+
+def founder_zone(ordinal: int) -> str:
+    """Return the nominal zone of one of the first nodes of a cluster with `existingSecret`.
+
+    All regions must compute the same first layout without knowing where the other regions' pods
+    run. So each region starts with one node per copy, and each of these has a zone of its own.
+    """
+    return f"zone-of-{ordinal}"
+
+
+def zone_for(real: str, zones: Sequence[str], founders: Mapping[int, str]) -> str:
+    """Return the zone for a new node that runs in a real zone.
+
+    Args:
+        zones: The zone of each existing node.
+        founders: The real zones of the members that have nominal ones.
+    """
+    nominal = [founder_zone(n) for n, zone in sorted(founders.items()) if zone == real]
+    return min(nominal, key=zones.count, default=real)
+
+
+def may_stop(
+    ordinal: int, replicas: int, layout: Layout | None, *, held: bool, higher_serve: bool
+) -> bool:
+    """Return whether a terminating pod's node may stop now (rule 2).
+
+    Args:
+        replicas: The StatefulSet's; 0 also if it is being deleted.
+        held: Whether an earlier call has kept the node running.
+        higher_serve: Whether all pods with higher ordinals below `replicas` serve clients.
+    """
+    if replicas == 0 or (layout is not None and ordinal not in layout.members):
+        return True
+    if ordinal >= replicas:
+        return False
+    if not held:
+        return True
+    # The scale-down was rolled back. Held members restart one at a time, the highest first.
+    return higher_serve and not (layout is not None and ordinal in layout.leaving)

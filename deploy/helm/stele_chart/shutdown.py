@@ -1,0 +1,63 @@
+"""A node's preStop hook: during a scale-down, keeps the node running until it has left the layout.
+
+The hook returns at once for any other termination. `plan.may_stop` has the decision.
+"""
+
+import os
+import time
+import tomllib
+from pathlib import Path
+from typing import Final
+
+from .admin import Admin
+from .errors import Transient
+from .kube import Forbidden, Kubernetes, pod_of
+from .plan import may_stop
+from .release import Release, ordinal_of
+
+_POLL_S: Final = 2.0
+#: An unreachable Kubernetes API delays an ordinary restart by at most this many attempts.
+_ATTEMPTS: Final = 3
+
+
+def _replicas(kubernetes: Kubernetes, release: Release) -> int:
+    try:
+        found = kubernetes.get("statefulsets", release.name)
+    except Forbidden:
+        return 0  # Uninstalling the release has removed the service account.
+    if found is None or "deletionTimestamp" in found["metadata"]:
+        return 0
+    return int(found["spec"]["replicas"])
+
+
+def _serves(kubernetes: Kubernetes, pod: str) -> bool:
+    found = kubernetes.get("pods", pod)
+    return found is not None and pod_of(found).serves
+
+
+def main() -> None:
+    release, ordinal = Release.from_environment(), ordinal_of(os.environ["POD_NAME"])
+    kubernetes = Kubernetes(release.namespace, timeout_s=5)
+    operator = tomllib.loads(Path(os.environ["STELE_CLUSTER"]).read_text(encoding="utf-8"))
+    # A node that has left may not have heard the last layout, so the first node is asked too.
+    admin = Admin(operator, {0: release.host(0), ordinal: "127.0.0.1"})
+    held, failures = False, 0
+    while held or failures < _ATTEMPTS:
+        try:
+            replicas = _replicas(kubernetes, release)
+            layout = admin.layout() if held or ordinal >= replicas > 0 else None
+            # A higher node that has left is not ready until it rejoins, which may need this one.
+            higher = [n for n in range(ordinal + 1, replicas) if layout and n in layout.members]
+            higher_serve = all(_serves(kubernetes, release.pod(n)) for n in higher)
+        except Transient as error:
+            failures += 1
+            print(error, flush=True)
+        else:
+            if may_stop(ordinal, replicas, layout, held=held, higher_serve=higher_serve):
+                return
+            held = True
+        time.sleep(_POLL_S)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,94 @@
+"""A node's init container: waits for the node's file, and merges the pod's settings into it.
+
+The settings come from the pod's own spec, so a later change of the values cannot affect this pod.
+If they are invalid, the node starts with the last settings that all nodes ran with. A typo thus
+stops no node, however many pods restart. The controller reports it and stays unready.
+"""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+import tomllib
+from pathlib import Path
+from typing import Final
+
+from . import cli
+from .release import Release
+from .settings import Tables, configured, to_toml
+from .state import ACCEPTED_FILE, OWNER_FILE
+
+_MOUNTED: Final = Path("/files")
+_OWN: Final = Path("/etc/stele")
+_TERMINATION_LOG: Final = Path("/dev/termination-log")
+_POLL_S: Final = 0.2
+
+
+def write_node_file(release: Release, base: str, accepted: list[str] | None, to: Path) -> str:
+    """Write the node's file. Return why the pod's settings were rejected; empty if they were not.
+
+    Args:
+        base: The node's file, with the last accepted settings.
+        accepted: The keys of those settings; None if no settings were accepted yet.
+
+    Raises:
+        SystemExit: The settings are invalid, and there are none to fall back to.
+    """
+    to.touch(0o600)
+    try:
+        file = tomllib.loads(base)
+        wanted = configured(file, release.tables(), accepted or ())
+        to.write_text(to_toml(wanted), encoding="utf-8")
+        if wanted != file:
+            _validate(wanted, to)
+    except ValueError as error:
+        if accepted is None:
+            raise SystemExit(f"The value `config` is invalid: {error}") from error
+        to.write_text(base, encoding="utf-8")
+        return str(error)
+    return ""
+
+
+def _validate(file: Tables, path: Path) -> None:
+    if error := cli.stele(("config", "check", str(path)), str(path))[1]:
+        raise ValueError(error)
+    for table, key in (("tls", "certificate"), ("tls", "key"), ("auth", "jwks")):
+        name = file.get(table, {}).get(key, "")
+        if name and "://" not in name and not (path.parent / name).is_file():
+            raise ValueError(f"{table}.{key} names the file {name}, which the pod does not mount")
+
+
+def _wait_for_files(release: Release, name: str) -> tuple[str, list[str] | None]:
+    print(f"Waiting for the controller to put {name} into the Secret {release.name}-nodes.")
+    while True:
+        # The kubelet swaps this link, so all files behind it are from one version of the Secret.
+        version = (_MOUNTED / "..data").resolve()
+        try:
+            files = {path.name: path.read_text(encoding="utf-8") for path in version.iterdir()}
+        except FileNotFoundError:
+            files = {}
+        # A copy of another release's Secret would make this pod impersonate that release's node.
+        if name in files and files.get(OWNER_FILE) == release.owner:
+            return files[name], json.loads(files.get(ACCEPTED_FILE, "null"))
+        time.sleep(_POLL_S)
+
+
+def main() -> None:
+    # As process 1 of its container, Python would otherwise ignore SIGTERM.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    release = Release.from_environment()
+    # The preStop hook runs from this copy, which a chart upgrade does not change.
+    package = Path(__file__).parent
+    (_OWN / package.name).mkdir(exist_ok=True)
+    for module in package.glob("*.py"):
+        shutil.copyfile(module, _OWN / package.name / module.name)
+    base, accepted = _wait_for_files(release, f"{os.environ['POD_NAME']}.stele")
+    if problem := write_node_file(release, base, accepted, _OWN / "node.stele"):
+        print(f"Starting with the previous settings, because the new ones are invalid: {problem}")
+        _TERMINATION_LOG.write_text(problem, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,158 @@
+"""The cluster's files and the controller's state, which are stored together in one Secret."""
+
+import json
+import tomllib
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields, replace
+from functools import cached_property
+from typing import Final
+
+from .errors import Blocked
+from .release import Release, ordinal_of
+from .settings import Tables, configured, keys_of, to_toml, with_settings_of
+
+OPERATOR_FILE: Final = "operator.stele"
+#: The files that hold a cluster's id, secret and certificate authority.
+IDENTITY_FILES: Final = ("ca.key", OPERATOR_FILE)
+#: In the Secret for node pods: the release it belongs to, and the keys set by accepted settings.
+OWNER_FILE: Final = "owner"
+ACCEPTED_FILE: Final = "accepted-keys.json"
+_STATE_FILE: Final = "state.json"
+_SUFFIX: Final = ".stele"
+
+
+@dataclass(frozen=True)
+class State:
+    """What the controller cannot observe. The first chart version stored none of it."""
+
+    owner: str = ""
+    #: Whether the files were derived from `existingSecret`, and so can be derived again.
+    derived: bool = False
+    #: The last settings that all nodes ran with; None if none were recorded yet.
+    accepted: Tables | None = None
+    #: The additional host names in the nodes' certificates, and when those were issued.
+    names: list[str] = field(default_factory=list)
+    renewed_s: float = 0
+    #: The rights that each application's unrevoked tokens may have.
+    rights: dict[str, list[str]] = field(default_factory=dict)
+    restore_pending: bool = False
+    #: The cluster format that the nodes are known to have reached.
+    finalized_format: int = 0
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The directory that `stele cluster new` creates, and the controller's state."""
+
+    files: Mapping[str, str]
+    state: State
+
+    @classmethod
+    def from_secret(cls, data: Mapping[str, str]) -> "Cluster":
+        stored = json.loads(data.get(_STATE_FILE, "{}"))
+        # After a rollback there may be fields of a later chart version.
+        state = State(**{f.name: stored[f.name] for f in fields(State) if f.name in stored})
+        return cls({name: text for name, text in data.items() if name != _STATE_FILE}, state)
+
+    def to_secret(self) -> dict[str, str]:
+        return {**self.files, _STATE_FILE: json.dumps(asdict(self.state))}
+
+    @cached_property
+    def operator(self) -> Tables:
+        return tomllib.loads(self.files[OPERATOR_FILE])
+
+    @property
+    def id(self) -> str:
+        return str(self.operator["cluster_id"])
+
+    @property
+    def stamp(self) -> str:
+        """The annotation that marks a volume claim as holding this cluster's data."""
+        return stamp_of(self.id, derived=self.state.derived)
+
+    @property
+    def regions(self) -> set[str]:
+        return {node["region"] for node in self.operator["node"]}
+
+    def nodes_of(self, region: str) -> dict[str, Tables]:
+        return {node["id"]: node for node in self.operator["node"] if node["region"] == region}
+
+    def node_files(self, release: Release) -> dict[int, str]:
+        """Return the files of the release's own nodes, by ordinal."""
+        names = (f"{node}{_SUFFIX}" for node in self.nodes_of(release.own_region))
+        return {
+            ordinal_of(name.removesuffix(_SUFFIX)): self.files[name]
+            for name in names
+            if name in self.files
+        }
+
+    def for_pods(self, release: Release) -> dict[str, str]:
+        """Return the Secret that pods mount. It lacks the certificate authority's key."""
+        data = {f"{release.pod(n)}{_SUFFIX}": text for n, text in self.node_files(release).items()}
+        data |= {OPERATOR_FILE: self.files[OPERATOR_FILE], OWNER_FILE: release.owner}
+        if self.state.accepted is not None:
+            data[ACCEPTED_FILE] = json.dumps(keys_of(self.state.accepted))
+        return data
+
+    def accepting(self, tables: Tables) -> "Cluster":
+        """Write settings into all files, where they are the fallback for invalid later ones."""
+        previous = keys_of(self.state.accepted or {})
+        files = _with_settings(self.files, configured(self.operator, tables, previous))
+        return Cluster(files, replace(self.state, accepted=tables))
+
+    def edited(self, files: Mapping[str, str]) -> "Cluster":
+        """Take over the files that a `stele` command has changed, except for their settings.
+
+        Commands copy the running nodes' settings into the files. During a rollout those are not
+        accepted yet, and would outlive a rollback.
+        """
+        return Cluster(_with_settings(files, self.operator), self.state)
+
+
+def _with_settings(files: Mapping[str, str], source: Tables) -> dict[str, str]:
+    return {
+        name: to_toml(with_settings_of(tomllib.loads(text), source))
+        if name.endswith(_SUFFIX)
+        else text
+        for name, text in files.items()
+    }
+
+
+def stamp_of(cluster_id: str, *, derived: bool) -> str:
+    return f"{cluster_id}/derived" if derived else cluster_id
+
+
+def is_cluster(data: Mapping[str, str]) -> bool:
+    """Return whether a Secret holds a cluster's identity, rather than something unrelated."""
+    return all(name in data for name in IDENTITY_FILES)
+
+
+def foreign_owner(cluster: Cluster, release: Release) -> str:
+    """Describe who a cluster's files belong to. Empty if they describe this release's own pods."""
+    if cluster.state.owner not in ("", release.owner):
+        return f"the release {cluster.state.owner}"
+    nodes = cluster.nodes_of(release.own_region)
+    if not nodes:
+        return f"a cluster without the region {release.own_region}"
+    for name, node in nodes.items():
+        number = name.rpartition("-")[2]
+        expected = number.isdigit() and (release.node_id(int(number)), release.host(int(number)))
+        if expected != (name, node["host"]):
+            return f"a cluster whose node {name} is at {node['host']}"
+    return ""
+
+
+def check_can_create(release: Release, stamps: set[str], *, running: bool, stamp: str) -> None:
+    """Raise Blocked if new files would replace the identity of a cluster that still exists.
+
+    Args:
+        stamps: The annotations on the release's volume claims.
+        running: Whether any node runs.
+        stamp: The stamp of the new files if they are derived from `existingSecret`, else empty.
+    """
+    if (running or stamps) and stamps != {stamp}:
+        raise Blocked(
+            f"The Secret {release.name}-cluster is missing, but the release has running nodes or "
+            "volumes with data. Restore the Secret from your copy. To start with an empty cluster "
+            "instead, uninstall the release and delete its volume claims and Secrets."
+        )

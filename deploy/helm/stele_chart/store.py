@@ -1,0 +1,123 @@
+"""Reads and writes the release's Secrets.
+
+    NAME-cluster    the cluster's files and the controller's state; no pod mounts it
+    NAME-nodes      the part of it that pods mount
+    NAME-token-APP  an application's token
+
+The first chart version called the cluster's Secret NAME. A release keeps such a Secret, so that it
+can be rolled back.
+
+Rules
+-----
+1. The cluster's files are used only if they describe this release's own pods. A Secret that was
+   copied from another release would otherwise let this controller change that release's nodes.
+2. A Secret is updated only if nobody has changed it since it was read.
+"""
+
+import tomllib
+from collections.abc import Mapping
+from dataclasses import replace
+
+from .errors import Blocked
+from .kube import Kubernetes, Object, data_of
+from .release import Release
+from .state import IDENTITY_FILES, OPERATOR_FILE, Cluster, foreign_owner, is_cluster
+
+
+class Store:
+    def __init__(self, kubernetes: Kubernetes, release: Release) -> None:
+        self._kubernetes = kubernetes
+        self._release = release
+        self._secret: Object = {}
+
+    def read(self, name: str) -> Object:
+        """Return a Secret, or the skeleton of a new one."""
+        labels = {
+            "app.kubernetes.io/name": "stele",
+            "app.kubernetes.io/instance": self._release.instance,
+        }
+        skeleton = {"metadata": {"name": name, "labels": labels}}
+        return self._kubernetes.get("secrets", name) or skeleton
+
+    def write(self, name: str, data: Mapping[str, str]) -> bool:
+        """Set a Secret's data, and return whether that changed it."""
+        secret = self.read(name)
+        if data_of(secret) == data:
+            return False
+        self._kubernetes.write_secret(secret, data)
+        return True
+
+    def load(self) -> Cluster | None:
+        """Return the release's cluster; None if it has none yet. Raises Blocked (rule 1)."""
+        release = self._release
+        self._secret = self.read(f"{release.name}-cluster")
+        if not data_of(self._secret):
+            self._secret = self._legacy_secret() or self._secret
+        name, data = self._secret["metadata"]["name"], data_of(self._secret)
+        if not data:
+            return None
+        if not is_cluster(data):
+            raise Blocked(
+                f"The Secret {name} lacks {' or '.join(IDENTITY_FILES)}. Restore it from your "
+                "copy, or set fullnameOverride if it belongs to something else."
+            )
+        cluster = Cluster.from_secret(data)
+        if owner := foreign_owner(cluster, release):
+            raise Blocked(
+                f"The Secret {name} belongs to {owner}, so nothing was changed. If this release "
+                "owns it, revert the change of fullnameOverride, region or regions. To restore a "
+                "backup here, copy the Secret under another name and set restore.identitySecret."
+            )
+        return cluster
+
+    def _legacy_secret(self) -> Object | None:
+        release = self._release
+        # A subchart or a long release name may have had the release's name in the first version.
+        for name in dict.fromkeys((release.name, release.instance)):
+            if name in (release.identity_secret, release.existing_secret):
+                continue
+            secret = self.read(name)
+            if not is_cluster(data := data_of(secret)):
+                continue
+            if name == release.name:
+                return secret
+            if not foreign_owner(Cluster.from_secret(data), replace(release, name=name)):
+                raise Blocked(
+                    f"This release already has a cluster named {name}, and would now create an "
+                    f"empty one named {release.name}. Set fullnameOverride={name}."
+                )
+        return None
+
+    def save(self, cluster: Cluster) -> None:
+        """Update the Secret that `load` read (rule 2)."""
+        owned = replace(cluster, state=replace(cluster.state, owner=self._release.owner))
+        self._secret = self._kubernetes.write_secret(self._secret, owned.to_secret())
+
+    def identity(self) -> tuple[str, dict[str, str]] | None:
+        """Return the cluster id and identity files that the values name, if any. Raises Blocked."""
+        release = self._release
+        name = release.existing_secret or release.identity_secret
+        if not name:
+            return None
+        data = data_of(self.read(name))
+        try:
+            files = {file: data[file] for file in IDENTITY_FILES}
+            cluster_id = tomllib.loads(files[OPERATOR_FILE])["cluster_id"]
+        except (KeyError, ValueError) as error:
+            raise Blocked(
+                f"The Secret {name} is missing or invalid. It needs the keys "
+                f"{' and '.join(IDENTITY_FILES)}, as written by `stele cluster new`."
+            ) from error
+        # Two clusters with one authority would accept each other's nodes when a pod address is
+        # reused. Only a release's own Secret has files for pods.
+        source = Cluster.from_secret(data)
+        has_pods = any(
+            node["host"].endswith(".svc") and f"{node['id']}.stele" in data
+            for node in source.operator.get("node", ())
+        )
+        if release.existing_secret and has_pods and (owner := foreign_owner(source, release)):
+            raise Blocked(
+                f"existingSecret={name} belongs to {owner}. To restore its backup into a separate "
+                f"cluster, set restore.identitySecret={name} instead."
+            )
+        return cluster_id, files

@@ -1,0 +1,148 @@
+{{- /*
+`helm upgrade --reuse-values` replaces values.yaml with that of the installed chart. This fills in
+the defaults that chart 0.1.0 lacked. Every template file calls it first.
+*/}}
+{{- define "stele.defaults" -}}
+{{- if not .Values.valuesVersion }}
+{{- range $key, $value := mergeOverwrite (include "stele.addedDefaults" . | fromYaml) .Values }}
+{{- $_ := set $.Values $key $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "stele.addedDefaults" -}}
+valuesVersion: 2
+tls: {}
+auth: {jwks: {key: jwks.json}}
+regions: {}
+redis: {port: 6379}
+upgrade: {}
+networkPolicy: {}
+s3: {}
+restore: {}
+prometheusRule: {}
+rbac: {create: true, clusterRole: true}
+serviceAccount: {create: true}
+clusterDomain: cluster.local
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+terminationGracePeriodSeconds: 3600
+podDisruptionBudget: {enabled: true}
+jobs:
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+    limits: {cpu: "1", memory: 512Mi}
+{{- end }}
+
+{{- /* Rejects combinations of values that the schema cannot express. */}}
+{{- define "stele.validate" -}}
+{{- $v := .Values }}
+{{- if or $v.regions $v.region }}
+{{- $own := get $v.regions ($v.region | default "") }}
+{{- if not $own }}
+{{- fail (printf "region is %q, but must be one of the keys of regions" ($v.region | default "")) }}
+{{- end }}
+{{- if or (ne $own.namespace .Release.Namespace) (ne ($own.name | default (include "stele.fullname" .)) (include "stele.fullname" .)) }}
+{{- fail (printf "regions.%s describes another release than %s in the namespace %s; correct its namespace or name" $v.region (include "stele.fullname" .) .Release.Namespace) }}
+{{- end }}
+{{- if not $v.existingSecret }}
+{{- fail "regions needs existingSecret, because all regions must share one identity" }}
+{{- end }}
+{{- end }}
+{{- if and $v.existingSecret $v.restore.identitySecret }}
+{{- fail "existingSecret and restore.identitySecret both name the cluster's identity; set only one" }}
+{{- end }}
+{{- if and $v.restore.from (not (or $v.existingSecret $v.restore.identitySecret)) }}
+{{- fail "restore.from needs restore.identitySecret, a copy of the Secret of the cluster that was backed up" }}
+{{- end }}
+{{- if and $v.backup.url (eq (trimSuffix "/" ($v.backup.url | default "")) (trimSuffix "/" ($v.restore.from | default ""))) }}
+{{- fail "backup.url equals restore.from, so this release would write into another cluster's backup; choose another prefix" }}
+{{- end }}
+{{- if and $v.backup.url $v.backup.size }}
+{{- fail "backup.url and backup.size name two backup targets; set only one" }}
+{{- end }}
+{{- if and $v.auth.jwks.secret $v.auth.jwks.configMap }}
+{{- fail "auth.jwks names both a secret and a configMap; set only one" }}
+{{- end }}
+{{- end }}
+
+{{- /* What a node's pod knows of the release (stele_chart/release.py). */}}
+{{- define "stele.nodeRelease" -}}
+{{- $settings := dict }}
+{{- if .Values.redis.enabled }}
+{{- $_ := set $settings "redis" (dict "enabled" true "port_offset" 3000) }}
+{{- end }}
+{{- if .Values.tls.existingSecret }}
+{{- $_ := set $settings "tls" (dict "certificate" "/tls/tls.crt" "key" "/tls/tls.key") }}
+{{- end }}
+{{- if or .Values.auth.jwks.secret .Values.auth.jwks.configMap }}
+{{- $_ := set $settings "auth" (dict "jwks" (printf "/jwks/%s" .Values.auth.jwks.key)) }}
+{{- end }}
+{{- dict "name" (include "stele.fullname" .) "namespace" .Release.Namespace "config" .Values.config "settings" $settings | toJson }}
+{{- end }}
+
+{{- /* What the controller knows of the release, except for its revision. */}}
+{{- define "stele.controllerRelease" -}}
+{{- $v := .Values }}
+{{- $name := include "stele.fullname" . }}
+{{- $service := printf "%s.%s.svc" $name .Release.Namespace }}
+{{- $names := list $name (printf "%s.%s" $name .Release.Namespace) $service (printf "%s.%s" $service $v.clusterDomain) }}
+{{- $regions := dict }}
+{{- range $region, $its := $v.regions }}
+{{- $prefix := $its.name | default $name }}
+{{- $_ := set $regions $region ($its.host | default (printf "%s-{n}.%s-nodes.%s.svc" $prefix $prefix $its.namespace)) }}
+{{- end }}
+{{- $tokens := include "stele.tokens" . | fromJson }}
+{{- include "stele.nodeRelease" . | fromJson | merge (dict
+  "instance" .Release.Name
+  "nodes" (int $v.nodes)
+  "region" ($v.region | default "")
+  "regions" $regions
+  "names" (concat $names $v.names (compact (list $v.ingress.host)) | uniq)
+  "tokens" $tokens
+  "former_tokens" (include "stele.formerTokens" . | fromJsonArray)
+  "existing_secret" ($v.existingSecret | default "")
+  "identity_secret" ($v.restore.identitySecret | default "")
+  "restore_from" ($v.restore.from | default "")
+  "finalize_format" (int $v.upgrade.finalizeFormat)
+) | toJson }}
+{{- end }}
+
+{{- /* Changes whenever the controller has something new to do or to wait for. */}}
+{{- define "stele.revision" -}}
+{{- print (include "stele.controllerRelease" .) (include "stele.nodePod" .) | sha256sum | trunc 12 }}
+{{- end }}
+
+{{- define "stele.tokens" -}}
+{{- $tokens := deepCopy .Values.tokens }}
+{{- if .Values.serviceMonitor.enabled }}
+{{- $_ := set $tokens "prometheus" (dict "allow" (list "metrics")) }}
+{{- end }}
+{{- toJson $tokens }}
+{{- end }}
+
+{{- /*
+The applications that have a token Secret but are no longer in the values. `helm template` finds
+none; the controller then relies on its own record of the tokens that it has issued.
+*/}}
+{{- define "stele.formerTokens" -}}
+{{- $prefix := printf "%s-token-" (include "stele.fullname" .) }}
+{{- $tokens := include "stele.tokens" . | fromJson }}
+{{- $former := list }}
+{{- range (lookup "v1" "Secret" .Release.Namespace "").items }}
+{{- $application := trimPrefix $prefix .metadata.name }}
+{{- $isOurs := eq (dig "labels" "app.kubernetes.io/instance" "" .metadata) $.Release.Name }}
+{{- if and $isOurs (hasPrefix $prefix .metadata.name) (not (hasKey $tokens $application)) }}
+{{- $former = append $former $application }}
+{{- end }}
+{{- end }}
+{{- toJson $former }}
+{{- end }}

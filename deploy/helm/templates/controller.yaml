@@ -1,0 +1,38 @@
+{{- include "stele.defaults" . }}
+{{- $v := .Values }}
+{{- $release := set (include "stele.controllerRelease" . | fromJson) "revision" (include "stele.revision" .) }}
+{{- $probe := dict "periodSeconds" 3 "timeoutSeconds" 5 "exec" (dict "command" (list "sh" "-c" "cat /tmp/status; test -f /tmp/ready")) }}
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-controller") | nindent 2 }}
+spec:
+  replicas: 1
+  # Never two controllers at once.
+  strategy: {type: Recreate}
+  # The pod is ready only when rebalancing or a restore has finished, which can take hours.
+  progressDeadlineSeconds: 86400
+  revisionHistoryLimit: 2
+  selector:
+    matchLabels:
+      {{- include "stele.selector" . | nindent 6 }}
+      app.kubernetes.io/component: controller
+  template:
+    {{- include "stele.jobPod" (dict
+      "root" . "component" "controller" "restartPolicy" "Always" "account" "members"
+      "command" (list "python" "-m" "stele_chart.controller")
+      "release" (toJson $release) "probe" $probe
+      "s3" (hasPrefix "s3://" ($v.restore.from | default "")) "claim" $v.restore.existingClaim
+    ) | nindent 4 }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-scripts") | nindent 2 }}
+data: {{- (.Files.Glob "stele_chart/*.py").AsConfig | nindent 2 }}
+---
+# Only for upgrades from chart 0.1.0. Its pods mount this file until they are replaced. Overwriting
+# the ConfigMap also disables its monthly CronJob where nothing prunes old objects.
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "stele.metadata" (dict "root" . "component" "controller" "suffix" "-members") | nindent 2 }}
+data:
+  config.toml: {{ toJson $v.config }}

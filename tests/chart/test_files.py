@@ -1,0 +1,178 @@
+"""The cluster's files: whose they are, and how settings get into them."""
+
+import base64
+import tomllib
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.config.nodefile import read_trust
+from cluster.config.topology import read_cluster_file
+from cluster.errors import UsageError
+from cluster.hosts.files import create
+from cluster.hosts.plan import plan, read_place
+from deploy.helm.stele_chart import cli
+from deploy.helm.stele_chart.errors import Blocked
+from deploy.helm.stele_chart.release import Release, ordinal_of, zone_name
+from deploy.helm.stele_chart.settings import to_toml
+from deploy.helm.stele_chart.startup import write_node_file
+from deploy.helm.stele_chart.state import Cluster, State, check_can_create
+from deploy.helm.stele_chart.store import Store
+
+PROD = Release("docs", "prod", instance="docs")
+DRILL = replace(PROD, namespace="drill")
+IDLE = {"http": {"idle_timeout_s": 80}}
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    """The Secret of PROD, as the first chart version wrote it."""
+    root = tmp_path_factory.mktemp("chart") / "docs"
+    settings, hosts = plan("ab" * 16, [read_place(PROD.place(n, "z")) for n in range(3)])
+    create(root, settings, hosts, "cd" * 32)
+    return {path.name: path.read_text() for path in root.iterdir()}
+
+
+class Secrets:
+    """The part of the Kubernetes API that a Store reads."""
+
+    def __init__(self, secrets):
+        self._secrets = secrets
+
+    def get(self, _, name):
+        if name not in self._secrets:
+            return None
+        data = {k: base64.b64encode(v.encode()).decode() for k, v in self._secrets[name].items()}
+        return {"metadata": {"name": name}, "data": data}
+
+
+@pytest.mark.parametrize("name", ["docs", "docs-cluster"])
+def test_a_secret_copied_from_another_namespace_is_never_used(files, name):
+    """Regression: a restore drill renewed production's certificates and removed a node."""
+    assert Store(Secrets({name: files}), PROD).load().files == files
+    with pytest.raises(Blocked, match=r"is at docs-0\.docs-nodes\.prod\.svc, so nothing was"):
+        Store(Secrets({name: files}), DRILL).load()
+
+
+def test_the_recorded_owner_counts_even_if_the_host_names_match(files):
+    data = Cluster(files, State(owner="elsewhere/docs")).to_secret()
+    with pytest.raises(Blocked, match="belongs to the release elsewhere/docs"):
+        Store(Secrets({"docs-cluster": data}), PROD).load()
+
+
+def test_a_copy_can_be_the_identity_of_a_restore_but_not_its_authority(files):
+    secrets = Secrets({"docs": files})
+    store = Store(secrets, replace(DRILL, identity_secret="docs"))
+    assert store.load() is None
+    assert store.identity()[0] == "ab" * 16
+    with pytest.raises(Blocked, match=r"set restore\.identitySecret=docs instead"):
+        Store(secrets, replace(DRILL, existing_secret="docs")).identity()
+    with pytest.raises(Blocked, match="absent is missing or invalid"):
+        Store(secrets, replace(DRILL, existing_secret="absent")).identity()
+
+
+def test_an_unrelated_secret_with_the_release_name_is_ignored():
+    assert Store(Secrets({"docs": {"password": "x"}}), PROD).load() is None
+
+
+def test_a_renamed_release_does_not_start_an_empty_cluster(files):
+    with pytest.raises(Blocked, match="Set fullnameOverride=docs"):
+        Store(Secrets({"docs": files}), replace(PROD, name="docs-stele")).load()
+
+
+def test_a_lost_secret_is_not_replaced_by_a_new_identity():
+    check_can_create(PROD, set(), running=False, stamp="")
+    check_can_create(PROD, {"id/derived"}, running=True, stamp="id/derived")
+    for stamps, running, stamp in (
+        (set(), True, ""),
+        ({"id"}, False, ""),
+        ({"id"}, True, "id/derived"),
+    ):
+        with pytest.raises(Blocked, match="docs-cluster is missing"):
+            check_can_create(PROD, stamps, running=running, stamp=stamp)
+
+
+def test_pods_do_not_get_the_key_of_the_authority(files):
+    key = tomllib.loads(files["ca.key"])["key"].splitlines()[1]
+    published = Cluster(files, State()).for_pods(PROD)
+    assert "docs-2.stele" in published
+    assert not any(key in text for text in published.values())
+
+
+@pytest.fixture
+def start(files, tmp_path, monkeypatch):
+    """Start a node whose last accepted settings are IDLE. Returns the problem and its settings."""
+
+    def config_check(words, _):
+        try:
+            read_cluster_file(tmp_path / words[-1])
+        except UsageError as error:
+            return "", str(error)
+        return "", ""
+
+    monkeypatch.setattr(cli, "stele", config_check)
+    base = Cluster(files, State()).accepting(IDLE).files["docs-0.stele"]
+
+    def start(config, accepted=("http.idle_timeout_s",)):
+        path = tmp_path / "node.stele"
+        problem = write_node_file(replace(PROD, config=config), base, accepted, path)
+        assert read_trust(path).credentials[0].name == "docs-0"
+        return problem, read_cluster_file(path)
+
+    return start
+
+
+@pytest.mark.parametrize(
+    ("config", "reason"),
+    [
+        ("[http]\nidle_timeout = 5", "idle_timeout"),
+        ("[http", "Expected"),
+        ("http = 5", "http"),
+        ("secure = false", "managed by the chart"),
+        ("[replication]\npartitions = 64", "cannot change from 256 to 64"),
+        ("[tls]\ncertificate = 'absent'\nkey = 'absent'", "does not mount"),
+    ],
+)
+def test_a_node_with_invalid_settings_starts_with_the_last_accepted_ones(start, config, reason):
+    """Regression: a typo in config crashed every pod that restarted."""
+    problem, settings = start(config)
+    assert reason in problem
+    assert (settings.http.idle_timeout_s, settings.replication.partitions) == (80, 256)
+    with pytest.raises(SystemExit, match="is invalid"):
+        start(config, accepted=None)
+
+
+def test_a_removed_setting_reverts_to_its_default(start):
+    problem, settings = start("[log]\ndocuments_per_s = 3")
+    assert (problem, settings.log.documents_per_s, settings.http.idle_timeout_s) == ("", 3, 75)
+
+
+def test_a_removed_table_is_left_out_for_older_releases(files):
+    cluster = Cluster(files, State()).accepting({"novel": {"enabled": True}})
+    assert "novel" not in cluster.accepting({}).operator
+
+
+def test_a_command_cannot_change_the_accepted_settings(files):
+    cluster = Cluster(files, State())
+    assert cluster.edited(cluster.accepting(IDLE).files).operator == cluster.operator
+
+
+TEXT = st.text(st.characters(codec="utf-8"), max_size=8)
+
+
+@given(st.dictionaries(TEXT, TEXT | st.booleans() | st.integers() | st.lists(TEXT, max_size=2)))
+def test_toml_round_trips(table):
+    file = {"secure": True, "http": table, "node": [table, table]}
+    assert tomllib.loads(to_toml(file)) == file
+
+
+@pytest.mark.parametrize("name", ["docs", "operator", "operator-db", "x" * 40])
+@pytest.mark.parametrize("machine", ["eu-west-1a", "ip-10-0-0-1.ec2.internal", "M" * 63])
+def test_any_release_and_machine_name_gives_a_valid_node(name, machine):
+    release = replace(PROD, name=name)
+    settings, _ = plan("ab" * 16, [read_place(release.place(12, zone_name(machine)))])
+    assert ordinal_of(settings.node[0].id) == 12
+    assert zone_name("eu-west-1a") == "eu-west-1a"
+    assert zone_name("a.b") != zone_name("a_b")

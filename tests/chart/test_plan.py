@@ -1,0 +1,214 @@
+"""The controller's plan and the preStop hook, against a model of Kubernetes and the cluster."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from deploy.helm.stele_chart.errors import Blocked
+from deploy.helm.stele_chart.plan import (
+    OVERDUE_S,
+    RENEW_AFTER_S,
+    Action,
+    Layout,
+    Observed,
+    Pod,
+    Step,
+    founder_zone,
+    may_stop,
+    next_step,
+    zone_for,
+)
+from deploy.helm.stele_chart.release import Release
+from deploy.helm.stele_chart.state import State
+
+NOW_S = 2e9
+SETTLED = State(accepted={}, renewed_s=NOW_S)
+
+
+class Model:
+    """A StatefulSet whose pods have the preStop hook, and the layout of their nodes."""
+
+    def __init__(self, nodes):
+        self.goal = self.replicas = nodes
+        self.pods, self.files, self.members = (set(range(nodes)) for _ in range(3))
+        self.claims = dict.fromkeys(range(nodes), "stamp")
+        self.terminating, self.held, self.leaving, self.drained = set(), set(), set(), set()
+        self.stable, self.epoch = True, 1
+
+    def layout(self):
+        members = dict.fromkeys(self.members, "z")
+        known_by = frozenset(self.pods & self.files)
+        return Layout(self.epoch, members, self.stable, frozenset(self.leaving), 0, known_by)
+
+    def pod(self, n):
+        ready = n in self.members - self.drained
+        return Pod("m", "", "address" * (n in self.files), ready, n in self.terminating, "r")
+
+    def observed(self):
+        pods = {n: self.pod(n) for n in self.pods}
+        undrained = frozenset((self.leaving & self.pods) - self.drained)
+        files, regions = frozenset(self.files), frozenset("a")
+        state = (SETTLED, files, regions, self.layout(), undrained)
+        return Observed(self.replicas, pods, NOW_S, "r", dict(self.claims), *state)
+
+    def apply(self, nodes):
+        self.goal = self.replicas = nodes
+
+    def kubernetes(self):
+        self.terminating |= {n for n in self.pods if n >= self.replicas}
+        for n in set(range(self.replicas)) - self.pods:
+            self.pods.add(n)
+            self.claims.setdefault(n, "")
+        stopped_members = 0
+        for n in sorted(self.terminating):
+            higher = [m for m in self.members if n < m < self.replicas]
+            serve = all(m in self.pods and self.pod(m).serves for m in higher)
+            if may_stop(n, self.replicas, self.layout(), held=n in self.held, higher_serve=serve):
+                assert n not in self.members or n < self.replicas, "a member lost its pod"
+                stopped_members += n in self.members
+                self.kill(n)
+            else:
+                self.held.add(n)
+        assert stopped_members <= 1
+
+    def kill(self, n):
+        for group in (self.pods, self.terminating, self.held, self.drained):
+            group.discard(n)
+
+    def rebalance(self):
+        if not self.stable and self.members <= self.pods:
+            self.members -= self.leaving
+            self.stable, self.leaving, self.epoch = True, set(), self.epoch + 1
+
+    def controller(self):
+        step = next_step(Release("docs", "prod", nodes=self.goal), self.observed())
+        nodes = set(step.nodes)
+        match step.action:
+            case Action.SCALE:
+                assert len(nodes) >= self.replicas or self.members <= nodes
+                self.replicas = len(nodes)
+            case Action.STAMP:
+                self.claims |= dict.fromkeys(nodes, "stamp")
+            case Action.ADD:
+                self.files |= nodes
+            case Action.JOIN:
+                assert self.stable
+                self.members, self.stable = self.members | nodes, False
+                self.drained -= nodes
+            case Action.LEAVE:
+                assert self.stable
+                self.leaving, self.stable = nodes, False
+            case Action.DRAIN:
+                self.drained |= nodes
+            case Action.DELETE_CLAIM:
+                assert nodes.isdisjoint(self.members | self.pods), "a claim in use was deleted"
+                del self.claims[step.nodes[0]]
+            case Action.FORGET:
+                assert nodes.isdisjoint(self.members | self.pods)
+                self.files -= nodes
+        return step.action
+
+    def settle(self):
+        for _ in range(100):
+            self.kubernetes()
+            if self.controller() is Action.DONE:
+                wanted = set(range(self.goal))
+                assert self.members == self.pods == self.files == set(self.claims) == wanted
+                assert (self.replicas, self.drained) == (self.goal, set())
+                return
+            self.rebalance()
+        pytest.fail(f"it does not converge: {vars(self)}")
+
+
+EVENTS = st.one_of(
+    st.sampled_from([("kubernetes",), ("controller",), ("controller",), ("rebalance",)]),
+    st.tuples(st.just("apply"), st.integers(3, 7)),
+    st.tuples(st.just("kill"), st.integers(0, 6)),
+)
+
+
+@settings(max_examples=150, deadline=None, derandomize=True)
+@given(st.integers(3, 7), st.lists(EVENTS, max_size=40))
+def test_any_sequence_of_changes_and_crashes_converges_safely(nodes, events):
+    model = Model(nodes)
+    for name, *arguments in events:
+        getattr(model, name)(*arguments)
+    model.settle()
+
+
+@pytest.mark.parametrize("rounds", range(8))
+def test_a_rollback_at_any_point_of_a_scale_down_converges(rounds):
+    """Regression: a node that had left but still had its file never rejoined."""
+    model = Model(5)
+    model.apply(3)
+    for _ in range(rounds):
+        model.kubernetes()
+        model.rebalance()
+        model.controller()
+    model.apply(5)
+    model.settle()
+
+
+def test_leaving_nodes_are_drained_before_they_reject_writes():
+    model = Model(4)
+    model.goal = 3
+    assert [model.controller() for _ in range(3)] == [Action.LEAVE, Action.DRAIN, Action.WAIT]
+
+
+def step_for(nodes=3, values=(), **changes):
+    release = Release("docs", "prod", nodes=nodes, **dict(values))
+    return next_step(release, replace(Model(3).observed(), **changes))
+
+
+def test_a_stopped_cluster_is_left_alone():
+    assert step_for(replicas=0, pods={}, layout=None).action is Action.WAIT
+
+
+def test_claims_from_before_a_total_loss_of_the_other_volumes_are_kept():
+    claims = dict.fromkeys(range(4), "stamp")
+    assert step_for(claims=claims).action is Action.DONE
+    layout = replace(Model(3).layout(), epoch=9)
+    assert step_for(claims=claims, layout=layout) == Step(Action.DELETE_CLAIM, (3,))
+    outdated = replace(layout, known_by=frozenset({0}))
+    assert step_for(claims=claims, layout=outdated).action is Action.WAIT
+
+
+def test_settings_are_accepted_only_after_every_node_runs_with_them():
+    values, pods = {"config": "[log]\ndocuments_per_s = 1"}, Model(3).observed().pods
+    assert step_for(values=values).action is Action.ACCEPT
+    assert step_for(values=values, update_revision="newer").action is Action.WAIT
+    with pytest.raises(Blocked, match=r"docs-2 rejected the new settings .*: a typo"):
+        step_for(values=values, pods={**pods, 2: replace(pods[2], rejected="a typo")})
+
+
+def test_certificates_are_renewed_monthly_for_new_names_and_before_they_expire():
+    assert step_for(values={"names": ["docs.example"]}).action is Action.RENEW
+    month = NOW_S + RENEW_AFTER_S + 1
+    assert step_for(now_s=month).action is Action.RENEW
+    assert step_for(now_s=month, layout=None).action is Action.WAIT
+    assert step_for(now_s=NOW_S + OVERDUE_S + 1, layout=None).action is Action.RENEW
+
+
+def test_regions_can_be_removed_but_not_added():
+    assert step_for(regions=frozenset("ab")) == Step(Action.FORGET_REGION, detail="b")
+    with pytest.raises(Blocked, match="Region b cannot be added"):
+        step_for(values={"region": "a", "regions": {"a": "a{n}", "b": "b{n}"}})
+
+
+def test_a_member_without_a_file_gets_a_new_one():
+    assert step_for(files=frozenset({0, 1})) == Step(Action.REPLACE, (2,))
+
+
+def test_a_restart_or_an_uninstall_is_not_delayed():
+    layout = Model(3).layout()
+    assert may_stop(1, 3, None, held=False, higher_serve=False)
+    assert may_stop(1, 0, layout, held=True, higher_serve=False)
+    assert not may_stop(2, 1, None, held=False, higher_serve=True)
+
+
+def test_a_new_node_shares_the_nominal_zone_of_a_founder_in_its_real_zone():
+    zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
+    found = [zone_for(real, zones, founders) for real in "xyz"]
+    assert found == [founder_zone(1), founder_zone(2), "z"]

@@ -1,4 +1,10 @@
-"""Tries the Helm chart on a real Kubernetes, under load: ``make kubernetes``.
+"""Tests the Helm chart on a real Kubernetes cluster, under client load: ``make kubernetes``.
 
-KUBECONFIG names the cluster. The chart gets a namespace of its own, which is removed at the end.
+    release.py     a release in a namespace, installed by Helm or by `kubectl apply`
+    clients.py     the client load, which runs in a pod or on this machine
+    ledger.py      writes documents in one cluster and verifies them in another
+    lifecycle.py   scenarios for a single release
+    recovery.py    scenarios with two releases: a restore drill, and regions
+
+KUBECONFIG names the cluster. Each scenario creates its own namespaces, and deletes them at the end.
 """

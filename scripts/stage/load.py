@@ -244,7 +244,7 @@ async def _serve(arguments: Namespace) -> None:
         urls,
         [f"document {number}" for number in range(1_000)],
         at_once=_AT_ONCE,
-        pause_s=_PAUSE_S,
+        pause_s=arguments.pause,
         deadline_s=_DEADLINE_S,
         how=How(arguments.consistency),
         **{name: file for name in ("token", "ca") if (file := getattr(arguments, name))},
@@ -268,6 +268,7 @@ def main() -> None:
     parser.add_argument("--token", type=Path, help="the file with the token")
     parser.add_argument("--ca", type=Path, help="the certificate of the cluster's authority")
     parser.add_argument("--consistency", help="of reads and writes; the cluster's own otherwise")
+    parser.add_argument("--pause", type=float, default=_PAUSE_S, help="seconds between documents")
     asyncio.run(_serve(parser.parse_args()))
 
 

@@ -1,0 +1,272 @@
+"""Scenarios for a single release. Each returns whether its clients noticed nothing."""
+
+import json
+import subprocess
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from scripts.kubernetes import clients
+from scripts.kubernetes.release import (
+    NAME,
+    TREE,
+    WITHIN_S,
+    Release,
+    Setup,
+    expect,
+    namespace,
+    until,
+)
+from scripts.stage.cluster import ClusterError
+from scripts.stage.play import Play, say
+
+_GOOD: Final = "[http]\nidle_timeout_s = 80"
+_TYPO: Final = "[http]\nidle_timeout = 80"
+_WAIT: Final = ("--wait", f"--timeout={WITHIN_S}s")
+#: Prints the status with which a token can read a document that does not exist: 404 if it is valid.
+_PROBE: Final = """
+import http.client, ssl, sys
+context = ssl.create_default_context(cafile="/stele/ca.crt")
+connection = http.client.HTTPSConnection(sys.argv[1], 8000, context=context, timeout=10)
+connection.request("GET", "/documents?key=absent", headers={"Authorization": f"Bearer {input()}"})
+print(connection.getresponse().status)
+"""
+
+
+def succeeded(play: Play) -> bool:
+    return play.end() and not play.failures
+
+
+def _fails(action: Callable[[], object], text: str) -> None:
+    try:
+        action()
+    except ClusterError as error:
+        expect(text in str(error), f"the error mentions {text!r}: {error}")
+    else:
+        raise ClusterError(f"expected a failure that mentions {text!r}")
+
+
+def _status_with(release: Release, token: str) -> int:
+    host = f"{NAME}.{release.namespace}.svc.cluster.local"
+    return int(clients.python(release, _PROBE, host, stdin=token))
+
+
+def _roll_back_while_shrinking(release: Release) -> None:
+    release.submit({"nodes": 3})
+    until("nodes are leaving", lambda: any(m["leaving"] for m in release.members()["members"]))
+    if release.gitops:
+        release.deploy(nodes=5)
+    else:
+        release.run("helm", "rollback", NAME, *_WAIT)
+        release.values["nodes"] = 5
+        release.check()
+
+
+def _bad_setting(release: Release) -> None:
+    if release.gitops:
+        release.submit({"config": _TYPO})
+        release.wait_for_log("rejected the new settings")
+        release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+        status = release.get("deployment", f"{NAME}-controller")["status"]
+        expect(not status.get("readyReplicas"), "the controller is unready")
+    else:
+        before = release.uids()
+        _fails(partial(release.deploy, config=_TYPO), "pre-upgrade hooks failed")
+        expect(release.uids() == before, "no pod restarts for a rejected setting")
+    release.restart(f"{NAME}-0")
+    settings = release.kubectl("exec", f"{NAME}-0", "--", "grep", "idle_", "/etc/stele/node.stele")
+    expect(settings.strip() == "idle_timeout_s = 80", "the node has the last good settings")
+    release.deploy(config=_GOOD)
+
+
+def _replace_statefulset(release: Release) -> None:
+    before = release.uids()
+    release.kubectl("delete", "statefulset", NAME, "--cascade=orphan")
+    release.deploy(storage={"size": "2Gi"})
+    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+    expect(release.uids() == before, "no pod restarts when the StatefulSet is replaced")
+
+
+def _shrink(release: Release) -> None:
+    release.deploy(nodes=3)
+    release.wait_until_healthy()
+
+
+def lifecycle(setup: Setup, *, gitops: bool) -> bool:
+    """Install, grow, roll back while shrinking, apply a typo, replace the StatefulSet, shrink."""
+    with namespace("apply" if gitops else "helm", setup) as release:
+        release.gitops = gitops
+        release.deploy(config=_GOOD, storage={"size": "1Gi"}, backup={"size": "1Gi"})
+        say("installed")
+        with clients.inside(release) as load:
+            play = Play({"inside": load})
+            play.act("3 to 5 nodes", partial(release.deploy, nodes=5))
+            play.act("rollback while shrinking", partial(_roll_back_while_shrinking, release))
+            play.act("bad setting, pod restart", partial(_bad_setting, release))
+            play.act("StatefulSet replaced", partial(_replace_statefulset, release))
+            play.act("5 to 3 nodes", partial(_shrink, release))
+            return succeeded(play)
+
+
+def restricted(setup: Setup) -> bool:
+    """Install as a namespace admin, under a ResourceQuota, and use every kind of pod."""
+    with namespace("restricted", setup) as release:
+        quota = "requests.cpu=2,requests.memory=4Gi,limits.cpu=10,limits.memory=8Gi"
+        release.kubectl("create", "quota", "team", f"--hard={quota}")
+        release.kubectl("create", "rolebinding", "team", "--clusterrole=admin", "--user=team")
+        release.user = "team"
+        _fails(partial(release.kubectl, "get", "nodes"), "Forbidden")
+        # As in a subchart, whose parent may have a Secret with the release's name.
+        release.create("Secret", NAME, stringData={"password": "unrelated"})
+        release.deploy(
+            rbac={"clusterRole": False},
+            resources={"requests": {"cpu": "10m"}, "limits": {"cpu": "1", "memory": "1Gi"}},
+            # As on OpenShift, which assigns each namespace its own user ids.
+            podSecurityContext={"runAsUser": 1000650000, "fsGroup": 1000650000},
+            backup={"size": "1Gi"},
+            config=_GOOD,
+        )
+        say("installed")
+        with clients.inside(release) as load:
+            play = Play({"inside": load})
+            play.act("helm test", partial(release.run, "helm", "test", NAME, "--logs"))
+            play.act("backup", partial(release.run_job, "backup"))
+            play.act("restore in place", partial(release.run_job, "restore"))
+            play.act("3 to 4 nodes", partial(release.deploy, nodes=4))
+            play.act("4 to 3 nodes", partial(_shrink, release))
+            expect(release.secret(NAME) == {"password": "unrelated"}, "other Secrets are untouched")
+            return succeeded(play)
+
+
+def _evict(release: Release, pod: str) -> None:
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+    with TemporaryDirectory(prefix="stele-kubernetes-") as directory:
+        (file := Path(directory, "eviction.json")).write_text(
+            json.dumps(eviction), encoding="ascii"
+        )
+        path = f"/api/v1/namespaces/{release.namespace}/pods/{pod}/eviction"
+        release.restart(pod, "create", f"--raw={path}", f"--filename={file}")
+
+
+def _lose_volume(release: Release, pod: str) -> None:
+    release.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
+    release.restart(pod, "delete", "pod", pod, "--grace-period=0", "--force")
+
+
+def _narrow_and_remove_token(release: Release) -> None:
+    shop = release.values["tokens"]["shop"]
+    release.deploy(tokens={"shop": shop, "audit": {"allow": ["read", "delete"]}})
+    wide = release.secret(f"{NAME}-token-audit")["token"]
+    until("the new token works", lambda: _status_with(release, wide) == 404)
+    release.deploy(tokens={"shop": shop, "audit": {"allow": ["read"]}})
+    narrow = release.secret(f"{NAME}-token-audit")["token"]
+    statuses = [_status_with(release, token) for token in (wide, narrow)]
+    expect(statuses == [401, 404], f"only the narrower token works, not {statuses}")
+    release.deploy(tokens={"shop": shop})
+    expect(_status_with(release, narrow) == 401, "a removed application's token is revoked")
+
+
+def _lose_secret(release: Release) -> None:
+    name = f"{NAME}-cluster"
+    saved, published = release.secret(name), release.secret(f"{NAME}-nodes")
+    release.kubectl("delete", "secret", name)
+    release.wait_for_log(f"The Secret {name} is missing")
+    expect(release.secret(f"{NAME}-nodes") == published, "the cluster keeps its identity")
+    release.create("Secret", name, stringData=saved)
+    release.wait()
+
+
+def faults(setup: Setup) -> bool:
+    """Change the image, lose a pod, a volume and the Secret, revoke tokens, and reinstall."""
+    with namespace("faults", setup) as release:
+        release.deploy(service={"type": "NodePort"}, names=[setup.address])
+        say("installed")
+        with clients.inside(release) as inside, clients.outside(release) as outside:
+            written = clients.write_ledger(release)
+            play = Play({"inside": inside, "outside": outside})
+            update = {"image": {"name": setup.later or setup.image}, "podLabels": {"round": "2"}}
+            play.act("rolling update", partial(release.deploy, **update))
+            play.act("pod evicted", partial(_evict, release, f"{NAME}-1"))
+            play.act("volume lost", partial(_lose_volume, release, f"{NAME}-2"))
+            play.act("tokens revoked", partial(_narrow_and_remove_token, release))
+            play.act("Secret deleted", partial(_lose_secret, release))
+            good = succeeded(play)
+        release.run("helm", "uninstall", NAME, *_WAIT)
+        until("the pods are gone", lambda: not release.pods())
+        release.deploy()
+        wrong = clients.wrong_documents(release, written)
+        say(f"reinstalled: {wrong} of {clients.size_of(written):,} documents are wrong")
+        return good and not wrong
+
+
+def _install_previous(release: Release, directory: Path) -> None:
+    archive = ["git", "archive", release.setup.previous_commit, "deploy/helm"]
+    packed = subprocess.run(archive, cwd=TREE, capture_output=True, check=True).stdout
+    subprocess.run(["tar", "-x", "-C", directory], input=packed, check=True)
+    current, release.chart = release.chart, directory / "deploy" / "helm"
+    tokens = release.values["tokens"] | {"retired": {"allow": ["read"]}}
+    values = {"image": {"name": release.setup.previous}, "tokens": tokens, "config": _GOOD}
+    release.submit(values | {"nodes": 4, "backup": {"size": "1Gi"}})
+    job = f"job/{NAME}-members-1"
+    release.kubectl("wait", "--for=condition=complete", job, f"--timeout={WITHIN_S}s")
+    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+    release.chart = current
+
+
+def _upgrade_chart(release: Release) -> None:
+    if release.gitops:
+        release.deploy()
+    else:
+        release.run("helm", "upgrade", NAME, str(release.chart), "--reuse-values", *_WAIT)
+        release.check()
+
+
+def _roll_back_chart(release: Release) -> None:
+    release.run("helm", "rollback", NAME, "1", *_WAIT)
+    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+    release.check()
+
+
+def _format(release: Release) -> tuple[int, int]:
+    status = json.loads(release.stele("upgrade", "status", "--output=json"))
+    return status["format"], status["newest_format"]
+
+
+def _finalize(release: Release) -> None:
+    before, newest = _format(release)
+    expect(before < newest, "the upgrade is not finalized until the values say so")
+    release.deploy(upgrade={"finalizeFormat": newest})
+    expect(_format(release)[0] == newest, "the upgrade is finalized")
+
+
+def _retire_and_shrink(release: Release) -> None:
+    token = release.secret(f"{NAME}-token-retired")["token"]
+    release.deploy(tokens={"shop": release.values["tokens"]["shop"]}, nodes=3)
+    expect(_status_with(release, token) == 401, "a token of the previous chart is revoked")
+    release.wait_until_healthy()
+
+
+def upgrade(setup: Setup, *, gitops: bool) -> bool:
+    """Upgrade from the previous chart and image with the same values, and roll both back once."""
+    with (
+        namespace("upgrade", setup) as release,
+        TemporaryDirectory(prefix="stele-kubernetes-") as directory,
+    ):
+        release.gitops = gitops
+        _install_previous(release, Path(directory))
+        say("installed the previous chart and image")
+        new, old = ({"name": name} for name in (setup.image, setup.previous))
+        with clients.inside(release) as load:
+            play = Play({"inside": load})
+            play.act("new chart, old image", partial(_upgrade_chart, release))
+            play.act("new image", partial(release.deploy, image=new))
+            if gitops:
+                play.act("old image", partial(release.deploy, image=old))
+            else:
+                play.act("old chart and image", partial(_roll_back_chart, release))
+            play.act("new chart and image", partial(release.deploy, image=new))
+            play.act("finalize", partial(_finalize, release))
+            play.act("4 to 3 nodes", partial(_retire_and_shrink, release))
+            return succeeded(play)

@@ -1,0 +1,189 @@
+"""Scenarios with two releases or the user's own Secrets. Each returns whether it went well."""
+
+import os
+import time
+from functools import partial
+from typing import Final
+
+from kvnode.trust.authority import new_authority
+from scripts.kubernetes import clients
+from scripts.kubernetes.lifecycle import succeeded
+from scripts.kubernetes.release import NAME, Object, Release, Setup, expect, namespace, until
+from scripts.stage.play import Play, say
+
+_CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+#: Authenticates over the Redis protocol, trusting only the certificate on standard input.
+_REDIS: Final = """
+import socket, ssl, sys
+context = ssl.create_default_context(cadata=sys.stdin.read())
+token = open("/stele/token").read()
+with context.wrap_socket(socket.create_connection((sys.argv[1], 6379), 10),
+                         server_hostname=sys.argv[1]) as link:
+    link.sendall(f"*2\\r\\n$4\\r\\nAUTH\\r\\n${len(token)}\\r\\n{token}\\r\\n".encode())
+    print(link.recv(100).decode())
+"""
+
+
+def _s3_values(release: Release) -> Object:
+    release.create("Secret", "s3", stringData={name: os.environ[name] for name in _CREDENTIALS})
+    endpoint, region = (os.environ.get(f"AWS_{name}", "") for name in ("ENDPOINT_URL", "REGION"))
+    return {"endpoint": endpoint, "region": region, "existingSecret": "s3"}
+
+
+def _fingerprint(release: Release) -> Object:
+    """Return everything that another release's controller could have changed."""
+    secrets = release.get("secrets")["items"]
+    return {
+        "secrets": {s["metadata"]["name"]: s["metadata"]["resourceVersion"] for s in secrets},
+        "pods": release.uids(),
+        "layout": release.members(),
+        "tokens": release.stele("token", "list", "--output=json"),
+        # A pod's own file changes when its node is given a new certificate.
+        "files": [
+            release.kubectl("exec", pod, "--", "sha256sum", "/etc/stele/node.stele")
+            for pod in sorted(release.pods())
+        ],
+        "rejected peers": [
+            release.kubectl("logs", pod).count('"peer.refused"') for pod in sorted(release.pods())
+        ],
+    }
+
+
+def _copy_secrets(original: Release, drill: Release) -> None:
+    """Install with same-named copies of the original release's Secrets, which must do nothing."""
+    copies = (f"{NAME}-cluster", f"{NAME}-nodes")
+    for name in copies:
+        drill.create("Secret", name, stringData=original.secret(name))
+    drill.submit({})
+    drill.wait_for_log(f"belongs to the release {original.namespace}/{NAME}")
+    phases = {pod["status"]["phase"] for pod in drill.pods().values()}
+    expect(phases == {"Pending"}, "no node starts with another release's files")
+    drill.run("helm", "uninstall", NAME, "--wait")
+    until("the pods are gone", lambda: not drill.pods())
+    drill.kubectl("delete", "secret", *copies)
+
+
+def _restore(original: Release, drill: Release, url: str, written: str) -> None:
+    drill.create("Secret", "original", stringData=original.secret(f"{NAME}-cluster"))
+    drill.deploy(s3=_s3_values(drill), restore={"from": url, "identitySecret": "original"})
+    clients.start_pod(drill)
+    wrong = clients.wrong_documents(drill, written)
+    say(f"restored: {wrong} of a tenant's {clients.size_of(written):,} documents are wrong")
+    expect(not wrong, "the restored cluster has the tenant's documents and deletions")
+    authorities = {release.secret(f"{NAME}-cluster")["ca.crt"] for release in (original, drill)}
+    expect(len(authorities) == 2, "the restored cluster has its own certificate authority")
+
+
+def backup(setup: Setup) -> bool:
+    """Back up to S3, and restore in another namespace without touching the original."""
+    with namespace("original", setup) as original, namespace("drill", setup) as drill:
+        url = f"{setup.s3.rstrip('/')}/{original.namespace}"
+        original.deploy(nodes=4, s3=_s3_values(original), backup={"url": url})
+        say("installed")
+        with clients.inside(original) as load:
+            written = clients.write_ledger(original)
+            play = Play({"original": load})
+            play.act("backup to S3", lambda: say(original.run_job("backup").strip()))
+            before = _fingerprint(original)
+            play.act("Secrets copied", partial(_copy_secrets, original, drill))
+            play.act("restore drill", partial(_restore, original, drill, url, written))
+            after = _fingerprint(original)
+            changed = [key for key in before if before[key] != after[key]]
+            say(f"compared the original's {', '.join(before)}; changed: {changed or 'nothing'}")
+            return succeeded(play) and not changed
+
+
+def _new_identity(release: Release) -> dict[str, str]:
+    """Create a cluster identity with the image's `stele`, as the manual describes."""
+    script = "stele cluster new /tmp/identity --node seed=localhost >&2 && sleep 86400"
+    container = {
+        "name": "identity",
+        "image": release.setup.image,
+        "imagePullPolicy": "IfNotPresent",
+        "command": ["sh", "-c", script],
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+    }
+    context = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
+    spec = {"containers": [container], "securityContext": context}
+    release.create("Pod", "identity", spec=spec | {"terminationGracePeriodSeconds": 0})
+
+    def read(name: str) -> str:
+        return release.kubectl("exec", "identity", "--", "cat", f"/tmp/identity/{name}")  # noqa: S108
+
+    until("the identity exists", partial(read, "ca.key"))
+    files = {name: read(name) for name in ("ca.key", "operator.stele")}
+    release.kubectl("delete", "pod", "identity")
+    return files
+
+
+def _lose_region(survivor: Release, lost: Release, written: str) -> None:
+    lost.remove()
+    wrong = clients.wrong_documents(survivor, written)
+    say(f"{wrong} of the deleted region's {clients.size_of(written):,} documents are wrong")
+    expect(not wrong, "the remaining region serves everything that was replicated")
+
+
+def _forget_region(survivor: Release) -> None:
+    survivor.stele("region", "gone", "us", "--yes")
+    survivor.deploy(regions={"eu": survivor.values["regions"]["eu"]})
+    survivor.wait_until_healthy()
+
+
+def regions(setup: Setup) -> bool:
+    """Run two regions in two namespaces, grow one, and delete the other."""
+    with namespace("eu", setup) as eu, namespace("us", setup) as us:
+        identity, both = _new_identity(eu), {"eu": eu, "us": us}
+        places = {name: {"namespace": release.namespace} for name, release in both.items()}
+        for name, release in both.items():
+            release.create("Secret", "identity", stringData=identity)
+            release.deploy(region=name, regions=places, existingSecret="identity")
+        eu.wait_until_healthy()
+        say("installed both regions")
+        clients.start_pod(us)
+        with clients.inside(eu) as load:
+            play = Play({"eu": load})
+            play.act("eu: 3 to 4 nodes", partial(eu.deploy, nodes=4, names=["eu.example"]))
+            written = clients.write_ledger(us)
+            until("us has replicated to eu", lambda: not clients.wrong_documents(eu, written))
+            play.act("us is deleted", partial(_lose_region, eu, us, written))
+            play.act("us is declared gone", partial(_forget_region, eu))
+            return succeeded(play) and not clients.wrong_documents(eu, written)
+
+
+def _certificate(release: Release) -> str:
+    """Store a certificate as cert-manager would, and return that of its issuer."""
+    issuer = new_authority("0" * 32, "issuer", now_s=time.time())
+    issued = issuer.credentials("service", "0" * 32, NAME, [NAME], now_s=time.time())
+    data = {"tls.crt": issued.certificate, "tls.key": issued.key}
+    release.kubectl("delete", "secret", "certificate", "--ignore-not-found")
+    release.create("Secret", "certificate", type="kubernetes.io/tls", stringData=data)
+    return issuer.certificate
+
+
+def own_secrets(setup: Setup) -> bool:
+    """Use the user's own identity and certificate, the Redis protocol and a NetworkPolicy."""
+    with namespace("secrets", setup) as release:
+        release.create("Secret", "identity", stringData=_new_identity(release))
+        issuer = _certificate(release)
+        release.deploy(
+            existingSecret="identity",
+            tls={"existingSecret": "certificate"},
+            redis={"enabled": True},
+            networkPolicy={"enabled": True},
+        )
+        clients.start_pod(release)
+        release.run("helm", "test", NAME)
+
+        def authenticates(trusted: str) -> bool:
+            return clients.python(release, _REDIS, NAME, stdin=trusted).startswith("+OK")
+
+        expect(authenticates(issuer), "a Redis client can authenticate")
+        before = release.uids()
+        until("the nodes use a renewed certificate", partial(authenticates, _certificate(release)))
+        say("the certificate was renewed")
+        release.kubectl("delete", "secret", f"{NAME}-cluster")
+        until("the Secret is derived again", partial(release.secret, f"{NAME}-cluster"))
+        release.restart(f"{NAME}-1")
+        release.wait_until_healthy()
+        say("the cluster's Secret was derived again from existingSecret")
+        return release.uids()[f"{NAME}-0"] == before[f"{NAME}-0"]

@@ -1,0 +1,221 @@
+"""A release of the chart in a namespace of its own, and the commands that operate on it."""
+
+import base64
+import json
+import secrets
+import shlex
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from scripts.stage.cluster import ClusterError
+from scripts.stage.play import typed
+
+TREE: Final = Path(__file__).parents[2]
+#: It does not contain the chart's name, so that a change of the naming scheme would be noticed.
+NAME: Final = "docs"
+WITHIN_S: Final = 1200
+_POLL_S: Final = 2.0
+
+Object = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The options of ``make kubernetes``."""
+
+    image: str
+    later: str
+    previous: str
+    previous_commit: str
+    address: str
+    s3: str
+    values: Path | None
+    keep: bool
+
+
+def until(what: str, condition: Callable[[], object]) -> None:
+    """Wait for a condition; failing commands count as false. Raises ClusterError."""
+    deadline_s, problem = time.monotonic() + WITHIN_S, ""
+    while time.monotonic() < deadline_s:
+        try:
+            if condition():
+                return
+        except ClusterError as error:
+            problem = f": {error}"
+        time.sleep(_POLL_S)
+    raise ClusterError(f"timed out waiting until {what}{problem}")
+
+
+def expect(condition: object, what: str) -> None:
+    if not condition:
+        raise ClusterError(f"expected that {what}")
+
+
+class Release:
+    """All methods raise ClusterError."""
+
+    def __init__(self, namespace: str, setup: Setup) -> None:
+        self.namespace = namespace
+        self.setup = setup
+        self.chart = TREE / "deploy" / "helm"
+        self.values: Object = {
+            "image": {"name": setup.image},
+            "tokens": {"shop": {"allow": ["create", "read", "delete"], "tenant": "shop"}},
+        }
+        #: Whether to use `helm template | kubectl apply` instead of `helm upgrade`.
+        self.gitops = False
+        #: The user whom all commands impersonate, if any.
+        self.user = ""
+
+    def run(self, program: str, *words: str, stdin: str | None = None) -> str:
+        """Run helm or kubectl in the namespace, and return its output."""
+        command = [program, f"--namespace={self.namespace}"]
+        if self.user:
+            command.append(f"--{'kube-as-user' if program == 'helm' else 'as'}={self.user}")
+        command += words
+        try:
+            done = subprocess.run(
+                command,
+                input=stdin or "",
+                capture_output=True,
+                text=True,
+                timeout=2 * WITHIN_S,
+                check=False,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise ClusterError(f"`{shlex.join(command)[:200]}` timed out") from error
+        if done.returncode:
+            output = f"{done.stdout[-2000:]}{done.stderr}".strip()
+            raise ClusterError(f"`{shlex.join(command)[:200]}` failed: {output}")
+        return done.stdout
+
+    def kubectl(self, *words: str, stdin: str | None = None) -> str:
+        return self.run("kubectl", *words, stdin=stdin)
+
+    def get(self, *what: str) -> Object:
+        found: Object = json.loads(self.kubectl("get", *what, "--output=json"))
+        return found
+
+    def create(self, kind: str, name: str, **fields: object) -> None:
+        body = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, **fields}
+        self.kubectl("create", "--filename=-", stdin=json.dumps(body))
+
+    def secret(self, name: str) -> dict[str, str]:
+        data = self.get("secret", name)["data"]
+        return {key: base64.b64decode(text).decode() for key, text in data.items()}
+
+    def stele(self, *words: str) -> str:
+        return self.kubectl("exec", f"{NAME}-0", "--", "stele", *words)
+
+    def submit(self, changes: Mapping[str, object], *options: str) -> None:
+        """Change top-level values, and install or upgrade the release without waiting."""
+        self.values |= changes
+        files = [f"--values={self.setup.values}"] if self.setup.values else []
+        chart = (NAME, str(self.chart), *files, "--values=-", *options)
+        values = json.dumps(self.values)
+        if self.gitops:
+            typed(f"$ helm template | kubectl apply  # {json.dumps(changes)}")
+            manifests = self.run("helm", "template", *chart, stdin=values)
+            self.kubectl("apply", "--filename=-", stdin=manifests)
+        else:
+            typed(f"$ helm upgrade --install {' '.join(options)}  # {json.dumps(changes)}")
+            self.run("helm", "upgrade", "--install", *chart, stdin=values)
+
+    def deploy(self, **changes: object) -> None:
+        """Change values and wait as a pipeline would. The cluster must be complete by then."""
+        if self.gitops:
+            self.submit(changes)
+            self.wait()
+        else:
+            self.submit(changes, "--wait", "--atomic", f"--timeout={WITHIN_S}s")
+        self.check()
+
+    def wait(self) -> None:
+        self.kubectl("rollout", "status", f"deployment/{NAME}-controller", f"--timeout={WITHIN_S}s")
+
+    def members(self) -> Object:
+        """Return the layout of the release's own region."""
+        views = json.loads(self.stele("layout", "--output=json"))
+        region = self.values.get("region", "a")
+        layout: Object = views[region]["regions"][region]
+        return layout
+
+    def pods(self) -> dict[str, Object]:
+        found = self.get("pods", "--selector=app.kubernetes.io/component=node")
+        return {pod["metadata"]["name"]: pod for pod in found["items"]}
+
+    def uids(self) -> dict[str, str]:
+        return {name: pod["metadata"]["uid"] for name, pod in self.pods().items()}
+
+    def check(self) -> None:
+        """Check that pods, claims, members and token Secrets match the values right now."""
+        names = {f"{NAME}-{n}" for n in range(self.values.get("nodes", 3))}
+        expect(self.pods().keys() == names, f"the pods are {sorted(names)}")
+        claims = {
+            claim["metadata"]["name"].removeprefix("data-")
+            for claim in self.get("persistentvolumeclaims")["items"]
+            if claim["metadata"]["name"].startswith("data-")
+            and "deletionTimestamp" not in claim["metadata"]
+        }
+        expect(claims == names, f"the claims are those of {sorted(names)}, not {sorted(claims)}")
+        for application in self.values["tokens"]:
+            self.get("secret", f"{NAME}-token-{application}")
+        if "regions" not in self.values:
+            layout = self.members()
+            members = {member["id"] for member in layout["members"]}
+            expect((layout["phase"], members) == ("stable", names), f"the members are {names}")
+
+    def wait_until_healthy(self) -> None:
+        until("`stele status` reports no problem", lambda: self.stele("status"))
+
+    def controller_log(self) -> str:
+        return self.kubectl("logs", f"deployment/{NAME}-controller")
+
+    def wait_for_log(self, text: str) -> None:
+        until(f"the controller logs {text!r}", lambda: text in self.controller_log())
+
+    def restart(self, pod: str, *command: str) -> None:
+        """Delete a pod, by default with `kubectl delete`, and wait until its successor is ready."""
+        before = self.uids()[pod]
+        self.kubectl(*(command or ("delete", "pod", pod)))
+        until(f"{pod} is replaced", lambda: self.uids().get(pod, before) != before)
+        self.kubectl("wait", "--for=condition=ready", f"pod/{pod}", f"--timeout={WITHIN_S}s")
+
+    def run_job(self, cronjob: str) -> str:
+        """Run one of the release's CronJobs now, and return its log."""
+        job = f"{cronjob}-{secrets.token_hex(2)}"
+        self.kubectl("create", "job", job, f"--from=cronjob/{NAME}-{cronjob}")
+
+        def outcome() -> set[str]:
+            conditions = self.get("job", job)["status"].get("conditions", ())
+            return {found["type"] for found in conditions} & {"Complete", "Failed"}
+
+        until(f"the Job {job} has finished", outcome)
+        expect(outcome() == {"Complete"}, f"the Job {job} succeeds")
+        return self.kubectl("logs", f"job/{job}")
+
+    def remove(self) -> None:
+        """Delete the namespace, and the release's objects outside it."""
+        self.user = ""
+        zones = f"stele:{self.namespace}:{NAME}:zones", f"{self.namespace}-{NAME}-zones"
+        self.kubectl("delete", "clusterrole,clusterrolebinding", *zones, "--ignore-not-found")
+        self.kubectl("delete", "namespace", self.namespace, "--ignore-not-found")
+
+
+@contextmanager
+def namespace(purpose: str, setup: Setup) -> Iterator[Release]:
+    """Create a namespace that enforces the Pod Security level `restricted`."""
+    release = Release(f"stele-{purpose}-{secrets.token_hex(2)}", setup)
+    release.kubectl("create", "namespace", release.namespace)
+    try:
+        label = "pod-security.kubernetes.io/enforce=restricted"
+        release.kubectl("label", "namespace", release.namespace, label)
+        yield release
+    finally:
+        if not setup.keep:
+            release.remove()

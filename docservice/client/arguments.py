@@ -2,15 +2,14 @@
 
 Rules
 -----
-1. No value is converted to text. A JSON encoder would turn bytes into base64 and a date into a
-   string. A caller who meant to pass a text does not want that stored, and documents can't be
-   corrected.
-2. A value of the wrong type raises TypeError, and a setting out of range ValueError. The message
-   names the argument, what was passed, what it has to be, and if possible how to convert it.
-3. The lifetime and the key of a document are often data that a program got from elsewhere. If one
-   is out of range, the client raises the error that the server would answer with
-   (``docservice.client.wire``). So programs handle it like every other refusal.
-4. What is a text or a number by its class is taken as one, members of enumerations included.
+1. No value is converted to a string. A JSON encoder would silently turn a date into one, and a
+   stored document cannot be corrected.
+2. A value of the wrong type raises TypeError, and a setting out of range raises ValueError. The
+   message names the argument, its value, the expected type and, if possible, a conversion.
+3. The TTL and the key of a document often come from a program's users. If either is out of range,
+   the client raises the error that the server would return (``docservice.client.wire``), so that
+   programs handle it like any other rejection.
+4. Subclasses of str and of numbers are accepted, including enum members.
 """
 
 import re
@@ -28,7 +27,7 @@ T = TypeVar("T")
 #: In bytes of UTF-8.
 KEY_LENGTH_MAX: Final = 255
 KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} bytes in UTF-8"
-#: A hundred years. With a longer time to live, the year of expiry could have more than four digits.
+#: A hundred years. With a longer TTL, the year of expiry could have more than four digits.
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
 #: The most that any cluster accepts. A cluster's own limit is documents.content_bytes_max.
 CONTENT_BYTES_MAX: Final = 1_000_000
@@ -36,14 +35,14 @@ _EXAMPLE: Final = "http://127.0.0.1:8101"
 #: The tokens of RFC 6750, section 2.1.
 _TOKEN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 #: The region of all servers if the caller names none.
-_SOMEWHERE: Final = "default"
+_DEFAULT_REGION: Final = "default"
 _CONVERSIONS: Final = (
     ((bytes, bytearray), "{}.decode()"),
     ((memoryview,), "bytes({}).decode()"),
     ((date, time), "{}.isoformat()"),
     ((Mapping, list, tuple), "json.dumps({})"),
 )
-#: For each argument that takes many values, the field that a single document has in their place.
+#: For each argument that takes many values, the corresponding field of a single document.
 _FIELD_OF: Final = {"documents": "content", "document_ids": "id", "keys": "key"}
 
 
@@ -96,11 +95,11 @@ def _json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON valu
 
 def one_given(other: object, name: str, given: str) -> None:
     if other is not None:
-        raise TypeError(f"both {name} and {given} are given; one of them names what is meant")
+        raise TypeError(f"both {name} and {given} are given; pass only one of them")
 
 
 def is_key(value: object) -> bool:
-    """Whether servers take an idempotency key. Only ``is_header`` ones fit into the header."""
+    """Whether servers accept an idempotency key. Only ``is_header`` ones fit into the header."""
     if not isinstance(value, str) or not 0 < len(value) <= KEY_LENGTH_MAX:
         return False
     try:
@@ -121,7 +120,7 @@ def token(value: object, name: str) -> str:
 
 
 def is_header(text: str) -> bool:
-    """Whether a text can be the value of a header, which has no line end, for example."""
+    """Whether a string is a valid header value: printable ASCII, with no line break."""
     return text.isascii() and text.isprintable()
 
 
@@ -132,7 +131,7 @@ def whole(value: object, name: str, low: int | None = None) -> int:
         raise wrong(value, name, "int", f"int({name}.total_seconds())" if is_duration else "")
     found = int(cast("int", value))
     if low is not None and found < low:
-        raise ValueError(f"{name} is {found}, and has to be at least {low}")
+        raise ValueError(f"{name} is {found}, and must be at least {low}")
     return found
 
 
@@ -141,7 +140,7 @@ def number(value: object, name: str, *, zero: bool = False) -> float:
     if isinstance(value, bool) or not isinstance(value, Real):
         raise wrong(value, name, "a number")
     if isnan(value) or value < 0 or (value == 0 and not zero):
-        raise ValueError(f"{name} is {value}, and has to be {'0 or more' if zero else 'above 0'}")
+        raise ValueError(f"{name} is {value}, and must be {'0 or more' if zero else 'above 0'}")
     return float(value)
 
 
@@ -158,27 +157,27 @@ def callback(value: Callable[..., T] | None, name: str) -> Callable[..., T] | No
 
 
 def options(given: Iterable[str], allowed: Collection[str]) -> None:
-    """Refuse unknown names of options, which would otherwise have no effect."""
+    """Reject unknown options, which would otherwise have no effect."""
     for name in given:
         if name not in allowed:
             raise TypeError(f"there is no argument {name!r}; there are: {', '.join(allowed)}")
 
 
 def many(values: object, name: str, single: str) -> None:
-    """Refuse what is no iterable, and a single text, for which there is the method ``single``.
+    """Reject a non-iterable or a single string. ``single`` names the method for one value.
 
     A mapping with the fields of a document is a single value too: its field names would be stored
     or deleted. The keys of any other mapping are used, as those of ``dict.fromkeys(texts)``.
     """
-    is_one = isinstance(values, str | bytes | bytearray | memoryview) or (
+    is_single = isinstance(values, str | bytes | bytearray | memoryview) or (
         isinstance(values, Mapping) and _FIELD_OF[name] in values
     )
-    if is_one or not isinstance(values, Iterable):
+    if is_single or not isinstance(values, Iterable):
         raise wrong(values, name, f"a list or any other iterable (for one there is {single})")
 
 
 def endpoints(given: object) -> dict[str, list[str]]:
-    regions = given if isinstance(given, Mapping) else {_SOMEWHERE: given}
+    regions = given if isinstance(given, Mapping) else {_DEFAULT_REGION: given}
     by_region = {text(name, "a region's name"): _urls(urls) for name, urls in regions.items()}
     if not any(by_region.values()):
         raise ValueError(f"no endpoint is given; name at least one, as in [{_EXAMPLE!r}]")
@@ -190,7 +189,7 @@ def _urls(given: object) -> list[str]:
         return [_url(given)]
     if isinstance(given, bytes | bytearray) or not isinstance(given, Iterable):
         raise wrong(given, "endpoints", f"URLs, as in [{_EXAMPLE!r}]")
-    return [_url(one) for one in given]
+    return [_url(url) for url in given]
 
 
 def _url(given: object) -> str:
@@ -198,10 +197,10 @@ def _url(given: object) -> str:
     url = text(given, "an endpoint").strip()
     try:
         parts = urlsplit(url)
-        is_right = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0
+        is_valid = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0
     except ValueError:
-        is_right = False
-    if not is_right or not url.isprintable() or set(url) & set(" ?#"):
+        is_valid = False
+    if not is_valid or not url.isprintable() or set(url) & set(" ?#"):
         # A URL with an @ may contain a password.
         shown = "" if "@" in url else f" {url!r}"
         raise ValueError(f"the endpoint{shown} is not like {_EXAMPLE}")

@@ -78,26 +78,25 @@ class Transport(Protocol):
 
 
 class Options(TypedDict, total=False):
-    """The options of a client. All may be left out."""
+    """The keyword arguments of a client. All are optional."""
 
-    #: What a secure cluster asks for: a token; the file that has it, as a Path, which is read again
-    #: when it changes; or a function that gets one, and is called again when it is refused.
+    #: For a secure cluster: a token; a Path to a token file, which is read again when it changes;
+    #: or a function that returns a token, and is called again when a server rejects it.
     token: Token
-    #: The file with the certificate of the authority that has signed those of the servers, or any
-    #: other SSLContext. By default, the authorities of the system are believed.
+    #: The CA certificate file for the servers, or an SSLContext. The default is the system's.
     ca: str | Path | SSLContext
     #: The region to prefer. The default is the first one.
     region: str
     #: The time for a request with all its retries. The default is 10.
     deadline_s: float
-    #: The consistency of requests that don't ask for one. The default is that of the cluster.
+    #: The consistency of requests that specify none. The default is the cluster's.
     how: How
-    #: How requests are repeated.
+    #: Timeouts, backoff and the retry budget.
     retrying: Retrying
-    #: Whether the client remembers what it has done and seen, so that no answer is older. The
-    #: default is True. Sessions that a program begins by ``session()`` don't depend on it.
+    #: Whether no response may be older than what the client has written or read. The default is
+    #: True. Sessions that a program starts with ``session()`` do not depend on it.
     session: bool
-    #: Most connections to one server. The default is 32, and 0 means no bound.
+    #: The connection limit for each server (0 = unlimited). The default is 32.
     connections_max: int
     #: Returns the W3C trace context to send with a request. It is called in the request's context.
     #: By default none is sent.
@@ -135,13 +134,15 @@ class ClientCore(ABC):
         self._trust = trust = sockets.trust_from(options.get("ca"))
         urls = [*chain(*by_region.values())]
         if self._tokens is not None and any("@" in url for url in urls):
-            raise ValueError("leave the user name out of the endpoint: a token says who you are")
+            raise ValueError("leave the user name out of the endpoint when you pass a token")
         if trust is not None and not any(url.lower().startswith("https:") for url in urls):
-            raise ValueError("ca is of no use without TLS; write https:// before the endpoints")
-        #: The session of all calls outside of those that a program has begun.
-        remembers = arguments.instance(options.get("session", True), "session", bool)
-        self._own = Session() if remembers else None
-        self._session: ContextVar[Session | None] = ContextVar("session", default=self._own)
+            raise ValueError("ca has no effect without TLS; write https:// before the endpoints")
+        #: The session of all calls outside ``session()`` blocks.
+        has_session = arguments.instance(options.get("session", True), "session", bool)
+        self._default_session = Session() if has_session else None
+        self._session: ContextVar[Session | None] = ContextVar(
+            "session", default=self._default_session
+        )
 
     @abstractmethod
     def _new_tokens(self, given: object) -> Tokens:
@@ -163,18 +164,18 @@ class ClientCore(ABC):
 
     @property
     def retry_count(self) -> int:
-        """How often requests were repeated since the client was created."""
+        """The number of retries since the client was created."""
         return self._budget.spent_count
 
     @contextmanager
     def session(self, token: str = "") -> Iterator[Session]:
-        """Begin a session, in which no answer is older than what earlier ones have shown.
+        """Start a session, in which no response is older than an earlier one.
 
-        Tasks that are started within the context take part in the session. A ``token`` of another
-        session continues that one. What was seen outside of the context doesn't count in it.
+        Tasks that are started inside the block belong to the session. Passing the ``token`` of
+        another session continues that session. Calls outside the block do not count.
 
         Raises:
-            InvalidSession: The text can't be a token.
+            InvalidSession: ``token`` contains characters that no token has.
         """
         session = Session(wire.token_in(token))
         before = self._session.set(session)
@@ -200,8 +201,8 @@ class ClientCore(ABC):
             ttl_seconds: The time after which the document expires.
             key: The idempotency key: any text of up to 255 bytes in UTF-8. Every create with the
                 same key gives the same document, and ``get`` and ``delete`` find it by the key.
-                With None, or an empty text, a new key is made, so that the retries of this call
-                make no second document.
+                With None or an empty string, a random key is generated, so that the retries of
+                this call cannot create a second document.
             media_type: For example ``image/png``. Short for ``attributes={"media_type": ...}``.
             attributes: A JSON object that is stored beside the content.
             how: The consistency of the request.
@@ -212,7 +213,7 @@ class ClientCore(ABC):
         """
         document = NewDocument(content, ttl_seconds, key, media_type, attributes)
         operation = wire.creating(document, InvalidHeader)
-        return cast("CreatedDocument", await self._one(operation, how))
+        return cast("CreatedDocument", await self._single(operation, how))
 
     async def get(
         self,
@@ -227,7 +228,7 @@ class ClientCore(ABC):
             NotFound, Deleted: The document does not exist, or no longer exists.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        return cast("Document", await self._one(wire.about("get", document_id, key), how))
+        return cast("Document", await self._single(wire.about("get", document_id, key), how))
 
     async def delete(
         self,
@@ -245,7 +246,7 @@ class ClientCore(ABC):
 
         Args:
             document_id: The id of the document.
-            key: The key that it was created with, in the place of its id.
+            key: The key that it was created with, instead of its id.
             how: The consistency of the request.
             if_match: Delete the document only if it has this checksum, or, with ``"*"``, if it
                 exists. Then a majority of its owners is read first.
@@ -257,7 +258,7 @@ class ClientCore(ABC):
             SteleError: Any other error of ``docservice.client.errors``.
         """
         operation = wire.erasing(wire.about("delete", document_id, key), erase)
-        await self._one(operation, how, wire.etag_in(if_match))
+        await self._single(operation, how, wire.etag_in(if_match))
 
     async def take(
         self, document_id: str | UUID | None = None, *, key: str | None = None
@@ -272,9 +273,9 @@ class ClientCore(ABC):
             TakeOutcomeUnknown: The document may have been erased without being returned.
             SteleError: Any other error; nothing was taken.
         """
-        return cast("Document", await self._one(wire.about("take", document_id, key), None))
+        return cast("Document", await self._single(wire.about("take", document_id, key), None))
 
-    async def _one(
+    async def _single(
         self, operation: Operation, how: How | None, if_match: str | None = None
     ) -> Result:
         answer = await self._call(wire.single_request(operation, _how(how, self._how), if_match))
@@ -283,14 +284,13 @@ class ClientCore(ABC):
             if key := wire.key_of(operation):
                 session.note_ids({key: found[1]})
             self._note(found[1:], answer)
-        # A taken document exists nowhere else, so it is returned whatever the session recalls.
-        result = found[0] if operation["op"] == "take" else self._believed(*found)
+        # A taken document exists nowhere else, so it is returned whatever the session knows.
+        result = found[0] if operation["op"] == "take" else self._unless_stale(*found)
         if isinstance(result, SteleError):
             raise result
         return result
 
-    # The next methods put as many operations as possible into one request, and have up to
-    # ``concurrency`` requests under way.
+    # The bulk methods put many operations into each request, with ``concurrency`` in flight.
 
     async def create_many(
         self,
@@ -317,7 +317,7 @@ class ClientCore(ABC):
     ) -> list[Document | SteleError]:
         """Read documents, by their ids or the keys that they were created with.
 
-        The results are as those of ``create_many``.
+        Returns a document or an error for each, in order.
         """
         gets = wire.on_documents("get", document_ids, keys)
         return await self._many(gets, progress, concurrency, how)
@@ -332,7 +332,7 @@ class ClientCore(ABC):
         how: How | None = None,
         erase: bool = False,
     ) -> list[SteleError | None]:
-        """Delete documents, as ``get_many`` reads them. Returns None or an error for each."""
+        """Delete documents by id or by key. Returns None or an error for each."""
         deletes = wire.on_documents("delete", document_ids, keys, erase)
         return await self._many(deletes, progress, concurrency, how)
 
@@ -343,15 +343,15 @@ class ClientCore(ABC):
         concurrency: int,
         how: How | None,
     ) -> list[Any]:
-        """Carry out operations. Each has a result of its own kind, or an error."""
+        """Run operations in bulk requests, and return a result or an error for each."""
         arguments.callback(progress, "progress")
         concurrency = arguments.whole(concurrency, "concurrency", low=1)
         how = _how(how, self._how)
         results: dict[int, list[Result]] = {}
         session = self._session.get()
-        # A session that a program has begun knows all of its documents. That costs too much for the
-        # client's own.
-        count_max = wire.BULK_OPERATIONS if session is self._own else BULK_KNOWN
+        # An explicit session has a token for every document, which needs smaller batches. That
+        # would cost too much for the default session.
+        count_max = wire.BULK_OPERATIONS if session is self._default_session else BULK_KNOWN
         batches = wire.batched(operations, session or Session(), count_max)
 
         async def run(number: int, batch: wire.Batch) -> None:
@@ -365,7 +365,7 @@ class ClientCore(ABC):
     async def _bulk_in_parts(
         self, batch: list[Operation | SteleError], how: How, deadline_s: float
     ) -> list[Result]:
-        """Carry out a batch, in halves if a proxy rejects a body of its size."""
+        """Run a batch, in halves if a proxy rejects a body of its size."""
         if len(batch) == 1 or self._rejected_bytes == inf or _size(batch) < self._rejected_bytes:
             results = await self._bulk(batch, how, deadline_s)
             if len(batch) == 1 or not any(isinstance(result, BodyTooLarge) for result in results):
@@ -378,42 +378,44 @@ class ClientCore(ABC):
     async def _bulk(
         self, batch: list[Operation | SteleError], how: How, deadline_s: float
     ) -> list[Result]:
-        """Carry out a batch, and repeat the operations that may yet succeed until the deadline.
+        """Run a batch, and retry operations with transient errors until the deadline.
 
-        An operation that the client itself has refused is given as the error, which is its result.
+        An error in the batch stands for an operation that the client rejected, and is its result.
         """
-        results: list[Result] = [one if isinstance(one, SteleError) else None for one in batch]
-        left = {i: one for i, one in enumerate(batch) if not isinstance(one, SteleError)}
-        # Operations that an earlier try may have carried out, although it failed.
-        unsure: dict[int, None] = {}
+        results: list[Result] = [item if isinstance(item, SteleError) else None for item in batch]
+        pending = {i: item for i, item in enumerate(batch) if not isinstance(item, SteleError)}
+        # Operations that an earlier try may have applied although it failed.
+        maybe_applied: dict[int, None] = {}
         retries = 0
-        while left:
-            sent = list(left.values())
+        while pending:
+            sent = list(pending.values())
             try:
                 answer = await self._call(wire.bulk_request(sent, how), deadline_s)
                 found = [
-                    (self._believed(result, name), name)
+                    (self._unless_stale(result, name), name)
                     for result, name in wire.results_in(answer, sent)
                 ]
             except SteleError as error:
-                for index in left:
+                for index in pending:
                     results[index] = error
                 break
             self._note_results(sent, found, answer)
-            for index, (result, _) in zip(tuple(left), found, strict=True):
+            for index, (result, _) in zip(tuple(pending), found, strict=True):
                 results[index] = result
                 if not isinstance(result, SteleError) or not result.is_transient:
-                    del left[index]
+                    del pending[index]
                 elif answer.maybe_applied or result.outcome == "unknown":
-                    unsure[index] = None
-            if 0 < len(left) < len(sent) and all(type(results[i]) is ResponseFull for i in left):
+                    maybe_applied[index] = None
+            if 0 < len(pending) < len(sent) and all(
+                type(results[i]) is ResponseFull for i in pending
+            ):
                 # Nothing failed: the rest of a full response is a new request, not a retry.
                 deadline_s = self._now() + self._deadline_s
                 continue
-            if not left or not await self._pause(retries, deadline_s, f"{len(left)} failed"):
+            if not pending or not await self._pause(retries, deadline_s, f"{len(pending)} failed"):
                 break
             retries += 1
-        for index in unsure:
+        for index in maybe_applied:
             result = results[index]
             if isinstance(result, SteleError) and (result.is_transient or not result.is_judged):
                 # Other operations may have the same error, and another outcome.
@@ -421,7 +423,7 @@ class ClientCore(ABC):
                 result.outcome = "unknown"
         return results
 
-    # The next methods send a single request.
+    # Sending one request.
 
     async def _call(self, request: Request, deadline_s: float | None = None) -> Answer:
         """Send a request until it succeeds. Raises SteleError."""
@@ -438,25 +440,25 @@ class ClientCore(ABC):
         before: SteleError | None = None
         tail = self._tail_of(request)
         for retry in count():
-            endpoint, rests_s = self._endpoints.choose(self._now(), tried, tail)
-            if rests_s and self._now() + rests_s < deadline_s:
-                await self._sleep(rests_s)
+            endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, tail)
+            if ready_in_s and self._now() + ready_in_s < deadline_s:
+                await self._sleep(ready_in_s)
             try:
                 answer = await self._try(transport, endpoint, request, headers, deadline_s)
                 return replace(answer, maybe_applied=True) if maybe_applied else answer
-            except SteleError as said:
-                if not request.is_idempotent and said.outcome != "not_applied":
-                    raise TakeOutcomeUnknown(said) from said
-                maybe_applied = maybe_applied or said.outcome == "unknown"
-                untrusted += isinstance(said, Untrusted)
-                if not said.is_transient or untrusted == len(self._endpoints):
-                    if maybe_applied and not said.is_judged:
+            except SteleError as failure:
+                if not request.is_idempotent and failure.outcome != "not_applied":
+                    raise TakeOutcomeUnknown(failure) from failure
+                maybe_applied = maybe_applied or failure.outcome == "unknown"
+                untrusted += isinstance(failure, Untrusted)
+                if not failure.is_transient or untrusted == len(self._endpoints):
+                    if maybe_applied and not failure.is_judged:
                         # Only an earlier try may have taken effect.
-                        said.outcome = "unknown"
+                        failure.outcome = "unknown"
                     raise
-                # If the deadline cut this try short, the error before it says more.
-                cut_short = isinstance(said, NoAnswer) and self._now() >= deadline_s
-                error = before if before is not None and cut_short else said
+                # If the deadline cut this try short, the previous error is more informative.
+                cut_short = isinstance(failure, NoAnswer) and self._now() >= deadline_s
+                error = before if before is not None and cut_short else failure
                 before = error
                 if maybe_applied:
                     # An earlier try may have taken effect although it failed.
@@ -464,9 +466,9 @@ class ClientCore(ABC):
                 # No other server of the region would know more.
                 is_shared = isinstance(error, SessionUnreachable)
                 tried += self._endpoints.in_region(endpoint.region) if is_shared else [endpoint]
-                _, rests_s = self._endpoints.choose(self._now(), tried)
-                if not await self._pause(retry, deadline_s, said, rests_s):
-                    raise error from said.__cause__
+                _, ready_in_s = self._endpoints.choose(self._now(), tried)
+                if not await self._pause(retry, deadline_s, failure, ready_in_s):
+                    raise error from failure.__cause__
         raise AssertionError("the last try has returned or raised")
 
     def _tail_of(self, request: Request) -> int | None:
@@ -478,13 +480,13 @@ class ClientCore(ABC):
         return None if request.document_id is None else int(request.document_id[-4:], 16)
 
     async def _pause(
-        self, retry: int, deadline_s: float, why: object, rests_s: float = 0.0
+        self, retry: int, deadline_s: float, why: object, ready_in_s: float = 0.0
     ) -> bool:
-        """Wait before a request is repeated. Returns False if there is no time or budget for it."""
-        wait_s = max(self._retrying.backoff_s(retry, self._random.random()), rests_s)
+        """Back off before a retry. Returns False if there is no time or budget for it."""
+        wait_s = max(self._retrying.backoff_s(retry, self._random.random()), ready_in_s)
         if self._now() + wait_s >= deadline_s or not self._budget.spend():
             return False
-        _log.debug("a request is repeated in %.3f s: %s", wait_s, why)
+        _log.debug("retrying a request in %.3f s: %s", wait_s, why)
         await self._sleep(wait_s)
         return True
 
@@ -496,29 +498,33 @@ class ClientCore(ABC):
         headers: dict[str, str],
         deadline_s: float,
     ) -> Answer:
-        """Send a request to one server; once more if it has refused a token that can be replaced.
+        """Send a request to one server; again if it rejects a token that can be replaced.
 
         Raises SteleError.
         """
         try:
             return await self._send(transport, endpoint, request, headers, deadline_s)
-        except Unauthorized as refusal:
+        except Unauthorized as rejection:
             if self._tokens is None:
                 raise
             within_s = deadline_s - self._now()
             try:
                 other = await self._tokens.replace(headers["Authorization"], within_s)
             except Exception as error:
-                raise refusal from error
+                raise rejection from error
             if other is None:
                 raise
             headers["Authorization"] = other
         except InvalidSession:
             # This is another cluster than before, or it was restored with another secret.
-            refused = headers.pop("Stele-Session", "")
-            if self._own is None or self._session.get() is not self._own or not refused:
+            rejected = headers.pop("Stele-Session", "")
+            if (
+                self._default_session is None
+                or self._session.get() is not self._default_session
+                or not rejected
+            ):
                 raise
-            self._own.forget(refused)
+            self._default_session.forget(rejected)
         return await self._send(transport, endpoint, request, headers, deadline_s)
 
     async def _send(
@@ -530,8 +536,8 @@ class ClientCore(ABC):
         deadline_s: float,
     ) -> Answer:
         """Send a request to one server once. Raises SteleError."""
-        began_s = self._now()
-        left_s = min(deadline_s - began_s, _TRY_S_MAX)
+        started_s = self._now()
+        left_s = min(deadline_s - started_s, _TRY_S_MAX)
         connect_s = max(min(self._retrying.try_timeout_s, left_s), 0.001)
         # Giving up on a take that was sent loses the document, so it gets all the remaining time.
         timeout_s = connect_s if request.is_idempotent else max(left_s, 0.001)
@@ -542,11 +548,11 @@ class ClientCore(ABC):
         headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_SHARE * 1000), 1))
         try:
             answer = await transport.send(endpoint.url, request, headers, timeout_s)
-        except NoAnswer as silence:
+        except NoAnswer as failure:
             if self._endpoints.failed(endpoint, self._now()):
-                _log.warning("a server is given up until it answers again: %s", silence)
+                _log.warning("avoiding a server until it responds again: %s", failure)
             raise
-        self._endpoints.answered(endpoint, self._now() - began_s)
+        self._endpoints.answered(endpoint, self._now() - started_s)
         answer = replace(answer, server=endpoint.url, brought=headers.get("Stele-Session", ""))
         if "stele-routing" in answer.headers and len(self._endpoints) > 1:
             routing = parse_routing(answer.headers["stele-routing"])
@@ -557,7 +563,7 @@ class ClientCore(ABC):
             return answer
         error = wire.error_in(answer, request)
         if isinstance(error, NotFound) and len(request.document_ids) == 1:
-            error = self._believed(error, *request.document_ids)
+            error = self._unless_stale(error, *request.document_ids)
         if wire.shows(error):
             self._note(request.document_ids, answer)
         self._endpoints.rests(endpoint, self._now() + error.retry_after_s)
@@ -584,7 +590,7 @@ class ClientCore(ABC):
     def _note_results(
         self, operations: Sequence[Operation], found: Sequence[tuple[Result, str]], answer: Answer
     ) -> None:
-        """Note what a request did, and which documents its token covers."""
+        """Record what a bulk request did, and which documents its token covers."""
         session = self._session.get()
         if session is None:
             return
@@ -601,8 +607,8 @@ class ClientCore(ABC):
             session.note_recent(shown, self._now())
         self._note(latest, answer)
 
-    def _believed(self, result: R, document_id: str) -> R | SteleError:
-        """Return the result of a read, or an error if this client has done more since."""
+    def _unless_stale(self, result: R, document_id: str) -> R | SteleError:
+        """Return the result of a read, or an error if the session knows a newer state."""
         session = self._session.get()
         if session is None or not isinstance(result, (Document, NotFound)):
             return result

@@ -2,13 +2,13 @@
 
 Rules
 -----
-1. A code is part of the API. Clients make decisions by it, so it is never renamed or reused. It has
-   a class here, and a row in the table, by which servers answer.
+1. Codes are part of the API: clients branch on them, so they are never renamed or reused. Each has
+   an exception class here, and a row in the table from which servers build their responses.
 2. ``outcome`` says whether the request took effect: ``not_applied``, ``unknown`` or ``applied``.
-   The client decides by ``outcome`` and ``retryable`` whether to repeat a request. So an error that
-   is raised could not be helped by repeating the request.
-3. An argument of the wrong type, or a setting out of range, is a mistake in the program. It raises
-   TypeError or ValueError (``docservice.client.arguments``), and nothing is sent.
+   The client retries according to ``outcome`` and ``retryable``, so an error that reaches the
+   caller is final, or has outlasted the retries.
+3. An argument of the wrong type, or a setting out of range, is a bug in the calling program. It
+   raises TypeError or ValueError (``docservice.client.arguments``), and nothing is sent.
 """
 
 import re
@@ -17,7 +17,7 @@ from typing import ClassVar, Final, Literal
 
 import msgspec
 
-#: Those that ``docservice.client`` offers.
+#: The names that ``docservice.client`` exports.
 __all__ = [
     "AnswerTimeout",
     "BodyTooLarge",
@@ -78,7 +78,7 @@ TYPE_PREFIX: Final = "/problems/"
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
-    """The body of an error answer, ``application/problem+json`` (RFC 9457)."""
+    """The body of an error response, ``application/problem+json`` (RFC 9457)."""
 
     code: str
     status: int
@@ -117,21 +117,21 @@ _TABLE: Final = """
     idempotency_key in the body. Stele-Timeout-Ms is a whole number of milliseconds, at least 1.
     Stele-TTL is a whole number of seconds. None of them may be repeated.
 400 invalid-session: The session token is not one of this cluster's
-    Stele-Session brings back, unchanged, what an earlier answer of this cluster held; up to 32 of
-    these, separated by commas. Leave it out to begin a new session, which is promised nothing of
-    what was seen before.
+    Stele-Session must contain up to 32 unchanged tokens from earlier responses of this cluster,
+    separated by commas. Omit the header to start a new session, without guarantees about earlier
+    requests.
 401 unauthorized: A valid token is needed
-    This cluster serves whoever shows a token: Authorization: Bearer TOKEN. There was none, or it
-    has expired, was revoked, or is not for this cluster. Nothing was done. Whoever operates the
-    cluster can make a new one with `stele token new`.
+    This cluster requires the header Authorization: Bearer TOKEN. The token is missing, expired,
+    revoked or for another cluster. Nothing was done. An operator can issue a new one with
+    `stele token new`.
 403 scope-missing: The token does not permit this
-    A token permits some of create, read and delete. This one is valid, and lacks what the request
-    needs. Nothing was done.
+    The token is valid, but lacks a scope that the request needs: create, read or delete. Nothing
+    was done.
 404 not-found: There is no such document
-    A majority of the nodes that would keep this document say that they have nothing. A single
-    lagging node never leads to this answer.
+    A majority of the document's replicas do not have it. A single lagging replica never causes
+    this response.
 404 no-such-page: Nothing is served at this path
-    See /docs for what this server answers, and /openapi.json for the same in a form for machines.
+    See /docs or /openapi.json for the paths of this server.
 405 method-not-allowed: The method is not allowed here
     The Allow header lists the methods of this path. Documents are created, read and deleted; they
     are never updated.
@@ -164,7 +164,7 @@ _TABLE: Final = """
     connection was closed instead of reading the rest. A 413 without this code comes from a proxy
     with a lower limit, such as client_max_body_size of nginx, which is 1 MB.
 414 target-too-long: The request target is too long
-    No path and query that this server knows is longer than a kilobyte.
+    The path and query are longer than any that this server accepts.
 415 unsupported-media-type: The body has to be plain JSON
     Send Content-Type: application/json (charset=utf-8 may be added) and no Content-Encoding.
 417 expectation-failed: The expectation can't be met
@@ -176,22 +176,22 @@ _TABLE: Final = """
     A document was created with this key before, from a different content or time to live. Use a new
     key for a new document.
 429 too-many-requests (retryable): Too many requests are in flight
-    This server serves a bounded number of requests at once. Nothing was done; send the request
+    This server limits the number of concurrent requests. Nothing was done; send the request
     again after a moment.
 429 overloaded (retryable): The node has too much to do
-    A bounded queue inside the node is full. Nothing was started; send the request again after a
+    A queue inside the node is full. Nothing was started; send the request again after a
     moment.
 429 quota-exceeded (retryable): The tenant's quota is used up
     A tenant may send a number of requests, and of bytes, to each node in a second. Nothing was
-    done; Retry-After says when there is room again.
+    done; Retry-After says when to retry.
 429 too-many-tokens (retryable): Too many wrong tokens
-    Lately so many tokens were wrong that this server checks no new ones for a moment. Tokens that
-    it knows still count. Nothing was done; send the request again after a moment.
+    After many invalid tokens, this server briefly stops verifying new ones. Tokens that it has
+    already verified still work. Nothing was done; retry after a moment.
 431 headers-too-large: The request headers are too large
     A header line is at most 16 KiB and a request has at most 64 of them, 24 KiB together.
 500 internal (unknown): The server failed
-    This is a fault of the server, and it has been logged with the trace id of this answer. Whether
-    anything was written is not known.
+    This is a bug in the server, and was logged with this response's trace id. The outcome is
+    unknown.
 501 not-implemented: The method or transfer coding is unknown
     The request uses a method or a transfer coding that this server does not implement.
 502 node-lost (retryable, unknown): The connection to the node was lost
@@ -202,28 +202,27 @@ _TABLE: Final = """
     Fewer nodes than the request asks for can be reached. Nothing was written. Send it again after a
     moment, or ask for fewer replicas.
 503 session-unreachable (retryable): What this session has seen can't be reached
-    The session token says that the document was there, and no replica that could be asked has it
-    yet. It is on its way to them. An older answer is not given; send the request again after a
-    moment, or without the token to take what there is.
+    The session has seen this document, but no reachable replica has received it yet. Retry after
+    a moment, or omit the session token to accept an older state.
 503 too-many-connections (retryable): Too many connections
-    This server keeps a bounded number of connections, and all are in use. Nothing was read from
-    this one. Try again after a moment, and use a connection for many requests.
+    This server has reached its connection limit, and did not read the request. Retry after a
+    moment, and reuse connections.
 503 short-of-memory (retryable): Too little memory is left
-    What clients have sent, and what they have yet to read, takes all the memory that it may.
-    Nothing was done. Send the request again after a moment, or fewer operations at a time.
+    Request and response buffers have reached http.memory_bytes_max. Nothing was done. Retry after
+    a moment, or send fewer operations at a time.
 503 response-full (retryable): The bulk response reached its size limit
     Earlier documents filled the response, so this operation has no result. Send the remaining
     operations again at once.
 503 unsupported-format: The document has a newer storage format
     A later release wrote this document, and this node cannot read it. Upgrade the node.
 503 corrupt-record: No sound copy could be read
-    The copies that could be reached fail their checksum. They are never served; they are repaired
-    from sound ones.
+    Every reachable copy fails its checksum. Corrupt copies are never served, and are repaired from
+    valid replicas.
 504 write-timeout (retryable, unknown): Too few replicas confirmed the write in time
     Some replicas may hold the write, so its outcome is unknown.
     Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
 504 read-timeout (retryable): Too few replicas answered in time
-    Not enough replicas answered before the deadline to say what the document is.
+    Too few replicas responded before the deadline. Retry, or request a lower consistency level.
 504 no-answer (retryable, unknown): No node answered in time
     The load balancer waited longer than any node should take. The outcome is unknown.
     Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
@@ -252,10 +251,10 @@ class SteleError(Exception):
 
     outcome: Outcome = "unknown"
     retryable: bool = False
-    #: How long the server asks the client to wait.
+    #: The value of the response's Retry-After header.
     retry_after_s: float = 0.0
-    #: Whether anybody has looked at what was asked for. If not, the error says nothing of earlier
-    #: tries of the same request, which may have taken effect.
+    #: Whether a server examined the document. If not, the error says nothing about earlier tries of
+    #: the same request, which may have taken effect.
     is_judged: ClassVar[bool] = True
 
     @property
@@ -311,17 +310,17 @@ class TakeOutcomeUnknown(SteleError):
 
 
 class NotStele(SteleError):
-    """The answer does not come from a document API."""
+    """The response does not come from a document API."""
 
     outcome: Outcome = "not_applied"
     is_judged = False
 
 
 class ProblemError(SteleError):
-    """The server answered with an error, which ``problem`` has in full."""
+    """The server returned an error. ``problem`` has its details."""
 
     code: ClassVar[str] = ""
-    #: What helps, if the server can't know it.
+    #: Advice that only the client can give, appended to the message.
     remedy: ClassVar[str] = ""
 
     def __init_subclass__(cls, code: str = "") -> None:
@@ -412,11 +411,11 @@ PROBLEM_CLASSES: Final[Mapping[str, type[ProblemError]]] = {
 
 
 def refusal(kind: type[ProblemError], detail: str, title: str = "") -> ProblemError:
-    """Make the error that the server would answer with, if the client knows it in advance."""
+    """Build the error that the server would return, for a request that it need not see."""
     listed = CATALOGUE[kind.code]
     return kind(msgspec.structs.replace(listed, detail=detail, title=title or listed.title))
 
 
 def error_of(problem: Problem) -> ProblemError:
-    """Make the exception for a problem, of the base class if its code is unknown."""
+    """Return the exception for a problem; a plain ProblemError if its code is unknown."""
     return PROBLEM_CLASSES.get(problem.code, ProblemError)(problem)

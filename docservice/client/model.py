@@ -17,7 +17,7 @@ Consistency = Literal["one", "two", "quorum", "all", "local_quorum", "each_quoru
 
 
 def _set(struct: msgspec.Struct, field: str, value: object) -> None:
-    """Set a field of a frozen struct that is being made. msgspec 0.18 has no function for that."""
+    """Set a field of a frozen struct during construction. msgspec 0.18 has no function for that."""
     getattr(type(struct), field).__set__(struct, value)
 
 
@@ -25,17 +25,17 @@ class How(msgspec.Struct, frozen=True):
     """The consistency of a request. None stands for the cluster's default."""
 
     consistency: Consistency | None = None
-    #: Whether a node that stands in for a replica that is down counts.
+    #: Whether a fallback node counts in place of a replica that is down (sloppy quorum).
     sloppy: bool | None = None
 
     def __post_init__(self) -> None:
-        """Refuse a misspelled word now, and not with each request."""
+        """Reject a misspelled level now, instead of in each request."""
         if self.consistency is not None:
-            word, words = arguments.text(self.consistency, "consistency"), get_args(Consistency)
-            if word not in words:
-                said = f"{word!r}, and has to be one of: {', '.join(words)}"
-                raise ValueError(f"consistency is {said}")
-            _set(self, "consistency", word)
+            level, levels = arguments.text(self.consistency, "consistency"), get_args(Consistency)
+            if level not in levels:
+                problem = f"{level!r}, and has to be one of: {', '.join(levels)}"
+                raise ValueError(f"consistency is {problem}")
+            _set(self, "consistency", level)
         if self.sloppy is not None:
             arguments.instance(self.sloppy, "sloppy", bool)
 
@@ -103,9 +103,9 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NewDocument(msgspec.Struct, frozen=True):
-    """A document to create, with its time to live and its idempotency key.
+    """A document to create, with its TTL, idempotency key and attributes.
 
-    If a server would refuse the value of a field, the create ends with the same error.
+    A value that a server would reject fails the create with the server's error.
 
     Raises:
         TypeError: A field has the wrong type. No value is converted to text.
@@ -115,7 +115,7 @@ class NewDocument(msgspec.Struct, frozen=True):
     content: str | bytes
     ttl_seconds: int | None = None
     #: The idempotency key, which identifies the create however often and wherever it is repeated.
-    #: With None, or an empty text, a new one is made.
+    #: With None or an empty string, a random key is generated.
     key: str | None = None
     #: For example ``image/png``. It is short for ``attributes={"media_type": ...}``.
     media_type: str | None = None
@@ -123,7 +123,7 @@ class NewDocument(msgspec.Struct, frozen=True):
     attributes: Mapping[str, Any] | None = None
 
     def __post_init__(self) -> None:
-        # They differ if a subclass of str or int was passed, for example.
+        # Subclasses of str and int are replaced by plain values.
         _set(self, "content", arguments.content(self.content))
         if self.attributes is not None:
             _set(self, "attributes", arguments.attributes(self.attributes, self.media_type))

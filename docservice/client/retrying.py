@@ -44,8 +44,8 @@ ROUTING_S: Final = 60.0
 class Retrying(msgspec.Struct, frozen=True, kw_only=True):
     """The timeout of a try, and the backoff and budget of retries."""
 
-    #: The time for one try. The server is given a little less, so that its answer arrives in time
-    #: if it gives up.
+    #: The time for one try. The server gets a little less, so that its own timeout response
+    #: arrives in time.
     try_timeout_s: float = 2.0
     backoff_s_min: float = 0.05
     backoff_s_max: float = 2.0
@@ -54,7 +54,7 @@ class Retrying(msgspec.Struct, frozen=True, kw_only=True):
     budget_max: float = 20.0
 
     def __post_init__(self) -> None:
-        """Refuse values that are not numbers in their range. A subclass may have other fields."""
+        """Reject values that are out of range. A subclass may have other fields."""
         for name in Retrying.__struct_fields__:
             arguments.number(getattr(self, name), name, zero=name != "try_timeout_s")
 
@@ -91,7 +91,7 @@ class Budget:
 
 
 class Endpoint(msgspec.Struct, eq=False):
-    """One server and its state, made by ``Endpoints``."""
+    """One server and its observed state."""
 
     url: str
     region: str
@@ -178,7 +178,7 @@ class Endpoints:
         endpoint.latency_s += weight * (latency_s - endpoint.latency_s)
 
     def failed(self, endpoint: Endpoint, now_s: float) -> bool:
-        """Record that a server did not answer. Returns whether it had answered until now."""
+        """Record that a server did not respond. Returns whether this is its first failure."""
         suspect_s = SUSPECT_S_MIN * 2.0 ** min(endpoint.failures, _DOUBLINGS_MAX)
         endpoint.failures += 1
         endpoint.suspect_until_s = now_s + min(suspect_s, SUSPECT_S_MAX)

@@ -1,18 +1,17 @@
-"""A session keeps the tokens of answers, which tell the server what the client has seen.
+"""Read-your-writes sessions: the response tokens that tell a server what the client has seen.
 
 Rules
 -----
-1. The token of an answer is kept for the documents that the answer was about, and is sent with the
-   next request about one of them. So the tokens stay small, and concurrent requests don't replace
-   each other's. It replaces those that its request had sent, because it includes them.
-2. Tokens are kept for the DOCUMENTS_MAX documents that were used last, and never decoded.
-3. A client has a session of its own, for the calls outside of those that a program has begun. They
-   share nothing: a program may hand the token of one to a user, who must not learn from it which
-   documents others have used.
-4. The token of a bulk request covers BULK_KNOWN documents. What it did with the others is
-   remembered for RECENT_S seconds without a token, and answers that are older are not believed. By
-   then the other regions have heard of it, unless they are cut off.
-5. A document that is asked for by key is known by ``name_of(key)`` until an answer tells its id.
+1. A response's token is stored for the documents in that response, and is sent with the next
+   request for one of them. So tokens stay small, and concurrent requests do not overwrite each
+   other's. A new token replaces the tokens that its request sent, because it includes them.
+2. Tokens are kept for the DOCUMENTS_MAX most recently used documents, and are never decoded.
+3. A client's default session shares nothing with the sessions that a program starts. A program may
+   hand a session's token to a user, who must not learn from it which documents others have used.
+4. The token of a bulk response covers BULK_KNOWN documents. For the others, the session records
+   for RECENT_S seconds whether they exist, and rejects responses that contradict this. By then the
+   writes have reached the other regions, unless those are cut off.
+5. A document that is requested by key is stored as ``name_of(key)`` until a response gives its id.
 """
 
 import warnings
@@ -25,37 +24,39 @@ from docservice.client.threads import STATE_LOCK
 T = TypeVar("T")
 
 DOCUMENTS_MAX: Final = 1024
-#: Most tokens in one header, and most characters, which is a little less than servers accept.
+#: The limits of one header. The length is a little below the servers' limit.
 TOKENS_MAX: Final = 32
 HEADER_CHARS_MAX: Final = 6000
-#: Of this many concurrent requests for one document, the tokens of all answers are kept.
+#: The tokens of this many concurrent requests for one document are all kept.
 AT_ONCE_MAX: Final = 16
-#: How many documents the token of a bulk request covers: those that were answered last.
+#: How many documents the token of a bulk request covers: the last ones in the response.
 BULK_KNOWN: Final = 32
-#: Of how many more that is remembered, and for how long.
+#: How many further documents are recorded by rule 4, and for how long.
 RECENT_MAX: Final = 5_000
 RECENT_S: Final = 60.0
 
 
 def name_of(key: str) -> str:
-    """Return what stands for the id of the document with this key. No id looks like it."""
+    """Return a placeholder for the id of the document with this key. It is never a valid id."""
     return f"key {key}"
 
 
 class Header:
+    """The tokens of one Stele-Session header, within its limits."""
+
     def __init__(self, tokens: Iterable[str], chars_max: int = HEADER_CHARS_MAX) -> None:
         self._tokens = dict.fromkeys(tokens)
         self._chars_max = chars_max
 
     def add(self, tokens: Iterable[str]) -> bool:
-        """Add the tokens of a document, if there is room for all of them. Returns whether so."""
+        """Add the tokens of a document if they all fit, and return whether they did."""
         new = [token for token in tokens if token not in self._tokens]
         if new:
-            wider = self._tokens | dict.fromkeys(new)
-            length = sum(len(token) + 1 for token in wider)
-            if len(wider) > TOKENS_MAX or length > self._chars_max:
+            extended = self._tokens | dict.fromkeys(new)
+            length = sum(len(token) + 1 for token in extended)
+            if len(extended) > TOKENS_MAX or length > self._chars_max:
                 return False
-            self._tokens = wider
+            self._tokens = extended
         return True
 
     def __str__(self) -> str:
@@ -73,9 +74,9 @@ class Session:
         self._inherited = [part.strip() for part in token.split(",") if part.strip()]
         #: The tokens by document. Concurrent requests for a document leave more than one.
         self._tokens: dict[str, tuple[str, ...]] = {}
-        #: The ids of documents that were created or asked for by key.
+        #: The ids of documents that were created or requested by key.
         self._ids: dict[str, str] = {}
-        #: Until when it is remembered, by rule 4, whether a document exists.
+        #: By document, when the entry expires and whether the document exists (rule 4).
         self._recent: dict[str, tuple[float, bool]] = {}
 
     @property
@@ -86,7 +87,7 @@ class Session:
             known = list(self._tokens.values())
         for tokens in reversed(known):
             if not header.add(tokens):
-                # Of many answers that came at once, the latest says most.
+                # Of concurrent responses, the latest covers the most.
                 header.add(tokens[-1:])
                 break
         return str(header)
@@ -96,7 +97,7 @@ class Session:
         return Header(self._inherited)
 
     def header(self, document_ids: Iterable[str]) -> str:
-        """Return the tokens to send with a request for these documents, as far as there is room."""
+        """Return the tokens to send with a request for these documents, as many as fit."""
         document_ids = tuple(document_ids)
         if len(document_ids) == 1 and not self._inherited:
             tokens = self.known(document_ids[0])
@@ -107,7 +108,7 @@ class Session:
         for document_id in document_ids:
             tokens = self.known(document_id)
             while not header.add(tokens):
-                # Of many answers that came at once, the latest say most.
+                # Of concurrent responses, the latest cover the most.
                 tokens = tokens[1:]
         return str(header)
 
@@ -125,52 +126,55 @@ class Session:
         return Header(()).add([*self._inherited, *known])
 
     def known(self, document_id: str) -> tuple[str, ...]:
+        """Return the tokens of one document."""
         with STATE_LOCK:
             return self._tokens.get(self._ids.get(document_id, document_id), ())
 
     def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
-        """Keep the token of an answer about these documents. Its request had sent ``brought``."""
+        """Store a response's token for these documents. Its request had sent ``brought``."""
         kept, ids = self._tokens, self._ids
         alone, known = (token,), brought.split(",")
         with STATE_LOCK:
             for name in document_ids:
                 document_id = ids.get(name, name)
-                besides = [one for one in kept.pop(document_id, ()) if one not in known]
-                kept[document_id] = (*besides[1 - AT_ONCE_MAX :], token) if besides else alone
-            _shorten(kept, DOCUMENTS_MAX)
+                concurrent = [old for old in kept.pop(document_id, ()) if old not in known]
+                kept[document_id] = (*concurrent[1 - AT_ONCE_MAX :], token) if concurrent else alone
+            _evict_oldest(kept, DOCUMENTS_MAX)
 
     def note_recent(self, states: Mapping[str, bool], now_s: float) -> None:
-        """Keep of documents whether they exist, by rule 4."""
+        """Record whether each of these documents exists, by rule 4."""
         existing, deleted = (now_s + RECENT_S, True), (now_s + RECENT_S, False)
         with STATE_LOCK:
-            self._recent |= {one: existing if exists else deleted for one, exists in states.items()}
-            _shorten(self._recent, RECENT_MAX)
+            self._recent |= {
+                name: existing if exists else deleted for name, exists in states.items()
+            }
+            _evict_oldest(self._recent, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
-        """Whether an answer about a document is older than what is remembered by rule 4."""
+        """Whether a response about a document contradicts what ``note_recent`` recorded."""
         known = self._recent.get(self._ids.get(name, name))
         return known is not None and known[0] > now_s and known[1] != exists
 
     def note_ids(self, ids: Mapping[str, str]) -> None:
-        """Keep which documents have some keys, and what is known of them by either name."""
+        """Record the id of each key, and merge the tokens stored under both names."""
         named = {name_of(key): document_id for key, document_id in ids.items()}
         with STATE_LOCK:
             for name in named.keys() & self._tokens.keys():
                 by_id, by_key = self._tokens.pop(named[name], ()), self._tokens.pop(name)
                 self._tokens[named[name]] = (*by_id, *by_key)[-AT_ONCE_MAX:]
             self._ids |= named
-            _shorten(self._ids, RECENT_MAX)
+            _evict_oldest(self._ids, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
-        """Forget tokens that a server has refused, and what was known by them."""
-        refused = tokens.split(",")
+        """Evict the documents that have one of these rejected tokens."""
+        rejected = tokens.split(",")
         with STATE_LOCK:
             for document_id, known in list(self._tokens.items()):
-                if any(token in refused for token in known):
+                if any(token in rejected for token in known):
                     del self._tokens[document_id]
 
 
-def _shorten(kept: dict[str, T], count_max: int) -> None:
+def _evict_oldest(kept: dict[str, T], count_max: int) -> None:
     if len(kept) > count_max:
         for name in tuple(islice(kept, len(kept) - count_max)):
             del kept[name]

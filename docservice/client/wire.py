@@ -1,7 +1,7 @@
-"""Makes operations of what callers pass, encodes requests and decodes answers.
+"""Builds operations from the caller's arguments, encodes requests and decodes responses.
 
-If the client refuses a value, its error takes the place of the operation. A sequence is checked
-completely before anything is sent, other iterables while they are sent.
+If the client rejects a value, the error takes the place of the operation. A sequence is checked
+completely before anything is sent; other iterables are checked as they are consumed.
 """
 
 import re
@@ -65,14 +65,14 @@ _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE
 _PROBLEM: Final = "application/problem+json"
 _CHECKSUM = re.compile(r"[0-9a-f]{64}")
 _JSON: Final = {"Content-Type": "application/json"}
-_BETWEEN: Final = "whoever is between this client and the server says so"
-#: What is meant by those who don't answer with problems.
-_OF_PROXIES: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
-    401: (Unauthorized, _BETWEEN),
-    403: (ScopeMissing, _BETWEEN),
+_BY_PROXY: Final = "a proxy in front of the server rejected the request"
+#: The errors for statuses from a proxy, which come without a problem body.
+_PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
+    401: (Unauthorized, _BY_PROXY),
+    403: (ScopeMissing, _BY_PROXY),
     413: (
         BodyTooLarge,
-        "a proxy takes no longer one; raise its limit, which is client_max_body_size in nginx",
+        "a proxy rejected it; raise its limit, which is client_max_body_size in nginx",
     ),
 }
 
@@ -92,7 +92,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     body: bytes | None = None
     #: The documents that the request is about, as a session knows them. A new one has no id yet.
     document_ids: tuple[str, ...] = ()
-    #: Those that not every request has.
+    #: The headers that are specific to this request.
     headers: dict[str, str] = {}
     #: The id or the key of a single request's document, by which the request is routed.
     document_id: str | None = None
@@ -104,12 +104,12 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """The answer to a request. The names of its headers are in lower case."""
+    """An HTTP response. Its header names are in lower case."""
 
     status: int
     headers: dict[str, str]
     body: bytes
-    #: The URL of the server that gave it.
+    #: The URL of the server that sent it.
     server: str = ""
     #: The session tokens that were sent with the request.
     brought: str = ""
@@ -162,19 +162,19 @@ class _BulkResult(msgspec.Struct, frozen=True):
     problem: Problem | None = None
 
 
-class _BulkAnswer(msgspec.Struct, frozen=True):
+class _BulkResponse(msgspec.Struct, frozen=True):
     results: list[_BulkResult]
 
 
-def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocument) -> Operation:
-    """Make the operation that creates a document, under a new key if it has none.
+def creating(document: NewDocument, rejected: type[ProblemError] = InvalidDocument) -> Operation:
+    """Build the operation that creates a document, with a random key if it has none.
 
-    ``refused`` is the server's error for an invalid key. Raises ProblemError.
+    ``rejected`` is the server's error for an invalid key. Raises ProblemError.
     """
     ttl_seconds = document.ttl_seconds
     content = _content_fields(document.content)
     key = document.key or token_hex(_KEY_BYTES)
-    _check_key(key, refused)
+    _check_key(key, rejected)
     operation: Operation = {"op": "create", **content, "idempotency_key": key}
     if document.attributes:
         operation["attributes"] = document.attributes
@@ -183,7 +183,7 @@ def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocumen
     if ttl_seconds is not None:
         if not 1 <= ttl_seconds <= arguments.TTL_SECONDS_MAX:
             longest = f"{arguments.TTL_SECONDS_MAX:,}"
-            detail = f"ttl_seconds is {ttl_seconds}, and has to be from 1 to {longest}"
+            detail = f"ttl_seconds is {ttl_seconds}, and must be from 1 to {longest}"
             raise refusal(InvalidDocument, detail)
         operation["ttl_seconds"] = ttl_seconds
     return operation
@@ -213,10 +213,10 @@ def erasing(operation: Operation, erase: object) -> Operation:
 
 
 def about(name: str, document_id: object, key: object = None) -> Operation:
-    """Make the operation ``get``, ``delete`` or ``take`` for the document with this id or key.
+    """Build the operation ``get``, ``delete`` or ``take`` for the document with this id or key.
 
-    What is no UUID would become a part of the URL, where dots and slashes could lead to another
-    path. Raises ProblemError, TypeError, ValueError.
+    An id must be a UUID, because it becomes part of the URL, where dots and slashes could lead to
+    another path. Raises ProblemError, TypeError, ValueError.
     """
     if key is not None:
         arguments.one_given(document_id, "document_id", "key")
@@ -232,21 +232,21 @@ def about(name: str, document_id: object, key: object = None) -> Operation:
     return {"op": name, "id": found.lower()}
 
 
-def _check_key(key: str, refused: type[ProblemError]) -> None:
+def _check_key(key: str, rejected: type[ProblemError]) -> None:
     if not arguments.is_key(key):
-        # It may be all that keeps somebody else's document apart, so it is not repeated.
+        # The message never quotes the key, which may be all that protects a document.
         detail = f"it has {len(key.encode()):,} bytes, and must have {arguments.KEY_RULE}"
-        raise refusal(refused, detail, "The key is not valid")
+        raise refusal(rejected, detail, "The key is not valid")
 
 
 def creates(documents: Iterable[str | bytes | NewDocument]) -> Iterator[Operation | SteleError]:
-    """Make the operations of ``create_many``. Raises TypeError, ValueError."""
+    """Build the operations of ``create_many``. Raises TypeError, ValueError."""
     arguments.many(documents, "documents", "create")
-    # Others were checked when they were made.
+    # A NewDocument was checked by its constructor.
     return _each(
-        lambda one: creating(one if isinstance(one, NewDocument) else NewDocument(one)),
+        lambda item: creating(item if isinstance(item, NewDocument) else NewDocument(item)),
         documents,
-        lambda one: isinstance(one, NewDocument) or arguments.content(one),
+        lambda item: isinstance(item, NewDocument) or arguments.content(item),
     )
 
 
@@ -256,31 +256,31 @@ def on_documents(
     keys: Iterable[str] | None,
     erase: bool = False,
 ) -> Iterator[Operation | SteleError]:
-    """Make the operations of ``get_many`` or ``delete_many``. Raises TypeError, ValueError."""
+    """Build the operations of ``get_many`` or ``delete_many``. Raises TypeError, ValueError."""
     arguments.instance(erase, "erase", bool)
     if keys is None:
         arguments.many(document_ids, "document_ids", name)
-        return _each(lambda one: erasing(about(name, one), erase), document_ids or ())
+        return _each(lambda item: erasing(about(name, item), erase), document_ids or ())
     arguments.one_given(document_ids, "document_ids", "keys")
     arguments.many(keys, "keys", name)
-    return _each(lambda one: erasing(about(name, None, one), erase), keys)
+    return _each(lambda item: erasing(about(name, None, item), erase), keys)
 
 
 def _each(
     make: Callable[[T], Operation], given: Iterable[T], check: Callable[[T], object] | None = None
 ) -> Iterator[Operation | SteleError]:
-    """Make an operation of each value. ``check`` raises the same errors in less time."""
+    """Build an operation from each value. ``check`` raises the same errors in less time."""
     if isinstance(given, Sequence):
         deque(_applied(check or make, given), maxlen=0)
     return _applied(make, given)
 
 
 def _applied(function: Callable[[T], R], given: Iterable[T]) -> Iterator[R | SteleError]:
-    for number, one in enumerate(given, 1):
+    for number, item in enumerate(given, 1):
         try:
-            yield function(one)
-        except SteleError as refused:
-            yield refused
+            yield function(item)
+        except SteleError as rejected:
+            yield rejected
         except UnicodeEncodeError as error:
             error.reason = f"document {number}: {error.reason}"
             raise
@@ -312,7 +312,7 @@ def batched(
 def token_in(given: object) -> str:
     """Check the token of a session, which may have white space around it, such as a line end.
 
-    It may come from a program's own client, so what can't be a token raises InvalidSession.
+    It may come from a program's users, so an invalid token raises InvalidSession.
     """
     token = ",".join(part.strip() for part in arguments.text(given, "token").split(","))
     if not arguments.is_header(token):
@@ -377,7 +377,7 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
     """Return the documents in some operations, as a session knows them. A create has none."""
     return tuple(
-        name for one in operations if not isinstance(one, SteleError) and (name := _name(one))
+        name for item in operations if not isinstance(item, SteleError) and (name := _name(item))
     )
 
 
@@ -390,7 +390,7 @@ def _name(operation: Operation) -> str:
 
 
 def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
-    """Decode the answer to a single request, with its document."""
+    """Decode the response to a single request. Returns the result and the document's id."""
     if operation["op"] == "delete":
         if answer.status != 204 and "stele-acks" not in answer.headers:
             raise _not_stele(answer, f"a delete returned status {answer.status} and not 204")
@@ -413,22 +413,21 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
 
 
 def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Result, str]]:
-    """Decode the results in the answer to a bulk request, each with its document.
+    """Decode a bulk response. Returns each result with its document's id.
 
-    That is empty if the key of a create belongs to a deleted document, because the server does not
-    say which one.
+    The id is empty if a create's key belongs to a deleted document, which the server does not name.
     """
-    results = _decoded(answer, _BulkAnswer).results
+    results = _decoded(answer, _BulkResponse).results
     if len(results) != len(operations):
         raise _not_stele(answer, f"{len(results)} results came for {len(operations)} operations")
     return [
-        (_result(result), (result.document or result).id or _name(one))
-        for result, one in zip(results, operations, strict=True)
+        (_result(result), (result.document or result).id or _name(item))
+        for result, item in zip(results, operations, strict=True)
     ]
 
 
 def shows(result: Result) -> bool:
-    """Whether a result tells the state of a document, which the session token then includes."""
+    """Whether a result reports the state of a document, which the session token then includes."""
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 
 
@@ -442,9 +441,9 @@ def error_in(answer: Answer, request: Request) -> SteleError:
             error = refusal(ContentTooLarge, CATALOGUE[ContentTooLarge.code].detail)
     elif answer.status >= 500 or answer.status in {408, 429}:
         # This comes from a load balancer in front of the server.
-        error = NoAnswer(f"status {answer.status}, by whoever is in between", "unknown")
-    elif answer.status in _OF_PROXIES:
-        error = refusal(*_OF_PROXIES[answer.status])
+        error = NoAnswer(f"status {answer.status} from a proxy in front of the server", "unknown")
+    elif answer.status in _PROXY_ERRORS:
+        error = refusal(*_PROXY_ERRORS[answer.status])
     elif "location" in answer.headers:
         error = NotStele(
             f"status {answer.status} leads to {answer.headers['location']}; give the client the "
@@ -460,9 +459,9 @@ def error_in(answer: Answer, request: Request) -> SteleError:
 
 
 def newer_than(result: Document | NotFound) -> SteleError:
-    """Make the error for an answer that is older than what the client knows."""
+    """Return the error for a response that is older than what the session knows."""
     if isinstance(result, Document):
-        return refusal(Deleted, "this client has seen that")
+        return refusal(Deleted, "this client has already seen its deletion")
     return refusal(SessionUnreachable, "no replica has it yet")
 
 
@@ -481,7 +480,7 @@ def _result(result: _BulkResult) -> Result:
 
 
 def _query(how: How, *parameters: str) -> str:
-    """Make the query string with its question mark, or an empty text."""
+    """Return the query string with its question mark, or an empty string."""
     parts = [*parameters]
     if how.consistency is not None:
         parts.append(f"consistency={how.consistency}")

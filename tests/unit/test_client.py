@@ -146,7 +146,7 @@ def play(servers, call, client=None, seed=0):
 
 
 @pytest.mark.parametrize("code", CATALOGUE)
-def test_a_problem_is_raised_as_its_class_and_repeated_if_that_may_help(code):
+def test_each_problem_has_its_class_and_is_retried_if_transient(code):
     kind = CATALOGUE[code]
     servers = Servers(a=always(problem(code)))
     with pytest.raises(PROBLEM_CLASSES[code]) as caught:
@@ -162,7 +162,7 @@ def test_a_problem_is_raised_as_its_class_and_repeated_if_that_may_help(code):
 @pytest.mark.parametrize(
     "error", [error_of(Problem(code="deleted", status=410)), NoAnswer("late", "not_applied")]
 )
-def test_an_error_can_be_passed_to_another_process(error):
+def test_errors_can_be_pickled(error):
     error.retry_after_s = 2.0
     other = pickle.loads(pickle.dumps(error))
     assert (type(other), str(other), vars(other)) == (type(error), str(error), vars(error))
@@ -194,7 +194,7 @@ class Keeping:
 @pytest.mark.parametrize("keys", [(None, None), ("one", "other")])
 @pytest.mark.parametrize("many", [False, True])
 @pytest.mark.parametrize("lost", [silent, lambda: problem("write-timeout")])
-def test_creates_whose_answers_are_lost_make_one_document_each(lost, many, keys):
+def test_retried_creates_make_one_document_each(lost, many, keys):
     server = Keeping(*[lost() for _ in range(2 if many else 4)])
     news = [NewDocument("text", key=key) for key in keys]
 
@@ -238,7 +238,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("said", ENDS)
-def test_a_request_ends_with_the_error_that_says_most(said):
+def test_the_most_informative_error_is_raised(said):
     answers, options, error, tries = ENDS[said]
     servers = Servers(a=in_turn(*answers))
     with pytest.raises(error) as caught:
@@ -290,7 +290,7 @@ async def ended(client, call):
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("first", [each_refused, always(silent)])
 @pytest.mark.parametrize("last", ["unavailable", None])
-def test_a_request_that_was_perhaps_carried_out_once_stays_so(call, first, last):
+def test_an_unknown_outcome_survives_later_transient_errors(call, first, last):
     later = partial(each_refused, code=last) if last else always(refusing)
 
     async def outcomes(client):
@@ -301,7 +301,7 @@ def test_a_request_that_was_perhaps_carried_out_once_stays_so(call, first, last)
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_refusal_for_good_says_what_became_of_all_tries(call):
+def test_a_final_rejection_settles_the_outcome_of_all_tries(call):
     """Whoever refuses it has looked, so no earlier try had an effect."""
 
     async def outcomes(client):
@@ -339,7 +339,7 @@ def test_a_request_ends_by_its_deadline(call, deadline_s, how):
 @pytest.mark.parametrize("many", [False, True])
 @given(st.floats(0.05, 30), st.integers(0, 9), st.floats(0, 3))
 @settings(max_examples=30)
-def test_a_request_is_repeated_after_waits_that_double(many, deadline_s, budget, wait_s_max):
+def test_backoff_is_exponential(many, deadline_s, budget, wait_s_max):
     retrying = Retrying(budget_max=budget, backoff_s_max=wait_s_max)
     client = AsyncClient(A, deadline_s=deadline_s, retrying=retrying)
     client._random = SimpleNamespace(random=lambda: 1.0)
@@ -364,7 +364,7 @@ def test_a_request_is_repeated_after_waits_that_double(many, deadline_s, budget,
     assert client.retry_count == len(times) - 1
 
 
-def test_requests_bring_back_what_retries_have_spent():
+def test_requests_refill_the_retry_budget():
     budget, spent = Budget(Retrying(budget_max=2, budget_share=0.5)), []
     for requests in (0, 0, 0, 1, 1, 9, 0, 0):
         for _ in range(requests):
@@ -373,7 +373,7 @@ def test_requests_bring_back_what_retries_have_spent():
     assert spent == [True, True, False, False, True, True, True, False]
 
 
-def test_a_server_that_asks_for_rest_gets_it():
+def test_retry_after_is_honoured():
     rests = problem("overloaded", retry_after="3")
     servers = Servers(a=in_turn(rests, found()))
     play(servers, lambda client: client.get(ID))
@@ -402,7 +402,7 @@ def test_a_server_that_asks_for_rest_gets_it():
 # Whom it asks.
 
 
-def test_the_preferred_region_is_asked_while_it_answers():
+def test_the_preferred_region_is_used_while_it_responds():
     client = AsyncClient({"x": [A], "y": [B]}, region="y")
     here = [*[found()] * 9, refusing(), refusing(), found()]
     servers = Servers(a=always(found()), b=in_turn(*here))
@@ -421,7 +421,7 @@ def test_the_preferred_region_is_asked_while_it_answers():
     assert told == {(A, "x"), (B, "y")}, "a balancer would send it back"
 
 
-def test_what_a_region_can_not_show_to_a_session_is_asked_for_in_the_next():
+def test_session_unreachable_fails_over_to_the_next_region():
     near = {f"n{number}": always(problem("session-unreachable")) for number in range(3)}
     servers = Servers(**near, far=in_turn(problem("unavailable"), found()))
     client = AsyncClient({"n": [f"http://{name}" for name in near], "f": ["http://far"]})
@@ -435,7 +435,7 @@ def test_what_a_region_can_not_show_to_a_session_is_asked_for_in_the_next():
     assert {headers["Stele-Session"] for *_, headers in servers.tries} == {"the token"}
 
 
-def test_a_server_that_is_down_is_not_asked_while_the_others_rest():
+def test_waits_for_retry_after_instead_of_using_a_dead_server():
     """Many requests would use up the retries there, and fail."""
     rests = problem("session-unreachable", retry_after="1")
     servers = Servers(a=always(refusing), b=in_turn(rests, *[found()] * 99))
@@ -448,7 +448,7 @@ def test_a_server_that_is_down_is_not_asked_while_the_others_rest():
     assert servers.asked.count(A) <= 3
 
 
-def test_a_server_that_is_not_well_is_no_reason_to_leave_its_region():
+def test_fails_over_within_the_region_first():
     """Its neighbours are asked first, whatever it refused."""
     servers = Servers(a=always(problem("unavailable")), b=always(found()), c=always(found()))
     client = AsyncClient({"n": [A, B], "f": ["http://c"]})
@@ -476,7 +476,7 @@ _events = st.tuples(
 
 @given(st.lists(_events, max_size=30), st.integers(0, 99))
 @example([("rests", number, 2.0) for number in range(4)], 0)
-def test_the_best_server_is_chosen_for_what_was_seen_of_all(events, seed):
+def test_the_best_ranked_server_is_chosen(events, seed):
     endpoints = Endpoints({"far": [A, B], "near": ["http://c", "http://d"]}, "near", Random(seed))
     known = {one: Seen(distance=int(one.region == "far")) for one in endpoints._all}
     now_s, tried = 100.0, []
@@ -513,7 +513,7 @@ def test_the_best_server_is_chosen_for_what_was_seen_of_all(events, seed):
             assert known[chosen].latency_s == pytest.approx(fastest)
 
 
-def test_of_many_servers_only_the_slowest_gets_nothing():
+def test_only_the_slowest_server_gets_no_requests():
     """Otherwise all clients would ask the fastest at the same time."""
     endpoints = Endpoints({"": [A, B, "http://c"]}, None, Random(1))
     for latency_s, endpoint in enumerate(endpoints._all, 1):
@@ -524,7 +524,7 @@ def test_of_many_servers_only_the_slowest_gets_nothing():
 # What it passes on, and remembers.
 
 
-def test_how_and_trace_are_passed_on():
+def test_consistency_and_trace_context_are_sent():
     trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
     client = AsyncClient([A], traceparent=lambda: trace, how=How("quorum", sloppy=False))
     servers = Servers(a=in_turn(problem("unavailable"), found()))
@@ -533,7 +533,7 @@ def test_how_and_trace_are_passed_on():
     assert servers.tries[0][2].target == f"/documents/{ID}?consistency=quorum&sloppy=false"
 
 
-def test_a_session_brings_back_what_came_with_its_answers():
+def test_a_session_sends_the_latest_token_of_a_document():
     """The token of the last answer that said what a document is, also that it is deleted."""
     servers = Servers(
         a=in_turn(
@@ -563,7 +563,7 @@ def test_a_session_brings_back_what_came_with_its_answers():
     assert sent == [None, "one", "two", "three", "three", None, "four", None]
 
 
-def test_requests_at_the_same_time_do_not_forget_each_others_answers():
+def test_concurrent_requests_keep_each_others_tokens():
     """A read that ends after a deletion undoes nothing. Of very many, the latest are remembered."""
     session = Session()
     session.note([ID], "created", brought="")
@@ -577,7 +577,7 @@ def test_requests_at_the_same_time_do_not_forget_each_others_answers():
         assert tokens == [f"t{one}" for one in range(number + 1)][-AT_ONCE_MAX:]
 
 
-def test_many_long_tokens_of_one_document_are_brought_a_few_at_a_time():
+def test_long_tokens_are_sent_a_few_at_a_time():
     """Otherwise none would ever be: no answer replaces what was not sent."""
     session = Session()
     for number in range(8):
@@ -597,7 +597,7 @@ def fit(session, ids):
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 1900)), max_size=80))
 @example([(number, 1) for number in range(TOKENS_MAX)])
 @example([(0, 1095), (0, 1900)])
-def test_a_request_never_brings_more_than_a_server_takes(notes):
+def test_the_session_header_stays_within_its_limits(notes):
     session = Session("a, b")
     for number, (document, length) in enumerate(notes):
         session.note([f"{document}"], f"{number:04}".rjust(length, "x"), brought="")
@@ -625,7 +625,7 @@ def test_tokens_fill_a_header_to_the_last_character(over):
     assert fit(session, ids) == (over == 0)
 
 
-def test_a_session_remembers_the_last_documents_by_their_names():
+def test_a_session_evicts_the_oldest_documents():
     """The key of one may be the id of another."""
     session = Session()
     for number in range(DOCUMENTS_MAX + 1):
@@ -660,7 +660,7 @@ def bulk(request):
 @given(st.lists(st.text("ab", max_size=3), max_size=900), st.integers(1, 5))
 @example(["a"] * 200, 1)
 @example(["a"] * 601, 2)
-def test_many_results_are_in_the_order_of_what_was_asked(texts, at_once):
+def test_bulk_results_keep_the_order_of_the_input(texts, at_once):
     told = []
     servers = Servers(a=bulk)
     news = (NewDocument(text) for text in texts)
@@ -673,7 +673,7 @@ def test_many_results_are_in_the_order_of_what_was_asked(texts, at_once):
 
 
 @pytest.mark.parametrize("replayed", [False, True])
-def test_a_client_is_told_whether_its_document_was_there_already(replayed):
+def test_a_replayed_create_is_reported(replayed):
     result = {**DOCUMENT, "status": 201, "replayed": replayed}
     many = in_bulk([result])
     one = found(idempotency_replayed="true") if replayed else found()
@@ -685,7 +685,7 @@ def test_a_client_is_told_whether_its_document_was_there_already(replayed):
     assert [one.replayed for one in play(servers, calls)] == [replayed] * 2
 
 
-def test_of_many_only_what_failed_for_now_is_repeated():
+def test_only_transient_bulk_failures_are_retried():
     """With the same keys; what is refused for good stays refused. Results find their places."""
     refused = {1: "deleted", 2: "write-timeout"}
 
@@ -709,7 +709,7 @@ def test_of_many_only_what_failed_for_now_is_repeated():
     assert [getattr(one, "checksum", None) for one in results] == ["w", None, "y", "z"]
 
 
-def test_in_a_session_a_request_holds_as_much_as_a_token_can_know():
+def test_an_explicit_session_limits_the_batch_size():
     """So what was created by the hundred is read back by the hundred."""
     servers = Servers(a=bulk)
 
@@ -724,7 +724,7 @@ def test_in_a_session_a_request_holds_as_much_as_a_token_can_know():
     assert servers.tries[-1][3]["Stele-Session"].startswith("token ")
 
 
-def test_a_bulk_request_brings_what_is_known_of_all_its_documents():
+def test_a_bulk_request_carries_the_tokens_of_all_its_documents():
     session, ids = Session(), [f"{ID[:-1]}{number}" for number in range(10)]
     for one in ids:
         session.note([one], one * 50, brought="")
@@ -734,13 +734,13 @@ def test_a_bulk_request_brings_what_is_known_of_all_its_documents():
     assert all(fit(session, batch) for batch in batches)
 
 
-def test_an_answer_without_all_results_is_none():
+def test_a_bulk_response_with_missing_results_is_rejected():
     servers = Servers(a=always(in_bulk([{"status": 204}])))
     results = play(servers, lambda client: client.delete_many([ID] * 2))
     assert [type(one) for one in results] == [NotStele] * 2
 
 
-def test_what_a_callers_own_code_raises_reaches_the_caller():
+def test_an_exception_of_the_progress_function_reaches_the_caller():
     def stop(_):
         raise KeyError("mine")
 
@@ -751,7 +751,7 @@ def test_what_a_callers_own_code_raises_reaches_the_caller():
 # What a program is told.
 
 
-def test_a_server_that_is_away_for_long_is_still_asked():
+def test_the_suspect_time_does_not_overflow():
     """The pause that grows with each failure has a bound before it is computed."""
     endpoints = Endpoints({"": [A]}, None, Random(0))
     for _ in range(3000):
@@ -759,7 +759,7 @@ def test_a_server_that_is_away_for_long_is_still_asked():
     assert endpoints._all[0].suspect_until_s == 30.0
 
 
-def test_a_server_that_is_given_up_is_logged_once(caplog):
+def test_a_failed_server_is_logged_once(caplog):
     caplog.set_level("DEBUG", "stele")
 
     async def reads(client):
@@ -771,13 +771,13 @@ def test_a_server_that_is_given_up_is_logged_once(caplog):
     said = [(line.levelname, line.getMessage()) for line in caplog.records]
     assert [level for level, _ in said].count("WARNING") == 2
     assert [level for level, _ in said].count("DEBUG") == len(servers.tries) - 1
-    assert ("WARNING", "a server is given up until it answers again: refused") in said
+    assert ("WARNING", "avoiding a server until it responds again: refused") in said
     caplog.clear()
     play(Servers(a=in_turn(refusing(), found(), refusing(), found())), reads)
     assert [line.levelname for line in caplog.records].count("WARNING") == 2, "it had answered"
 
 
-def test_a_document_turns_into_json():
+def test_a_document_converts_to_json():
     """As dataclasses do, which web frameworks know."""
     document = msgspec.json.decode(msgspec.json.encode(DOCUMENT), type=Document)
     assert dataclasses.asdict(document) == msgspec.structs.asdict(document)
@@ -788,7 +788,7 @@ def test_a_document_turns_into_json():
     assert dataclasses.replace(document, content="other").content == "other"
 
 
-def test_what_a_bulk_request_did_is_known_beyond_its_token():
+def test_stale_responses_are_rejected_after_a_large_bulk_request():
     """A region that lags behind has neither the documents nor their deletion."""
     stale = [{"status": 404, "problem": msgspec.json.decode(problem("not-found").body)}]
     held = msgspec.to_builtins(DOCUMENT)

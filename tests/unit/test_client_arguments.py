@@ -83,7 +83,7 @@ class Colour(Enum):
         ("if_match", lambda client, value: client.delete(ID, if_match=value or 7)),
     ],
 )
-def test_what_is_no_text_is_not_made_one(transport, name, call, value):
+def test_non_strings_are_not_converted(transport, name, call, value):
     """An encoder would, and store a date as a string."""
     with pytest.raises(TypeError, match=f"{name} must be str( or bytes)?, not "):
         transport.run(lambda client: call(client, value))
@@ -115,7 +115,7 @@ class Minute(IntEnum):
 
 @pytest.mark.parametrize("word", [Level.QUORUM, OlderLevel.QUORUM, Markup("quorum")])
 @pytest.mark.parametrize("number", [Minute.IN_SECONDS, 60.0, Fraction(60)])
-def test_a_text_or_a_number_of_a_class_of_its_own_is_one(transport, word, number):
+def test_subclasses_of_str_and_int_are_accepted(transport, word, number):
     transport.run(lambda one: one.create(word, key=word, how=How(word), ttl_seconds=number))  # type: ignore[arg-type]
     transport.run(lambda one: one.create_many([word], concurrency=number))
     single, many = transport.sent
@@ -127,7 +127,7 @@ def test_a_text_or_a_number_of_a_class_of_its_own_is_one(transport, word, number
     assert client._endpoints._all[0].region == "quorum"
 
 
-def test_what_callers_have_is_taken_as_they_have_it(transport):
+def test_accepts_uuid_objects_dict_keys_and_empty_keys(transport):
     for call in (
         lambda client: client.get(uuid.UUID(ID)),
         lambda client: client.get(ID.upper()),
@@ -149,7 +149,7 @@ def test_what_callers_have_is_taken_as_they_have_it(transport):
         assert asyncio.run(client.get(ID)).id == ID, "a loop that is closed holds it no more"
 
 
-def test_what_strangers_have_sent_may_be_passed_on(transport):
+def test_untrusted_session_tokens_and_trace_headers_are_checked(transport):
     """A token is refused like any that is wrong, and no request fails for its trace."""
     client = AsyncClient(URL)
     with client.session("one,\n two\n") as session:
@@ -202,7 +202,7 @@ def test_what_strangers_have_sent_may_be_passed_on(transport):
         (lambda c: c.delete(ID, if_match=""), ValueError, "neither '*' nor a checksum"),
     ],
 )
-def test_a_wrong_argument_is_told_at_once(transport, call, error, said):
+def test_an_invalid_argument_sends_nothing(transport, call, error, said):
     with pytest.raises(error) as caught:
         transport.run(call)
     assert said in str(caught.value)
@@ -218,7 +218,7 @@ def test_a_list_is_checked_before_any_of_it_is_sent(transport, wrong):
         assert len(transport.sent) == sent
 
 
-def test_what_a_server_would_refuse_is_refused_alike(transport):
+def test_out_of_range_values_raise_the_servers_error(transport):
     """With the exception of the same code; of many, each alone. No other path is ever asked."""
     for document_id in ("..", "_bulk", "", f"{ID}/..", f"{ID}\n", "x" * 99, "%2e%2e"):
         with pytest.raises(InvalidId):
@@ -236,7 +236,7 @@ def test_what_a_server_would_refuse_is_refused_alike(transport):
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=200))
-def test_any_text_is_sent_as_it_is(content):
+def test_text_is_sent_unchanged(content):
     """NUL, line ends, accents in one character or two: nothing is trimmed, mapped or composed."""
     transport = Unreached()
     transport.run(lambda client: client.create(content))
@@ -261,7 +261,7 @@ def test_any_text_is_sent_as_it_is(content):
         (8080, {}, TypeError, "endpoints must be URLs"),
         ({"a": []}, {}, ValueError, "no endpoint is given"),
         ({5: [URL]}, {}, TypeError, "a region's name must be str, not int"),
-        (URL, {"deadline_s": 0}, ValueError, "deadline_s is 0, and has to be above 0"),
+        (URL, {"deadline_s": 0}, ValueError, "deadline_s is 0, and must be above 0"),
         (URL, {"deadline_s": math.nan}, ValueError, "deadline_s is nan"),
         (URL, {"deadline_s": True}, TypeError, "deadline_s must be a number, not bool"),
         (URL, {"deadline_s": "5"}, TypeError, "deadline_s must be a number, not str"),
@@ -273,7 +273,7 @@ def test_any_text_is_sent_as_it_is(content):
         (["http://me:secret@a", URL], {"token": "t"}, ValueError, "leave the user name out"),
     ],
 )
-def test_a_client_that_can_not_work_is_not_made(endpoints, options, error, said):
+def test_invalid_client_options_are_rejected(endpoints, options, error, said):
     """Instead of failing at its first request, after all its retries."""
     for kind in (AsyncClient, Client):
         with pytest.raises(error) as caught:
@@ -282,7 +282,7 @@ def test_a_client_that_can_not_work_is_not_made(endpoints, options, error, said)
 
 
 @pytest.mark.parametrize("url", ["http://me:secret@a/gateway", "http://me:sec@ret@a/gateway"])
-def test_a_password_in_a_url_is_shown_to_nobody(url):
+def test_url_passwords_are_not_shown(url):
     """A gateway in front may ask for one, and add a path; errors end in logs."""
     AsyncClient(url, connections_max=0)
     assert without_password(url) == "http://a/gateway"
@@ -295,7 +295,7 @@ def test_a_password_in_a_url_is_shown_to_nobody(url):
     "endpoints",
     [f" {URL}/\n", f"{URL}/documents/", (URL,), {"a": URL}, {"a": [URL], "b": []}, iter([URL])],
 )
-def test_one_server_may_be_named_in_any_way(endpoints):
+def test_endpoint_spellings_are_normalised(endpoints):
     assert [one.url for one in AsyncClient(endpoints)._endpoints._all] == [URL]
 
 
@@ -306,10 +306,10 @@ def test_one_server_may_be_named_in_any_way(endpoints):
         (lambda: How(5), TypeError, "consistency must be str, not int"),
         (lambda: How(sloppy="no"), TypeError, "sloppy must be bool, not str"),
         (lambda: Retrying(try_timeout_s=0), ValueError, "try_timeout_s is 0"),
-        (lambda: Retrying(backoff_s_min=-1), ValueError, "is -1, and has to be 0 or more"),
+        (lambda: Retrying(backoff_s_min=-1), ValueError, "is -1, and must be 0 or more"),
     ],
 )
-def test_a_setting_is_checked_where_it_is_written(make, error, said):
+def test_how_and_retrying_validate_their_fields(make, error, said):
     with pytest.raises(error) as caught:
         make()
     assert said in str(caught.value)

@@ -52,7 +52,7 @@ async def gets(client, count=5):
     return await asyncio.gather(*(client.get(ID) for _ in range(count)), return_exceptions=True)
 
 
-def test_a_token_that_can_not_be_renewed_is_refused_once():
+def test_a_rejected_static_token_is_not_retried():
     server = Guarded(NEW)
     with pytest.raises(Unauthorized) as caught:
         play(server, get, AsyncClient("http://a", token=OLD))
@@ -62,7 +62,7 @@ def test_a_token_that_can_not_be_renewed_is_refused_once():
         play(server, get, AsyncClient("http://a"))
 
 
-def test_a_file_is_read_again_when_it_changes(tmp_path):
+def test_a_token_file_is_reloaded_when_it_changes(tmp_path):
     """Before a server refuses anything, if that was a while ago; and when one does."""
     path = tmp_path / "token"
     path.write_text(f"{OLD}\n")
@@ -107,7 +107,7 @@ class Provider:
         return given
 
 
-def test_requests_at_the_same_time_share_a_renewal():
+def test_concurrent_requests_share_one_renewal():
     provider, server = Provider(OLD, NEW), Guarded(NEW)
     results = play(server, gets, AsyncClient("http://a", token=provider.token))
     assert not [one for one in results if isinstance(one, Exception)]
@@ -115,7 +115,7 @@ def test_requests_at_the_same_time_share_a_renewal():
     assert server.shown == [OLD] * 5 + [NEW] * 5
 
 
-def test_clients_that_are_locked_out_ask_for_few_tokens():
+def test_renewals_are_rate_limited():
     provider, server = Provider(OLD, NEW, takes_s=0.0), Guarded()
 
     async def program(client):
@@ -130,7 +130,7 @@ def test_clients_that_are_locked_out_ask_for_few_tokens():
     play(server, program, AsyncClient("http://a", token=provider.token))
 
 
-def test_a_token_that_can_not_be_had_is_told_by_whom():
+def test_an_error_of_the_token_function_reaches_the_caller():
     """At first by the function's own error; later as the reason why the old one is still used."""
     broken = OSError("the provider is away")
     server = Guarded(NEW)
@@ -142,7 +142,7 @@ def test_a_token_that_can_not_be_had_is_told_by_whom():
     assert caught.value.__cause__ is broken
 
 
-def test_a_request_does_not_wait_for_a_token_for_longer_than_its_deadline():
+def test_waiting_for_a_token_ends_at_the_deadline():
     """Nothing was sent, so nothing was done. An error that comes then is no news to anybody."""
     provider, server = Provider(OSError(), OLD, takes_s=3.0), Guarded(OLD)
 
@@ -158,7 +158,7 @@ def test_a_request_does_not_wait_for_a_token_for_longer_than_its_deadline():
     play(server, program, AsyncClient("http://a", token=provider.token, deadline_s=2.0))
 
 
-def test_a_call_for_a_token_that_ends_with_the_program_is_no_error(caplog):
+def test_a_token_call_cancelled_at_exit_logs_nothing(caplog):
     async def program():
         with pytest.raises(NoAnswer):
             await get(
@@ -177,7 +177,7 @@ class Restored(Servers):
         return answer if headers.get("Stele-Session") != "old" else problem("invalid-session")
 
 
-def test_a_session_that_is_refused_is_brought_no_more():
+def test_a_rejected_session_token_is_dropped():
     server = Restored(a=in_turn(found(stele_session="old"), found()))
 
     async def program(client):
@@ -194,7 +194,7 @@ def test_a_session_that_is_refused_is_brought_no_more():
     ("call", "first"),
     [("create", always(silent)), ("create_many", always(silent)), ("create_many", each_refused)],
 )
-def test_what_may_have_been_done_is_not_undone_by_a_refusal_at_the_door(code, call, first):
+def test_an_unknown_outcome_survives_an_authentication_error(code, call, first):
     """A token that expires between two tries; or a proxy in between that has lost its way."""
     refused = always(problem(code) if code else Answer(404, {}, b"<html>"))
     server = Guarded(OLD, say=once(first, refused))
@@ -205,14 +205,14 @@ def test_what_may_have_been_done_is_not_undone_by_a_refusal_at_the_door(code, ca
     assert play(server, outcomes, AsyncClient("http://a", token=OLD)) == {"unknown"}
 
 
-def test_a_proxy_that_checks_tokens_is_heard_as_well():
+def test_a_401_from_a_proxy_renews_the_token():
     bare = Answer(401, {"content-type": "text/plain"}, b"Jwt is expired")
     server = Guarded(OLD, NEW, say=in_turn(bare, found()))
     play(server, get, AsyncClient("http://a", token=Provider(OLD, NEW).token))
     assert server.shown == [OLD, NEW]
 
 
-def test_nothing_shows_a_token():
+def test_no_repr_or_traceback_shows_the_token():
     """Libraries print what they hold, and so do debuggers and collectors of errors."""
     server = Guarded()
     client = AsyncClient("http://a", token=OLD)
@@ -241,11 +241,11 @@ def test_nothing_shows_a_token():
         ({"ca": ssl.create_default_context(), "endpoints": "http://a"}, "write https:// before"),
     ],
 )
-def test_mistakes_are_told_at_once(options, message):
+def test_invalid_token_and_ca_options_are_rejected(options, message):
     with pytest.raises((TypeError, ValueError), match=message) as caught:
         AsyncClient(**{"endpoints": "https://a"} | options)
     assert "words" not in str(caught.value)
 
 
-def test_one_server_with_tls_is_enough_to_need_an_authority():
+def test_ca_is_accepted_if_any_endpoint_uses_tls():
     AsyncClient(["http://a", "https://b"], ca=ssl.create_default_context())

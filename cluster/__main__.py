@@ -57,6 +57,7 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
         "put": "documents.put",
         "get": "documents.get",
         "rm": "documents.rm",
+        "take": "documents.take",
         "recover": "nodes.recover",
         "erase": "erase.erase",
         "load": "load.load",

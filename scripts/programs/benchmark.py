@@ -21,7 +21,8 @@ import uvloop
 
 from scripts import command
 from scripts.bench.load import Endpoint, Load, connected
-from scripts.bench.peers import free_ports, redis, resp
+from scripts.bench.peers.hosting import free_ports
+from scripts.bench.peers.valkey import redis, resp
 from scripts.bench.requests import Request, http, succeeds
 from scripts.bench.rounds import ratio
 from scripts.bench.servers import Servers, endpoints

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
 
-from scripts.bench.peers import free_ports
+from scripts.bench.peers.hosting import free_ports
 from scripts.programs.setting import NODE_MODULES, PYTHON, Setting, environment, responds, run
 from scripts.stage.cluster import ClusterError, call, wait_until
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from scripts.bench.peers import free_ports
+from scripts.bench.peers.hosting import free_ports
 from scripts.stage.balancers import running
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 

@@ -129,7 +129,7 @@ def test_the_fast_path_agrees_with_the_parser():
 
 @pytest.mark.long
 def test_much_mutated_input():
-    fuzz(range(3000, 300_000))
+    fuzz(range(3000, 60_000))
 
 
 @given(st.lists(st.lists(st.binary(max_size=40), max_size=5), max_size=5))

@@ -177,8 +177,9 @@ hosts: $(INSTALLED_DEV) ## Test deployment, failures and upgrades (needs root)
 	@$(BIN)/python -m scripts.hosts
 
 .PHONY: kubernetes
-kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG: make kubernetes IMAGE=stele:1 LATER=stele:2 VALUES=file.yaml ADDRESS=10.0.0.1
-	@$(BIN)/python -m scripts.kubernetes $(if $(IMAGE),--image "$(IMAGE)") $(if $(LATER),--later "$(LATER)") \
+kubernetes: $(INSTALLED_DEV) ## Test the Helm chart on the cluster in KUBECONFIG: make kubernetes IMAGE=stele:2 NAME=regions PREVIOUS=stele:1 LATER=stele:3 S3=s3://bucket VALUES=file.yaml ADDRESS=10.0.0.1
+	@$(BIN)/python -m scripts.kubernetes $(NAME) $(if $(IMAGE),--image "$(IMAGE)") $(if $(LATER),--later "$(LATER)") \
+	  $(if $(PREVIOUS),--previous "$(PREVIOUS)") $(if $(S3),--s3 "$(S3)") \
 	  $(if $(VALUES),--values "$(VALUES)") $(if $(ADDRESS),--address "$(ADDRESS)")
 
 ##@ Benchmarks and documentation

@@ -55,7 +55,7 @@ class Scenario:
         self._cluster = cluster
         self._say = say
         self._is_quick = is_quick
-        self._holder, self._crashing, *_, self._down = cluster.regions["a"]
+        self._holder, self._neighbour, *_, self._down = cluster.regions["a"]
         self._backup = cluster.directory / "backup"
         self._keys = (f"key-{number}" for number in count())
 
@@ -104,12 +104,14 @@ class Scenario:
         self._request("DELETE", f"/{deleted.id}")
         for secret in (erased, ended[-1]):
             # This delete does not reach the holder, so it can't simply replace the hint there.
-            self._request("DELETE", f"/{secret.id}?erase=true&sloppy=false", via=self._crashing)
+            self._request("DELETE", f"/{secret.id}?erase=true&sloppy=false", via=self._neighbour)
         due_s = expired_s + deadline_s
         time.sleep(0 if self._is_quick else deadline_s / 3)
-        cluster.kill(self._crashing)
-        cluster.start_at_once(self._crashing)
-        self._say(f"{self._crashing} was killed with SIGKILL and restarted before the deadline")
+        # With two copies, the only replica that is left would not be ready after a restart.
+        victim = self._holder if self._is_quick else self._neighbour
+        cluster.kill(victim)
+        cluster.start_at_once(victim)
+        self._say(f"{victim} was killed with SIGKILL and restarted before the deadline")
         self._expect_gone(ended, self._directories_of_running(), due_s)
         self._heal()
         self._expect_gone(ended, [cluster.var.root], time.monotonic() + deadline_s)

@@ -205,7 +205,12 @@ def test_a_restart_or_an_uninstall_is_not_delayed():
     layout = Model(3).layout()
     assert may_stop(1, 3, None, held=False, higher_serve=False)
     assert may_stop(1, 0, layout, held=True, higher_serve=False)
+
+
+def test_a_held_node_keeps_running_while_the_layout_is_unknown():
+    """Regression: under load, one timeout stopped a node in the middle of its handover."""
     assert not may_stop(2, 1, None, held=False, higher_serve=True)
+    assert not may_stop(3, 5, None, held=True, higher_serve=True)
 
 
 def test_a_new_node_shares_the_nominal_zone_of_a_founder_in_its_real_zone():

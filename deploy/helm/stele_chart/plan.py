@@ -261,4 +261,4 @@ def may_stop(
     if not held:
         return True
     # The scale-down was rolled back. Held members restart one at a time, the highest first.
-    return higher_serve and not (layout is not None and ordinal in layout.leaving)
+    return higher_serve and layout is not None and ordinal not in layout.leaving

@@ -9,12 +9,17 @@ from contextlib import ExitStack, closing
 from datetime import date, datetime
 from hashlib import sha256
 from math import inf, nan
+from types import SimpleNamespace
+from urllib.parse import unquote
+from uuid import UUID
 
 import msgspec
 import pytest
 import stele.testing
 
 from docservice.client.errors import CATALOGUE
+from docservice.http.routing import RoutingHints
+from kvnode.topology.ids import uuid8_of_key
 from tests.clients import proxy as faults
 from tests.clients.drivers import (
     PATIENCE_S,
@@ -658,6 +663,56 @@ def test_a_take_waits_for_its_response_until_the_deadline(driver, proxy):
     driver.connect(proxy.url, try_timeout_s=5)
     assert driver.take({"id": ID}).code == "not-found"
     assert int(proxy.requests[-1].headers["stele-timeout-ms"]) > 5000
+
+
+# Routing
+
+CLUSTER_ID = bytes(range(16))
+
+
+def node_that_owns(half, tenant, misses, partitions=8):
+    """A node that owns half of the partitions, and records the requests for the other half."""
+    own = SimpleNamespace(may_answer=lambda partition: partition % 2 == half)
+    replication = SimpleNamespace(partitions=partitions)
+    settings = SimpleNamespace(cluster_id=CLUSTER_ID.hex(), replication=replication)
+    hints = RoutingHints(own, settings, time.monotonic)
+
+    def behaviour(request):
+        path, _, query = request.target.partition("?")
+        key = request.headers.get("idempotency-key", "").strip('"') or unquote(query[4:])
+        document_id = uuid8_of_key(CLUSTER_ID, tenant, key) if key else UUID(path[-36:]).bytes
+        line = hints.line(document_id, tenant)
+        misses.extend([request] if line else [])
+        document = {"id": str(UUID(bytes=document_id)), "content": "", "checksum": ""}
+        document |= {"created_at": "2026-01-01T00:00:00Z", "delete_at": None}
+        reply = response(200, json.dumps(document).encode(), {"Stele-Acks": "1/1"})
+        return reply.replace(b"\r\n", b"\r\n" + line, 1)
+
+    return behaviour
+
+
+@pytest.mark.parametrize(("tenant", "partitions"), [("", 2), ("shop", 256)])
+def test_requests_go_to_an_owner_after_one_miss_per_node(driver, new_proxy, tenant, partitions):
+    nodes, misses = [new_proxy(), new_proxy()], []
+    for half, node in enumerate(nodes):
+        node.otherwise = node_that_owns(half, tenant, misses, partitions)
+    driver.connect([node.url for node in nodes])
+    # The hash takes its input in blocks of 128 bytes.
+    for length in (1, 2, 3, 121, 122, 123, 125, 126, 127):
+        created = driver.create("text")
+        assert driver.get({"id": created["id"]})["id"] == created["id"]
+        assert driver.get({"key": "é" * length})["id"]
+        assert driver.delete({"key": "k" * length}) is None
+    assert 1 <= len(misses) <= 2
+
+
+def test_routing_neither_insists_on_a_failed_owner_nor_trusts_a_bad_header(driver, new_proxy):
+    other, owner = new_proxy(), new_proxy()
+    other.otherwise = node_that_owns(0, "", [], partitions=2)
+    owner.otherwise = problem("overloaded", {"Retry-After": "3600", "Stele-Routing": "partitions="})
+    driver.connect([other.url, owner.url])
+    assert all(driver.get({"id": ID})["id"] for _ in range(5))
+    assert len(owner.requests) == 1
 
 
 @needs_node

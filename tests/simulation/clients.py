@@ -20,6 +20,7 @@ from tests.simulation.machine import SECRET
 
 CLUSTER_ID = "5e" * 16
 TIMEOUT_S = 2.0
+MAJORITY = 2
 #: How long after its deadline a client waits for an answer: deadlines are checked late, and clocks
 #: drift.
 PATIENCE_S = 0.5
@@ -81,12 +82,21 @@ class Clients:
 
         return await self._request(call, Kind.READ, via, document_id, read, **how)
 
-    async def delete(self, via, document_id, *, write=1, **how):
+    async def delete(self, via, document_id, *, write=1, erase=False, **how):
         def call(documents, options, *how):
             nearest = ReadOptions(1, options.sloppy, options.each_region)
-            return documents.delete(document_id, Quorums(nearest, options), *how)
+            return documents.delete(document_id, Quorums(nearest, options), *how, erase=erase)
 
-        return await self._request(call, Kind.DELETE, via, document_id, write, **how)
+        return await self._request(call, Kind.DELETE, via, document_id, write, erases=erase, **how)
+
+    async def take(self, via, document_id, **how):
+        """Take a document. That always needs a majority of the owners in each region."""
+
+        def call(documents, _, *how):
+            return documents.take(document_id, *how)
+
+        how |= {"sloppy": False, "each_region": True, "erases": True}
+        return await self._request(call, Kind.TAKE, via, document_id, MAJORITY, **how)
 
     def disturb(self, name):
         """Record for all requests under way at a machine that it was struck."""
@@ -113,12 +123,13 @@ class Clients:
         each_region=False,
         timeout_s=TIMEOUT_S,
         session=None,
+        erases=False,
     ):
         """Send a request, and record it with its answer. Raises StoreError or NoAnswer."""
         options_of = ReadOptions if kind is Kind.READ else WriteOptions
         options = options_of(level, sloppy, each_region)
         operation = self._invoke(kind, via, options, timeout_s)
-        operation.document_id = document_id
+        operation.document_id, operation.erases = document_id, erases
         if new is not None:
             operation.content, operation.key, operation.ttl_s = new.content, new.key, new.ttl_s
         seen = session.begin(operation) if session is not None else Session()

@@ -56,7 +56,6 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.layout import decode_layout
 from tests.simulation.atlas import Atlas, Spoken, covers, readable
 from tests.simulation.checker.checks import Bounds, Violation
-from tests.simulation.checker.history import Kind
 from tests.simulation.machine import WALL_AHEAD_S
 from tests.simulation.ports import START_MS
 
@@ -493,7 +492,10 @@ class DiskWatch:
         if stored is None:
             return
         assert document_id is not None
-        deleted = operation.kind is Kind.DELETE
+        if operation.won and self.atlas.destroyed_since(document_id, operation.invoked_s):
+            # A disk was lost after its vote, which I34 must survive.
+            return
+        deleted = operation.may_delete
         away = self.away_between(operation.invoked_s, self._true_s())
         near = {
             name: disk

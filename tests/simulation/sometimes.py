@@ -9,7 +9,7 @@ from docservice.documents import DocumentDeleted, DocumentNotFound, Found
 from kvnode.errors import KeyDeleted, KeyReused, ReadTimeout, Unavailable, WriteTimeout
 from kvnode.replica.quarantine import State
 from kvnode.topology.layout import Phase
-from tests.simulation.checker.history import NoAnswer
+from tests.simulation.checker.history import Kind, NoAnswer
 
 _ERRORS = (
     NoAnswer,
@@ -64,6 +64,9 @@ def met_in_history(cluster):
     met["frame broken off"] = network.broken_off_count
     met["window full"] = network.full_window_count
     met["acknowledged by hints"] = sum(operation.hints > 0 for operation in cluster.history)
+    takes = [operation for operation in cluster.history if operation.kind is Kind.TAKE]
+    met["take won"] = sum(operation.won for operation in takes)
+    met["take lost"] = sum(isinstance(operation.answer, DocumentDeleted) for operation in takes)
     for machine in cluster.nodes.values():
         coordinator, replica = machine.serving.coordinator, machine.serving.replica
         met["damaged frame refused"] += machine.serving.transport.protocol_errors

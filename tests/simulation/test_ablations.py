@@ -11,11 +11,12 @@ from tests.simulation.ablations import (
     regions,
     requests,
     sessions,
+    takes,
 )
 
 #: Those that register them, each when it is imported.
 REGISTERED = (
-    *(requests, lifetimes, sessions, regions, layouts, clocks),
+    *(requests, lifetimes, sessions, regions, layouts, clocks, takes),
     *(test_backup, test_crash_points, test_leveldb),
 )
 # In an order that doesn't depend on who imports them.

@@ -17,6 +17,8 @@ I10  A create under the key of a deleted document, with w + w' > N, is refused u
 I11  What is read was created under that id, before.
 I17  No expired document is read, and none is gone before it expires. Clocks may be wrong.
 I12  A create that was refused leaves no content on any disk, a refused delete no tombstone.
+I34  At most one take returns a document. A take that won counts as a delete at a quorum in each
+     region, and every take as a read there.
 I13, I14  What sessions promise: ``sessions``.
 I27  A machine that runs undisturbed answers by the deadline, whatever befalls the others.
 
@@ -24,6 +26,7 @@ And once every fault is over and all replicas were repaired:
 
 I1   What was acknowledged or read, and never deleted, is on every owner's disk.
 I4   What was acknowledged or read as deleted is deleted there, or purged.
+I35  What was taken, or erased by an acknowledged delete, has no content in any owner's record.
 I22  A disk that was wiped, or put back to an old copy, has been untrusted (``invariants``).
 
 A replica whose copy was destroyed by a fault (``atlas``) no longer counts. Of a document whose last
@@ -42,6 +45,7 @@ too.
 """
 
 from collections.abc import Mapping
+from itertools import combinations
 from math import inf
 
 import msgspec
@@ -82,8 +86,7 @@ def judge_converged(history, stored, evidence, now_s):
             agreed to purge it.
         now_s: Virtual time.
     """
-    deletes = [op for op in history if op.kind is Kind.DELETE]
-    deleted = {op.document_id for op in deletes}
+    deleted = {op.document_id for op in history if op.may_delete}
     for op in history:
         if op.document_id is None or op.document_id in evidence.atlas.lost:
             continue
@@ -101,17 +104,22 @@ def judge_converged(history, stored, evidence, now_s):
         )
         if isinstance(op.answer, Created | Found) and lasts and lost:
             yield Violation("I1", f"lost: {op}", op.document_id)
-        gone = isinstance(op.answer, Stored | DocumentDeleted) and op.document_id in deleted
+        gone = op.won or isinstance(op.answer, Stored | DocumentDeleted)
+        gone = gone and op.document_id in deleted
         # An id that nobody can have is not stored by its deletion.
         is_made_up = isinstance(op.answer, Stored) and not op.answer.acked
         if gone and live and not expired and not is_made_up:
             yield Violation("I4", f"not deleted everywhere: {op}", op.document_id)
+        has_content = any(record is not None and record.create is not None for record in held)
+        if op.erases and op.acknowledged and has_content and not is_made_up and purged_s == inf:
+            yield Violation("I35", f"not erased everywhere: {op}", op.document_id)
 
 
 def _document(operations, origins, evidence):
     creates = [op for op in operations if op.kind is Kind.CREATE]
-    deletes = [op for op in operations if op.kind is Kind.DELETE]
+    deletes = [op for op in operations if op.may_delete]
     found = [op for op in operations if isinstance(op.answer, Found)]
+    yield from _takes([op for op in operations if op.won], evidence)
     yield from _absences(creates, deletes, operations, evidence)
     yield from _deletes(deletes, creates, found, evidence)
     yield from _reported_deletions(operations, found, evidence)
@@ -126,6 +134,19 @@ def _document(operations, origins, evidence):
         ]
         if not tried:
             yield "I11", f"nobody had created {content!r}: {op}"
+
+
+def _takes(winners, evidence):
+    for one, other in combinations(winners, 2):
+        document_id, bounds = one.document_id, evidence.bounds
+        purged_s = evidence.purged_s.get(document_id, inf)
+        # After a purge, the key may have a new document.
+        lives = {created_after(op.answer.create, purged_s, bounds) for op in (one, other)}
+        is_reused = True in lives and one.answer.create != other.answer.create
+        destroyed = evidence.atlas.destroyed_since(document_id, one.invoked_s)
+        is_lost = document_id in evidence.atlas.lost or destroyed > bounds.copies // 2
+        if not (is_reused or is_lost):
+            yield "I34", f"two winners: {one}; {other}"
 
 
 def _absences(creates, deletes, operations, evidence):
@@ -272,7 +293,7 @@ def _refusals_without_effect(origins, history, evidence):
         if stored_as is not None and not any(_may_store(op, evidence) for op in creates):
             refused = "; ".join(map(str, creates))
             yield Violation("I12", f"refused and stored: {refused}", stored_as)
-    deletes = [op for op in history if op.kind is Kind.DELETE]
+    deletes = [op for op in history if op.kind in (Kind.DELETE, Kind.TAKE)]
     effective = {op.document_id for op in deletes if not op.refused}
     for op in deletes:
         if op.document_id in evidence.deleted and op.document_id not in effective:

@@ -30,6 +30,7 @@ class Kind(Enum):
     CREATE = "create"
     READ = "read"
     DELETE = "delete"
+    TAKE = "take"
 
 
 #: What the client was told; None: nothing, or nothing yet.
@@ -51,6 +52,8 @@ class Operation(msgspec.Struct, eq=False):
     content: str | None = None
     key: str | None = None
     ttl_s: int | None = None
+    #: Whether it drops the content: a take, or an erasing delete.
+    erases: bool = False
     answered_s: float | None = None
     answer: Answer = None
     #: Whether that machine was paused or died meanwhile.
@@ -71,6 +74,16 @@ class Operation(msgspec.Struct, eq=False):
         if isinstance(answer, StoreError):
             return answer.outcome == "not_applied"
         return isinstance(answer, Refused)
+
+    @property
+    def may_delete(self):
+        """Whether it is a delete, or a take that may have stored its tombstone."""
+        return self.kind is Kind.DELETE or (self.kind is Kind.TAKE and not self.refused)
+
+    @property
+    def won(self):
+        """Whether it is a take that got the document."""
+        return self.kind is Kind.TAKE and self.acknowledged
 
     @property
     def replicas(self):
@@ -105,6 +118,9 @@ class Operation(msgspec.Struct, eq=False):
 
     @property
     def stored(self):
+        if self.won:
+            votes = self.answer.fetched
+            return Stored(votes.record, votes.answered, votes.required, votes.copies, 0)
         answer = self.answer.stored if isinstance(self.answer, Created) else self.answer
         return answer if isinstance(answer, Stored) else None
 
@@ -115,6 +131,8 @@ class Operation(msgspec.Struct, eq=False):
             asked += " in each region"
         elif not self.options.sloppy:
             asked += " strict"
+        if self.erases and self.kind is Kind.DELETE:
+            asked += " erasing"
         if self.session is not None:
             asked += f" in session {self.session}"
         if self.key is not None:

@@ -24,9 +24,13 @@ _BODIES = 2
 _KNOWN_MAX = 40
 #: Relative frequencies. "ending" creates have a time to live, "revisit" reads any id ever heard of.
 MIX = {"create": 6, "strong": 2, "race": 2, "weak": 2, "read": 9, "delete": 2, "stranger": 1}
+MIX |= {"erase": 0.5, "takers": 1}
 SHORT_LIVES = {**MIX, "create": 4, "ending": 3, "delete": 5, "revisit": 4}
 _LIVES_S = [2, 4, 8, 16, 1000]
 _QUORUM = 2
+#: How many takes race for a document, and how much later than the first each one may start.
+_TAKERS = 3
+_TAKERS_LATE_S = (0.0, 0.002, 0.05, 1.0)
 #: Keys of each mode that are in use at the same time.
 _KEYS = 2
 #: Between two requests of a client.
@@ -62,6 +66,9 @@ class Workload(Trouble):
             (kind,) = self._chance.choices(kinds, weights)
             if kind == "race":
                 await asyncio.gather(self._request("strong"), self._request("strong"))
+            elif kind == "takers":
+                document_id = self._known()
+                await asyncio.gather(*(self._take(document_id) for _ in range(_TAKERS)))
             else:
                 await self._request(kind)
             await asyncio.sleep(self._chance.uniform(*_PAUSE_S))
@@ -70,6 +77,13 @@ class Workload(Trouble):
         # The history has recorded the failure.
         with contextlib.suppress(StoreError, NoAnswer):
             await self._call(kind)
+
+    async def _take(self, document_id):
+        cluster, chance = self._cluster, self._chance
+        via, timeout_s = chance.choice(list(cluster.machines)), chance.choice(_TIMEOUTS_S)
+        await asyncio.sleep(chance.uniform(0.0, chance.choice(_TAKERS_LATE_S)))
+        with contextlib.suppress(StoreError, NoAnswer):
+            await cluster.take(via, document_id, timeout_s=timeout_s)
 
     async def _call(self, kind):
         cluster, chance = self._cluster, self._chance
@@ -91,8 +105,8 @@ class Workload(Trouble):
                 body = f"{key}, body {chance.randrange(_BODIES)}{mark}"
                 write = max(level, _QUORUM) if kind == "strong" else 1
                 await cluster.create(via, body, key=f"{key}{mark}", write=write, **how)
-            case "delete":
-                await cluster.delete(via, self._known(), write=level, **how)
+            case "delete" | "erase":
+                await cluster.delete(via, self._known(), write=level, erase=kind == "erase", **how)
             case "read":
                 await cluster.read(via, self._known(), read=level, **how)
             case "revisit":

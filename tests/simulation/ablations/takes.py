@@ -1,0 +1,135 @@
+"""For read-once: two winners, or none where one is promised."""
+
+from functools import partial
+
+from kvnode import client
+from kvnode.coordinator import take
+from kvnode.coordinator.take import _Attempt
+from kvnode.replica.probation import Probation
+from kvnode.replica.reservations import Reservations
+from kvnode.services.repair import probation
+from kvnode.services.repair.probation import ProbationReview
+from tests.simulation import test_takes
+from tests.simulation.ablations import ablation, first_failing, instead, played
+from tests.simulation.histories import random_history
+
+_TWO_WINNERS = "I34: |'won'"
+_RESTORED = test_takes.test_a_replica_restored_from_an_owner_that_missed_a_take_has_no_vote
+_REBUILT = partial(_RESTORED, 0, loss="disk")
+
+
+def _played(test):
+    return first_failing(test, 2)
+
+
+@ablation("I34: ", played(random_history, 0))
+def reservations_not_exclusive(patch):
+    """An owner reserves for, and votes for, every take that arrives before the tombstone."""
+    patch.setattr(Reservations, "_holder", lambda *_: None)
+    patch.setattr(Reservations, "_vote", lambda self, document_id, token, done, _: done(True))
+
+
+@ablation(
+    "'unknown'|I34: ", _played(test_takes.test_an_owner_that_has_lost_its_reservation_does_not_vote)
+)
+def votes_without_a_reservation(patch):
+    """An owner votes for a take whose reservation it has lost."""
+    patch.setattr(Reservations, "_vote", lambda self, document_id, token, done, _: done(True))
+
+
+@instead(
+    Reservations,
+    "consume",
+    "'unknown' == 'won'",
+    _played(test_takes.test_a_tombstone_that_overtakes_the_winner_does_not_cost_it_the_document),
+)
+def the_first_tombstone_is_the_vote(self, original, document_id, token, tombstone, done):
+    """An owner votes only if CONSUME itself brings its first tombstone."""
+    is_first = not self._is_deleted(document_id)
+    original(self, document_id, token, tombstone, lambda vote: done(vote and is_first))
+
+
+@ablation(_TWO_WINNERS, _played(test_takes.test_an_owner_that_missed_a_take_gives_no_second_winner))
+def one_vote_wins(patch):
+    """A take needs no majority, and does not wait for more than the first owner."""
+    patch.setattr(_Attempt, "_is_majority", lambda self, nodes: bool(nodes))
+
+
+@instead(
+    take,
+    "electorates_of",
+    _TWO_WINNERS,
+    _played(test_takes.test_regions_that_are_cut_off_take_nothing_until_one_is_given_up),
+)
+def takes_in_one_region(original, context, document_id):
+    """A take needs a majority in its own region only."""
+    own = context.replica.region_states.own
+    return [one for one in original(context, document_id) if one.region == own]
+
+
+@instead(
+    take,
+    "electorates_of",
+    _TWO_WINNERS,
+    _played(test_takes.test_two_halves_of_the_old_and_new_owners_are_no_majorities),
+)
+def no_extra_vote_while_owners_change(original, context, document_id):
+    """Two of the four holders of a moving partition are a majority."""
+    return [one._replace(required=2) for one in original(context, document_id)]
+
+
+@instead(
+    Reservations,
+    "reserve",
+    _TWO_WINNERS,
+    _played(test_takes.test_owners_reserve_nothing_for_a_coordinator_with_an_outdated_layout),
+)
+def outdated_layouts_accepted(self, original, document_id, token, _, *rest):
+    """A coordinator in another region may count votes by any earlier layout."""
+    return original(self, document_id, token, self._epoch(), *rest)
+
+
+@instead(Probation, "start", _TWO_WINNERS, _REBUILT)
+def rebuilt_disks_vote_at_once(self, partition):
+    """A replica votes as soon as it is rebuilt from any one co-owner."""
+
+
+@instead(Probation, "restore", _TWO_WINNERS, _REBUILT)
+def probation_ends_with_a_restart(self):
+    """Probation is kept in memory only."""
+
+
+@instead(ProbationReview, "_is_compared", _TWO_WINNERS, _REBUILT)
+def probation_ends_without_comparisons(self, partition, after):
+    """Probation only lasts for a time."""
+    return True
+
+
+@ablation(
+    _TWO_WINNERS,
+    _played(test_takes.test_a_disk_that_is_lost_and_rebuilt_during_a_take_gives_no_second_winner),
+)
+def probation_shorter_than_a_take(patch):
+    """Comparisons count that start while a take may still be in flight."""
+    patch.setattr(probation, "WAIT_S", 0.0)
+
+
+@instead(
+    _Attempt,
+    "_release",
+    "'unavailable'",
+    _played(test_takes.test_taking_an_absent_expired_or_deleted_document_changes_nothing),
+)
+def reservations_not_released(self):
+    """A take that does not go on keeps its reservations until they expire."""
+
+
+@instead(
+    client,
+    "ask_in_turn",
+    "'deleted' == 'unknown'",
+    _played(test_takes.test_a_service_that_lost_the_winning_response_does_not_report_deleted),
+)
+async def lost_responses_forgotten(original, *arguments):
+    """A document service reports the result of its last try."""
+    return (await original(*arguments))._replace(maybe_applied=False)

@@ -1,0 +1,346 @@
+"""Read-once: at most one take gets a document, and exactly one if nothing fails during the calls.
+
+Every scenario is also judged by I34 (``tests.simulation.checker.checks``).
+"""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from docservice.documents import DocumentDeleted, DocumentNotFound
+from kvnode.errors import KeyDeleted, StoreError, Unavailable, WriteTimeout
+from kvnode.replica.reservations import TAKE_MAX_S
+from kvnode.rpc.operations import Op
+from kvnode.rpc.silence import SILENCE_S
+from kvnode.storage.keys import record_key
+from kvnode.topology.layout import Phase
+from kvnode.topology.settings import AntiEntropySettings, HintSettings
+from tests.simulation.checker.history import NoAnswer
+from tests.simulation.clients import id_of_key
+from tests.simulation.cluster import DOCS, REGION, settings_of
+from tests.simulation.convergence import settle, untrusted
+from tests.simulation.run import simulated
+from tests.simulation.strikes import say
+from tests.simulation.test_lifecycle import ending, purged
+from tests.simulation.test_ringchange import begin, phases
+
+RACERS = 8
+ONE_WINNER = {"won": 1, "deleted": RACERS - 1}
+#: Neither hints nor scheduled repair bring a tombstone to an owner that missed it.
+UNREPAIRED = {
+    "hints": HintSettings(total_bytes_max=0),
+    "antientropy": AntiEntropySettings(interval_s=3600.0),
+}
+TWO_REGIONS = settings_of(regions="ab")
+_OUTCOMES = {
+    DocumentDeleted: "deleted",
+    DocumentNotFound: "absent",
+    Unavailable: "unavailable",
+    WriteTimeout: "unknown",
+}
+
+
+async def take(cluster, via, document_id, timeout_s=TAKE_MAX_S):
+    try:
+        await cluster.take(via, document_id, timeout_s=timeout_s)
+    except StoreError as error:
+        return _OUTCOMES[type(error)]
+    except NoAnswer:
+        return "unknown"
+    return "won"
+
+
+async def race(cluster, document_id):
+    """Count the outcomes of concurrent takes through all running machines."""
+    vias = [name for name, machine in cluster.machines.items() if machine.process.running]
+    takes = (take(cluster, vias[at % len(vias)], document_id) for at in range(RACERS))
+    return Counter(await asyncio.gather(*takes))
+
+
+async def secret(cluster, via="a1", write=3, **how):
+    content = f"secret {len(cluster.history)}"
+    return (await cluster.create(via, content, write=write, **how)).document_id
+
+
+def intercept(cluster, name, op, action):
+    """Have ``action(send, peer)`` decide when a node sends its requests of an operation."""
+    transport = cluster.nodes[name].serving.transport
+    request = transport.request
+
+    def intercepted(peer, sent, *rest):
+        if sent is op:
+            action(lambda: request(peer, sent, *rest), peer)
+        else:
+            request(peer, sent, *rest)
+
+    transport.request = intercepted
+
+
+def is_on_probation(cluster, name):
+    return bool(cluster.nodes[name].serving.replica.probation.since_s)
+
+
+def cluster_of(seed):
+    return [settings_of(), settings_of(5), TWO_REGIONS][seed % 3]
+
+
+@simulated(cluster_of, seeds=12)
+async def test_racers_have_exactly_one_winner_also_with_any_one_node_down(cluster):
+    for down in (None, *cluster.nodes):
+        documents = [await secret(cluster) for _ in range(3)]
+        if down is not None:
+            await cluster.lose(down)
+        for document_id in documents:
+            assert await race(cluster, document_id) == ONE_WINNER
+        if down is not None:
+            await cluster.restart(down)
+    await settle(cluster, 60.0)
+    assert not any(machine.stored(documents[0]).create for machine in owners(cluster, documents[0]))
+
+
+def owners(cluster, document_id):
+    return [cluster.nodes[name] for name in cluster.owners(document_id)]
+
+
+@simulated(seeds=3)
+async def test_a_node_that_hangs_unnoticed_costs_no_winner(cluster):
+    document_id = await secret(cluster)
+    cluster.pause(first := cluster.owners(document_id)[0])
+    vias = [name for name in cluster.nodes if name != first] * 4
+    outcomes = await asyncio.gather(*(take(cluster, via, document_id) for via in vias))
+    assert Counter(outcomes) == ONE_WINNER
+
+
+@simulated(seeds=2)
+async def test_a_tombstone_that_overtakes_the_winner_does_not_cost_it_the_document(cluster):
+    """Its own delete, read repair and a racing delete all arrive before CONSUME."""
+    document_id = await secret(cluster)
+    intercept(cluster, "a1", Op.CONSUME, lambda send, _: cluster.loop.call_later(0.3, send))
+    winner = asyncio.ensure_future(take(cluster, "a1", document_id))
+    await asyncio.sleep(0.1)
+    assert await take(cluster, "a2", document_id) == "deleted"
+    await cluster.delete("a3", document_id, write=3)
+    assert await winner == "won"
+
+
+@simulated(seeds=2)
+async def test_the_winner_is_answered_when_every_healthy_owner_has_erased_the_document(cluster):
+    for via in cluster.machines:
+        document_id = await secret(cluster)
+        assert await take(cluster, via, document_id) == "won"
+        assert [one.stored(document_id).create for one in owners(cluster, document_id)] == [
+            None
+        ] * 3
+
+
+@simulated()
+async def test_taking_an_absent_expired_or_deleted_document_changes_nothing(cluster):
+    absent, expired, deleted = (
+        id_of_key("key"),
+        await secret(cluster, ttl_s=1),
+        await secret(cluster),
+    )
+    await cluster.delete("a1", deleted, write=3)
+    await asyncio.sleep(2.0)
+    before = {one: len(commits) for one, commits in cluster.watch.commits.items()}
+    assert await race(cluster, absent) == {"absent": RACERS}
+    assert await race(cluster, expired) == {"deleted": RACERS}
+    assert await race(cluster, deleted) == {"deleted": RACERS}
+    assert {one: len(commits) for one, commits in cluster.watch.commits.items()} == before
+    await cluster.create("a2", "the key is free", key="key", write=2)
+    assert await race(cluster, absent) == ONE_WINNER
+
+
+@simulated(settings_of(5))
+async def test_without_a_majority_of_the_owners_the_document_stays(cluster):
+    """Fallback nodes are up, and could keep hints."""
+    document_id = await secret(cluster)
+    _, *down = cluster.owners(document_id)
+    await cluster.lose(*down)
+    assert await race(cluster, document_id) == {"unavailable": RACERS}
+    await cluster.restart(down[0])
+    assert await race(cluster, document_id) == ONE_WINNER
+
+
+@simulated(settings_of(**UNREPAIRED), seeds=2)
+async def test_an_owner_that_missed_a_take_gives_no_second_winner(cluster):
+    document_id = await secret(cluster)
+    missed, first, second = cluster.owners(document_id)
+    await cluster.lose(missed)
+    assert await take(cluster, first, document_id) == "won"
+    await cluster.lose(first)
+    await cluster.restart(missed)
+    assert await take(cluster, missed, document_id) == "deleted"
+    assert cluster.nodes[missed].stored(document_id) == cluster.nodes[second].stored(document_id)
+
+
+@pytest.mark.parametrize("loss", ["disk", "record"])
+@simulated(settings_of(**UNREPAIRED), seeds=2)
+async def test_a_replica_restored_from_an_owner_that_missed_a_take_has_no_vote(cluster, loss):
+    taken, untouched = await secret(cluster), await secret(cluster)
+    await cluster.lose("a3")
+    assert await take(cluster, "a1", taken) == "won"
+    await cluster.lose("a2")
+    if loss == "disk":
+        cluster.wipe("a1")
+        await cluster.restart("a1", "a3")
+    else:
+        assert cluster.watch.atlas.damages("a1", taken)
+        cluster.nodes["a1"].damage(taken, 20)
+        await cluster.restart("a3")
+        cluster.nodes["a1"].serving.background.antientropy.repair_now()
+    restored = cluster.nodes["a3"].disk.values[record_key(taken)]
+    await cluster.until(
+        lambda: cluster.nodes["a1"].disk.values.get(record_key(taken)) == restored, 60, "no copy"
+    )
+    await cluster.until_none(lambda: untrusted(cluster), 60.0)
+    await asyncio.sleep(3 * TAKE_MAX_S)
+    cluster.kill("a1")
+    await cluster.restart("a1")
+    assert await race(cluster, taken) == {"unavailable": RACERS}
+    await cluster.restart("a2")
+    await cluster.until(lambda: not is_on_probation(cluster, "a1"), 60.0, "a1 is on probation")
+    await cluster.lose("a2")
+    assert await race(cluster, taken) == {"deleted": RACERS}
+    assert await race(cluster, untouched) == ONE_WINNER
+
+
+@simulated(settings_of(5, **UNREPAIRED), seeds=2)
+async def test_a_disk_that_is_lost_and_rebuilt_during_a_take_gives_no_second_winner(cluster):
+    """The first take has one vote from the lost disk, and its second vote is still on its way."""
+    document_id = await secret(cluster)
+    slow, lost, missed = cluster.owners(document_id)
+    via, other = cluster.fallbacks(document_id)
+    loop = cluster.loop
+    intercept(cluster, via, Op.MERGE, lambda *_: None)
+    intercept(cluster, via, Op.RESERVE, lambda send, to: to == missed or send())
+    delays_s = {lost: 0.0, slow: TAKE_MAX_S - 0.3, missed: 2 * TAKE_MAX_S}
+    intercept(cluster, via, Op.CONSUME, lambda send, to: loop.call_later(delays_s[to], send))
+    first = asyncio.ensure_future(take(cluster, via, document_id))
+    await asyncio.sleep(0.1)
+    cluster.wipe(lost)
+    await cluster.restart(lost)
+    intercept(cluster, other, Op.RESERVE, lambda send, to: to == slow or send())
+    while not first.done():
+        assert await take(cluster, other, document_id, timeout_s=0.3) != "won"
+    assert await first == "won"
+
+
+@simulated(settings_of(5, **UNREPAIRED), seeds=2)
+async def test_an_owner_that_has_lost_its_reservation_does_not_vote(cluster):
+    document_id = await secret(cluster)
+    via, other = cluster.fallbacks(document_id)
+    held = []
+    intercept(cluster, via, Op.MERGE, lambda *_: None)
+    intercept(cluster, via, Op.CONSUME, lambda send, _: held.append(send))
+    first = asyncio.ensure_future(take(cluster, via, document_id))
+    await asyncio.sleep(0.1)
+    for owner in cluster.owners(document_id):
+        cluster.kill(owner)
+        await cluster.restart(owner)
+    assert await take(cluster, other, document_id) == "won"
+    for send in held:
+        send()
+    assert await first == "unknown"
+
+
+@simulated()
+async def test_the_reservations_of_a_dead_coordinator_expire(cluster):
+    document_id = await secret(cluster)
+    for op in (Op.MERGE, Op.CONSUME):
+        intercept(
+            cluster, "a1", op, lambda *_: cluster.nodes["a1"].process.dead or cluster.kill("a1")
+        )
+    assert await take(cluster, "a1", document_id, timeout_s=2.0) == "unknown"
+    assert await take(cluster, "a2", document_id, timeout_s=1.0) == "unavailable"
+    assert await race(cluster, document_id) == ONE_WINNER
+
+
+@simulated(seeds=2)
+async def test_a_service_that_lost_the_winning_response_does_not_report_deleted(cluster):
+    """It repeats the take through another node, and loses to itself."""
+    document_id = await secret(cluster)
+    cluster.loop.network.cut(cluster.owners(document_id)[0], DOCS)
+    assert await take(cluster, DOCS, document_id) == "unknown"
+
+
+@simulated(TWO_REGIONS, seeds=2)
+async def test_a_document_that_was_not_shipped_yet_is_taken_from_the_other_region(cluster):
+    intercept(cluster, "b1", Op.SHIP, lambda send, _: cluster.loop.call_later(1.0, send))
+    document_id = await secret(cluster, "b1", key="not shipped")
+    assert await take(cluster, "a1", document_id) == "won"
+    await settle(cluster)
+    assert await race(cluster, document_id) == {"deleted": RACERS}
+
+
+@simulated(TWO_REGIONS, seeds=2)
+async def test_regions_that_are_cut_off_take_nothing_until_one_is_given_up(cluster):
+    document_id = await secret(cluster, write=2, sloppy=False, each_region=True)
+    cluster.cut_off("b")
+    await asyncio.sleep(2 * SILENCE_S)
+    assert await race(cluster, document_id) == {"unavailable": RACERS}
+    say(cluster, "a1", "b", gone=True)
+    await asyncio.sleep(1.0)
+    assert await take(cluster, "b1", document_id) == "unavailable"
+    assert await take(cluster, "a2", document_id) == "won"
+    assert await take(cluster, "b1", document_id) == "unavailable"
+
+
+@simulated(ending())
+async def test_a_key_can_be_taken_again_after_its_purge(cluster):
+    document_id = await secret(cluster, key="key")
+    assert await race(cluster, document_id) == ONE_WINNER
+    with pytest.raises(KeyDeleted):
+        await secret(cluster, key="key")
+    await purged(cluster, document_id)
+    # The checker knows one life of each key.
+    cluster.history.clear()
+    await secret(cluster, key="key")
+    assert await race(cluster, document_id) == ONE_WINNER
+
+
+@simulated(settings_of(spares=1, regions="ab"), seeds=2)
+async def test_racers_have_exactly_one_winner_in_every_phase_of_a_layout_change(cluster):
+    begin(cluster, add=("a4",), remove=("a1",))
+    seen = set()
+    while not cluster.rings.layouts[REGION].is_stable or not seen:
+        document_id = await secret(cluster, "b1", write=2)
+        vias = ["a2", "a3", "b1", "b2"] * 2
+        outcomes = await asyncio.gather(*(take(cluster, via, document_id) for via in vias))
+        assert Counter(outcomes) == ONE_WINNER
+        seen.add(cluster.rings.layouts[REGION].phase)
+        await asyncio.sleep(2.0)
+    assert seen >= {*Phase} - {Phase.STABLE}
+
+
+async def moving(cluster, phase):
+    """Start to move a document from a1 to a4, and return its id in a phase of that."""
+    document_id = await secret(cluster, "a2", write=2, sloppy=False, each_region=True)
+    begin(cluster, add=("a4",), remove=("a1",))
+    await cluster.until(
+        lambda: cluster.rings.layouts[REGION].phase is phase, 60.0, lambda: phases(cluster)
+    )
+    await asyncio.sleep(0.5)
+    return document_id
+
+
+@simulated(settings_of(spares=1, **UNREPAIRED), seeds=2)
+async def test_two_halves_of_the_old_and_new_owners_are_no_majorities(cluster):
+    document_id = await moving(cluster, Phase.SWITCH)
+    await cluster.until(lambda: not is_on_probation(cluster, "a4"), 5.0, "a4 is on probation")
+    cluster.loop.network.partition(["a1", "a2"], ["a3", "a4"])
+    await asyncio.sleep(2 * SILENCE_S)
+    assert [await take(cluster, via, document_id) for via in ("a2", "a3")] == ["unavailable"] * 2
+
+
+@simulated(settings_of(spares=1, regions="ab", **UNREPAIRED))
+async def test_owners_reserve_nothing_for_a_coordinator_with_an_outdated_layout(cluster):
+    """It would count two old owners as a majority, as another take counts two new owners."""
+    outdated = cluster.rings.by_region[REGION]
+    document_id = await moving(cluster, Phase.SWITCH)
+    rings = cluster.nodes["b1"].serving.rings
+    current, rings.by_region[REGION] = rings.by_region[REGION], outdated
+    assert await take(cluster, "b1", document_id, timeout_s=1.0) == "unavailable"
+    rings.by_region[REGION] = current
+    assert await take(cluster, "b1", document_id) == "won"

@@ -133,14 +133,16 @@ class CoordinatorHandlers:
         check_id(fields[0] if fields else None)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         answer = operation(self._coordinator, fields, deadline_s)
-        self._requests.start(connection, request_id, answer)
+        size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
+        self._requests.start(connection, request_id, answer, size_bytes)
 
     def _ship(self, connection: Answers, request_id: int, timeout_s: float, fields: Fields) -> None:
         """Store a batch from another region; answer when a majority of owners has each record."""
         codec, batch = fields
         pairs = pairs_of(unpack(codec, batch), RECORDS_MAX)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
-        self._requests.start(connection, request_id, self._take_in(pairs, deadline_s))
+        size_bytes = sum(len(encoded) for _, encoded in pairs)
+        self._requests.start(connection, request_id, self._take_in(pairs, deadline_s), size_bytes)
 
     async def _take_in(self, pairs: list[tuple[bytes, bytes]], deadline_s: float) -> Answer:
         """Store a batch. When writes fail, wait for all of them and raise the first error."""

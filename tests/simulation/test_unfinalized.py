@@ -1,0 +1,65 @@
+"""Before an upgrade is finalized, every call that needs record version 2 is rejected."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from kvnode.errors import UpgradeNotFinalized
+from kvnode.record import V1_CONTENT_BYTES_MAX
+from kvnode.storage.identity import Identity
+from kvnode.storage.keys import IDENTITY_KEY
+from kvnode.topology.formats import OLDEST_FORMAT
+from kvnode.topology.settings import DocumentSettings
+from tests.simulation.clients import CLUSTER_ID
+from tests.simulation.cluster import DOCS, SimCluster, settings_of
+from tests.simulation.run import simulated
+
+LARGE = "x" * (V1_CONTENT_BYTES_MAX + 1)
+SETTINGS = replace(settings_of(), documents=DocumentSettings(content_bytes_max=len(LARGE)))
+
+
+@pytest.fixture
+def old_format(monkeypatch):
+    start = SimCluster.start
+
+    async def start_at_old_format(cluster):
+        for name, machine in cluster.nodes.items():
+            identity = Identity(CLUSTER_ID, name, cluster.ring.partitions, format=OLDEST_FORMAT)
+            machine.disk.replace({IDENTITY_KEY: identity.encode()})
+        await start(cluster)
+
+    monkeypatch.setattr(SimCluster, "start", start_at_old_format)
+
+
+async def check_rejected(cluster, via):
+    kept = await cluster.create("a1", f"kept, via {via}", write=3)
+    for call in (
+        lambda: cluster.take(via, kept.document_id),
+        lambda: cluster.delete(via, kept.document_id, erase=True),
+        lambda: cluster.create(via, LARGE),
+        lambda: cluster.create(via, LARGE, key="key", write=2),
+    ):
+        with pytest.raises(UpgradeNotFinalized, match="`stele upgrade finalize`"):
+            await call()
+    assert (await cluster.read(via, kept.document_id, read=3)).create == kept.create
+
+
+@pytest.mark.usefixtures("old_format")
+@simulated(SETTINGS)
+async def test_calls_that_need_the_new_format_name_the_command_and_change_nothing(cluster):
+    for via in ("a1", DOCS):
+        await check_rejected(cluster, via)
+    large, small = await asyncio.gather(
+        cluster.create("a1", LARGE), cluster.create("a1", "small"), return_exceptions=True
+    )
+    assert isinstance(large, UpgradeNotFinalized)
+    assert small.create.content == b"small", "it shares a batch with a rejected create"
+
+
+@simulated(SETTINGS)
+async def test_a_document_service_sends_nothing_new_to_nodes_of_the_old_release(cluster):
+    """They would close the connection, or report a corrupt record."""
+    transport = cluster.docs._client._transport
+    transport.format_of = lambda _: OLDEST_FORMAT
+    await check_rejected(cluster, DOCS)

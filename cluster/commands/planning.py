@@ -284,7 +284,7 @@ def prometheus_configuration(settings: ClusterSettings, authority: str, token: s
 
 def show_backup_age(
     call: Result,
-    backup: Annotated[Path, typer.Argument(metavar="BACKUP", help="Backup directory.")],
+    backup: Annotated[str, typer.Argument(metavar="BACKUP", help="Directory or s3:// URL.")],
     max_age_h: Annotated[
         float | None,
         typer.Option(
@@ -293,10 +293,11 @@ def show_backup_age(
     ] = None,
 ) -> None:
     """Print a backup's timestamp for node_exporter's textfile collector."""
-    complete_to_s = open_backup(backup).manifest.complete_to_ms / 1000
-    label = str(backup).replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
+    found = open_backup(backup)
+    backup, complete_to_s = str(found.storage), found.manifest.complete_to_ms / 1000
+    label = backup.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
     call.write(
-        {"backup": str(backup), "complete_timestamp_seconds": complete_to_s},
+        {"backup": backup, "complete_timestamp_seconds": complete_to_s},
         f"# HELP {_BACKUP_METRIC} The backup has every write acknowledged before this time.\n"
         f"# TYPE {_BACKUP_METRIC} gauge\n"
         f'{_BACKUP_METRIC}{{backup="{label}"}} {complete_to_s}',

@@ -64,6 +64,7 @@ def test_all_results_have_a_place_in_the_manual():
     text = "".join(page.read_text() for page in PAGES)
     for name in (
         *("default", "requests", "balancers", "rows"),
+        *("peers", "large"),
         *("latency", "regions", "repair", "databases", "processes"),
     ):
         assert str(TABLE) in with_table(text, Table(name, TABLE.rows, TABLE.notes))

@@ -123,7 +123,7 @@ def _handler(node):
                 self.end_headers()
                 self.wfile.write(body)
 
-        do_GET = do_POST = do_DELETE = do_OPTIONS = answer  # noqa: N815 (names of the standard library)
+        do_GET = do_POST = do_PUT = do_DELETE = do_OPTIONS = answer  # noqa: N815 (http.server names them)
 
         def log_message(self, *args):
             """Nobody reads it."""

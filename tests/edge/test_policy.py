@@ -41,7 +41,7 @@ MANY = 32
 #: For a busy machine.
 LENIENCE_S = 5.0
 #: Method, and headers; whether it may be repeated.
-REPEATABLE = [("GET", {}), ("DELETE", {}), ("POST", KEY)]
+REPEATABLE = [("GET", {}), ("DELETE", {}), ("PUT", {}), ("POST", KEY)]
 
 
 @pytest.fixture(scope="module")
@@ -267,7 +267,7 @@ def test_without_any_node_the_edge_answers_as_a_node_would(balancer, nodes):
     wait_until(lambda: call("GET", balancer.url + READY_PATH).status == 503)
     outcomes = [problem(send(balancer, *one)).outcome for one in [("POST", {}), *REPEATABLE]]
     # Of a write that may be repeated, an attempt before the last one may have reached a node.
-    assert outcomes == ["not_applied", "not_applied", "unknown", "unknown"]
+    assert outcomes == ["not_applied", "not_applied", "unknown", "unknown", "unknown"]
 
 
 def test_a_node_whose_connections_fail_is_left_out_though_it_says_that_it_is_ready(balancer, nodes):

@@ -85,6 +85,8 @@ class Clients:
         query = random.choice(["", "", "", "r=2", "w=all", "r=9", "consistency=each_quorum"])
         fields = {"content": random.choice(["a", "a", 'é\n"', "x" * 2049])}
         fields |= random.choice([{}, {}, {"ttl_seconds": 2}, {"ttl_seconds": None}, {"ttl": 1}])
+        binary, typed = {"content": "/w==", "encoding": "base64"}, {"media_type": "a/b"}
+        fields |= random.choice([{}, {}, {}, {}, binary, {"attributes": typed}])
         operations = [
             random.choice(
                 [
@@ -105,6 +107,14 @@ class Clients:
                 (random.choice(["HEAD", "DELETE", "PUT", "OPTIONS"]), f"/documents/{name}", None),
                 (random.choice(["GET", "GET", "DELETE"]), f"/documents?key={key}", None),
                 ("POST", "/documents/_bulk", {"operations": operations}),
+                random.choice(
+                    [
+                        ("PUT", f"/objects/{key}", fields),
+                        ("GET", f"/objects/{key}", None),
+                        ("POST", f"/documents/{name}/take", None),
+                        ("DELETE", f"/documents/{name}?erase=true", None),
+                    ]
+                ),
             ]
         )
         target = f"{path}{'&' if '?' in path else '?'}{query}" if query else path
@@ -160,7 +170,7 @@ async def exchange(served, data, number):
     if b"urn:stele:request:" in response or data.startswith(b"HEAD"):
         # The length of a problem depends on that of the request id.
         response = _LENGTH.sub(b"", response)
-    return _VARYING.sub(b"", response).decode()
+    return _VARYING.sub(b"", response).decode("latin-1")
 
 
 @pytest.mark.parametrize("is_secure", [False, True])

@@ -144,14 +144,16 @@ def test_the_http_server_knows_no_documents_and_the_service_no_http(imports):
     server = ["docservice.http.server"]
     used = {b for a, b in imports if within(a, server) and not within(b, server)}
     assert not [name for name in used if within(name, ["docservice", "kvnode.store"])]
-    adapters = [
-        "docservice.http",
+    entry_points = [
         "docservice.process",
         "docservice.standin",
         "docservice.__main__",
     ]
-    service = [(a, b) for a, b in imports if within(a, ["docservice"]) and not within(a, adapters)]
-    assert [(a, b) for a, b in service if within(b, ["docservice.http"])] == []
+    service = [
+        (a, b) for a, b in imports if within(a, ["docservice"]) and not within(a, entry_points)
+    ]
+    for protocol in (["docservice.http"], ["docservice.redis"]):
+        assert [(a, b) for a, b in service if within(b, protocol) and not within(a, protocol)] == []
 
 
 def test_a_seed_plays_the_same_history_each_time(modules):

@@ -8,7 +8,6 @@ Rules, also for ``load``
    such tokens, gets one that ends soon.
 """
 
-import asyncio
 import base64
 import logging
 import math
@@ -38,7 +37,6 @@ from cluster.commands.options import (
     path,
     print_json,
 )
-from cluster.commands.tables import printable
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
 from cluster.loading.documents import Document, Refusal
 from cluster.loading.files import STANDARD_INPUT, SourceError, find_sources, read_items
@@ -48,6 +46,7 @@ from cluster.local.admin import MANY, Answers, first_answer, new_token, readines
 from cluster.local.vardir import DEFAULT_ROOT, VarDirectory
 from docservice.client import Options, Retrying
 from docservice.client.errors import InvalidHeader, Outcome
+from docservice.client.sync import BlockingCore
 from docservice.client.wire import (
     Answer,
     Operation,
@@ -156,13 +155,6 @@ def reached(var: VarDirectory, tenant: str, patience_s: float) -> tuple[dict[str
     return {admin.url(node, node.http_port): node.id for node in nodes}, chosen
 
 
-class _Client(stele.AsyncClient):
-    """The public client, for commands that also show what the headers of an answer say."""
-
-    async def ask(self, operation: Operation, level: stele.How) -> Answer:
-        return await self._call(single_request(operation, level))
-
-
 class Access(Invocation):
     """The same for a command that sends single documents."""
 
@@ -188,10 +180,9 @@ class Access(Invocation):
     def answers(self, operations: Iterable[Operation]) -> Iterator[tuple[str, Answer]]:
         """Carry out operations one after the other, and give each answer with its node's name."""
         nodes, options = reached(self.var, self._tenant, self._patience_s)
-        with asyncio.Runner() as runner:
-            client = _Client(list(nodes), **options)
+        with closing(BlockingCore(list(nodes), **options)) as client:
             for operation in operations:
-                answer = runner.run(client.ask(operation, self._level))
+                answer = client.send(single_request(operation, self._level))
                 yield nodes[answer.server], answer
 
 
@@ -301,6 +292,8 @@ def rm(
 
     Deleting a key that was never used blocks that key for 30 days.
     """
+    from cluster.commands.tables import printable  # noqa: PLC0415 (rich would slow down `get`)
+
     _check_one_given(documents, key)
     with _telling("the same command may be repeated"):
         deletes = {one: about("delete", one) for one in documents or []}

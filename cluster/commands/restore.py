@@ -320,7 +320,7 @@ def _form_of(target: Path) -> Form:
         return Form(target.suffix.removeprefix("."))
     except ValueError:
         raise UsageError(
-            f"{target} has no known extension; use .jsonl or .csv, or add --format."
+            f"{target} does not say what to write; end it with .jsonl or .csv, or add --format."
         ) from None
 
 

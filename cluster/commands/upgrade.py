@@ -82,7 +82,7 @@ def _obstacles(view: UpgradeView) -> str:
         sentences.append(f"Older release on {', '.join(outdated)}: upgrade and restart each.")
     if down := view.named("down"):
         sentences.append(
-            f"No connection to {', '.join(down)}: start each, or use `stele replace` for a lost "
-            "node and `stele region gone` for a lost region."
+            f"No connection to {', '.join(down)}: start each. For a lost node run "
+            "`stele replace NODE`, and for a lost region `stele region gone REGION`."
         )
     return " ".join(sentences)

@@ -72,7 +72,8 @@ def _replicate(cluster: Loopback, count: int) -> dict[str, str]:
     expected = _create(cluster, range(count))
     hinted = cluster.status("a1")["hints"]["a3"]["count"]
     check(0 < hinted < count, f"{hinted} hints: both hints and repair must have work to do")
-    cluster.stele("start", "a3")
+    # Unlike `stele start`, this waits for as long as a busy machine needs.
+    cluster.stele("up")
     _wait_for_copies(cluster, ("a3",), count)
     cluster.wait_settled(*_NODES)
     _compare(cluster, "a3", expected)

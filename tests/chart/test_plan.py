@@ -1,6 +1,7 @@
 """The controller's plan and the preStop hook, against a model of Kubernetes and the cluster."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
@@ -21,6 +22,7 @@ from deploy.helm.stele_chart.plan import (
     zone_for,
 )
 from deploy.helm.stele_chart.release import Release
+from deploy.helm.stele_chart.shutdown import replicas_of
 from deploy.helm.stele_chart.state import State
 
 NOW_S = 2e9
@@ -211,6 +213,15 @@ def test_a_held_node_keeps_running_while_the_layout_is_unknown():
     """Regression: under load, one timeout stopped a node in the middle of its handover."""
     assert not may_stop(2, 1, None, held=False, higher_serve=True)
     assert not may_stop(3, 5, None, held=True, higher_serve=True)
+
+
+def test_a_held_node_does_not_block_the_deletion_of_its_namespace():
+    """Regression: it waited out its grace period for peers that were already deleted."""
+    objects = {"docs": {"metadata": {}, "spec": {"replicas": 3}}, "docs-2": {"metadata": {}}}
+    kubernetes = SimpleNamespace(get=lambda _, name: objects.get(name))
+    assert replicas_of(kubernetes, Release("docs", "prod")) == 3
+    del objects["docs-2"]
+    assert replicas_of(kubernetes, Release("docs", "prod")) == 0
 
 
 def test_a_new_node_shares_the_nominal_zone_of_a_founder_in_its_real_zone():

@@ -16,16 +16,21 @@ from .plan import may_stop
 from .release import Release, ordinal_of
 
 _POLL_S: Final = 2.0
+_NODES_MIN: Final = 3
 #: An unreachable Kubernetes API delays an ordinary restart by at most this many attempts.
 _ATTEMPTS: Final = 3
 
 
-def _replicas(kubernetes: Kubernetes, release: Release) -> int:
+def replicas_of(kubernetes: Kubernetes, release: Release) -> int:
+    """Return the StatefulSet's replicas; 0 if the release is being deleted."""
     try:
         found = kubernetes.get("statefulsets", release.name)
     except Forbidden:
         return 0  # Uninstalling the release has removed the service account.
     if found is None or "deletionTimestamp" in found["metadata"]:
+        return 0
+    # Deleting a namespace removes its pods first, and its StatefulSet only when they are all gone.
+    if not any(kubernetes.get("pods", release.pod(n)) for n in range(_NODES_MIN)):
         return 0
     return int(found["spec"]["replicas"])
 
@@ -44,7 +49,7 @@ def main() -> None:
     held, failures = False, 0
     while held or failures < _ATTEMPTS:
         try:
-            replicas = _replicas(kubernetes, release)
+            replicas = replicas_of(kubernetes, release)
             layout = admin.layout() if held or ordinal >= replicas > 0 else None
             # A higher node that has left is not ready until it rejoins, which may need this one.
             higher = [n for n in range(ordinal + 1, replicas) if layout and n in layout.members]

@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
@@ -271,7 +272,9 @@ def test_a_cluster_runs_in_the_foreground_as_systemd_and_containers_want_it(sing
     """All commands work beside it; a signal ends it with its nodes."""
     single.stele("down")
     command = [sys.executable, "-m", "cluster", "run", "var"]
-    with subprocess.Popen(command, cwd=single.directory) as running:
+    with subprocess.Popen(command, cwd=single.directory) as running, ExitStack() as cleanup:
+        # After a failed assertion, Popen would wait for the process forever.
+        cleanup.callback(running.terminate)
         wait_until(lambda: single.stele("status", exit_code=None).returncode == 0)
         code, _, said = typed(["run", "var"], single.directory)
         assert (code, "the nodes of var are already running" in said) == (1, True)

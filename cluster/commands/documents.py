@@ -271,11 +271,18 @@ def _print_document(call: Access, answer: Answer, document: stele.Document) -> b
         print_json(msgspec.json.decode(answer.body))
         return True
     is_terminal = sys.stdout.isatty()
-    if is_terminal and (isinstance(document.content, bytes) or "\0" in document.content):
+    if is_terminal and not _is_text(document.data):
         return False
     # Given text, ``echo`` would encode it for the locale, and drop escape sequences in a pipe.
     typer.echo(document.data, nl=is_terminal)
     return True
+
+
+def _is_text(data: bytes) -> bool:
+    try:
+        return "\0" not in data.decode()
+    except UnicodeDecodeError:
+        return False
 
 
 def rm(

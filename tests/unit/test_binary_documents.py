@@ -2,6 +2,7 @@
 
 import json
 import sys
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from cluster.backup.exporting import read_back, writing_to
 from cluster.backup.locations import storage_at
 from cluster.backup.restoring import Item, batches
 from cluster.backup.storage import BackupError
+from cluster.commands.documents import _print_document
 from cluster.loading.documents import Document, Refusal
 from cluster.loading.files import Source, read_items
 from cluster.loading.forms import Asked, Form
@@ -99,6 +101,18 @@ async def test_node_limits_records_in_bytes_and_rejects_an_old_command(monkeypat
     assert len((await ask(DOCUMENTS[1:2])).rows) == 1
     with pytest.raises(Refused, match="upgrade the `stele` command"):
         await ask(DOCUMENTS[:2])
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+@pytest.mark.parametrize("content", [b"\xff", b"a\0", b"\x1b[1mbold"])
+def test_pipes_get_exact_bytes_and_terminals_no_binary(
+    capsysbinary, monkeypatch, content, terminal
+):
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
+    call, document = SimpleNamespace(is_json=False), SimpleNamespace(data=content)
+    printed = _print_document(call, None, document)
+    assert printed is (not terminal or content.endswith(b"bold"))
+    assert capsysbinary.readouterr().out == (content + b"\n" * terminal) * printed
 
 
 def test_s3_without_the_extra_names_the_install_command(monkeypatch):

@@ -1,0 +1,96 @@
+"""The cluster's format number: who may raise it, how it spreads, and whom it locks out."""
+
+import pytest
+
+from kvnode.codec import encode
+from kvnode.errors import UpgradeNotFinalized
+from kvnode.record import Record, Tombstone
+from kvnode.rpc import transport
+from kvnode.storage.identity import Identity, decode_identity
+from kvnode.storage.keys import IDENTITY_KEY
+from tests.simulation.cluster import settings_of
+from tests.simulation.run import simulated
+
+
+def stored_format(machine):
+    return decode_identity(machine.disk.values[IDENTITY_KEY]).format
+
+
+async def restart_at_format_4(cluster):
+    for name, machine in cluster.nodes.items():
+        cluster.kill(name)
+        stored = decode_identity(machine.disk.values[IDENTITY_KEY])
+        fields = stored.cluster_id, stored.node, stored.partitions
+        machine.empty = {IDENTITY_KEY: Identity(*fields, format=4).encode()}
+        machine.disk.apply({IDENTITY_KEY: Identity(*fields, stored.incarnation, 4).encode()})
+    await cluster.restart(*cluster.nodes)
+
+
+def run_previous_release(monkeypatch, name):
+    """Have a node claim no support for format 5 on its next connections."""
+    features_of = transport.features_of
+    monkeypatch.setattr(
+        transport,
+        "features_of",
+        lambda own: [one for one in features_of(own) if (own, one) != (name, "format5")],
+    )
+
+
+async def until_all_store(cluster, number):
+    def is_stored():
+        return {*map(stored_format, cluster.nodes.values())} == {number}
+
+    await cluster.until(is_stored, 10.0, f"a disk lacks format {number}")
+
+
+@simulated(settings_of(regions="ab"))
+async def test_finalize_waits_for_every_member_and_reaches_all_regions(cluster):
+    await restart_at_format_4(cluster)
+    upgrade = cluster.nodes["a1"].serving.upgrade
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        run_previous_release(monkeypatch, "b2")
+        await cluster.lose("b2")
+        await cluster.restart("b2")
+        await cluster.lose("b3")
+        view = await upgrade.finalize()
+    assert (view.finalized, view.named("outdated"), view.named("down")) == (False, ["b2"], ["b3"])
+    await until_all_store(cluster, 4)
+
+    await cluster.lose("b2")
+    await cluster.restart("b2", "b3")
+    view = await upgrade.finalize()
+    assert (view.finalized, {node.format for node in view.nodes}) == (True, {5})
+    await until_all_store(cluster, 5)
+
+
+@simulated()
+async def test_a_wiped_disk_learns_the_format_and_never_raises_it(cluster):
+    await restart_at_format_4(cluster)
+    for number in (4, 5):
+        await cluster.lose("a3")
+        cluster.wipe("a3")
+        await cluster.restart("a3")
+        await until_all_store(cluster, number)
+        assert (await cluster.nodes["a3"].serving.upgrade.finalize()).finalized
+
+
+@simulated()
+async def test_a_database_at_format_4_rejects_a_version_2_record(cluster):
+    await restart_at_format_4(cluster)
+    document_id = (await cluster.create("a1", "text", write=3)).document_id
+    erased = encode(document_id, Record(tombstone=Tombstone(1, 2, erased=True)))
+    with pytest.raises(UpgradeNotFinalized, match="stele upgrade finalize"):
+        cluster.nodes["a2"].serving.replica.merge_verified(document_id, erased, vouched=True)
+
+
+@simulated()
+async def test_the_previous_release_is_refused_after_finalizing(cluster):
+    first = cluster.nodes["a1"].serving.transport
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        run_previous_release(monkeypatch, "a3")
+        await cluster.lose("a3")
+        cluster.nodes["a3"].start()
+        await cluster.until(lambda: "a3" in first.refused, 10.0, "a3 was not refused")
+        assert first.refused["a3"].endswith("supports only 4: upgrade a3")
+        assert not first.connected("a3")
+    await cluster.ready()

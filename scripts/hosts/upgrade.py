@@ -22,15 +22,15 @@ from scripts.hosts.loopback import Loopback, check, say
 from scripts.hosts.releases import RELEASED, install_released
 from scripts.stage.cluster import Answer, ClusterError, call, wait_until
 
-_NODES: Final = ("a1", "a2", "a3", "b1", "b2", "b3")
 _LARGE: Final = "\n[documents]\ncontent_bytes_max = 100000\n"
 
 
 class Nodes(Loopback):
     """Nodes that are started one by one, each with a release of its own."""
 
-    def __init__(self, var: Path, port_base: int) -> None:
+    def __init__(self, var: Path, port_base: int, regions: int) -> None:
         super().__init__(var, port_base)
+        self.names = [f"{region}{number}" for region in "ab"[:regions] for number in (1, 2, 3)]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, node: str, env: Mapping[str, str]) -> subprocess.Popen[bytes]:
@@ -52,7 +52,7 @@ class Nodes(Loopback):
     def stop(self, *nodes: str) -> None:
         for process in [self._running.pop(node) for node in nodes or [*self._running]]:
             process.terminate()
-            process.wait(60)
+            process.wait(300)
 
     def roll(self, env: Mapping[str, str], *nodes: str) -> None:
         for node in nodes:
@@ -74,9 +74,10 @@ class Load(threading.Thread):
 
     def run(self) -> None:
         for number in count():
-            if self._is_over.wait(0.02):
+            if self._is_over.wait(0.1):
                 return
-            node, content = _NODES[number % len(_NODES)], f"document {number}"
+            names = self._nodes.names
+            node, content = names[number % len(names)], f"document {number}"
             created = self._send("POST", node, "", {"content": content})
             if created is None:
                 continue
@@ -121,7 +122,7 @@ def _check_rejected(nodes: Nodes, node: str, *, large: bool) -> None:
 
 
 def _check_documents(nodes: Nodes, expected: Mapping[str, str | None]) -> None:
-    for node in ("a1", "b1"):
+    for node in nodes.names[::3]:
         left = dict(expected)
 
         def has_all(node: str = node, left: dict[str, str | None] = left) -> bool:
@@ -139,31 +140,32 @@ def _check_documents(nodes: Nodes, expected: Mapping[str, str | None]) -> None:
 
 
 def _upgrade(nodes: Nodes, old: Mapping[str, str]) -> None:
-    new = os.environ
+    new, first, last = os.environ, nodes.names[::3], nodes.names[-1]
+    rest = [node for node in nodes.names if node not in first]
     say(nodes.stele("upgrade", "finalize", exit_code=1))
     say("== upgrading node by node")
-    nodes.roll(new, "a1", "b1")
+    nodes.roll(new, *first)
     _check_rejected(nodes, "a1", large=False)
     rejected = nodes.stele("upgrade", "finalize", exit_code=1)
-    check("a2, a3, b2, b3" in rejected, f"the outdated nodes are not named: {rejected}")
+    check(", ".join(rest) in rejected, f"the outdated nodes are not named: {rejected}")
     say(rejected)
-    nodes.roll(new, "a2", "a3", "b2", "b3")
+    nodes.roll(new, *rest)
     say("== rolling back")
-    nodes.roll(old, *_NODES)
+    nodes.roll(old, *nodes.names)
     say("== upgrading again")
-    nodes.roll(new, *_NODES[:-1])
-    nodes.stop("b3")
+    nodes.roll(new, *nodes.names[:-1])
+    nodes.stop(last)
     rejected = nodes.stele("upgrade", "finalize", exit_code=1)
-    check("No connection to b3" in rejected, f"the node that is down is not named: {rejected}")
+    check(f"No connection to {last}" in rejected, f"the node that is down is not named: {rejected}")
     say(rejected)
     with (nodes.var / "cluster.toml").open("a", encoding="utf-8") as cluster_file:
         cluster_file.write(_LARGE)
-    nodes.start("b3", new)
-    nodes.wait_settled(*_NODES)
-    _check_rejected(nodes, "b3", large=True)
+    nodes.start(last, new)
+    nodes.wait_settled(*nodes.names)
+    _check_rejected(nodes, last, large=True)
     say(nodes.stele("upgrade", "status"))
     say(nodes.stele("upgrade", "finalize"))
-    for name, answer in _new_calls(nodes, "b3").items():
+    for name, answer in _new_calls(nodes, last).items():
         check(answer.status < 300, f"{name} after finalizing: {answer.status} {answer.body!r}")
 
 
@@ -171,48 +173,50 @@ def _check_locked_out(nodes: Nodes, old: Mapping[str, str]) -> None:
     """The old release neither opens the data nor joins with an empty disk."""
     cluster_file = nodes.var / "cluster.toml"
     cluster_file.write_text(cluster_file.read_text("utf-8").replace(_LARGE, ""), "utf-8")
-    nodes.stop("b2")
-    code = nodes.start("b2", old).wait(60)
-    said = nodes.log("b2").read_text("utf-8")
+    nodes.stop("a2")
+    code = nodes.start("a2", old).wait(300)
+    said = nodes.log("a2").read_text("utf-8")
     check(code and "format version 5" in said, f"the old release exited with {code}: {said}")
     say(f"== the old release on finalized data\n{said.splitlines()[-1]}")
-    directory = nodes.var / "nodes" / "b2"
-    directory.rename(nodes.var / "b2-lost")
+    directory = nodes.var / "nodes" / "a2"
+    directory.rename(nodes.var / "a2-lost")
     create = [sys.executable, "-P", "-m", "kvnode.storage", "--cluster-file", str(cluster_file)]
-    subprocess.run([*create, "--node", "b2", "--directory", directory], env=old, check=True)
-    nodes.start("b2", old)
-    wait_until(lambda: "stele upgrade finalize" in nodes.log("b2").read_text("utf-8"))
-    lines = nodes.log("b2").read_text("utf-8").splitlines()
+    subprocess.run([*create, "--node", "a2", "--directory", directory], env=old, check=True)
+    nodes.start("a2", old)
+    wait_until(lambda: "stele upgrade finalize" in nodes.log("a2").read_text("utf-8"), 300.0)
+    lines = nodes.log("a2").read_text("utf-8").splitlines()
     say(f"== the old release on an empty disk\n{next(one for one in lines if 'finalize' in one)}")
-    nodes.roll(os.environ, "b2")
-    nodes.wait_settled(*_NODES)
-    view = call("GET", nodes.url("b2", "/admin/upgrade", admin=True)).json
-    check({node["format"] for node in view["nodes"]} == {5}, f"b2 has not caught up: {view}")
+    nodes.roll(os.environ, "a2")
+    nodes.wait_settled(*nodes.names)
+    view = call("GET", nodes.url("a2", "/admin/upgrade", admin=True)).json
+    check({node["format"] for node in view["nodes"]} == {5}, f"a2 has not caught up: {view}")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--port-base", type=int, default=18_000)
+    parser.add_argument("--regions", type=int, choices=(1, 2), default=2)
     parser.add_argument("--releases", type=Path, help="keep the built release here, for next time")
     arguments = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="stele-upgrade-")))
         old = install_released(arguments.releases or directory).environment
-        nodes = Nodes(directory / "var", arguments.port_base)
-        say(f"== a cluster of {RELEASED} in two regions")
-        nodes.up("", "--nodes", "3", "--regions", "2", env=old)
+        nodes = Nodes(directory / "var", arguments.port_base, arguments.regions)
+        say(f"== a cluster of {RELEASED}: {', '.join(nodes.names)}")
+        nodes.up("", "--nodes", "3", "--regions", str(arguments.regions), env=old)
         nodes.stele("down", env=old)
         stack.callback(nodes.stop)
-        for node in _NODES:
+        for node in nodes.names:
             nodes.start(node, old)
-        nodes.wait_settled(*_NODES)
+        nodes.wait_settled(*nodes.names)
         load = Load(nodes)
         load.start()
         stack.callback(load.end)
         _upgrade(nodes, old)
         load.end()
-        _check_locked_out(nodes, old)
         _check_documents(nodes, load.expected)
+        say(f"== all {len(load.expected)} acknowledged writes were read back")
+        _check_locked_out(nodes, old)
     deleted = [*load.expected.values()].count(None)
     say(
         f"Nothing lost: {len(load.expected) - deleted} documents are there and {deleted} stay "

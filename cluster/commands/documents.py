@@ -273,8 +273,12 @@ def _print_document(call: Access, answer: Answer, document: stele.Document) -> b
     is_terminal = sys.stdout.isatty()
     if is_terminal and not _is_text(document.data):
         return False
-    # Given text, ``echo`` would encode it for the locale, and drop escape sequences in a pipe.
-    typer.echo(document.data, nl=is_terminal)
+    if hasattr(sys.stdout, "buffer"):
+        # Given text, ``echo`` would encode it for the locale, and drop escape sequences in a pipe.
+        typer.echo(document.data, nl=is_terminal)
+    else:
+        # A program that calls the command in its own process may capture text only.
+        sys.stdout.write(document.data.decode(errors="surrogateescape"))
     return True
 
 

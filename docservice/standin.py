@@ -15,6 +15,7 @@ from functools import partial
 from threading import Thread
 from typing import Final, TypeVar
 
+import msgspec
 import structlog
 from prometheus_client import CollectorRegistry
 
@@ -128,7 +129,7 @@ class MemoryStore:
             first_create(held, record.create.fingerprint, record.create.created_at_ms)
         except StoreError as error:
             return error
-        return self._merge(document_id, held, options)
+        return msgspec.structs.replace(self._merge(document_id, held, options), replayed=True)
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
         del deadline_s

@@ -29,7 +29,7 @@ def post():
     [
         (
             '{"content":"SECRET","ttl":60}',
-            "Unknown field 'ttl'. Allowed fields: content, ttl_seconds, idempotency_key.",
+            "Unknown field 'ttl'. Allowed fields: content, ttl_seconds, idempotency_key,",
         ),
         ('{"content":"SECRET","ttl_seconds":-5}', f"ttl_seconds is -5; it must be {TTL_RULE}."),
         ('{"content":"SECRET","ttl_seconds":60.0}', "ttl_seconds is 60.0; it must be"),

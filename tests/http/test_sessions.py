@@ -160,7 +160,7 @@ async def test_a_token_that_is_not_ours_is_refused(served):
         ):
             refused = await served.call(method, target, body, Stele_Session=wrong)
             assert refused.problem.code == "invalid-session"
-            assert "Leave it out" in refused.problem.detail
+            assert "Omit the header" in refused.problem.detail
             assert "stele-session" not in refused.headers
     assert served.store.arrived == asked
 

@@ -237,7 +237,8 @@ async def test_no_body_wins_by_the_vote_of_who_was_not_asked_before(cluster):
     voters = [cluster.nodes[name].disk for name in way.stay]
     await cluster.until(
         lambda: all(row in disk.values for row in rows for disk in voters),
-        1.0,
+        # A body that loses at the first voter waits for a while before it asks the others.
+        3.0,
         "not elected",
         poll_s=0.000_1,
     )

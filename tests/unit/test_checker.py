@@ -17,7 +17,7 @@ from tests.simulation.checker.checks import judge, judge_converged
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.run import simulate
 
-CREATE, READ, DELETE = Kind
+CREATE, READ, DELETE = Kind.CREATE, Kind.READ, Kind.DELETE
 
 
 @pytest.fixture(scope="module")

@@ -165,17 +165,22 @@ class LoadClients:
         Args:
             clients: Of another cluster, which has what this one had.
         """
-        wrong = 0
+        wrong: Counter[str] = Counter()
         for client in clients or self.clients.values():
             left = iter(self.told.items())
             while batch := dict(islice(left, _READ_AT_ONCE)):
                 found = await client.get_many(batch, how=How("all"))
                 for now, content in zip(found, batch.values(), strict=True):
                     if content is None:
-                        wrong += not isinstance(now, Deleted | NotFound)
+                        matches = isinstance(now, Deleted | NotFound)
                     else:
-                        wrong += not (isinstance(now, Document) and hash(now.content) == content)
-        return Found(len(self.told), wrong)
+                        matches = isinstance(now, Document) and hash(now.content) == content
+                    if not matches:
+                        wrong[type(now).__name__] += 1
+        for result, count in wrong.items():
+            # A timeout and a lost document both count, and must be told apart.
+            print(f"{count} reads unexpectedly returned {result}", file=sys.stderr)
+        return Found(len(self.told), wrong.total())
 
     async def work(self) -> None:
         clients = list(self.clients.values())

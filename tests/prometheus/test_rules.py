@@ -63,8 +63,6 @@ SteleRegionCutOff 1s 9s 13s critical region node_region
 SteleRegionLags 1s 9s 42s warning region node_region
     stele_region_lag_seconds{region="b"} 1x9 90x99
     stele_region_lag_seconds{region="b",node="a2"} 1x9 99x99
-SteleErasureOverdue 1m 6m 8m warning
-    stele_erasure_overdue_seconds 0 0 30+60x9
 SteleOutboxDropped 1s 9s 12s warning
     stele_outbox_dropped_total 0x9 5x99
 SteleErrors 1s 9s 60s critical node_region
@@ -72,6 +70,8 @@ SteleErrors 1s 9s 60s critical node_region
     http_server_request_duration_seconds_count{http_route="/documents/{id}",http_response_status_code="200"} 0+10x9 100+10x99
 StelePurgeStuck 1s 9s 12s warning reason
     stele_purge_vetoed_seconds{reason="timeout"} 10x9 301+1x99
+SteleErasureOverdue 1m 6m 8m warning
+    stele_erasure_overdue_seconds 0 0 30+60x9
 SteleRemovedAlive 1s 9s 12s critical
     stele_purge_contradicted_total 0x9 1x99
 SteleHintsDropped 1s 9s 12s warning

@@ -127,7 +127,8 @@ async def test_a_stale_copy_is_decided_by_what_all_others_say(unit, monkeypatch)
     while await service.run_once() is Work.BUSY:
         assert replica._engine.settled()
         units += 1
-    assert units in {36 // unit, 36 // unit + 1}
+    # Pages are also limited in bytes, so only an empty one ends the round.
+    assert units == len(range(0, 36, unit)) + 1
     assert (sorted(owners.asked), sum(events)) == (sorted(said), 1)
     for one, pair in said.items():
         stored = replica.records.durable(DocumentId(one))

@@ -370,7 +370,7 @@ async def test_a_node_that_hangs_is_named_with_words(a1, monkeypatch):
     with Nodes(settings) as nodes:
         with pytest.raises(Silent, match=r"a1: no response within 0\.1 s"):
             await nodes.ask("a1", AskTrees([0], leaves=False), Trees)
-        assert nodes.failed == {"a1": "no answer within 0.1 s"}
+        assert nodes.failed == {"a1": "no response within 0.1 s"}
         assert nodes.up() == []
 
 

@@ -127,7 +127,7 @@ layout stage --weight a1=nan  | --weight a1=nan: a weight must be above 0 and at
 layout stage --weight a1=much | --weight a1=much: 'much' is not a number.
 layout stage --weight 2       | --weight 2 names no node
 cluster new x                 | say which hosts there are
-export x.html                 | x.html has no known extension
+export x.html                 | x.html does not say what to write
 backup a b                    | write `stele backup TARGET`
 """
 

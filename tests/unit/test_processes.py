@@ -374,7 +374,8 @@ def test_a_command_under_nohup_outlives_its_terminal():
     """``nohup stele up &``, and the window is closed: the cluster was stopped again."""
     script = (
         "import os, signal; from cluster import __main__ as entry\n"
-        "entry.app = lambda: (os.kill(os.getpid(), signal.SIGHUP), print('goes on'))\n"
+        "app = lambda: (os.kill(os.getpid(), signal.SIGHUP), print('goes on'))\n"
+        "entry.build_app = lambda _: app\n"
         "entry.main()"
     )
     done = subprocess.run(

@@ -33,7 +33,7 @@ from cluster.local.launch import say
 from cluster.local.vardir import shown_path
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import backup_entry
-from kvnode.views.words import moment, size
+from kvnode.views.formatting import moment, size
 
 #: In place of a directory: standard output.
 _STREAM: Final = "-"

@@ -33,7 +33,7 @@ from cluster.loading.files import find_sources
 from cluster.loading.forms import Asked, Form
 from cluster.loading.sending import Survey
 from kvnode.record import CONTENT_BYTES_MAX
-from kvnode.views.words import LISTED_MAX
+from kvnode.views.formatting import LISTED_MAX
 
 _SEPARATORS: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
 #: What people read beside the counts.

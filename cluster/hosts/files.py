@@ -43,7 +43,7 @@ from cluster.local.vardir import OPERATOR_FILE, VarDirectory, stele_program
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.trust.identity import Credentials, Hidden, is_name
-from kvnode.views.words import EndingCertificate, ending
+from kvnode.views.expiry import EndingCertificate, ending
 
 if TYPE_CHECKING:
     from kvnode.trust.authority import Authority

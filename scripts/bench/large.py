@@ -32,8 +32,10 @@ from scripts.stage.quantile import quantile
 _DOCUMENTS: Final = 20_000
 _SMALL_PER_S: Final = 1000
 _LARGE_PER_S: Final = 20
-_PHASE_S: Final = 5
-_ROUNDS: Final = 5
+_PHASE_S: Final = 4
+#: Compaction of the large documents may go on for longer than this pause between phases.
+_PAUSE_S_MAX: Final = 5.0
+_ROUNDS: Final = 3
 _PHASES: Final = {"PUT": "20 MB/s of large creates", "GET": "20 MB/s of large reads", "": "nothing"}
 _MIB: Final = 1024 * 1024
 
@@ -57,7 +59,7 @@ async def measure_large(directory: Path, documents: int | None) -> Table:
             for number in range(_ROUNDS):
                 keys = range(number * per_phase, (number + 1) * per_phase)
                 for method in _PHASES:
-                    await servers.settle()
+                    await servers.settle(within_s=_PAUSE_S_MAX)
                     large = loop.run_in_executor(other, _send_large, nodes, method, keys)
                     small = load.send(islice(reads, _PHASE_S * _SMALL_PER_S), _SMALL_PER_S)
                     answers, _ = await asyncio.gather(small, large)

@@ -54,8 +54,8 @@ def _status_with(release: Release, token: str) -> int:
 
 
 def _roll_back_while_shrinking(release: Release) -> None:
-    release.submit({"nodes": 3})
-    until("nodes are leaving", lambda: any(m["leaving"] for m in release.members()["members"]))
+    release.submit({"nodes": 4})
+    until("a node is leaving", lambda: any(m["leaving"] for m in release.members()["members"]))
     if release.gitops:
         release.deploy(nodes=5)
     else:

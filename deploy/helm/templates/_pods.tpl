@@ -73,6 +73,7 @@ spec:
   {{- include "stele.pod" $root | nindent 2 }}
   {{- with .account }}
   serviceAccountName: {{ include "stele.serviceAccount" (list $root .) | quote }}
+  serviceAccount: {{ include "stele.serviceAccount" (list $root .) | quote }}
   {{- end }}
   automountServiceAccountToken: {{ eq .component "controller" }}
   restartPolicy: {{ .restartPolicy }}
@@ -209,6 +210,9 @@ spec:
   {{- include "stele.pod" . | nindent 2 }}
   # The preStop hook reads the StatefulSet to tell a scale-down from a restart.
   serviceAccountName: {{ include "stele.serviceAccount" (list . "node") | quote }}
+  # The API server fills in this deprecated alias. Unless the manifest has it, it outlives a rollback
+  # to chart 0.1.0, and names an account that no longer exists.
+  serviceAccount: {{ include "stele.serviceAccount" (list . "node") | quote }}
   automountServiceAccountToken: true
   terminationGracePeriodSeconds: {{ int $v.terminationGracePeriodSeconds }}
   {{- with $v.affinity }}

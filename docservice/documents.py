@@ -154,7 +154,9 @@ class ContentTooLarge(StoreError):
     def __init__(self, size: int | None, limit: int) -> None:
         """``size`` is None if the content was not read to its end."""
         found = "too large" if size is None else f"{size:,} bytes"
-        remedy = "; documents.content_bytes_max raises it" if limit < CONTENT_BYTES_MAX else ""
+        remedy = (
+            "; documents.content_bytes_max can raise the limit" if limit < CONTENT_BYTES_MAX else ""
+        )
         super().__init__(f"content is {found}, and the limit is {limit:,} bytes{remedy}")
 
 
@@ -313,7 +315,10 @@ class DocumentService:
     async def _create_version_2(
         self, creations: list[_Creation], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
-        """The store batches by writer, so this one keeps its documents apart from plain ones."""
+        """Create documents that need record version 2.
+
+        The store batches by writer, so a separate method keeps them apart from plain documents.
+        """
         return await self._create_batch(creations, options, deadline_s)
 
     async def _create_batch(

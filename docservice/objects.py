@@ -6,7 +6,6 @@ stay.
 """
 
 import hashlib
-from functools import partial
 
 import msgspec
 
@@ -62,17 +61,11 @@ def put(
             done(Unchanged(result.document_id, result.create))
         elif isinstance(result, KeyReused):
             comparing = _compare(documents, new, quorums, deadline_s, session, result)
-            start(comparing, partial(_finish, done, result))
+            start(comparing, lambda compared: done(compared or result))
         else:
             done(result)
 
     documents.create(new, quorums.write, deadline_s, session, origin, on_created)
-
-
-def _finish(
-    done: Done[Unchanged], conflict: KeyReused, result: Unchanged | Exception | None
-) -> None:
-    done(result or conflict)
 
 
 async def _compare(

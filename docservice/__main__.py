@@ -23,10 +23,10 @@ from kvnode.admin.listener import Route
 from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
 from kvnode.client import ClusterClient
 from kvnode.process import Program, run_program
+from kvnode.security.certificates import LOOK_INTERVAL_S
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer
-from kvnode.trust.certificates import LOOK_INTERVAL_S
 
 
 def _arguments(argv: list[str]) -> argparse.Namespace:

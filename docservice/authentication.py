@@ -10,7 +10,7 @@ from kvnode.errors import StoreError, Unavailable
 from kvnode.log import Log, Sampler
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessBook
-from kvnode.trust.tokens import Grant, Reason, Rejected, Scope, Unchecked, Verifier
+from kvnode.security.tokens import Grant, Reason, Rejected, Scope, Unchecked, Verifier
 
 _LINES_PER_S: Final = 5
 #: Reasons to reject a request, in addition to the reasons to reject a token.

@@ -28,12 +28,12 @@ from kvnode.capacity.limits import MemoryWatch, fitted, raise_limit, refusals_wi
 from kvnode.errors import CannotStart
 from kvnode.process import FINISH_WITHIN_S, Program
 from kvnode.replica.access import AccessBook
+from kvnode.security.certificates import Certificates
+from kvnode.security.tokens import Verifier
 from kvnode.services.jobs import Jobs
 from kvnode.store import DocumentStore, OwnDisk
 from kvnode.system import SystemClock, SystemEntropy, tune_garbage_collector
 from kvnode.topology.settings import ClusterSettings
-from kvnode.trust.certificates import Certificates
-from kvnode.trust.tokens import Verifier
 from kvnode.views.rates import Traffic
 
 _PORT_MAX: Final = 65_535

@@ -23,9 +23,9 @@ from kvnode.admin.metrics import Calls
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.recent import Recent
+from kvnode.security.tokens import Grant, Scope
 from kvnode.store import DocumentStore, OwnDisk
 from kvnode.topology.settings import ClusterSettings
-from kvnode.trust.tokens import Grant, Scope
 
 _CALLERS_BYTES_MAX: Final = 32 * 1024 * 1024
 #: The memory of a cached caller without its token, if it is the only one of its tenant.

@@ -30,6 +30,7 @@ from kvnode.errors import StoreError
 from kvnode.log import Log
 from kvnode.record import CONTENT_BYTES_MAX, V1_CONTENT_BYTES_MAX, Record, Status, merge
 from kvnode.replica.access import AccessBook
+from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Scope, Signer, Verifier
 from kvnode.store import (
     Done,
     Fetched,
@@ -46,7 +47,6 @@ from kvnode.store import (
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.settings import ClusterSettings, DocumentSettings
 from kvnode.tracing import Tracer
-from kvnode.trust.tokens import TOKEN_LIFE_S, Grant, Scope, Signer, Verifier
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -4,7 +4,7 @@ A node keeps records on its disk, answers other nodes, and coordinates requests 
 replicas of a document. Read the folders in this order:
 
     topology/             names, settings, members, and who owns what
-    trust/                who may talk to a secure cluster
+    security/             who may talk to a secure cluster
     record.py, codec.py   what a replica knows of a document; ``merge`` is the only way it changes
     attributes.py         what is stored beside the content, such as its media type
     work.py               runs a coroutine without a task

@@ -43,6 +43,8 @@ from kvnode.rpc.frames import Message
 from kvnode.rpc.requests import Asker
 from kvnode.rpc.timers import Coalescing
 from kvnode.rpc.transport import Transport
+from kvnode.security.certificates import LOOK_INTERVAL_S, Certificates
+from kvnode.security.tokens import Signer
 from kvnode.services.access import AccessNews
 from kvnode.services.background import Background, budget_of
 from kvnode.services.context import Service, ServiceContext
@@ -64,8 +66,6 @@ from kvnode.topology.layout import Layout
 from kvnode.topology.rings import Rings, Version
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.tracing import Tracer
-from kvnode.trust.certificates import LOOK_INTERVAL_S, Certificates
-from kvnode.trust.tokens import Signer
 
 #: How long a node that starts waits for its peers before it is ready without them. A cluster that
 #: has just started must be able to serve a request that needs all replicas.

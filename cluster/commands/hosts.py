@@ -35,8 +35,8 @@ from cluster.local.launch import named
 from cluster.local.startup import wait_elsewhere
 from cluster.local.supervisor import run_host
 from cluster.local.vardir import OPERATOR_FILE, VarDirectory, shown_path, stele_program
-from kvnode.trust.identity import name_of_operator
-from kvnode.trust.tokens import Scope
+from kvnode.security.identity import name_of_operator
+from kvnode.security.tokens import Scope
 from kvnode.views.formatting import listed
 from kvnode.views.nodes import AccessView, Quota
 

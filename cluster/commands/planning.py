@@ -23,8 +23,8 @@ from cluster.edge.haproxy import haproxy_configuration
 from cluster.edge.policy import SecureEdge
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, CommandError, UsageError
 from docservice.client.wire import CONTENT_BYTES_MAX
+from kvnode.security.identity import ANY_NODE
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX, ClusterSettings, host_and_port
-from kvnode.trust.identity import ANY_NODE
 
 _GB: Final = 1e9
 _ANY_CLUSTER_ID: Final = "0" * 32

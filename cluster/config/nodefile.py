@@ -10,7 +10,7 @@ Two tables are added to those of the cluster file:
     [trust]          authority: the certificate of the cluster's authority
                      secret: the cluster's secret; in the files of nodes only
     [[credentials]]  kind, name, certificate, key, listen: for each node of the host, or for the
-                     operator (``kvnode.trust.authority.Credentials``)
+                     operator (``kvnode.security.authority.Credentials``)
 
 Rules
 -----
@@ -36,15 +36,15 @@ from cluster.config.clusterfile import render_cluster_file
 from cluster.config.tomlfile import parsed, read_text
 from cluster.config.topology import CREDENTIALS_TABLES, read_cluster_file
 from cluster.errors import UsageError
+from kvnode.security.identity import ANY_IPV4, Credentials, Hidden
+from kvnode.security.listener import ANYWHERE
 from kvnode.storage.disk import replace_file, write_synced
 from kvnode.topology.settings import ClusterSettings, is_address
-from kvnode.trust.identity import ANY_IPV4, Credentials, Hidden
-from kvnode.trust.listener import ANYWHERE
 
 # Every command reads node files, and cryptography and structlog are slow to import.
 if TYPE_CHECKING:
     from kvnode.log import Log
-    from kvnode.trust.certificates import Certificates
+    from kvnode.security.certificates import Certificates
 
 _TABLE_BEGINS: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 _HEADS: Final = {
@@ -238,7 +238,7 @@ def read_credentials(
 def _certificates(
     path: Path, trust: Trust, own: Credentials, settings: ClusterSettings, log: "Log"
 ) -> "Certificates":
-    from kvnode.trust.certificates import Certificates, Shown  # noqa: PLC0415
+    from kvnode.security.certificates import Certificates, Shown  # noqa: PLC0415
 
     # The paths may be relative to the node file.
     for_clients = [path.parent / one for one in (settings.tls.certificate, settings.tls.key) if one]

@@ -11,9 +11,9 @@ from typing import Final
 from cluster.edge import policy
 from cluster.edge.envoy_replies import Value, header_matcher, reply_mappers
 from cluster.edge.policy import Listener, SecureEdge, is_name
+from kvnode.security.identity import ANY_NODE
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.trust.identity import ANY_NODE
 from kvnode.views.cluster import EDGE
 
 _TYPES: Final = "type.googleapis.com/envoy"

@@ -12,9 +12,9 @@ from typing import Final
 from cluster.edge import policy
 from cluster.edge.policy import Listener, Problem, SecureEdge, is_name
 from docservice.http.problems import MEDIA_TYPE
+from kvnode.security.identity import ANY_NODE
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
-from kvnode.trust.identity import ANY_NODE
 
 #: Less than a node's deadline. Otherwise a node that hangs would use up all of it.
 TRY_S: Final = 2.0

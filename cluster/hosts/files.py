@@ -40,13 +40,13 @@ from cluster.config.topology import following, read_cluster_file
 from cluster.errors import UsageError
 from cluster.hosts.plan import Host
 from cluster.local.vardir import OPERATOR_FILE, VarDirectory, stele_program
+from kvnode.security.identity import Credentials, Hidden, is_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.trust.identity import Credentials, Hidden, is_name
 from kvnode.views.expiry import EndingCertificate, ending
 
 if TYPE_CHECKING:
-    from kvnode.trust.authority import Authority
+    from kvnode.security.authority import Authority
 
 KEY_FILE: Final = "ca.key"
 CERTIFICATE_FILE: Final = "ca.crt"
@@ -82,7 +82,7 @@ class Signing(Hidden, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def _authority(self) -> "Authority":
         # It needs longer to import than most commands need to run.
-        from kvnode.trust.authority import Authority  # noqa: PLC0415
+        from kvnode.security.authority import Authority  # noqa: PLC0415
 
         return Authority(self.certificate, self.key)
 
@@ -117,7 +117,7 @@ def create(
     draft = Path(mkdtemp(prefix=f"{root.name}-", dir=root.parent))
     try:
         if signing is None:
-            from kvnode.trust.authority import new_authority  # noqa: PLC0415 (as above)
+            from kvnode.security.authority import new_authority  # noqa: PLC0415 (as above)
 
             authority = new_authority(settings.cluster_id, root.name, now_s=time.time())
             signing = Signing(authority.certificate, authority.key, secret)
@@ -160,7 +160,7 @@ class ClusterFiles:
 
     def ending(self, now_s: float) -> list[EndingCertificate]:
         """The certificate of the operator's own file, if it ends soon."""
-        from kvnode.trust.authority import expires_s  # noqa: PLC0415 (as above)
+        from kvnode.security.authority import expires_s  # noqa: PLC0415 (as above)
 
         trust = read_trust(self._var.cluster_file)
         assert trust is not None
@@ -225,7 +225,7 @@ class ClusterFiles:
 
     def names(self) -> set[str]:
         """The names that all nodes' certificates have (rule 4)."""
-        from kvnode.trust.authority import hosts_in  # noqa: PLC0415 (as above)
+        from kvnode.security.authority import hosts_in  # noqa: PLC0415 (as above)
 
         its = [hosts_in(one.certificate) for _, trust in self.hosts() for one in trust.credentials]
         return set[str]().union(*its[:1]).intersection(*its) - {

@@ -24,6 +24,7 @@ import msgspec
 
 from cluster.config.topology import PORT_MAX, newcomer, planned, validated
 from cluster.errors import UsageError
+from kvnode.security.identity import ANY_IPV4
 from kvnode.topology.settings import (
     ClusterSettings,
     EdgeSettings,
@@ -31,7 +32,6 @@ from kvnode.topology.settings import (
     is_address,
     is_loopback,
 )
-from kvnode.trust.identity import ANY_IPV4
 
 PORT_BASE_DEFAULT: Final = 8000
 PER_HOST_MAX: Final = 64

@@ -30,11 +30,11 @@ import msgspec
 from cluster.config.nodefile import read_trust
 from cluster.config.topology import read_cluster_file
 from cluster.errors import EXIT_UNREACHABLE, CommandError, UsageError
+from kvnode.security.contexts import to_nodes
+from kvnode.security.identity import subject_of
+from kvnode.security.listener import NEEDS_TLS, reason_of
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
-from kvnode.trust.contexts import to_nodes
-from kvnode.trust.identity import subject_of
-from kvnode.trust.listener import NEEDS_TLS, reason_of
 from kvnode.views.backup import Entry
 from kvnode.views.catalog import Code
 from kvnode.views.findings import Finding, found

@@ -66,10 +66,10 @@ from docservice.http.server.messages import ClientGone, Exchange, Headers, Reque
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.ports import Clock
+from kvnode.security.tokens import Scope
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
-from kvnode.trust.tokens import Scope
 from kvnode.work import called_back
 
 _ID_AT: Final = len("/documents/")

@@ -31,9 +31,9 @@ from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics import HttpMetrics
+from kvnode.security.tokens import Scope
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer
-from kvnode.trust.tokens import Scope
 
 _SCOPES: Final[Mapping[str, Scope]] = {
     "GET": Scope.READ,

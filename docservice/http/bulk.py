@@ -42,9 +42,9 @@ from docservice.http.server.messages import Headers, RequestRefused
 from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.errors import StoreError
+from kvnode.security.tokens import Scope
 from kvnode.store import TOGETHER_MAX
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
-from kvnode.trust.tokens import Scope
 from kvnode.work import all_of
 
 #: Most operations under way at once. All bulk requests share this number. Otherwise several large

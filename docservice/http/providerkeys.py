@@ -10,7 +10,7 @@ Rules
 3. If a fetch fails, the keys of before still count, however long the provider is away. A node has
    them on its disk, with the settings that they belong to, so they also count after a restart.
 4. A start waits for the first fetch, but no longer than START_WITHIN_S. Without any keys, requests
-   get 503 and not 401 (``kvnode.trust.provider``), for their tokens may be right.
+   get 503 and not 401 (``kvnode.security.provider``), for their tokens may be right.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ import aiohttp
 import msgspec
 
 from kvnode.log import Log
+from kvnode.security.provider import IdentityProvider, UnusableKeys
 from kvnode.topology.settings import AuthSettings
-from kvnode.trust.provider import IdentityProvider, UnusableKeys
 
 REFRESH_S: Final = 300.0
 PAUSE_S: Final = 30.0

@@ -16,9 +16,9 @@ from docservice.service import Service
 from kvnode.admin.metrics import HttpMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.log import Log
+from kvnode.security.listener import NEEDS_TLS
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer
-from kvnode.trust.listener import NEEDS_TLS
 
 
 async def serve_documents(

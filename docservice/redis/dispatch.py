@@ -26,8 +26,8 @@ from docservice.service import Caller, Service
 from kvnode.admin.metrics import Count
 from kvnode.log import Log
 from kvnode.ports import Clock
+from kvnode.security.tokens import Scope
 from kvnode.topology.settings import ClusterSettings
-from kvnode.trust.tokens import Scope
 
 _ANY: Final = ARGUMENTS_MAX
 _BEFORE_AUTHENTICATION: Final = frozenset({"auth", "hello", "quit"})

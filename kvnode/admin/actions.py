@@ -26,13 +26,13 @@ from kvnode.codec import decode
 from kvnode.errors import KeyDeleted, Malformed, Refused, StoreError
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.replica.access import Entry
+from kvnode.security.identity import is_name
+from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFE_S, Grant, Scope
 from kvnode.services.backup.lines import record_of
 from kvnode.services.jobs import Job
 from kvnode.store import WriteOptions, stored_in
 from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
 from kvnode.topology.settings import ClusterSettings, host_and_port
-from kvnode.trust.identity import is_name
-from kvnode.trust.tokens import CLOCK_SKEW_S, TOKEN_LIFE_S, Grant, Scope
 from kvnode.views.backup import AskRecords, Batch, Line, Rows
 from kvnode.views.erasure import EraseRequest
 from kvnode.views.layout import CommitRequest, Staged

@@ -17,6 +17,7 @@ from kvnode.record import Record, Tombstone
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Asker
+from kvnode.security.identity import is_name
 from kvnode.services.removal.receipts import Progress
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import (
@@ -26,7 +27,6 @@ from kvnode.topology.ids import (
     parse_document_id,
     uuid8_of_key,
 )
-from kvnode.trust.identity import is_name
 from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 
 if TYPE_CHECKING:

@@ -42,11 +42,11 @@ from kvnode.admin.operators import COOKIE, SIGN_IN, NotAdmitted, Operators
 from kvnode.admin.traces import TraceViews, document_id_in
 from kvnode.errors import Malformed, Refused
 from kvnode.native import WITHOUT_CORE
+from kvnode.security.listener import NEEDS_TLS, SecureServer
+from kvnode.security.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.services.jobs import Job, Jobs
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import is_address
-from kvnode.trust.listener import NEEDS_TLS, SecureServer
-from kvnode.trust.tokens import TOKEN_LENGTH_MAX, Grant
 from kvnode.views.backup import REQUEST_BYTES_MAX
 from kvnode.views.nodes import DEGRADED_HEADER
 

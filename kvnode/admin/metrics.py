@@ -36,9 +36,9 @@ from kvnode.ports import Clock
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Answered
 from kvnode.rpc.operations import Op
+from kvnode.security.certificates import Certificates
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import Tracer
-from kvnode.trust.certificates import Certificates
 from kvnode.views.rates import Traffic
 
 if TYPE_CHECKING:

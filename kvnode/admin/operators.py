@@ -23,9 +23,9 @@ from kvnode.capacity.tokenchecks import TokenChecks, TooManyWrong
 from kvnode.errors import Unavailable
 from kvnode.ports import Clock
 from kvnode.replica.access import AccessBook
+from kvnode.security.identity import is_name, name_of_operator, shown_since_s, subject_of
+from kvnode.security.tokens import Grant, Rejected, Scope, Signer, Unchecked, Verifier
 from kvnode.topology.settings import ClusterSettings
-from kvnode.trust.identity import is_name, name_of_operator, shown_since_s, subject_of
-from kvnode.trust.tokens import Grant, Rejected, Scope, Signer, Unchecked, Verifier
 
 SIGN_IN: Final = "/ui/sign-in"
 #: Paths that are open to everybody, and those that nodes may ask for.

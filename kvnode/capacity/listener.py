@@ -22,8 +22,8 @@ from typing import Final, Protocol
 from kvnode.capacity.capacity import Capacity, Scarce
 from kvnode.log import Log, Sampler
 from kvnode.ports import Clock
+from kvnode.security.listener import SecureServer
 from kvnode.topology.settings import HttpSettings
-from kvnode.trust.listener import SecureServer
 
 #: Longest time between two checks of all connections' deadlines.
 SWEEP_INTERVAL_S: Final = 0.25

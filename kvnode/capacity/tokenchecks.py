@@ -16,7 +16,7 @@ import msgspec
 
 from kvnode.ports import Clock
 from kvnode.recent import Recent
-from kvnode.trust.tokens import Grant, Reason, Rejected, Verifier
+from kvnode.security.tokens import Grant, Reason, Rejected, Verifier
 
 #: Most wrong tokens that are checked each second, of all clients and of one address. A check takes
 #: up to a millisecond.

@@ -31,10 +31,10 @@ import msgspec
 
 from kvnode.doctor import diagnose
 from kvnode.ports import Clock
+from kvnode.security.contexts import NodeContexts
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
-from kvnode.trust.contexts import NodeContexts
 from kvnode.views.catalog import Code
 from kvnode.views.cluster import NodeState, NodeView, Pair, answered, region_pairs
 from kvnode.views.findings import Finding, Severity, describe, found

@@ -31,13 +31,13 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from kvnode.errors import DamagedBlock, Refused, Unavailable
+from kvnode.security.identity import Place
+from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Scope
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import ACCESS_PREFIX, all_with
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.trust.identity import Place
-from kvnode.trust.tokens import TOKEN_LIFE_S, Grant, Scope
 from kvnode.views.backup import BACKUP_KEY, ENTRIES_MAX
 from kvnode.views.nodes import HOST_LENGTH_MAX, Address, Quota
 

@@ -34,7 +34,7 @@ from kvnode.rpc.handshake import OF_NODES, Handshake
 from kvnode.rpc.operations import BAD_ANSWER, OPEN_REQUESTS_MAX, Fields, Op, fault_in
 from kvnode.rpc.silence import HEARTBEAT_S, Heartbeats, Quiet, Silence
 from kvnode.rpc.timers import Coalescing, DeadlineSweep
-from kvnode.trust.listener import MIXED, TLS_BEGINS
+from kvnode.security.listener import MIXED, TLS_BEGINS
 
 if TYPE_CHECKING:
     from kvnode.rpc.transport import Transport

@@ -27,9 +27,9 @@ import msgpack
 import msgspec
 
 from kvnode.rpc.frames import Message, ProtocolError
+from kvnode.security.identity import subject_of
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.rings import Version
-from kvnode.trust.identity import subject_of
 
 PROTOCOL_VERSION: Final = 2
 #: What only nodes speak, and all of them do: they can be asked for signs of life, do without a link

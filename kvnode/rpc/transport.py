@@ -45,11 +45,11 @@ from kvnode.rpc.links import Dialling, Resting, Waiting
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.refusals import TAKEN, UNKNOWN, Refusals, is_about_name, outdated_release
 from kvnode.rpc.timers import Coalescing
+from kvnode.security.contexts import NodeContexts
+from kvnode.security.listener import MIXED, NOT_ACCEPTED, SecureServer, lasting_reason
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Version
-from kvnode.trust.contexts import NodeContexts
-from kvnode.trust.listener import MIXED, NOT_ACCEPTED, SecureServer, lasting_reason
 
 DIAL_TIMEOUT_S: Final = 2.0
 #: After so much silence the kernel asks whether the other host is there. Firewalls forget a

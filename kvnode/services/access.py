@@ -22,10 +22,10 @@ from kvnode.rpc.connection import Answers, Connection, Handler
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.refusals import REPLACED
+from kvnode.security.identity import place_of
+from kvnode.security.tokens import Grant
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.topology.ids import NodeId
-from kvnode.trust.identity import place_of
-from kvnode.trust.tokens import Grant
 from kvnode.views.nodes import Address, Quota
 
 #: For how long a host that was replaced is said to come back. While a service manager starts it

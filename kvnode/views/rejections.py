@@ -1,6 +1,6 @@
 """Classifies the reasons for which a peer rejects a connection, and gives the fix for each class.
 
-The reasons are English texts from ``kvnode.rpc`` and ``kvnode.trust.listener``. Released nodes send
+The reasons are English texts from ``kvnode.rpc`` and ``kvnode.security.listener``. Released nodes send
 and parse them, so the prefixes below are part of the protocol and must stay recognised.
 """
 

@@ -21,8 +21,8 @@ from urllib.parse import urlsplit
 
 from cluster.config.nodefile import read_trust
 from cluster.config.topology import read_cluster_file
-from kvnode.trust.contexts import to_nodes
-from kvnode.trust.tokens import Grant, Scope, Signer
+from kvnode.security.contexts import to_nodes
+from kvnode.security.tokens import Grant, Scope, Signer
 from kvnode.views.cluster import EDGE
 from scripts.bench.kinds import KEY_PREFIX, TOKENS
 from scripts.bench.load import Endpoint

@@ -5,7 +5,7 @@ import time
 from functools import partial
 from typing import Final
 
-from kvnode.trust.authority import new_authority
+from kvnode.security.authority import new_authority
 from scripts.kubernetes import clients
 from scripts.kubernetes.lifecycle import succeeded
 from scripts.kubernetes.release import NAME, Object, Release, Setup, expect, namespace, until

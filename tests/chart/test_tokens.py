@@ -3,7 +3,7 @@
 import pytest
 
 from deploy.helm.stele_chart.tokens import Change, Token, changes_for, read_token, rights_of
-from kvnode.trust.tokens import Grant, Scope, Signer
+from kvnode.security.tokens import Grant, Scope, Signer
 
 NOW_S = 2_000_000_000
 READ = rights_of({"allow": ["read"]})

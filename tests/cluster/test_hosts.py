@@ -23,8 +23,8 @@ from cluster.hosts.files import ClusterFiles
 from cluster.local import admin
 from cluster.local.survey import ClusterState, judge, look
 from cluster.local.vardir import VarDirectory
-from kvnode.trust.authority import Authority
-from kvnode.trust.tokens import Grant, Scope, Signer
+from kvnode.security.authority import Authority
+from kvnode.security.tokens import Grant, Scope, Signer
 from scripts.browser import chromium, find_chromium, open_page
 from scripts.stage.cluster import claim_ports, wait_until, whole_lines
 from tests.cluster.conftest import QUICK

@@ -25,8 +25,8 @@ from cluster.edge.policy import (
     patience_s,
 )
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
-from kvnode.trust.authority import new_authority
-from kvnode.trust.contexts import NodeContexts
+from kvnode.security.authority import new_authority
+from kvnode.security.contexts import NodeContexts
 from scripts.failover import REPEATABLE as REPEATABLE_KINDS
 from scripts.failover import prepare, watch
 from scripts.stage.balancers import ENVOY, balancing

@@ -18,8 +18,16 @@ from docservice.process import access_figures
 from kvnode.admin.metrics import Figures
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessBook
+from kvnode.security.tokens import (
+    TOKEN_LENGTH_MAX,
+    Grant,
+    Reason,
+    Scope,
+    Signer,
+    Unchecked,
+    Verifier,
+)
 from kvnode.topology.settings import HttpSettings, TraceSettings
-from kvnode.trust.tokens import TOKEN_LENGTH_MAX, Grant, Reason, Scope, Signer, Unchecked, Verifier
 from kvnode.views.nodes import Quota
 from tests.http.test_connections import until_arrived
 from tests.support.http import CLUSTER_ID, NOW_MS, SECRET, bearer, one_loop, request, serving

@@ -38,9 +38,9 @@ from docservice.client.transport import HttpTransport
 from docservice.client.wire import Request
 from kvnode.errors import Unavailable as StoreUnavailable
 from kvnode.replica.access import AccessBook
-from kvnode.trust.authority import Authority, new_authority
-from kvnode.trust.contexts import NodeContexts
-from kvnode.trust.tokens import Scope
+from kvnode.security.authority import Authority, new_authority
+from kvnode.security.contexts import NodeContexts
+from kvnode.security.tokens import Scope
 from tests.support.http import CLUSTER_ID, NOW_MS, PATIENCE_S, bearer, one_loop, serving
 from tests.support.names import KEYS
 from tests.support.pages import example_of_readme

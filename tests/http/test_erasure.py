@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.errors import WriteTimeout
 from kvnode.replica.access import AccessBook
-from kvnode.trust.tokens import Scope
+from kvnode.security.tokens import Scope
 from tests.support.http import bearer, serving
 
 

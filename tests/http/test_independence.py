@@ -13,8 +13,8 @@ from random import Random
 import pytest
 
 from kvnode.replica.access import AccessBook
+from kvnode.security.tokens import Scope
 from kvnode.topology.settings import HttpSettings, TraceSettings
-from kvnode.trust.tokens import Scope
 from tests.support.http import (
     NOW_MS,
     REAL_HEADERS,

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from docservice.http.bodies import CreatedDocument, Document
 from kvnode.replica.access import AccessBook
-from kvnode.trust.tokens import Scope
+from kvnode.security.tokens import Scope
 from tests.http.test_bulk import bulk, results_of
 from tests.support.http import NOW_MS, RETENTION_S, bearer, one_loop, request, serving
 

@@ -7,8 +7,8 @@ from urllib.parse import quote
 import pytest
 
 from kvnode.replica.access import AccessBook
+from kvnode.security.tokens import Scope
 from kvnode.topology.settings import DocumentSettings
-from kvnode.trust.tokens import Scope
 from tests.support.http import NOW_MS, bearer, request, serving
 
 

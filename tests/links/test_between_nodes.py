@@ -9,9 +9,9 @@ import time
 
 import pytest
 
+from kvnode.security import listener
+from kvnode.security.contexts import NodeContexts
 from kvnode.topology.ids import NodeId
-from kvnode.trust import listener
-from kvnode.trust.contexts import NodeContexts
 from kvnode.views.rejections import REMEDIES, Rejection, remedy
 from tests.support.peers import HOST, RawPeer, echo
 from tests.support.trusted import authority, contexts, credentials

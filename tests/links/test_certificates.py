@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from cluster.config.nodefile import only_name, read_credentials, read_trust, write_trusted
 from cluster.config.topology import read_cluster_file
 from cluster.errors import UsageError
+from kvnode.security.contexts import to_nodes
+from kvnode.security.identity import subject_of
+from kvnode.security.listener import ANYWHERE, SecureServer
 from kvnode.topology.settings import TlsSettings
-from kvnode.trust.contexts import to_nodes
-from kvnode.trust.identity import subject_of
-from kvnode.trust.listener import ANYWHERE, SecureServer
 from tests.support.trusted import CLUSTER, DAY_S, authority, credentials, write_cluster
 
 HOST = "127.0.0.1"

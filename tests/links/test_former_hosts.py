@@ -8,10 +8,10 @@ from kvnode.replica.access import AccessBook
 from kvnode.rpc import links
 from kvnode.rpc.operations import Op
 from kvnode.rpc.refusals import REPLACED, TAKEN
+from kvnode.security.contexts import NodeContexts
 from kvnode.services.access import AccessNews
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
-from kvnode.trust.contexts import NodeContexts
 from kvnode.views.nodes import Address
 from tests.support.context import context_of
 from tests.support.peers import echo

@@ -8,8 +8,8 @@ from typing import cast
 
 import pytest
 
-from kvnode.trust import listener as listener_module
-from kvnode.trust.listener import ANYWHERE, SecureServer
+from kvnode.security import listener as listener_module
+from kvnode.security.listener import ANYWHERE, SecureServer
 from tests.support.trusted import contexts
 
 HOST = "127.0.0.1"

@@ -20,14 +20,14 @@ from kvnode.capacity import tokenchecks
 from kvnode.console import pages
 from kvnode.console.pages import SIGN_OUT, SignIn
 from kvnode.replica.access import AccessBook
+from kvnode.security.contexts import to_nodes
+from kvnode.security.identity import name_of_operator
+from kvnode.security.listener import EXPIRED, FOREIGN
+from kvnode.security.tokens import Grant, Scope, Signer, Verifier
 from kvnode.services.jobs import Jobs
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.settings import AuthSettings, ClusterSettings, TraceSettings
 from kvnode.tracing import Tracer
-from kvnode.trust.contexts import to_nodes
-from kvnode.trust.identity import name_of_operator
-from kvnode.trust.listener import EXPIRED, FOREIGN
-from kvnode.trust.tokens import Grant, Scope, Signer, Verifier
 from tests.support.trusted import CLUSTER, SECRET, authority, contexts, credentials
 
 OURS = authority().certificate

@@ -4,7 +4,7 @@ import pytest
 
 from docservice.redis.client import HANDSHAKE_BYTES_MAX
 from kvnode.replica.access import AccessBook
-from kvnode.trust.tokens import Scope
+from kvnode.security.tokens import Scope
 from kvnode.views.nodes import Quota
 from tests.redis.support import NIL, OK, PONG, bulk, serving, token
 from tests.support.http import NOW_MS

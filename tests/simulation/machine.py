@@ -24,10 +24,10 @@ from kvnode.client import ClusterClient
 from kvnode.codec import decode
 from kvnode.errors import CannotStart, DamagedBlock
 from kvnode.node import Node
+from kvnode.security.identity import EARLY_S, Subject, uri_of
 from kvnode.storage.identity import Identity, Replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY, record_key
 from kvnode.topology.ids import NodeId
-from kvnode.trust.identity import EARLY_S, Subject, uri_of
 from tests.simulation.disk import SimDisk, SimSpace
 from tests.simulation.ports import SimClock, SimEntropy
 from tests.support.memory import MemoryEngine
@@ -120,7 +120,7 @@ class Machine:
 
 
 class Papers:
-    """Stands in for ``kvnode.trust.certificates.Certificates``, and encrypts nothing.
+    """Stands in for ``kvnode.security.certificates.Certificates``, and encrypts nothing.
 
     Args:
         made_s: When the machine's file was made.

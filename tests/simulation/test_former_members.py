@@ -3,7 +3,7 @@
 import asyncio
 
 from kvnode.admin.health import Weight, check, refused_by, troubles
-from kvnode.trust.listener import UNKNOWN_HOST
+from kvnode.security.listener import UNKNOWN_HOST
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.test_ringchange import changed

@@ -24,6 +24,7 @@ from kvnode import native
 from kvnode.admin.metrics import Calls
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode
+from kvnode.security.tokens import Grant, Scope, Signer, Verifier
 from kvnode.storage.keys import record_key
 from kvnode.system import SystemEntropy
 from kvnode.topology.settings import (
@@ -35,7 +36,6 @@ from kvnode.topology.settings import (
     TraceSettings,
 )
 from kvnode.tracing import Tracer
-from kvnode.trust.tokens import Grant, Scope, Signer, Verifier
 from tests.support.stores import MemoryStore
 from tests.support.torn import memory_directory, write
 from tests.support.trusted import contexts

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from cluster.config.nodefile import Trust, write_trusted
 from cluster.config.topology import plan_cluster
+from kvnode.security.authority import new_authority
+from kvnode.security.contexts import NodeContexts
 from kvnode.topology.settings import EdgeSettings
-from kvnode.trust.authority import new_authority
-from kvnode.trust.contexts import NodeContexts
 
 CLUSTER = "0" * 32
 SECRET = bytes(range(32))

@@ -16,12 +16,12 @@ from kvnode.replica import access
 from kvnode.replica.access import NAME_BYTES_MAX, AccessBook
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Op
+from kvnode.security.identity import Place
+from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Scope
 from kvnode.services import access as access_news
 from kvnode.services.access import AccessNews
 from kvnode.storage.keys import ACCESS_PREFIX
 from kvnode.topology.ids import NodeId
-from kvnode.trust.identity import Place
-from kvnode.trust.tokens import TOKEN_LIFE_S, Grant, Scope
 from kvnode.views.backup import backup_entry
 from kvnode.views.nodes import Address, Quota
 from tests.support.context import context_of

@@ -16,11 +16,11 @@ from kvnode.admin.actions import access_routes
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, Operations
 from kvnode.replica.access import AccessBook
+from kvnode.security.tokens import Scope, Signer, Verifier
 from kvnode.services.access import AccessNews
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
-from kvnode.trust.tokens import Scope, Signer, Verifier
 from kvnode.views.layout import Staged
 from kvnode.views.nodes import Address, Quota
 from tests.support.context import context_of

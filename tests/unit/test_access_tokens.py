@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.trust.tokens import (
+from kvnode.security.tokens import (
     CLOCK_SKEW_S,
     TOKEN_LENGTH_MAX,
     TOKEN_LIFE_S,

@@ -25,7 +25,7 @@ PACKAGES = ("kvnode", "docservice", "cluster")
 #: everything: they alone read the files that ``cluster`` has written.
 LAYERS = """
     kvnode.errors kvnode.log kvnode.topology
-    kvnode.trust kvnode.views
+    kvnode.security kvnode.views
     kvnode.doctor
     kvnode
     kvnode.rpc
@@ -54,13 +54,13 @@ WORLD = """
 """
 ADAPTERS = """
     kvnode.system kvnode.log kvnode.process kvnode.capacity kvnode.storage kvnode.replica.takeback
-    kvnode.rpc.transport kvnode.trust.listener docservice.standin
+    kvnode.rpc.transport kvnode.security.listener docservice.standin
     docservice.client cluster
 """
 #: Decisions: values in, values out. They wait for nothing and open nothing.
 PURE = """
     kvnode.record kvnode.codec kvnode.topology kvnode.views kvnode.doctor kvnode.tracing
-    kvnode.trust.identity kvnode.trust.tokens kvnode.capacity.capacity kvnode.rpc.frames
+    kvnode.security.identity kvnode.security.tokens kvnode.capacity.capacity kvnode.rpc.frames
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records
     kvnode.replica.access kvnode.coordinator.quorum kvnode.coordinator.placement

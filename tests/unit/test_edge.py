@@ -23,9 +23,9 @@ from cluster.edge.haproxy import haproxy_configuration
 from cluster.errors import UsageError
 from cluster.local import balancer, launch
 from cluster.local.vardir import VarDirectory
+from kvnode.security.authority import new_authority
+from kvnode.security.identity import ANY_NODE
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
-from kvnode.trust.authority import new_authority
-from kvnode.trust.identity import ANY_NODE
 from kvnode.views.cluster import EdgeView, NodeState
 
 EXAMPLE = Path(__file__).parents[2] / "deploy" / "haproxy.cfg"

@@ -15,9 +15,9 @@ from cluster.local.vardir import VarDirectory
 from kvnode.admin.health import PURGE_STUCK_S, _checked, findings
 from kvnode.capacity.capacity import Scarce
 from kvnode.replica.quarantine import State
+from kvnode.security import listener
+from kvnode.security.authority import CREDENTIALS_DAYS
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.trust import listener
-from kvnode.trust.authority import CREDENTIALS_DAYS
 from kvnode.views.catalog import CATALOG, SECTIONS, Code
 from kvnode.views.expiry import EndingCertificate, certificate_findings
 from kvnode.views.findings import Finding, Message, Severity, describe, found, grouped

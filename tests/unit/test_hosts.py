@@ -20,8 +20,8 @@ from cluster.hosts.plan import PER_HOST_MAX, Place, joining, moved, plan, read_n
 from cluster.local import admin, supervisor
 from cluster.local.launch import named
 from cluster.local.vardir import VarDirectory
-from kvnode.trust.authority import hosts_in, subject_in
-from kvnode.trust.identity import ANY_IPV4
+from kvnode.security.authority import hosts_in, subject_in
+from kvnode.security.identity import ANY_IPV4
 from kvnode.views.layout import MemberShare, RegionLayout
 from kvnode.views.nodes import AccessView, Address
 from tests.support.mounts import small_disk

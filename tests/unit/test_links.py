@@ -22,7 +22,7 @@ from cluster.local.admin import (
     readiness,
     unreachable,
 )
-from kvnode.trust.listener import NEEDS_TLS
+from kvnode.security.listener import NEEDS_TLS
 from kvnode.views.nodes import Readiness
 from tests.support.trusted import contexts, write_cluster
 

@@ -19,9 +19,9 @@ from structlog.testing import LogCapture
 from docservice.http import providerkeys
 from docservice.http.providerkeys import KEYS_BYTES_MAX, fetched, identity_provider
 from kvnode.replica.access import NAME_BYTES_MAX, AccessBook
+from kvnode.security.provider import IdentityProvider, UnusableKeys
+from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Reason, Rejected, Scope, Unchecked, Verifier
 from kvnode.topology.settings import AuthSettings
-from kvnode.trust.provider import IdentityProvider, UnusableKeys
-from kvnode.trust.tokens import TOKEN_LIFE_S, Grant, Reason, Rejected, Scope, Unchecked, Verifier
 from tests.support.names import NAMES
 
 SECRET = bytes(range(32))

@@ -15,15 +15,15 @@ from cluster.config.clusterfile import render_cluster_file
 from cluster.config.nodefile import Trust, exposed, read_trust, write_trusted
 from cluster.config.topology import plan_cluster, read_cluster_file
 from cluster.errors import UsageError
-from kvnode.trust.authority import (
+from kvnode.security.authority import (
     AUTHORITY_DAYS,
     CREDENTIALS_DAYS,
     expires_s,
     new_authority,
     subject_in,
 )
-from kvnode.trust.contexts import NodeContexts, to_nodes
-from kvnode.trust.identity import Subject, shown_since_s, subject_of
+from kvnode.security.contexts import NodeContexts, to_nodes
+from kvnode.security.identity import Subject, shown_since_s, subject_of
 from tests.support.trusted import CLUSTER, DAY_S, authority, contexts, credentials
 
 OURS, A1 = authority().certificate, credentials("a1")

@@ -21,9 +21,9 @@ from typing import Final
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessBook
 from kvnode.rpc.refusals import is_about_name
+from kvnode.security.certificates import Certificates
+from kvnode.security.identity import Place
 from kvnode.services.context import NodePart, ServiceContext
-from kvnode.trust.certificates import Certificates
-from kvnode.trust.identity import Place
 
 #: How long a node that was replaced goes on once it has reached a peer, and without one.
 TOLD_S: Final = 1.0

@@ -28,8 +28,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from jwt.types import Options
 
+from kvnode.security.identity import is_name
 from kvnode.topology.settings import AuthSettings
-from kvnode.trust.identity import is_name
 from kvnode.views.formatting import moment
 
 PublicKey = Ed25519PublicKey | EllipticCurvePublicKey | RSAPublicKey
@@ -118,7 +118,7 @@ class _Claims(msgspec.Struct):
 
 
 class ExternalIssuer(Protocol):
-    """Verifies tokens that the cluster did not sign (``kvnode.trust.provider``)."""
+    """Verifies tokens that the cluster did not sign (``kvnode.security.provider``)."""
 
     #: Callbacks for when the issuer's keys change.
     changed: list[Callable[[], None]]

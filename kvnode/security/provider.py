@@ -22,8 +22,8 @@ import jwt
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
+from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unchecked, granted
 from kvnode.topology.settings import AuthSettings
-from kvnode.trust.tokens import Grant, PublicKey, Reason, Rejected, Unchecked, granted
 
 #: What the library raises, beside its own errors, for keys with missing or odd fields.
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)

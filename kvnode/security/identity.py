@@ -1,4 +1,4 @@
-"""The identity that a certificate asserts in a secure cluster (``kvnode.trust.authority``)."""
+"""The identity that a certificate asserts in a secure cluster (``kvnode.security.authority``)."""
 
 import ipaddress
 import re

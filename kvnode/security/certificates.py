@@ -18,9 +18,9 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from kvnode.log import Log
-from kvnode.trust.authority import expires_s, made_s, subject_in
-from kvnode.trust.contexts import NodeContexts
-from kvnode.trust.identity import Credentials, Subject
+from kvnode.security.authority import expires_s, made_s, subject_in
+from kvnode.security.contexts import NodeContexts
+from kvnode.security.identity import Credentials, Subject
 from kvnode.views.expiry import EndingCertificate, ending
 
 #: How often the files are checked for changes.

@@ -4,7 +4,7 @@ Rules
 -----
 1. A certificate identifies its subject by a URI: ``stele://CLUSTER/node/a1``. Its host names and
    addresses are for clients that verify only the address they called. They also distinguish a
-   replaced host from its successor (``kvnode.trust.identity``).
+   replaced host from its successor (``kvnode.security.identity``).
 2. A CA signs for only one cluster, so any certificate from it proves membership.
 3. Certificates are valid from a day before they are issued, to tolerate clock skew.
 
@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvnode.trust.identity import (
+from kvnode.security.identity import (
     ANY_NODE,
     EARLY_S,
     Credentials,

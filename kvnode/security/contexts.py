@@ -3,8 +3,8 @@
 Rules
 -----
 1. Nodes and operators are verified against the cluster's CA, and identified by their certificate
-   (``kvnode.trust.authority``). Host names are not checked.
-2. A listener switches to a new certificate without a restart (``kvnode.trust.certificates``).
+   (``kvnode.security.authority``). Host names are not checked.
+2. A listener switches to a new certificate without a restart (``kvnode.security.certificates``).
 
 A context holds one certificate per key type, and ``load_cert_chain`` replaces only that of the same
 type. So a listener's context instead hands each connection over to the newest context.
@@ -15,7 +15,7 @@ from functools import partial
 from tempfile import NamedTemporaryFile
 from typing import Final
 
-from kvnode.trust.identity import Credentials
+from kvnode.security.identity import Credentials
 
 _HTTP: Final = ["http/1.1"]
 #: X509_V_FLAG_NO_CHECK_TIME of OpenSSL, for which the module ssl has no name.

@@ -6,10 +6,11 @@ It needs msgspec, aiohttp for ``AsyncClient``, and no other part of this project
     errors.py      the problems, for servers too    wire.py        encodes requests, decodes results
     core.py        the logic of both clients        retrying.py    failover, backoff, retry budget
     routing.py     which server owns a document     session.py     read-your-writes tokens
-    tokens.py      bearer tokens                    sockets.py     keepalive and TLS settings
+    bearer.py      bearer tokens and their renewal  sockets.py     keepalive and TLS settings
     aio.py         the asynchronous client          transport.py   its HTTP, with aiohttp
     sync.py        the blocking client              blocking.py    its HTTP, over sockets
     responses.py   parses HTTP responses            threads.py     locking and background calls
+    tokens.py      bearer tokens on asyncio         worker.py      the deprecated ``Worker``
 """
 
 from typing import TYPE_CHECKING

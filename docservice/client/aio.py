@@ -8,11 +8,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from copy import copy
 from functools import partial
-from inspect import isawaitable, iscoroutinefunction
 from typing import TYPE_CHECKING, Self, Unpack
 
 from docservice.client.core import ClientCore, Options, Progress, RunBatch, Urls
-from docservice.client.tokens import Bearer, Tokens
+from docservice.client.tokens import Tokens
 from docservice.client.wire import Batch
 
 if TYPE_CHECKING:
@@ -91,7 +90,7 @@ class AsyncClient(ClientCore):
         return self._transport
 
     def _new_tokens(self, given: object) -> Tokens:
-        return _AsyncTokens(given, _loop_time)
+        return Tokens(given)
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -112,36 +111,6 @@ class AsyncClient(ClientCore):
                     tasks.create_task(work())
         except* Exception as errors:  # noqa: BLE001 (raised by the caller's iterable or progress)
             raise errors.exceptions[0] from None
-
-
-class _AsyncTokens(Tokens):
-    """Runs the token function in a task."""
-
-    _call: asyncio.Task[Bearer] | None = None
-
-    def _is_calling(self) -> bool:
-        call = self._call
-        return not (
-            call is None or call.done() or call.get_loop() is not asyncio.get_running_loop()
-        )
-
-    def _start_call(self) -> None:
-        self._call = asyncio.create_task(self._run())
-        # If every waiter has timed out, asyncio must not log the exception as never retrieved.
-        self._call.add_done_callback(lambda call: call.cancelled() or call.exception())
-
-    async def _wait_for_call(self, within_s: float) -> Bearer | None:
-        call = self._call
-        assert call is not None
-        await asyncio.wait([call], timeout=within_s)
-        return call.result() if call.done() else None
-
-    async def _run(self) -> Bearer:
-        function = self._function
-        assert function is not None
-        # A plain function may block, and must not stall other requests.
-        token = function() if iscoroutinefunction(function) else await asyncio.to_thread(function)
-        return self._accept(await token if isawaitable(token) else token)
 
 
 async def _kept_open(

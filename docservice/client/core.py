@@ -26,6 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from docservice.client import arguments, sockets, wire
+from docservice.client.bearer import Token, TokenSource
 from docservice.client.errors import (
     BodyTooLarge,
     InvalidHeader,
@@ -43,7 +44,6 @@ from docservice.client.model import CreatedDocument, Document, How, NewDocument
 from docservice.client.retrying import Budget, Endpoint, Endpoints, Retrying
 from docservice.client.routing import Routing, parse_routing
 from docservice.client.session import BULK_KNOWN, Session
-from docservice.client.tokens import Token, Tokens
 from docservice.client.wire import Answer, Operation, Request, Result
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ class ClientCore(ABC):
         )
 
     @abstractmethod
-    def _new_tokens(self, given: object) -> Tokens:
+    def _new_tokens(self, given: object) -> TokenSource:
         """Return the source of tokens for the option ``token``."""
 
     @abstractmethod

@@ -15,16 +15,28 @@ from contextlib import AbstractContextManager
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, cast
 
+from docservice.client.bearer import Bearer, TokenSource
 from docservice.client.blocking import BlockingTransport, TransportClosed
 from docservice.client.core import ClientCore, Options, Progress, RunBatch, Urls
 from docservice.client.errors import NoAnswer, TakeOutcomeUnknown
 from docservice.client.session import Session
 from docservice.client.threads import STATE_LOCK, BackgroundCall
-from docservice.client.tokens import Bearer, Tokens
 from docservice.client.wire import Answer, Batch, Request
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
+
+    from docservice.client.worker import Worker as Worker  # noqa: PLC0414 (a re-export)
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import the deprecated ``Worker`` on first use, because it needs asyncio."""
+        if name != "Worker":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from docservice.client.worker import Worker  # noqa: PLC0415
+
+        return Worker
+
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,7 +71,7 @@ class BlockingCore(ClientCore):
         if transport is not None and transport.process == os.getpid():
             transport.close()
 
-    def _new_tokens(self, given: object) -> Tokens:
+    def _new_tokens(self, given: object) -> TokenSource:
         return _BlockingTokens(given, time.monotonic)
 
     async def _open(self) -> BlockingTransport:
@@ -111,7 +123,7 @@ class BlockingCore(ClientCore):
             raise
 
 
-class _BlockingTokens(Tokens):
+class _BlockingTokens(TokenSource):
     """Runs the token function in a thread, so that the deadline holds if the function hangs."""
 
     _call: BackgroundCall[Bearer] | None = None

@@ -10,8 +10,11 @@ from typing import Any, Final
 import aiohttp
 
 from docservice.client import sockets
-from docservice.client.sockets import probed_socket
+from docservice.client.sockets import probed_socket, trust_from
 from docservice.client.wire import Answer, Request
+
+#: Released programs may import ``trust_from`` from this module.
+__all__ = ["HttpTransport", "trust_from"]
 
 #: aiohttp warns about a longer body unless it is a stream.
 _RAW_BYTES_MAX: Final = 2**20

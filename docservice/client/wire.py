@@ -431,12 +431,13 @@ def shows(result: Result) -> bool:
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 
 
-def error_in(answer: Answer, request: Request) -> SteleError:
+def error_in(answer: Answer, request: Request | None = None) -> SteleError:
     """Return the error that a response with a status of 300 or more stands for."""
     error: SteleError
     if (problem := _problem_in(answer)) is not None:
         error = error_of(problem)
-        if isinstance(error, BodyTooLarge) and request.target.partition("?")[0] == "/documents":
+        is_create = request is not None and request.target.partition("?")[0] == "/documents"
+        if isinstance(error, BodyTooLarge) and is_create:
             # The server stops reading a create that is far beyond its content limit.
             error = refusal(ContentTooLarge, CATALOGUE[ContentTooLarge.code].detail)
     elif answer.status >= 500 or answer.status in {408, 429}:

@@ -1,0 +1,127 @@
+"""Supplies the bearer token of each request, and renews it when a server rejects it.
+
+Rules
+-----
+1. A token file is read again after a second, or when a server rejects its token. While the file is
+   unreadable, for example because it is being replaced, the previous token is used.
+2. A token function is called for the first request, and after a server rejects its token.
+   Concurrent requests share one call.
+3. A rejected request is sent again only with a different token. The function is called at most
+   once in RENEW_S seconds, so that clients that are locked out do not flood the token issuer.
+4. No message contains a token. The header's ``repr`` hides it, because libraries and debuggers
+   print headers.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from docservice.client import arguments
+from docservice.client.errors import NoAnswer
+from docservice.client.threads import STATE_LOCK
+
+#: How long the token of a file is cached.
+LOOK_S: Final = 1.0
+RENEW_S: Final = 1.0
+
+#: The token itself, the file that contains it, or a function that returns one.
+Token = str | Path | Callable[[], str | Awaitable[str]]
+
+
+class Bearer(str):
+    """The value of an Authorization header, which ``repr`` does not show."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "'Bearer ...'"
+
+
+class TokenSource(ABC):
+    """The tokens of one client. A subclass runs the token function.
+
+    Raises:
+        TypeError, ValueError: ``given`` is not a valid ``Token``.
+    """
+
+    def __init__(self, given: object, now: Callable[[], float]) -> None:
+        self._now = now
+        self._path = given if isinstance(given, Path) else None
+        self._function = given if callable(given) else None
+        self._header: Bearer | None = None
+        #: When the file is read again, or the function may be called again.
+        self._next_s = -inf
+        if self._path is not None:
+            try:
+                self._header = _read(self._path)
+            except OSError as error:
+                msg = f"token is the file {self._path}, which can't be read: {error.strerror}"
+                raise ValueError(msg) from error
+        elif self._function is None:
+            self._header = _bearer(given, "token")
+
+    async def header(self, within_s: float) -> Bearer:
+        """Return the current Authorization header."""
+        if self._path is not None and self._now() >= self._next_s:
+            self._reload(self._path)
+        if self._header is not None:
+            return self._header
+        with STATE_LOCK:
+            if self._header is None and not self._is_calling():
+                self._start_call()
+        return await self._result(within_s)
+
+    async def replace(self, rejected: str, within_s: float) -> Bearer | None:
+        """Return a header other than the rejected one, or None if there is none."""
+        if self._path is not None:
+            self._reload(self._path)
+        elif self._function is not None:
+            with STATE_LOCK:
+                if self._header == rejected and not self._is_calling():
+                    if self._now() < self._next_s:
+                        return None
+                    self._next_s = self._now() + RENEW_S
+                    self._start_call()
+                is_pending = self._header == rejected
+            if is_pending:
+                await self._result(within_s)
+        return self._header if self._header != rejected else None
+
+    def _reload(self, path: Path) -> None:
+        self._next_s = self._now() + LOOK_S
+        with suppress(OSError, ValueError):
+            self._header = _read(path)
+
+    async def _result(self, within_s: float) -> Bearer:
+        header = await self._wait_for_call(within_s)
+        if header is None:
+            raise NoAnswer(f"the token function took longer than {within_s:.3g} s", "not_applied")
+        return header
+
+    def _accept(self, token: object) -> Bearer:
+        """Check and store the result of the token function."""
+        self._header = _bearer(token, "the token that the function returned")
+        return self._header
+
+    @abstractmethod
+    def _is_calling(self) -> bool:
+        """Whether a call of the token function is in flight."""
+
+    @abstractmethod
+    def _start_call(self) -> None:
+        """Start a call of the token function, which passes its result to ``_accept``."""
+
+    @abstractmethod
+    async def _wait_for_call(self, within_s: float) -> Bearer | None:
+        """Return the result of the latest call, or None on a timeout."""
+
+
+def _read(path: Path) -> Bearer:
+    return _bearer(path.read_text("ascii", "replace"), f"the token in {path}")
+
+
+def _bearer(given: object, name: str) -> Bearer:
+    return Bearer(f"Bearer {arguments.token(given, name)}")

@@ -1,0 +1,111 @@
+"""Deprecated: a background thread that runs coroutines for blocking callers.
+
+The blocking client no longer uses ``Worker``. It remains for programs that import it from
+``docservice.client.sync``.
+
+Rules
+-----
+1. The thread is a daemon, and keeps running while the interpreter exits, because programs may write
+   their last documents then, for example from a log handler.
+2. When the thread stops, it cancels all calls in flight and then exits its context. It does not use
+   ``asyncio.run``, whose cleanup starts another thread, which Python 3.12 forbids at exit.
+3. A forked child shares the event loop's epoll instance with its parent, so closing the loop would
+   unregister the parent's connections. ``stop`` therefore does nothing in a child.
+"""
+
+import asyncio
+import os
+import warnings
+from collections.abc import Coroutine
+from concurrent.futures import CancelledError, Future
+from contextlib import AbstractAsyncContextManager, suppress
+from threading import Thread
+from typing import Any, Generic, TypeVar
+
+from docservice.client.errors import NoAnswer
+
+T = TypeVar("T")
+Opened = TypeVar("Opened")
+
+
+class Worker(Generic[Opened]):
+    """A thread that keeps an async context open, and runs coroutines for other threads.
+
+    Deprecated: use ``stele.Client``, or ``asyncio.run_coroutine_threadsafe``.
+
+    Args:
+        context: The context that the thread enters. Its value is available as ``opened``.
+        name: The name of the thread.
+    """
+
+    def __init__(self, context: AbstractAsyncContextManager[Opened], name: str) -> None:
+        warnings.warn(
+            "Worker is deprecated: use stele.Client, or asyncio.run_coroutine_threadsafe",
+            DeprecationWarning,
+            stacklevel=2,
+        )
+        self._context = context
+        self._pid = os.getpid()
+        #: The thread's event loop, the event that stops the thread, and the context's value.
+        self._started: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event, Opened]] = Future()
+        self._answers: set[Future[Any]] = set()
+        self._thread = Thread(target=self._run_loop, name=name, daemon=True)
+        self._thread.start()
+        self._loop, self._stopping, self.opened = self._started.result()
+
+    @property
+    def is_here(self) -> bool:
+        """Whether this process started the worker, instead of inheriting it through a fork."""
+        return self._pid == os.getpid()
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine in the worker's thread, and return its result.
+
+        The coroutine sees the caller's context variables. Raises NoAnswer if the worker stops.
+        """
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        self._answers.add(future)
+        try:
+            return future.result()
+        except CancelledError:
+            raise NoAnswer("the client was closed before the response arrived", "unknown") from None
+        finally:
+            self._answers.discard(future)
+            # This has an effect only if the caller was interrupted.
+            future.cancel()
+
+    def stop(self) -> None:
+        """Tell the thread to exit its context and stop. Does not wait for it."""
+        if self.is_here:
+            # The event loop is closed if the thread has already stopped.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._stopping.set)
+
+    def join(self, timeout_s: float | None = None) -> None:
+        """Wait until the thread has stopped, or the timeout has passed."""
+        self._thread.join(timeout_s)
+
+    def _run_loop(self) -> None:
+        loop = asyncio.new_event_loop()
+        try:
+            loop.run_until_complete(self._serve(loop))
+        except Exception as error:
+            if self._started.done():
+                raise
+            # The constructor is waiting, and raises the error.
+            self._started.set_exception(error)
+        finally:
+            loop.close()
+            # These calls were submitted too late to start.
+            for future in tuple(self._answers):
+                future.cancel()
+
+    async def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
+        async with self._context as opened:
+            stopping = asyncio.Event()
+            self._started.set_result((loop, stopping, opened))
+            await stopping.wait()
+            in_flight = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in in_flight:
+                task.cancel()
+            await asyncio.gather(*in_flight, return_exceptions=True)

@@ -1,0 +1,77 @@
+"""Undocumented names of the released client's modules keep working."""
+
+import asyncio
+import subprocess
+import sys
+import threading
+from contextlib import asynccontextmanager, nullcontext
+
+import pytest
+
+from docservice.client import NoAnswer, Unauthorized, wire
+from docservice.client.sync import Worker
+from docservice.client.tokens import Tokens
+from docservice.client.transport import trust_from
+
+
+def start_worker(context):
+    with pytest.deprecated_call(match="Worker is deprecated"):
+        return Worker(context, "worker")
+
+
+def test_worker_runs_coroutines_in_its_thread_and_exits_its_context():
+    exited = []
+
+    @asynccontextmanager
+    async def context():
+        yield "value"
+        exited.append(True)
+
+    async def thread_name():
+        return threading.current_thread().name
+
+    worker = start_worker(context())
+    assert (worker.opened, worker.is_here, worker.run(thread_name())) == ("value", True, "worker")
+    assert not exited
+    worker.stop()
+    worker.join()
+    assert exited
+    worker.stop()
+
+
+def test_stopping_a_worker_fails_the_call_in_flight():
+    worker = start_worker(nullcontext())
+
+    async def stop_and_hang():
+        worker.stop()
+        await asyncio.Event().wait()
+
+    with pytest.raises(NoAnswer) as caught:
+        worker.run(stop_and_hang())
+    worker.join()
+    assert caught.value.outcome == "unknown"
+
+
+def test_worker_constructor_raises_the_error_of_its_context():
+    @asynccontextmanager
+    async def failing():
+        yield 1 / 0
+
+    with pytest.raises(ZeroDivisionError):
+        start_worker(failing())
+
+
+def test_blocking_client_does_not_import_asyncio():
+    program = """
+import sys
+from docservice.client.sync import Client
+Client("http://127.0.0.1:1", token="token").close()
+assert "asyncio" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_helpers_accept_their_released_arguments():
+    assert asyncio.run(Tokens(lambda: "abc").header(10)) == "Bearer abc"
+    assert isinstance(wire.error_in(wire.Answer(401, {}, b"")), Unauthorized)
+    assert trust_from(None) is None

@@ -124,6 +124,14 @@ def test_immutable_fields_are_those_of_the_first_chart_version():
     assert (spec["serviceName"], spec["podManagementPolicy"]) == ("docs-nodes", "Parallel")
 
 
+def test_a_rollback_can_remove_every_service_account_from_its_pods():
+    """Regression: the API server set the alias, which then outlived a rollback to chart 0.1.0."""
+    specs = [spec for spec in pod_specs(rendered(*RELEASED)) if "serviceAccountName" in spec]
+    assert {spec["serviceAccountName"] for spec in specs} == {"docs-node", "docs-members"}
+    for spec in specs:
+        assert spec.get("serviceAccount") == spec["serviceAccountName"]
+
+
 def test_reuse_values_from_the_first_chart_version_gets_the_new_defaults(tmp_path):
     """`helm upgrade --reuse-values` renders with the installed chart's values.yaml."""
     chart = shutil.copytree(CHART, tmp_path / "stele")

@@ -29,4 +29,5 @@ jobs:
           persist-credentials: false
       # The checkout belongs to another user than the container's.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: azure/setup-helm@v4
       - run: .ci/run

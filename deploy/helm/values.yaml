@@ -16,12 +16,13 @@ image:
   # Names of Secrets with registry credentials.
   pullSecrets: []
 
-# One volume per node. Kubernetes cannot change these in place; see "Enlarge the volumes".
+# Each node's volume. Kubernetes cannot change these values in place; see "Enlarge the volumes" in
+# docs/kubernetes.md.
 storage:
   size: 10Gi
   class: ""
 
-# Of each node.
+# CPU and memory for each node.
 resources:
   requests: {cpu: 500m, memory: 1Gi}
   limits: {memory: 4Gi}
@@ -61,15 +62,15 @@ names: []
 #   regions:
 #     eu: {namespace: stele-eu}
 #     us: {namespace: stele-us, host: "stele-{n}.us.example.com"}
-# name is a region's fullname, if it differs from this release's. host is the DNS name of its pod
-# number {n}, if the pods are in another Kubernetes cluster.
+# Set a region's `name` if its object name prefix differs from this release's. Set its `host` if it
+# runs in another Kubernetes cluster: the DNS name of its pods, with {n} for the pod's number.
 region: ""
 regions: {}
 
 redis:
   # Also serve the Redis protocol, over TLS and with the same tokens.
   enabled: false
-  # The Service's port.
+  # The Redis port of the Service.
   port: 6379
 
 upgrade:
@@ -84,7 +85,7 @@ service:
   loadBalancerSourceRanges: []
 
 ingress:
-  # No host, no Ingress.
+  # The Ingress's host name. If it is empty, no Ingress is created.
   host: ""
   class: ""
   # Nodes serve HTTPS. Ingress controllers other than nginx need their own annotation for that.
@@ -95,11 +96,11 @@ ingress:
 networkPolicy:
   # Restrict incoming connections to the nodes. Each list below holds NetworkPolicy peers.
   enabled: false
-  # May use the HTTPS and Redis ports. Empty allows everyone.
+  # Peers that may use the HTTPS and Redis ports. An empty list allows everyone.
   clients: []
-  # May use the admin port, for example Prometheus.
+  # Peers that may use the admin port, such as Prometheus.
   operators: []
-  # Regions in other Kubernetes clusters. The namespaces in regions are always allowed.
+  # Nodes of regions in other Kubernetes clusters. Namespaces listed in regions are always allowed.
   peers: []
 
 # Scheduled backups: to a volume if size is set, or to S3-compatible storage if url is set.
@@ -110,9 +111,9 @@ backup:
   # For example s3://BUCKET/PREFIX.
   url: ""
 
-# Used for s3:// URLs in backup.url and restore.from.
+# The connection for s3:// URLs in backup.url and restore.from.
 s3:
-  # Empty for Amazon S3.
+  # The server's URL. Leave it empty for Amazon S3.
   endpoint: ""
   region: ""
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Without it, pods use the credentials
@@ -129,7 +130,7 @@ restore:
   # new cluster gets its own certificate authority, so it cannot connect to the other cluster.
   identitySecret: ""
 
-# These two need the Prometheus operator.
+# Metrics scraping and alert rules. Both need the Prometheus operator.
 serviceMonitor:
   enabled: false
   labels: {}
@@ -151,16 +152,18 @@ serviceAccount:
   annotations: {}
 
 # The prefix of all object names. It defaults to the release's name, or RELEASE-stele in a subchart.
-# Neither can change after installation.
+# It cannot change after installation.
 fullnameOverride: ""
+# Sets the prefix to RELEASE-NAME, unless fullnameOverride is set.
 nameOverride: ""
+# The Kubernetes cluster's DNS domain, for the nodes' certificates.
 clusterDomain: cluster.local
 
-# For all objects.
+# Labels and annotations for all objects.
 commonLabels: {}
 commonAnnotations: {}
 
-# For all pods.
+# Settings for all pods.
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
@@ -180,13 +183,13 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# For the nodes' pods.
+# Settings for the nodes' pods only.
 podLabels: {}
 podAnnotations: {}
 affinity: {}
 # By default, nodes are spread over zones and machines where possible.
 topologySpreadConstraints: []
-# Each overrides single fields of the chart's probe, such as {timeoutSeconds: 5}.
+# Overrides for individual fields of the chart's probes, such as {timeoutSeconds: 5}.
 startupProbe: {}
 livenessProbe: {}
 readinessProbe: {}
@@ -196,7 +199,7 @@ terminationGracePeriodSeconds: 3600
 podDisruptionBudget:
   enabled: true
 
-# For the other pods: the controller, backups, the check of config, and `helm test`.
+# Settings for all other pods: the controller, backups, the config check, and `helm test`.
 jobs:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
@@ -205,5 +208,5 @@ jobs:
   podAnnotations: {}
   affinity: {}
 
-# Do not change. It tells the templates that these defaults are present.
+# Do not change. The templates use it to detect `--reuse-values` upgrades from chart 0.1.0.
 valuesVersion: 2

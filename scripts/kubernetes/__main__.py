@@ -46,10 +46,11 @@ def _outcome(name: str, setup: Setup) -> str:
 
 def main(
     names: Annotated[
-        list[str] | None, typer.Argument(help=f"Of {', '.join(_SCENARIOS)}. Default: all.")
+        list[str] | None,
+        typer.Argument(help=f"Scenarios to run (default: all): {', '.join(_SCENARIOS)}."),
     ] = None,
-    image: Annotated[str, typer.Option(help="The image, as Kubernetes pulls it.")] = "stele",
-    later: Annotated[str, typer.Option(help="Another image, for a rolling update.")] = "",
+    image: Annotated[str, typer.Option(help="Image to test, as Kubernetes pulls it.")] = "stele",
+    later: Annotated[str, typer.Option(help="Second image for the rolling update.")] = "",
     previous: Annotated[str, typer.Option(help="The previous release's image.")] = "",
     previous_commit: Annotated[str, typer.Option(help="The previous chart's commit.")] = "8609ff15",
     address: Annotated[
@@ -58,8 +59,10 @@ def main(
     s3: Annotated[
         str, typer.Option(help="s3://BUCKET for backups; the AWS_* variables give access.")
     ] = "",
-    values: Annotated[Path | None, typer.Option(help="More values, such as storage.class.")] = None,
-    keep: Annotated[bool, typer.Option("--keep", help="Keep the namespaces.")] = False,
+    values: Annotated[Path | None, typer.Option(help="File with extra chart values.")] = None,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Do not delete the namespaces at the end.")
+    ] = False,
 ) -> None:
     """Test the chart on the Kubernetes cluster of KUBECONFIG."""
     if unknown := [name for name in names or () if name not in _SCENARIOS]:

@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from scripts.kubernetes import ledger
-from scripts.kubernetes.release import NAME, WITHIN_S, Release
+from scripts.kubernetes.release import NAME, TIMEOUT_S, Release
 from scripts.stage import load
 from scripts.stage.play import PROGRAM, Load, at_work
 
@@ -37,7 +37,7 @@ def start_pod(release: Release) -> None:
         "terminationGracePeriodSeconds": 0,
     }
     release.create("Pod", _POD, spec=spec)
-    release.kubectl("wait", "--for=condition=ready", f"pod/{_POD}", f"--timeout={WITHIN_S}s")
+    release.kubectl("wait", "--for=condition=ready", f"pod/{_POD}", f"--timeout={TIMEOUT_S}s")
 
 
 def python(release: Release, program: str, *arguments: str, stdin: str = "") -> str:

@@ -1,4 +1,4 @@
-"""Scenarios for a single release. Each returns whether its clients noticed nothing."""
+"""Scenarios for a single release. Each returns True if no request failed and no data was lost."""
 
 import json
 import subprocess
@@ -11,8 +11,8 @@ from typing import Final
 from scripts.kubernetes import clients
 from scripts.kubernetes.release import (
     NAME,
+    TIMEOUT_S,
     TREE,
-    WITHIN_S,
     Release,
     Setup,
     expect,
@@ -22,10 +22,10 @@ from scripts.kubernetes.release import (
 from scripts.stage.cluster import ClusterError
 from scripts.stage.play import Play, say
 
-_GOOD: Final = "[http]\nidle_timeout_s = 80"
-_TYPO: Final = "[http]\nidle_timeout = 80"
-_WAIT: Final = ("--wait", f"--timeout={WITHIN_S}s")
-#: Prints the status with which a token can read a document that does not exist: 404 if it is valid.
+_VALID_CONFIG: Final = "[http]\nidle_timeout_s = 80"
+_INVALID_CONFIG: Final = "[http]\nidle_timeout = 80"
+_WAIT: Final = ("--wait", f"--timeout={TIMEOUT_S}s")
+#: Reads a missing document with a token and prints the HTTP status: 404 if the token is valid.
 _PROBE: Final = """
 import http.client, ssl, sys
 context = ssl.create_default_context(cafile="/stele/ca.crt")
@@ -39,7 +39,7 @@ def succeeded(play: Play) -> bool:
     return play.end() and not play.failures
 
 
-def _fails(action: Callable[[], object], text: str) -> None:
+def _expect_failure(action: Callable[[], object], text: str) -> None:
     try:
         action()
     except ClusterError as error:
@@ -66,26 +66,26 @@ def _roll_back_while_shrinking(release: Release) -> None:
 
 def _bad_setting(release: Release) -> None:
     if release.gitops:
-        release.submit({"config": _TYPO})
+        release.submit({"config": _INVALID_CONFIG})
         release.wait_for_log("rejected the new settings")
-        release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+        release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
         status = release.get("deployment", f"{NAME}-controller")["status"]
         expect(not status.get("readyReplicas"), "the controller is unready")
     else:
         before = release.uids()
-        _fails(partial(release.deploy, config=_TYPO), "pre-upgrade hooks failed")
+        _expect_failure(partial(release.deploy, config=_INVALID_CONFIG), "pre-upgrade hooks failed")
         expect(release.uids() == before, "no pod restarts for a rejected setting")
     release.restart(f"{NAME}-0")
     settings = release.kubectl("exec", f"{NAME}-0", "--", "grep", "idle_", "/etc/stele/node.stele")
     expect(settings.strip() == "idle_timeout_s = 80", "the node has the last good settings")
-    release.deploy(config=_GOOD)
+    release.deploy(config=_VALID_CONFIG)
 
 
 def _replace_statefulset(release: Release) -> None:
     before = release.uids()
     release.kubectl("delete", "statefulset", NAME, "--cascade=orphan")
     release.deploy(storage={"size": "2Gi"})
-    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
     expect(release.uids() == before, "no pod restarts when the StatefulSet is replaced")
 
 
@@ -98,7 +98,7 @@ def lifecycle(setup: Setup, *, gitops: bool) -> bool:
     """Install, grow, roll back while shrinking, apply a typo, replace the StatefulSet, shrink."""
     with namespace("apply" if gitops else "helm", setup) as release:
         release.gitops = gitops
-        release.deploy(config=_GOOD, storage={"size": "1Gi"}, backup={"size": "1Gi"})
+        release.deploy(config=_VALID_CONFIG, storage={"size": "1Gi"}, backup={"size": "1Gi"})
         say("installed")
         with clients.inside(release) as load:
             play = Play({"inside": load})
@@ -117,7 +117,7 @@ def restricted(setup: Setup) -> bool:
         release.kubectl("create", "quota", "team", f"--hard={quota}")
         release.kubectl("create", "rolebinding", "team", "--clusterrole=admin", "--user=team")
         release.user = "team"
-        _fails(partial(release.kubectl, "get", "nodes"), "Forbidden")
+        _expect_failure(partial(release.kubectl, "get", "nodes"), "Forbidden")
         # As in a subchart, whose parent may have a Secret with the release's name.
         release.create("Secret", NAME, stringData={"password": "unrelated"})
         release.deploy(
@@ -126,7 +126,7 @@ def restricted(setup: Setup) -> bool:
             # As on OpenShift, which assigns each namespace its own user ids.
             podSecurityContext={"runAsUser": 1000650000, "fsGroup": 1000650000},
             backup={"size": "1Gi"},
-            config=_GOOD,
+            config=_VALID_CONFIG,
         )
         say("installed")
         with clients.inside(release) as load:
@@ -207,11 +207,11 @@ def _install_previous(release: Release, directory: Path) -> None:
     subprocess.run(["tar", "-x", "-C", directory], input=packed, check=True)
     current, release.chart = release.chart, directory / "deploy" / "helm"
     tokens = release.values["tokens"] | {"retired": {"allow": ["read"]}}
-    values = {"image": {"name": release.setup.previous}, "tokens": tokens, "config": _GOOD}
+    values = {"image": {"name": release.setup.previous}, "tokens": tokens, "config": _VALID_CONFIG}
     release.submit(values | {"nodes": 4, "backup": {"size": "1Gi"}})
     job = f"job/{NAME}-members-1"
-    release.kubectl("wait", "--for=condition=complete", job, f"--timeout={WITHIN_S}s")
-    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+    release.kubectl("wait", "--for=condition=complete", job, f"--timeout={TIMEOUT_S}s")
+    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
     release.chart = current
 
 
@@ -225,20 +225,20 @@ def _upgrade_chart(release: Release) -> None:
 
 def _roll_back_chart(release: Release) -> None:
     release.run("helm", "rollback", NAME, "1", *_WAIT)
-    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={WITHIN_S}s")
+    release.kubectl("rollout", "status", f"statefulset/{NAME}", f"--timeout={TIMEOUT_S}s")
     release.check()
 
 
-def _format(release: Release) -> tuple[int, int]:
+def _cluster_formats(release: Release) -> tuple[int, int]:
     status = json.loads(release.stele("upgrade", "status", "--output=json"))
     return status["format"], status["newest_format"]
 
 
 def _finalize(release: Release) -> None:
-    before, newest = _format(release)
+    before, newest = _cluster_formats(release)
     expect(before < newest, "the upgrade is not finalized until the values say so")
     release.deploy(upgrade={"finalizeFormat": newest})
-    expect(_format(release)[0] == newest, "the upgrade is finalized")
+    expect(_cluster_formats(release)[0] == newest, "the upgrade is finalized")
 
 
 def _retire_and_shrink(release: Release) -> None:

@@ -1,4 +1,4 @@
-"""Scenarios with two releases or the user's own Secrets. Each returns whether it went well."""
+"""Scenarios with two releases or the user's own Secrets. Each returns True if it passed."""
 
 import os
 import time

@@ -16,9 +16,9 @@ from scripts.stage.cluster import ClusterError
 from scripts.stage.play import typed
 
 TREE: Final = Path(__file__).parents[2]
-#: It does not contain the chart's name, so that a change of the naming scheme would be noticed.
+#: The release's name. It differs from the chart's, so that a change of naming scheme is noticed.
 NAME: Final = "docs"
-WITHIN_S: Final = 1200
+TIMEOUT_S: Final = 1200
 _POLL_S: Final = 2.0
 
 Object = dict[str, Any]
@@ -40,7 +40,7 @@ class Setup:
 
 def until(what: str, condition: Callable[[], object]) -> None:
     """Wait for a condition; failing commands count as false. Raises ClusterError."""
-    deadline_s, problem = time.monotonic() + WITHIN_S, ""
+    deadline_s, problem = time.monotonic() + TIMEOUT_S, ""
     while time.monotonic() < deadline_s:
         try:
             if condition():
@@ -57,7 +57,7 @@ def expect(condition: object, what: str) -> None:
 
 
 class Release:
-    """All methods raise ClusterError."""
+    """A Helm release under test. Failed commands and checks raise ClusterError."""
 
     def __init__(self, namespace: str, setup: Setup) -> None:
         self.namespace = namespace
@@ -84,7 +84,7 @@ class Release:
                 input=stdin or "",
                 capture_output=True,
                 text=True,
-                timeout=2 * WITHIN_S,
+                timeout=2 * TIMEOUT_S,
                 check=False,
             )
         except subprocess.TimeoutExpired as error:
@@ -132,11 +132,13 @@ class Release:
             self.submit(changes)
             self.wait()
         else:
-            self.submit(changes, "--wait", "--atomic", f"--timeout={WITHIN_S}s")
+            self.submit(changes, "--wait", "--atomic", f"--timeout={TIMEOUT_S}s")
         self.check()
 
     def wait(self) -> None:
-        self.kubectl("rollout", "status", f"deployment/{NAME}-controller", f"--timeout={WITHIN_S}s")
+        self.kubectl(
+            "rollout", "status", f"deployment/{NAME}-controller", f"--timeout={TIMEOUT_S}s"
+        )
 
     def members(self) -> Object:
         """Return the layout of the release's own region."""
@@ -184,7 +186,7 @@ class Release:
         before = self.uids()[pod]
         self.kubectl(*(command or ("delete", "pod", pod)))
         until(f"{pod} is replaced", lambda: self.uids().get(pod, before) != before)
-        self.kubectl("wait", "--for=condition=ready", f"pod/{pod}", f"--timeout={WITHIN_S}s")
+        self.kubectl("wait", "--for=condition=ready", f"pod/{pod}", f"--timeout={TIMEOUT_S}s")
 
     def run_job(self, cronjob: str) -> str:
         """Run one of the release's CronJobs now, and return its log."""

@@ -224,7 +224,7 @@ def test_a_held_node_does_not_block_the_deletion_of_its_namespace():
     assert replicas_of(kubernetes, Release("docs", "prod")) == 0
 
 
-def test_a_new_node_shares_the_nominal_zone_of_a_founder_in_its_real_zone():
+def test_a_new_node_shares_the_placeholder_zone_of_a_founder_in_its_real_zone():
     zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
     found = [zone_for(real, zones, founders) for real in "xyz"]
     assert found == [founder_zone(1), founder_zone(2), "z"]

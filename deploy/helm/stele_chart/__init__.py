@@ -4,7 +4,7 @@ Decisions, without IO:
 
     errors.py      transient failures, and those that need an operator
     release.py     the chart's values, and the names that follow from them
-    settings.py    how the `config` value is merged into cluster files
+    settings.py    merging the `config` value into cluster files
     state.py       the cluster's files and the controller's state, as kept in a Secret
     plan.py        the controller's next step, and when a terminating node may stop
     tokens.py      which application tokens to issue and revoke
@@ -23,6 +23,6 @@ Entry points:
     shutdown.py    a node's preStop hook
     smoke.py       `helm test`
 
-The chart ships this package in a ConfigMap and must also work with the previous release's image. So
-the package uses only the standard library, the `stele` command and the admin API.
+The chart ships this package in a ConfigMap. The package must also run in the previous Stele
+version's image, so it uses only the standard library, the `stele` command and the admin API.
 """

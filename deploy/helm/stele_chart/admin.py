@@ -20,17 +20,18 @@ _THREADS: Final = 8
 
 
 class Admin:
-    """Sends requests to nodes.
+    """Sends admin API requests to the release's nodes.
 
     Args:
         operator: The parsed operator.stele.
-        addresses: The address of each node that may be asked, by ordinal.
+        addresses: The address of each node to connect to, by ordinal.
     """
 
     def __init__(self, operator: Tables, addresses: Mapping[int, str]) -> None:
         self._addresses = addresses
         self._tls = ssl.create_default_context(cadata=operator["trust"]["authority"])
-        # Pod addresses are in no certificate. The authority signs for this cluster only.
+        # Certificates do not list pod addresses. Skipping the host name check is safe because the
+        # CA signs certificates for this cluster only.
         self._tls.check_hostname = False
         (credentials,) = operator["credentials"]
         with NamedTemporaryFile("w", encoding="ascii") as file:
@@ -72,7 +73,7 @@ class Admin:
 
 
 def layout_of(views: list[Tables]) -> Layout | None:
-    """Combine the nodes' responses to GET /admin/layout."""
+    """Return the newest layout among the nodes' responses to GET /admin/layout."""
     if not views:
         return None
     epochs = {view["node"]: view["regions"][view["region"]]["epoch"] for view in views}
@@ -83,6 +84,6 @@ def layout_of(views: list[Tables]) -> Layout | None:
         members={ordinal_of(member["id"]): member["zone"] for member in own["members"]},
         stable=own["phase"] == "stable",
         leaving=frozenset(ordinal_of(m["id"]) for m in own["members"] if m.get("leaving")),
-        first=ordinal_of(newest["begins_at"]),
+        coordinator=ordinal_of(newest["begins_at"]),
         known_by=frozenset(ordinal_of(node) for node in epochs if epochs[node] == own["epoch"]),
     )

@@ -12,6 +12,8 @@ from .settings import Tables, to_toml
 
 
 class Result(NamedTuple):
+    """The outcome of a `stele` command."""
+
     #: The cluster's files after the command, even if it failed.
     files: dict[str, str]
     output: str
@@ -19,13 +21,14 @@ class Result(NamedTuple):
     error: str
 
     def check(self) -> "Result":
+        """Return the result, or raise Transient if the command failed."""
         if self.error:
             raise Transient(self.error)
         return self
 
 
 def run(files: Mapping[str, str], *words: str) -> Result:
-    """Run a command for an existing cluster."""
+    """Run a `stele` command on a copy of an existing cluster's files."""
     with TemporaryDirectory() as scratch:
         _write(Path(scratch), files)
         output, error = stele(words, scratch)
@@ -35,7 +38,7 @@ def run(files: Mapping[str, str], *words: str) -> Result:
 def create(
     name: str, options: Sequence[str], tables: Tables, like: Mapping[str, str] | None
 ) -> dict[str, str]:
-    """Return the files of a new cluster, optionally with another one's identity. Raises Blocked."""
+    """Return the files of a new cluster, with the identity in `like` if given. Raises Blocked."""
     with TemporaryDirectory() as scratch:
         directory, config, old = (Path(scratch, part) for part in (name, "config.toml", ".like"))
         config.write_text(to_toml(tables), encoding="utf-8")

@@ -27,19 +27,19 @@ from .tokens import LIFETIME_DAYS, Change, changes_for, read_token, rights_of
 
 REVISION: Final = "stele/revision"
 STAMP: Final = "stele/cluster"
-#: The readiness probe prints the first file, and checks that the second exists.
+#: The readiness probe prints the status file, and succeeds if the ready file exists.
 _STATUS: Final = Path("/tmp/status")  # noqa: S108 (the pod's own volume)
 _READY: Final = Path("/tmp/ready")  # noqa: S108
-_BUSY_S: Final = 2.0
-_IDLE_S: Final = 15.0
+_BUSY_POLL_S: Final = 2.0
+_IDLE_POLL_S: Final = 15.0
 
 
 def log(text: str) -> None:
     print(time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), text, flush=True)
 
 
-class Pass:
-    """One observation of the release, and the step that follows from it."""
+class Reconciliation:
+    """One iteration of the control loop: observes the release and takes one step."""
 
     def __init__(self, kubernetes: Kubernetes, release: Release) -> None:
         self._kubernetes = kubernetes
@@ -49,9 +49,9 @@ class Pass:
     def run(self) -> Step:
         """Take the next step, and return it. Raises Blocked and Transient."""
         release = self._release
-        self._set = self._kubernetes.get("statefulsets", release.name) or {"metadata": {}}
+        self._statefulset = self._kubernetes.get("statefulsets", release.name) or {"metadata": {}}
         # During an upgrade, the old controller must not undo what the new manifest has applied.
-        if self._set["metadata"].get("annotations", {}).get(REVISION) != release.revision:
+        if self._statefulset["metadata"].get("annotations", {}).get(REVISION) != release.revision:
             return Step(Action.WAIT, detail="the StatefulSet of this revision")
         try:
             release.tables()
@@ -60,17 +60,17 @@ class Pass:
         self._seen = seen = self._observe(self._store.load())
         if seen.state is not None:
             self._publish()
-            # Before the plan, so that an unhealthy node cannot delay a revocation.
+            # Tokens are synced first, so that an unhealthy node cannot delay a revocation.
             if seen.layout is not None and not seen.state.restore_pending:
                 self._sync_tokens(min(seen.layout.known_by))
         step = next_step(release, seen)
-        self._take(step)
+        self._execute(step)
         return step
 
     def _observe(self, cluster: Cluster | None) -> Observed:
-        release, status = self._release, self._set.get("status", {})
+        release, status = self._release, self._statefulset.get("status", {})
         files = frozenset(cluster.node_files(release) if cluster else ())
-        replicas = self._set["spec"]["replicas"]
+        replicas = self._statefulset["spec"]["replicas"]
         known = max([release.nodes, replicas, *(n + 1 for n in files)])
         pods: dict[int, Pod] = {}
         claims: dict[int, str] = {}
@@ -83,7 +83,7 @@ class Pass:
                 pods[n] = pod_of(pod)
             if claim and "deletionTimestamp" not in claim["metadata"]:
                 claims[n] = claim["metadata"].get("annotations", {}).get(STAMP, "")
-        is_current = status.get("observedGeneration") == self._set["metadata"]["generation"]
+        is_current = status.get("observedGeneration") == self._statefulset["metadata"]["generation"]
         revision = status.get("updateRevision", "") if is_current else ""
         seen = Observed(replicas, pods, time.time(), revision, claims)
         if cluster is None:
@@ -105,7 +105,7 @@ class Pass:
         )
 
     def _publish(self) -> None:
-        """Give the pods their files."""
+        """Write the Secret that pods mount, and prompt waiting pods to reload it."""
         release = self._release
         self._store.write(f"{release.name}-nodes", self._cluster.for_pods(release))
         for n, pod in self._seen.pods.items():
@@ -119,11 +119,11 @@ class Pass:
         self._store.save(self._cluster)
         self._publish()
 
-    def _edit(self, *words: str) -> None:
-        """Run a command that changes the cluster's files, and store them."""
+    def _edit_files(self, *words: str) -> None:
+        """Run a `stele` command that changes the cluster's files, and store the result."""
         self._save(self._cluster.edited(cli.run(self._cluster.files, *words).check().files))
 
-    def _take(self, step: Step) -> None:  # noqa: C901, PLR0912 (one branch per action)
+    def _execute(self, step: Step) -> None:  # noqa: C901, PLR0912 (one branch per action)
         release, nodes = self._release, step.nodes
         if step.action not in (Action.WAIT, Action.DONE):
             log(" ".join([step.action, *map(release.pod, nodes), step.detail]).strip())
@@ -139,10 +139,12 @@ class Pass:
                     stamp = self._cluster.stamp
                     self._kubernetes.annotate("persistentvolumeclaims", claim, STAMP, stamp)
             case Action.ADD:
-                self._edit("add", release.place(nodes[0], self._zone_for(nodes[0])), "--no-wait")
+                self._edit_files(
+                    "add", release.place(nodes[0], self._zone_for(nodes[0])), "--no-wait"
+                )
             case Action.REPLACE:
                 place = f"{release.node_id(nodes[0])}={release.host(nodes[0])}"
-                self._edit("replace", place, "--no-wait")
+                self._edit_files("replace", place, "--no-wait")
             case Action.JOIN:
                 self._join(nodes)
             case Action.LEAVE:
@@ -156,29 +158,29 @@ class Pass:
                     "DELETE", "persistentvolumeclaims", release.claim(nodes[0])
                 )
             case Action.FORGET:
-                self._edit("forget", release.node_id(nodes[0]))
+                self._edit_files("forget", release.node_id(nodes[0]))
             case Action.FORGET_REGION:
-                self._edit("forget", *self._cluster.nodes_of(step.detail))
+                self._edit_files("forget", *self._cluster.nodes_of(step.detail))
             case Action.ACCEPT:
                 self._save(self._cluster.accepting(release.tables()))
             case Action.RENEW:
-                self._renew()
+                self._renew_certificates()
             case Action.RESTORE:
                 self._restore()
             case Action.DONE:
                 self._check_identity()
-                self._finalize()
+                self._finalize_upgrade()
             case _:
                 assert_never(step.action)
 
     def _scale(self, replicas: int) -> None:
         # The resource version makes this fail if a new manifest was applied in the meantime.
-        version = {"resourceVersion": self._set["metadata"]["resourceVersion"]}
+        version = {"resourceVersion": self._statefulset["metadata"]["resourceVersion"]}
         patch: Object = {"metadata": version, "spec": {"replicas": replicas}}
         self._kubernetes.request("PATCH", "statefulsets", f"{self._release.name}/scale", patch)
 
     def _real_zone(self, ordinal: int) -> str:
-        """Return a pod's zone. Without zones each machine is one, which keeps copies apart."""
+        """Return a pod's zone, or else its machine's name, which also keeps replicas apart."""
         pod = self._seen.pods.get(ordinal, Pod())
         if pod.zone or not pod.machine:
             return zone_name(pod.zone)
@@ -197,14 +199,14 @@ class Pass:
     def _zone_for(self, ordinal: int) -> str:
         members = self._layout.members
         founders = {n: self._real_zone(n) for n in members if members[n] == founder_zone(n)}
-        # Nodes that were added just before are not members yet, but count for their zones.
+        # Use the files, not the layout, so that nodes that have not joined yet are counted too.
         listed = self._cluster.nodes_of(self._release.own_region)
         zones = [node["zone"] for node in listed.values()]
         return zone_for(self._real_zone(ordinal), zones, founders)
 
     def _create(self) -> None:
         release, seen, tables = self._release, self._seen, self._release.tables()
-        cluster_id, like = self._store.identity() or ("", None)
+        cluster_id, identity_files = self._store.identity() or ("", None)
         derived = bool(release.existing_secret)
         check_can_create(
             release,
@@ -219,7 +221,7 @@ class Pass:
             places = [release.place(n, self._real_zone(n)) for n in range(release.nodes)]
         options = [f"--node={place}" for place in places] + ["--same-ca"] * derived
         options += [f"--name={name}" for name in release.names]
-        created = Cluster(cli.create(release.name, options, tables, like), State())
+        created = Cluster(cli.create(release.name, options, tables, identity_files), State())
         # Each region issues the certificates of its own nodes.
         others = {
             f"{node}.stele"
@@ -239,23 +241,23 @@ class Pass:
         listed = self._cluster.nodes_of(self._release.own_region)
         ids = [self._release.node_id(n) for n in nodes]
         for n, node in zip(nodes, ids, strict=True):
-            # It is still drained if it left just before a rollback.
+            # A node that left the layout just before a rollback is still drained.
             self._admin.request(n, "DELETE", f"nodes/{node}/drain")
         self._rebalance({"add": [listed[node] | {"joins": True} for node in ids]})
 
     def _rebalance(self, change: Object) -> None:
-        """Start a layout change. Whatever an interrupted step left staged is dropped first."""
-        first = self._layout.first
-        self._admin.request(first, "POST", "layout/revert")
-        self._admin.request(first, "POST", "layout/stage", change)
-        self._admin.request(first, "POST", "layout/commit", {"epoch": self._layout.epoch})
+        """Start a layout change, discarding any change that an interrupted step has staged."""
+        coordinator = self._layout.coordinator
+        self._admin.request(coordinator, "POST", "layout/revert")
+        self._admin.request(coordinator, "POST", "layout/stage", change)
+        self._admin.request(coordinator, "POST", "layout/commit", {"epoch": self._layout.epoch})
 
-    def _renew(self) -> None:
+    def _renew_certificates(self) -> None:
         release = self._release
         options = [f"--name={name}" for name in release.names]
         options += [f"--region={release.region}"] if release.regions else []
         result = cli.run(self._cluster.files, "renew", *options)
-        # Even if a node was unreachable: it reads its new certificate when its pod starts.
+        # Save the files even on failure: an unreachable node loads its certificate when it starts.
         self._save(self._cluster.edited(result.files))
         result.check()
         self._save(self._cluster, names=sorted(release.names), renewed_s=self._seen.now_s)
@@ -276,7 +278,7 @@ class Pass:
                 f"cluster {self._cluster.id}. A cluster's identity cannot change; revert the value."
             )
 
-    def _finalize(self) -> None:
+    def _finalize_upgrade(self) -> None:
         wanted = self._release.finalize_format
         if wanted <= self._cluster.state.finalized_format:
             return
@@ -294,9 +296,10 @@ class Pass:
 
     def _sync_tokens(self, node: int) -> None:
         release, authority = self._release, self._cluster.files["ca.crt"]
-        book = self._admin.request(node, "GET", "tokens")
+        listing = self._admin.request(node, "GET", "tokens")
         revoked = {
-            r["name"]: datetime.fromisoformat(r["until"]).timestamp() for r in book["revoked"]
+            entry["name"]: datetime.fromisoformat(entry["until"]).timestamp()
+            for entry in listing["revoked"]
         }
         for name in sorted({*release.tokens, *release.former_tokens, *self._cluster.state.rights}):
             wanted = rights_of(release.tokens[name]) if name in release.tokens else frozenset()
@@ -306,18 +309,18 @@ class Pass:
                 secret = data_of(self._store.read(release.token_secret(name)))
                 token = read_token(secret, self._cluster.id, authority)
             if recorded is None and token is not None:
-                # The first chart version recorded nothing, but the nodes know what it issued.
-                issued = (rights_of(grant) for grant in book["issued"] if grant["name"] == name)
+                # Chart 0.1.0 recorded no rights, so take them from the nodes' list of tokens.
+                issued = (rights_of(grant) for grant in listing["issued"] if grant["name"] == name)
                 granted = granted.union(*issued)
             times = {"revoked_s": revoked.get(name, 0), "now_s": self._seen.now_s}
             for change in changes_for(wanted, granted, token, **times):
                 (self._revoke if change is Change.REVOKE else self._issue)(node, name)
             if wanted and name not in self._cluster.state.rights:
-                self._record(name, wanted)
+                self._record_rights(name, wanted)
 
-    def _record(self, name: str, rights: frozenset[str]) -> None:
+    def _record_rights(self, name: str, rights: frozenset[str]) -> None:
         recorded = {**self._cluster.state.rights, name: sorted(rights)}
-        self._save(self._cluster, rights={app: its for app, its in recorded.items() if its})
+        self._save(self._cluster, rights={app: held for app, held in recorded.items() if held})
 
     def _revoke(self, node: int, name: str) -> None:
         log(f"revoke the tokens of {name}")
@@ -329,12 +332,12 @@ class Pass:
             except Forbidden:
                 # Without Helm's lookup, the Role cannot name the Secrets of removed applications.
                 log(f"the Secret {secret} holds a revoked token, and can be deleted")
-        self._record(name, frozenset())
+        self._record_rights(name, frozenset())
 
     def _issue(self, node: int, name: str) -> None:
         log(f"issue a token for {name}")
         grant = self._release.tokens[name]
-        self._record(name, rights_of(grant))
+        self._record_rights(name, rights_of(grant))
         wanted = {"name": name, "days": LIFETIME_DAYS, **grant}
         token = self._admin.request(node, "POST", "tokens", wanted)["token"]
         data = {"token": token, "ca.crt": self._cluster.files["ca.crt"]}
@@ -349,18 +352,18 @@ def main() -> None:
     reported = ""
     while True:
         try:
-            step = Pass(kubernetes, release).run()
+            step = Reconciliation(kubernetes, release).run()
         except Transient as error:
-            status, pause_s = f"Retrying: {error}", _BUSY_S
+            status, pause_s = f"Retrying: {error}", _BUSY_POLL_S
         except Blocked as error:
-            status, pause_s = f"Blocked: {error}", _IDLE_S
+            status, pause_s = f"Blocked: {error}", _IDLE_POLL_S
             _READY.unlink(missing_ok=True)
         else:
             if step.action is Action.DONE:
-                status, pause_s = "The cluster matches the values.", _IDLE_S
+                status, pause_s = "The cluster matches the values.", _IDLE_POLL_S
                 _READY.touch()
             elif step.action is Action.WAIT:
-                status, pause_s = f"Waiting for {step.detail}", _BUSY_S
+                status, pause_s = f"Waiting for {step.detail}", _BUSY_POLL_S
             else:
                 status, pause_s = reported, 0.2
         if status != reported:

@@ -24,7 +24,7 @@ class Forbidden(Transient):
 
 
 class Kubernetes:
-    """The objects of one namespace. All methods raise Transient."""
+    """Reads and writes the objects of one namespace. Failed requests raise Transient."""
 
     def __init__(self, namespace: str, timeout_s: float = 30) -> None:
         self._namespace = namespace
@@ -41,7 +41,7 @@ class Kubernetes:
             "Content-Type": f"application/{'merge-patch+json' if method == 'PATCH' else 'json'}",
             "User-Agent": "stele-controller",
         }
-        # The address works even while the cluster's DNS does not.
+        # Connect by IP address, which works even while the cluster's DNS is down.
         host, port = (os.environ[f"KUBERNETES_SERVICE_{part}"] for part in ("HOST", "PORT"))
         connection = HTTPSConnection(host, int(port), timeout=self._timeout_s, context=self._tls)
         try:
@@ -67,7 +67,7 @@ class Kubernetes:
         self.request("PATCH", kind, name, {"metadata": {"annotations": {key: value}}})
 
     def write_secret(self, secret: Object, data: Mapping[str, str]) -> Object:
-        """Create a Secret, or update it unless it has changed since it was read."""
+        """Create or update a Secret. An update fails if the Secret changed since it was read."""
         encoded = {name: base64.b64encode(text.encode()).decode() for name, text in data.items()}
         body = {"apiVersion": "v1", "kind": "Secret", **secret, "data": encoded}
         name, exists = secret["metadata"]["name"], "resourceVersion" in secret["metadata"]
@@ -78,11 +78,13 @@ class Kubernetes:
 
 
 def data_of(secret: Object | None) -> dict[str, str]:
+    """Return a Secret's decoded data; empty if the Secret does not exist."""
     encoded = (secret or {}).get("data") or {}
     return {name: base64.b64decode(text).decode(errors="replace") for name, text in encoded.items()}
 
 
 def pod_of(pod: Object) -> Pod:
+    """Convert a Pod object of the Kubernetes API to the planner's view of it."""
     metadata, status = pod["metadata"], pod.get("status", {})
     labels = metadata.get("labels", {})
     conditions = {found["type"]: found["status"] for found in status.get("conditions", ())}

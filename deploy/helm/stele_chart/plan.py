@@ -28,16 +28,18 @@ OVERDUE_S: Final = 400 * _DAY_S
 
 @dataclass(frozen=True)
 class Pod:
-    #: The machine it is scheduled on; empty until then.
+    """The observed state of a node's pod."""
+
+    #: The machine that runs the pod; empty until the pod is scheduled.
     machine: str = ""
-    #: Its zone label, which Kubernetes copies from the machine since version 1.35.
+    #: The pod's zone label, which Kubernetes copies from the machine since version 1.35.
     zone: str = ""
-    #: Its address once the node's container has started; empty until then.
+    #: The pod's IP address; empty until the node's container has started.
     address: str = ""
     ready: bool = False
     terminating: bool = False
     revision: str = ""
-    #: Why it runs with the last accepted settings instead of its own; empty if it does not.
+    #: The error in the pod's settings, if it fell back to the last accepted ones; otherwise empty.
     rejected: str = ""
 
     @property
@@ -54,26 +56,28 @@ class Layout:
     members: Mapping[int, str]
     stable: bool = True
     leaving: frozenset[int] = frozenset()
-    #: The member at which changes start.
-    first: int = 0
+    #: The member that layout changes must be sent to.
+    coordinator: int = 0
     #: The nodes that reported this epoch.
     known_by: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)
 class Observed:
+    """A snapshot of the release's Kubernetes objects and of its cluster."""
+
     replicas: int
     pods: Mapping[int, Pod]
     now_s: float
-    #: The pod revision that the StatefulSet is rolling out; empty until it has computed it.
+    #: The pod revision that the StatefulSet is rolling out; empty until Kubernetes computes it.
     update_revision: str = ""
-    #: The stamp on each existing volume claim; empty for a claim without one.
+    #: For each volume claim, the annotation that names its cluster (its stamp), or an empty string.
     claims: Mapping[int, str] = field(default_factory=dict)
     #: None before the cluster is created.
     state: State | None = None
-    #: The nodes that have a file.
+    #: The nodes that have a node file in the cluster's Secret.
     files: frozenset[int] = frozenset()
-    #: The regions that the files list.
+    #: The regions listed in the cluster's files.
     regions: frozenset[str] = frozenset()
     #: None if no node responds.
     layout: Layout | None = None
@@ -82,6 +86,8 @@ class Observed:
 
 
 class Action(StrEnum):
+    """The kinds of step that the controller takes. The values appear in its log."""
+
     WAIT = "wait"
     SCALE = "scale"
     CREATE = "create"
@@ -101,6 +107,8 @@ class Action(StrEnum):
 
 
 class Step(NamedTuple):
+    """An action and its arguments."""
+
     action: Action
     #: The ordinals that the step applies to. For SCALE, all ordinals that should have a pod.
     nodes: tuple[int, ...] = ()
@@ -111,7 +119,7 @@ class Step(NamedTuple):
 def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a list of rules)
     """Return the next step towards the values. Raises Blocked."""
     if seen.replicas == 0:
-        return _wait("replicas: the StatefulSet was scaled to zero")
+        return _wait("the StatefulSet to be scaled up from zero")
     members = seen.layout.members if seen.layout else {}
     needed = max([release.nodes, *(n + 1 for n in members if n not in seen.pods)])
     if seen.replicas < needed:
@@ -126,11 +134,11 @@ def next_step(release: Release, seen: Observed) -> Step:  # noqa: PLR0911 (a lis
     if unstamped := tuple(n for n in sorted(members) if seen.claims.get(n) == ""):
         return Step(Action.STAMP, unstamped)
     return (
-        _regions(release, seen)
-        or _membership(release, seen, seen.layout)
-        or _rollout(release, seen)
-        or _cleanup(release, seen, seen.layout)
-        or _upkeep(release, seen, seen.state)
+        _region_step(release, seen)
+        or _membership_step(release, seen, seen.layout)
+        or _rollout_step(release, seen)
+        or _cleanup_step(release, seen, seen.layout)
+        or _maintenance_step(release, seen, seen.state)
     )
 
 
@@ -138,19 +146,21 @@ def _wait(what: str) -> Step:
     return Step(Action.WAIT, detail=what)
 
 
-def _pods(release: Release, ordinals: list[int]) -> str:
+def _pod_names(release: Release, ordinals: list[int]) -> str:
     return ", ".join(map(release.pod, ordinals))
 
 
 def _when_scheduled(
     action: Action, nodes: tuple[int, ...], release: Release, seen: Observed
 ) -> Step:
-    """A node's file names its zone, which is known only when its pod is scheduled."""
+    """Return the action once the nodes' pods are scheduled, which determines their zones."""
     pending = [n for n in nodes if not seen.pods.get(n, Pod()).machine]
-    return _wait(f"{_pods(release, pending)} to be scheduled") if pending else Step(action, nodes)
+    return (
+        _wait(f"{_pod_names(release, pending)} to be scheduled") if pending else Step(action, nodes)
+    )
 
 
-def _regions(release: Release, seen: Observed) -> Step | None:
+def _region_step(release: Release, seen: Observed) -> Step | None:
     wanted = set(release.regions or [release.own_region])
     if added := sorted(wanted - seen.regions):
         raise Blocked(
@@ -161,7 +171,7 @@ def _regions(release: Release, seen: Observed) -> Step | None:
     return Step(Action.FORGET_REGION, detail=removed[0]) if removed else None
 
 
-def _membership(release: Release, seen: Observed, layout: Layout) -> Step | None:  # noqa: PLR0911
+def _membership_step(release: Release, seen: Observed, layout: Layout) -> Step | None:  # noqa: PLR0911
     if lost := [n for n in sorted(layout.members) if n not in seen.files]:
         return Step(Action.REPLACE, (lost[0],))
     if seen.undrained:
@@ -175,7 +185,7 @@ def _membership(release: Release, seen: Observed, layout: Layout) -> Step | None
         n for n in missing if not (pod := seen.pods.get(n, Pod())).address or pod.terminating
     ]
     if starting:
-        return _wait(f"{_pods(release, starting)} to start")
+        return _wait(f"{_pod_names(release, starting)} to start")
     if missing:
         return Step(Action.JOIN, tuple(missing))
     if surplus := tuple(n for n in sorted(layout.members) if n >= release.nodes):
@@ -185,7 +195,7 @@ def _membership(release: Release, seen: Observed, layout: Layout) -> Step | None
     return None
 
 
-def _rollout(release: Release, seen: Observed) -> Step | None:
+def _rollout_step(release: Release, seen: Observed) -> Step | None:
     pods = {n: seen.pods.get(n, Pod()) for n in range(release.nodes)}
     updated = {n: pod for n, pod in pods.items() if pod.revision == seen.update_revision}
     for n, pod in updated.items():
@@ -195,20 +205,20 @@ def _rollout(release: Release, seen: Observed) -> Step | None:
                 f"{pod.rejected}"
             )
     behind = [n for n, pod in pods.items() if n not in updated or not pod.serves]
-    return _wait(f"{_pods(release, behind)} to be updated and ready") if behind else None
+    return _wait(f"{_pod_names(release, behind)} to be updated and ready") if behind else None
 
 
-def _cleanup(release: Release, seen: Observed, layout: Layout) -> Step | None:
-    """Remove what remains of former members (rule 3)."""
+def _cleanup_step(release: Release, seen: Observed, layout: Layout) -> Step | None:
+    """Return the next step that removes a former member's claim or file (rule 3)."""
     if stopping := [n for n in sorted(seen.pods) if n >= release.nodes]:
-        return _wait(f"{_pods(release, stopping)} to stop")
+        return _wait(f"{_pod_names(release, stopping)} to stop")
     if unaware := [n for n in range(release.nodes) if n not in layout.known_by]:
-        return _wait(f"{_pods(release, unaware)} to report the current layout")
+        return _wait(f"{_pod_names(release, unaware)} to report the current layout")
     for n in sorted({*seen.claims, *seen.files}, reverse=True):
         if n < release.nodes:
             break
-        # No node has ever left the first layout. A former member's claim is then left over from
-        # before the other volumes were lost, and may hold the only copies of documents.
+        # At epoch 1, no node has left yet. A surplus claim with a stamp then predates the loss of
+        # all other volumes and may hold the only copies of documents, so it is kept.
         if n in seen.claims and (layout.epoch > 1 or not seen.claims[n]):
             return Step(Action.DELETE_CLAIM, (n,))
         if n in seen.files:
@@ -216,7 +226,7 @@ def _cleanup(release: Release, seen: Observed, layout: Layout) -> Step | None:
     return None
 
 
-def _upkeep(release: Release, seen: Observed, state: State) -> Step:
+def _maintenance_step(release: Release, seen: Observed, state: State) -> Step:
     if state.accepted != release.tables():
         return Step(Action.ACCEPT)
     if state.names != sorted(release.names) or state.renewed_s < seen.now_s - RENEW_AFTER_S:
@@ -225,7 +235,7 @@ def _upkeep(release: Release, seen: Observed, state: State) -> Step:
 
 
 def founder_zone(ordinal: int) -> str:
-    """Return the nominal zone of one of the first nodes of a cluster with `existingSecret`.
+    """Return the placeholder zone of a founder: an initial node of an `existingSecret` cluster.
 
     All regions must compute the same first layout without knowing where the other regions' pods
     run. So each region starts with one node per copy, and each of these has a zone of its own.
@@ -234,14 +244,18 @@ def founder_zone(ordinal: int) -> str:
 
 
 def zone_for(real: str, zones: Sequence[str], founders: Mapping[int, str]) -> str:
-    """Return the zone for a new node that runs in a real zone.
+    """Return the zone to assign to a new node.
+
+    A node that runs in the same zone as a founder shares that founder's placeholder zone, so that
+    the two do not hold replicas of the same documents.
 
     Args:
+        real: The zone in which the new node runs.
         zones: The zone of each existing node.
-        founders: The real zones of the members that have nominal ones.
+        founders: The real zone of each founder, by ordinal.
     """
-    nominal = [founder_zone(n) for n, zone in sorted(founders.items()) if zone == real]
-    return min(nominal, key=zones.count, default=real)
+    placeholders = [founder_zone(n) for n, zone in sorted(founders.items()) if zone == real]
+    return min(placeholders, key=zones.count, default=real)
 
 
 def may_stop(
@@ -250,8 +264,8 @@ def may_stop(
     """Return whether a terminating pod's node may stop now (rule 2).
 
     Args:
-        replicas: The StatefulSet's; 0 also if it is being deleted.
-        held: Whether an earlier call has kept the node running.
+        replicas: The StatefulSet's replica count; 0 if it is being deleted.
+        held: Whether the hook has already delayed this termination.
         higher_serve: Whether all pods with higher ordinals below `replicas` serve clients.
     """
     if replicas == 0 or (layout is not None and ordinal not in layout.members):

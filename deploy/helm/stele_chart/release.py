@@ -30,9 +30,9 @@ class Release:
     config: str = ""
     #: Settings that follow from other values, such as `redis.enabled`. They override `config`.
     settings: Tables = field(default_factory=dict)
-    #: A hash of the values. The StatefulSet carries the same hash once it has been applied.
+    #: A hash of the values. The StatefulSet has it as an annotation once the manifest is applied.
     revision: str = ""
-    #: The Helm release's name, which the first chart version used for its Secret.
+    #: The Helm release's name, which chart 0.1.0 used as the name of its Secret.
     instance: str = ""
     nodes: int = 3
     region: str = ""
@@ -46,7 +46,7 @@ class Release:
     existing_secret: str = ""
     identity_secret: str = ""
     restore_from: str = ""
-    #: The cluster format that an upgrade should be finalized to; 0 leaves it alone.
+    #: The cluster format that an upgrade should be finalized to; 0 means do not finalize.
     finalize_format: int = 0
 
     @classmethod
@@ -55,7 +55,7 @@ class Release:
 
     @property
     def owner(self) -> str:
-        """Identifies this release in its Secrets, so that copies elsewhere are recognised."""
+        """The release's identifier. Its Secrets record it, so that copies can be recognised."""
         return f"{self.namespace}/{self.name}"
 
     @property

@@ -1,4 +1,4 @@
-"""Merges the chart's settings into cluster files, and removes those that the values no longer have.
+"""Merges the chart's settings into cluster files, and removes settings dropped from the values.
 
 A cluster file is TOML with settings, the list of nodes, and credentials.
 """
@@ -13,7 +13,7 @@ Tables = dict[str, Any]
 
 _NOT_SETTINGS: Final = ("node", "trust", "credentials")
 _RESERVED: Final = (*_NOT_SETTINGS, "cluster_id", "secure", "insecure")
-#: These determine where documents are stored, so they are fixed when the cluster is created.
+#: Replication settings that determine where documents are stored, and so can never change.
 _FIXED: Final = ("copies", "partitions")
 _COPIES_DEFAULT: Final = 3
 
@@ -27,7 +27,7 @@ def parse_config(config: str, overrides: Tables) -> Tables:
 
 
 def keys_of(tables: Tables) -> list[str]:
-    """Return the dotted names of the settings in some tables."""
+    """Return the name of every setting in the tables, as TABLE.KEY."""
     return sorted(
         f"{name}.{key}"
         for name, table in tables.items()
@@ -42,7 +42,7 @@ def copies_of(tables: Tables) -> int:
 
 
 def configured(file: Tables, wanted: Tables, previous_keys: Collection[str]) -> Tables:
-    """Return a cluster file with new settings. Previous keys that are gone revert to defaults.
+    """Return a cluster file with the wanted settings. Other previous keys revert to defaults.
 
     Raises:
         ValueError: The settings change the number of copies or partitions.

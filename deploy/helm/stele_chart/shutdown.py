@@ -1,6 +1,6 @@
 """A node's preStop hook: during a scale-down, keeps the node running until it has left the layout.
 
-The hook returns at once for any other termination. `plan.may_stop` has the decision.
+The hook returns at once for any other termination. `plan.may_stop` makes the decision.
 """
 
 import os
@@ -44,14 +44,15 @@ def main() -> None:
     release, ordinal = Release.from_environment(), ordinal_of(os.environ["POD_NAME"])
     kubernetes = Kubernetes(release.namespace, timeout_s=5)
     operator = tomllib.loads(Path(os.environ["STELE_CLUSTER"]).read_text(encoding="utf-8"))
-    # A node that has left may not have heard the last layout, so the first node is asked too.
+    # A node that has left may not have received the final layout, so node 0 is queried too.
     admin = Admin(operator, {0: release.host(0), ordinal: "127.0.0.1"})
     held, failures = False, 0
     while held or failures < _ATTEMPTS:
         try:
             replicas = replicas_of(kubernetes, release)
             layout = admin.layout() if held or ordinal >= replicas > 0 else None
-            # A higher node that has left is not ready until it rejoins, which may need this one.
+            # Wait for members only. A node that has left is unready until it rejoins, and it may
+            # not be able to rejoin before this node has restarted.
             higher = [n for n in range(ordinal + 1, replicas) if layout and n in layout.members]
             higher_serve = all(_serves(kubernetes, release.pod(n)) for n in higher)
         except Transient as error:

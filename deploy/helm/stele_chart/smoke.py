@@ -16,8 +16,8 @@ from .errors import Transient
 from .release import Release
 
 _PORT: Final = 8000
-#: Tools that apply all rendered objects start the test together with the cluster.
-_WITHIN_S: Final = 600
+#: The test retries for this long, because `kubectl apply` starts it before the cluster is ready.
+_TIMEOUT_S: Final = 600
 _RETRY_S: Final = 5
 _CONTENT: Final = "helm test"
 
@@ -54,7 +54,9 @@ def _check(release: Release) -> None:
         created = request("POST", "/documents", {"content": _CONTENT, "ttl_seconds": 3600})
         path = f"/documents/{created['id']}"
         if request("GET", path)["content"] != _CONTENT:
-            raise SystemExit("The document came back with different content.")
+            raise SystemExit(
+                "The test failed: the document's content differs from what was written."
+            )
         request("DELETE", path)
     finally:
         connection.close()
@@ -63,7 +65,7 @@ def _check(release: Release) -> None:
 def main() -> None:
     # As process 1 of its container, Python would otherwise ignore SIGTERM.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    release, deadline_s = Release.from_environment(), time.monotonic() + _WITHIN_S
+    release, deadline_s = Release.from_environment(), time.monotonic() + _TIMEOUT_S
     while True:
         try:
             _check(release)

@@ -63,7 +63,7 @@ def _validate(file: Tables, path: Path) -> None:
 def _wait_for_files(release: Release, name: str) -> tuple[str, list[str] | None]:
     print(f"Waiting for the controller to put {name} into the Secret {release.name}-nodes.")
     while True:
-        # The kubelet swaps this link, so all files behind it are from one version of the Secret.
+        # The kubelet swaps this link atomically, so its target holds one version of the Secret.
         version = (_MOUNTED / "..data").resolve()
         try:
             files = {path.name: path.read_text(encoding="utf-8") for path in version.iterdir()}

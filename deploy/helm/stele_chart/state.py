@@ -14,7 +14,7 @@ from .settings import Tables, configured, keys_of, to_toml, with_settings_of
 OPERATOR_FILE: Final = "operator.stele"
 #: The files that hold a cluster's id, secret and certificate authority.
 IDENTITY_FILES: Final = ("ca.key", OPERATOR_FILE)
-#: In the Secret for node pods: the release it belongs to, and the keys set by accepted settings.
+#: Two keys of the pods' Secret: the release that owns it, and the names of the accepted settings.
 OWNER_FILE: Final = "owner"
 ACCEPTED_FILE: Final = "accepted-keys.json"
 _STATE_FILE: Final = "state.json"
@@ -23,7 +23,7 @@ _SUFFIX: Final = ".stele"
 
 @dataclass(frozen=True)
 class State:
-    """What the controller cannot observe. The first chart version stored none of it."""
+    """The controller's persistent state. Every field has a default, as chart 0.1.0 stored none."""
 
     owner: str = ""
     #: Whether the files were derived from `existingSecret`, and so can be derived again.
@@ -50,7 +50,7 @@ class Cluster:
     @classmethod
     def from_secret(cls, data: Mapping[str, str]) -> "Cluster":
         stored = json.loads(data.get(_STATE_FILE, "{}"))
-        # After a rollback there may be fields of a later chart version.
+        # Ignore unknown fields, which a later chart version may have written before a rollback.
         state = State(**{f.name: stored[f.name] for f in fields(State) if f.name in stored})
         return cls({name: text for name, text in data.items() if name != _STATE_FILE}, state)
 
@@ -95,13 +95,13 @@ class Cluster:
         return data
 
     def accepting(self, tables: Tables) -> "Cluster":
-        """Write settings into all files, where they are the fallback for invalid later ones."""
+        """Return the cluster with these settings in all files, as the fallback for invalid ones."""
         previous = keys_of(self.state.accepted or {})
         files = _with_settings(self.files, configured(self.operator, tables, previous))
         return Cluster(files, replace(self.state, accepted=tables))
 
     def edited(self, files: Mapping[str, str]) -> "Cluster":
-        """Take over the files that a `stele` command has changed, except for their settings.
+        """Return the cluster with the files that a `stele` command wrote, but the same settings.
 
         Commands copy the running nodes' settings into the files. During a rollout those are not
         accepted yet, and would outlive a rollback.
@@ -128,7 +128,7 @@ def is_cluster(data: Mapping[str, str]) -> bool:
 
 
 def foreign_owner(cluster: Cluster, release: Release) -> str:
-    """Describe who a cluster's files belong to. Empty if they describe this release's own pods."""
+    """Describe the owner of a cluster's files. Return an empty string if it is this release."""
     if cluster.state.owner not in ("", release.owner):
         return f"the release {cluster.state.owner}"
     nodes = cluster.nodes_of(release.own_region)

@@ -4,7 +4,7 @@
     NAME-nodes      the part of it that pods mount
     NAME-token-APP  an application's token
 
-The first chart version called the cluster's Secret NAME. A release keeps such a Secret, so that it
+Chart 0.1.0 named the cluster's Secret NAME. An upgraded release keeps using that name, so that it
 can be rolled back.
 
 Rules
@@ -25,6 +25,8 @@ from .state import IDENTITY_FILES, OPERATOR_FILE, Cluster, foreign_owner, is_clu
 
 
 class Store:
+    """The Secrets of one release."""
+
     def __init__(self, kubernetes: Kubernetes, release: Release) -> None:
         self._kubernetes = kubernetes
         self._release = release
@@ -72,7 +74,7 @@ class Store:
 
     def _legacy_secret(self) -> Object | None:
         release = self._release
-        # A subchart or a long release name may have had the release's name in the first version.
+        # Chart 0.1.0 always used the Helm release's name, even where the prefix now differs.
         for name in dict.fromkeys((release.name, release.instance)):
             if name in (release.identity_secret, release.existing_secret):
                 continue
@@ -109,7 +111,7 @@ class Store:
                 f"{' and '.join(IDENTITY_FILES)}, as written by `stele cluster new`."
             ) from error
         # Two clusters with one authority would accept each other's nodes when a pod address is
-        # reused. Only a release's own Secret has files for pods.
+        # reused. A Secret with files for pods was written by a release, so check who owns it.
         source = Cluster.from_secret(data)
         has_pods = any(
             node["host"].endswith(".svc") and f"{node['id']}.stele" in data

@@ -2,11 +2,11 @@
 
 Rules
 -----
-1. An application's rights are recorded before a token is issued. When the values take a recorded
-   right away, all tokens of that name are revoked.
+1. An application's rights are recorded before a token is issued. When a recorded right is removed
+   from the values, all tokens of that application are revoked.
 2. Renewing a token or adding rights revokes nothing, so applications keep working until they read
    the new token.
-3. Names that were never in the values are left alone.
+3. Tokens whose names were never in the values are not changed.
 """
 
 import base64
@@ -24,11 +24,15 @@ Rights = frozenset[str]
 
 
 class Token(NamedTuple):
+    """The claims of an application's current token."""
+
     rights: Rights
     issued_s: int
 
 
 class Change(Enum):
+    """A change to an application's tokens."""
+
     #: Revoke the name's tokens, then record that it has no rights.
     REVOKE = auto()
     #: Record the wanted rights, then issue a token with them.
@@ -62,10 +66,10 @@ def changes_for(
     """Return the changes for one application, in order.
 
     Args:
-        wanted: Its rights in the values; empty if it was removed.
+        wanted: The application's rights in the values; empty if it was removed.
         granted: The rights that its unrevoked tokens may have.
         token: The token in its Secret.
-        revoked_s: Its tokens are revoked if they were issued up to this time.
+        revoked_s: Tokens issued at or before this time have been revoked.
     """
     if not granted <= wanted:
         return [Change.REVOKE, Change.ISSUE] if wanted else [Change.REVOKE]

@@ -36,7 +36,7 @@ stele/cluster: {{ include "stele.fullname" . | quote }}
 app.kubernetes.io/component: node
 {{- end }}
 
-{{- /* Takes (list ROOT COMPONENT), optionally followed by more labels. */}}
+{{- /* An object's labels. Takes (list ROOT COMPONENT), optionally followed by more labels. */}}
 {{- define "stele.labels" -}}
 {{- $root := first . }}
 {{- $labels := include "stele.selector" $root | fromYaml }}
@@ -52,7 +52,10 @@ app.kubernetes.io/component: node
 {{- toYaml $labels }}
 {{- end }}
 
-{{- /* Takes a dict with root and component, and optionally suffix, labels and annotations. */}}
+{{- /*
+An object's metadata. Takes a dict with root and component, and optionally suffix, labels and
+annotations.
+*/}}
 {{- define "stele.metadata" -}}
 name: {{ print (include "stele.fullname" .root) (.suffix | default "") | quote }}
 namespace: {{ .root.Release.Namespace | quote }}
@@ -62,7 +65,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
 
-{{- /* Takes (list ROOT SUFFIX). */}}
+{{- /* The name of a service account. Takes (list ROOT SUFFIX). */}}
 {{- define "stele.serviceAccount" -}}
 {{- $root := first . }}
 {{- if $root.Values.serviceAccount.create }}

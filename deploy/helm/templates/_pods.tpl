@@ -29,13 +29,13 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext: {{ toJson (.Values.securityContext | default dict) }}
 {{- end }}
 
-{{- /* Takes (list NAME VALUE). Kubernetes would expand $(NAME) in the value. */}}
+{{- /* An environment variable, escaped against $(NAME) expansion. Takes (list NAME VALUE). */}}
 {{- define "stele.literalEnv" -}}
 - name: {{ first . }}
   value: {{ last . | replace "$" "$$" | toJson }}
 {{- end }}
 
-{{- /* Takes a list, and renders its items to follow other items. */}}
+{{- /* Renders the items of a list so that they continue the YAML list above them. */}}
 {{- define "stele.items" -}}
 {{- range . }}
 - {{ toJson . }}
@@ -141,7 +141,7 @@ spec:
         {{- include "stele.items" $v.extraVolumeMounts | indent 8 }}
         {{- end }}
   volumes:
-    {{- /* The controller keeps private keys here, unless it needs the space for a restore. */}}
+    {{- /* In memory because it may hold private keys, unless a backup or restore needs space. */}}
     - {name: scratch, emptyDir: { {{- if not (or .s3 .claim) }}medium: Memory{{ end -}} }}
     {{- if .release }}
     - {name: scripts, configMap: {name: {{ $name }}-scripts}}
@@ -184,7 +184,7 @@ spec:
 {{- include "stele.items" .Values.extraVolumeMounts }}
 {{- end }}
 
-{{- /* Takes (list OVERRIDES PATH DEFAULTS). */}}
+{{- /* A node's probe, with the user's overrides. Takes (list OVERRIDES PATH DEFAULTS). */}}
 {{- define "stele.probe" -}}
 {{- $overrides := first . | default dict }}
 {{- $probe := last . }}
@@ -210,8 +210,8 @@ spec:
   {{- include "stele.pod" . | nindent 2 }}
   # The preStop hook reads the StatefulSet to tell a scale-down from a restart.
   serviceAccountName: {{ include "stele.serviceAccount" (list . "node") | quote }}
-  # The API server fills in this deprecated alias. Unless the manifest has it, it outlives a rollback
-  # to chart 0.1.0, and names an account that no longer exists.
+  # The API server fills in this deprecated alias if it is omitted. Helm would then keep it in a
+  # rollback to chart 0.1.0, which deletes the account, and no pod could be created.
   serviceAccount: {{ include "stele.serviceAccount" (list . "node") | quote }}
   automountServiceAccountToken: true
   terminationGracePeriodSeconds: {{ int $v.terminationGracePeriodSeconds }}
@@ -235,7 +235,7 @@ spec:
       {{- include "stele.container" . | nindent 6 }}
       command: [env, PYTHONPATH=/chart, python, -um, stele_chart.startup]
       env: {{- include "stele.nodeEnv" . | nindent 8 }}
-      # A pod reserves the larger of its init container and its node, so this costs nothing.
+      # A pod reserves the maximum of its init and main containers, so this adds nothing.
       resources: {{ toJson $v.resources }}
       volumeMounts:
         - {name: files, mountPath: /files}

@@ -74,7 +74,7 @@ jobs:
 {{- end }}
 {{- end }}
 
-{{- /* What a node's pod knows of the release (stele_chart/release.py). */}}
+{{- /* STELE_RELEASE for a node's pod (see stele_chart/release.py). */}}
 {{- define "stele.nodeRelease" -}}
 {{- $settings := dict }}
 {{- if .Values.redis.enabled }}
@@ -89,16 +89,16 @@ jobs:
 {{- dict "name" (include "stele.fullname" .) "namespace" .Release.Namespace "config" .Values.config "settings" $settings | toJson }}
 {{- end }}
 
-{{- /* What the controller knows of the release, except for its revision. */}}
+{{- /* STELE_RELEASE for the controller, without the revision. */}}
 {{- define "stele.controllerRelease" -}}
 {{- $v := .Values }}
 {{- $name := include "stele.fullname" . }}
 {{- $service := printf "%s.%s.svc" $name .Release.Namespace }}
 {{- $names := list $name (printf "%s.%s" $name .Release.Namespace) $service (printf "%s.%s" $service $v.clusterDomain) }}
 {{- $regions := dict }}
-{{- range $region, $its := $v.regions }}
-{{- $prefix := $its.name | default $name }}
-{{- $_ := set $regions $region ($its.host | default (printf "%s-{n}.%s-nodes.%s.svc" $prefix $prefix $its.namespace)) }}
+{{- range $region, $settings := $v.regions }}
+{{- $prefix := $settings.name | default $name }}
+{{- $_ := set $regions $region ($settings.host | default (printf "%s-{n}.%s-nodes.%s.svc" $prefix $prefix $settings.namespace)) }}
 {{- end }}
 {{- $tokens := include "stele.tokens" . | fromJson }}
 {{- include "stele.nodeRelease" . | fromJson | merge (dict
@@ -116,7 +116,7 @@ jobs:
 ) | toJson }}
 {{- end }}
 
-{{- /* Changes whenever the controller has something new to do or to wait for. */}}
+{{- /* A hash of everything that the controller applies or waits for. */}}
 {{- define "stele.revision" -}}
 {{- print (include "stele.controllerRelease" .) (include "stele.nodePod" .) | sha256sum | trunc 12 }}
 {{- end }}

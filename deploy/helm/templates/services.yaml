@@ -1,5 +1,5 @@
 {{- include "stele.defaults" . }}
-# For applications.
+# The Service that applications connect to.
 apiVersion: v1
 kind: Service
 metadata: {{- include "stele.metadata" (dict "root" . "component" "node" "annotations" .Values.service.annotations) | nindent 2 }}

@@ -1,4 +1,4 @@
-"""Shares secrets that can be read once: ``uvicorn --factory secret_service:service``."""
+"""A one-time-secret service. Run it with ``uvicorn --factory secret_service:service``."""
 
 import secrets
 from typing import Annotated

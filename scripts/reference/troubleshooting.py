@@ -31,7 +31,7 @@ _FIRST_AID: Final = (
     ("a region is lost", "[Losing a region](lost-region.md)"),
     ("creates return 507: disk full", "[Disks](what-happens-when.md#disks)"),
     ("requests return 503 or 504", "[What 503 and 504 mean](api.md#what-503-and-504-mean)"),
-    ("requests return 401 or 403", "[Rejected requests](security.md#refusals)"),
+    ("requests return 401 or 403", "[Rejected requests](security.md#rejected-requests)"),
     ("the nodes run without the native core", "[Installation](install.md#when-there-is-no-core)"),
 )
 

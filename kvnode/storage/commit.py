@@ -1,27 +1,26 @@
 """``Engine``: an ordered map of byte strings, with durable writes that share one fsync.
 
-This module decides when a batch is written. The engines write it (``_begin``): that on LevelDB with
-a thread, and that of the simulation with a timer.
+This module decides when a batch is committed. A subclass writes it (``_begin``): the LevelDB engine
+in a thread, and the simulation's engine after a timer.
 
 Rules
 -----
 1. One commit is in flight at a time. All writes that arrive meanwhile form the next batch. An idle
    engine commits at the end of the tick.
-2. Under load there is a pause between the beginnings of two commits, because a commit of one record
-   takes ten times as much CPU time per record as a commit of sixteen. Load means that lately a
-   write arrived while a commit was in flight, or that a commit had several records. A single caller
-   that waits for each commit before its next write never meets the pause. Neither do creates that
-   have waited for each other already, so that there are several at once.
-3. The pause is longer while only patient callers wait. A replica whose copy is not needed for W can
-   so put more records under one fsync. With three nodes and 32 connections at W=1, the fsyncs of
-   the two other replicas were half of the cost of a create.
-4. ``latest`` sees writes that are not durable yet, for read-merge-write must build on them. ``get``
-   reads the database, and never sees a value that a crash could take away.
+2. Under concurrent load, commits start at least PAUSE_S apart, because a commit of one record takes
+   ten times as much CPU time per record as a commit of sixteen. Only writes that a client waits for
+   count as load: one arrived while another was being committed, or a commit had several. So a lone
+   client is never delayed. Neither is a large batch of creates, which has waited already.
+3. Commits for which no client waits start at least PATIENT_PAUSE_S apart, at any load. A replica
+   whose copy is not needed for W can so put more records under one fsync. With three nodes and 32
+   connections at W=1, the fsyncs of the two other replicas were half of the cost of a create.
+4. ``latest`` sees writes that are not durable yet, because read-merge-write must build on them.
+   ``get`` reads the database, and never sees a value that a crash could lose.
 5. A barrier fires when everything put before it is durable, never earlier. Barriers fire in order.
    All changes of one synchronous stretch of code are in one batch, so a crash can't separate keys
    that belong together, such as a record and its hint.
-6. After a failed commit ``failed`` is called, no barrier fires, and nothing more is written. For
-   the kernel may drop the pages after a failed fsync, and then a second fsync "succeeds" without
+6. After a failed commit ``failed`` is called, no barrier fires, and nothing more is written. The
+   kernel may drop the dirty pages after a failed fsync, so a second fsync would "succeed" without
    them.
 7. A full disk need not be such a failure. The engine may keep the batch in flight until there is
    space (``out_of_space``). To its callers that is a very slow disk: reads work, and barriers wait.
@@ -89,6 +88,10 @@ class Engine(ABC):
         #: it.
         self._start_due: asyncio.Handle | None = None
         self._urgent = False
+        #: Whether the pending batch has a deferrable barrier.
+        self._has_deferrable = False
+        #: Whether a client waits for the batch in flight, and whether it has deferrable writes too.
+        self._urgent_in_flight = self._deferrable_in_flight = False
         #: Whether a commit has failed, so that no barrier fires any more.
         self.broken = False
         #: Whether commits wait for free space (rule 7).
@@ -240,7 +243,9 @@ class Engine(ABC):
         """
         if self._gathered:
             self._gathered_barriers.append(done)
-            if not patient and not self._urgent:
+            if patient:
+                self._has_deferrable = True
+            elif not self._urgent:
                 self._urgent = True
                 if not self.under_way:
                     self._schedule()
@@ -275,7 +280,8 @@ class Engine(ABC):
             return
         self._ended_s = self._loop.time()
         self._takes_s += _LATEST_SHARE * (self._ended_s - self._began_s - self._takes_s)
-        if self._gathered or self._records_under_way > 1:
+        had_several = self._records_under_way > 1 and not self._deferrable_in_flight
+        if self._urgent_in_flight and (self._urgent or had_several):
             self._had_company_s = self._ended_s
         barriers = self._barriers_under_way
         self.under_way, self._barriers_under_way = {}, []
@@ -292,7 +298,7 @@ class Engine(ABC):
         is_worth = self._gathered_bytes >= _WORTH_BYTES or (
             self._urgent and len(self._gathered) >= _WORTH_KEYS
         )
-        if now_s - self._had_company_s < _RECENT_S and not is_worth:
+        if not is_worth and (not self._urgent or now_s - self._had_company_s < _RECENT_S):
             pause_s = self._began_s + (PAUSE_S if self._urgent else PATIENT_PAUSE_S) - now_s
         if pause_s > 0.0:
             self._start_due = self._loop.call_later(pause_s, self._start)
@@ -310,5 +316,6 @@ class Engine(ABC):
         self.under_way, self._gathered = self._gathered, {}
         self._barriers_under_way, self._gathered_barriers = self._gathered_barriers, []
         self._gathered_bytes = 0
-        self._urgent = False
+        self._urgent_in_flight, self._deferrable_in_flight = self._urgent, self._has_deferrable
+        self._urgent = self._has_deferrable = False
         self._begin(self.under_way)

@@ -359,6 +359,28 @@ def test_the_patient_wait_longer_until_somebody_urgent_comes():
     assert disk.begun[-1] == {b"k": b"v"}
 
 
+def test_deferrable_writes_share_a_commit_at_low_load_and_delay_no_lone_client():
+    disk = Committed()
+
+    def replicate(key):
+        disk.commit.put(key, b"v")
+        disk.commit.barrier(lambda: None, patient=True)
+
+    replicate(b"a")
+    disk.loop.run_until(0.0)
+    disk.commit.finished(None)
+    for step, key in enumerate((b"b", b"c", b"d"), 1):
+        replicate(key)
+        disk.loop.run_until(step * PATIENT_PAUSE_S / 4)
+    assert len(disk.begun) == 1
+    disk.loop.run_until(PATIENT_PAUSE_S)
+    assert disk.begun[1:] == [{b"b": b"v", b"c": b"v", b"d": b"v"}]
+    disk.put(b"awaited")
+    disk.commit.finished(None)
+    disk.loop.run_until(PATIENT_PAUSE_S)
+    assert disk.begun[2:] == [{b"awaited": b"v"}]
+
+
 def test_after_a_failed_commit_nothing_is_confirmed_and_nothing_more_is_written():
     """A retry of a failed fsync would "succeed"."""
     disk = Committed()

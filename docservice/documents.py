@@ -78,7 +78,6 @@ from kvnode.topology.ids import (
     UUID7_RANDOM_BYTES,
     DocumentId,
     mask_of_tenant,
-    masked,
     minted_ms,
     partition_of_tail,
     uuid8_of_key,
@@ -272,15 +271,18 @@ class DocumentService:
         Args:
             session: What the client has seen. The result is added to it.
         """
+        stored_id = None
         if new.key is not None:
-            options = _keyed(options)
+            options, stored_id = _keyed(options), self._store.stored_id(self.id_of_key(new.key))
         if not is_plain(new):
             new = normalised(new)
         creation = new, session, origin
         if isinstance(new.content, str):
-            self._store.batch(self._create_batch, creation, new.key, options, deadline_s, done)
+            self._store.batch(self._create_batch, creation, stored_id, options, deadline_s, done)
         elif len(new.content) <= V1_CONTENT_BYTES_MAX:
-            self._store.batch(self._create_version_2, creation, new.key, options, deadline_s, done)
+            self._store.batch(
+                self._create_version_2, creation, stored_id, options, deadline_s, done
+            )
         else:
             # Batching saves little here, and the store limits batches only by their count.
             write_now(self._create_version_2, [creation], options, deadline_s, [done])
@@ -409,8 +411,7 @@ class DocumentService:
 
         Its create may have timed out, and reached only one. Raises an error of the store.
         """
-        stored_id = masked(document_id, int.from_bytes(self.mask, "big"))
-        records = EncodedRecords.of([(stored_id, Record(create))])
+        records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
         stored_in(await self._store.create(records, _keyed(options), deadline_s))
 
     def read_local(

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
@@ -98,13 +98,13 @@ class MemoryStore:
         self,
         write: WriteBatch[T, R],
         item: T,
-        name: Hashable,
+        document_id: bytes | None,
         options: WriteOptions,
         deadline_s: float,
         done: Done[R],
     ) -> None:
         """Write at once, because a batch saves nothing in memory."""
-        del name
+        del document_id
         write_now(write, [item], options, deadline_s, [done])
 
     async def create(

@@ -57,6 +57,10 @@ class TenantStore:
     def of(self, tenant: str, mask: int) -> "TenantStore":
         return TenantStore(self._store, self._clock, self._counts, tenant, mask)
 
+    def stored_id(self, document_id: bytes) -> bytes:
+        """Return the id under which one of this tenant's documents is stored."""
+        return masked(document_id, self._mask) if self._mask else document_id
+
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
@@ -79,21 +83,21 @@ class TenantStore:
     def read(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> Coroutine[Any, Any, Fetched]:
-        stored_id = masked(document_id, self._mask) if self._mask else document_id
+        stored_id = self.stored_id(document_id)
         reading = self._store.read(stored_id, options, deadline_s)
         return self._observed("read", document_id, options, reading)
 
     def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Coroutine[Any, Any, Stored]:
-        stored_id = masked(document_id, self._mask) if self._mask else document_id
+        stored_id = self.stored_id(document_id)
         deleting = self._store.delete(stored_id, record, options, deadline_s)
         return self._observed("delete", document_id, options, deleting)
 
     def take(
         self, document_id: bytes, record: Record, deadline_s: float
     ) -> Coroutine[Any, Any, Taken]:
-        stored_id = masked(document_id, self._mask)
+        stored_id = self.stored_id(document_id)
         taking = self._store.take(stored_id, record, deadline_s)
         return self._observed("take", document_id, None, taking)
 

@@ -56,6 +56,7 @@ _START: Final = struct.Struct(">IBB")
 #: version, flags, created_at_ms, expires_at_ms, checksum, fingerprint, deleted_at_ms, delete_at_ms
 _BODY: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
 HEADER_BYTES: Final = _CRC.size + _BODY.size
+_FINGERPRINT_AT: Final = _CRC.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
 #: In version 2, the length of the attributes follows the header.
 _LENGTH: Final = struct.Struct(">H")
 _ATTRIBUTES_AT: Final = HEADER_BYTES + _LENGTH.size
@@ -160,6 +161,11 @@ def is_erased(encoded: bytes) -> bool:
 def has_tombstone(encoded: bytes) -> bool:
     """Return whether a record is that of a deleted document."""
     return encoded[_TIMES_AT] & _HAS_TOMBSTONE > 0
+
+
+def fingerprint_of(encoded: bytes) -> bytes:
+    """Return the fingerprint in the header of an encoded record."""
+    return encoded[_FINGERPRINT_AT : _FINGERPRINT_AT + FINGERPRINT_BYTES]
 
 
 def decode(document_id: bytes, encoded: bytes) -> Record:

@@ -106,6 +106,13 @@ class KeyReused(StoreError):
     code = "key-reused"
 
 
+class Contested(StoreError):
+    """A replica did not vote for a new keyed document, so its key needs a full election."""
+
+    code = "contested"
+    retryable = True
+
+
 class KeyDeleted(StoreError):
     """The idempotency key's document was created before and has been deleted or has expired."""
 

@@ -374,7 +374,7 @@ class Node:
         )
 
     def _allow_writes(self, allowed: bool) -> None:
-        self.coordinator.takes_part = allowed and not self.dismissal.reason
+        self.coordinator.writes.is_member = allowed and not self.dismissal.reason
 
     def _meet_newcomer(self, newcomer: NodeSettings) -> None:
         self.rings.region_of.setdefault(newcomer.node_id, newcomer.region)

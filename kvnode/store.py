@@ -8,7 +8,7 @@ This module also holds what the adapters share: the options and results of a cal
 many replicas take part in it, and the rule for a second create under the same idempotency key.
 """
 
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final, Protocol, TypeVar
 
@@ -111,6 +111,10 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
         if isinstance(records, EncodedRecords):
             return records
         return cls([part for one in records for part in (one[0], encode(*one))])
+
+    def select(self, positions: Iterable[int]) -> "EncodedRecords":
+        """Return the records at the given positions."""
+        return EncodedRecords([part for at in positions for part in self.flat[2 * at : 2 * at + 2]])
 
     @property
     def ids(self) -> Sequence[bytes]:
@@ -262,7 +266,7 @@ class DocumentStore(Protocol):
         self,
         write: WriteBatch[T, R],
         item: T,
-        name: Hashable,
+        document_id: bytes | None,
         options: WriteOptions,
         deadline_s: float,
         done: Done[R],
@@ -273,7 +277,8 @@ class DocumentStore(Protocol):
         result goes to ``done``, because a future for each item would slow down every create.
 
         Args:
-            name: The item's key, if it has one. No batch has the same name twice.
+            document_id: The item's stored id, unless it is yet to be minted. No batch has an id
+                twice.
         """
 
     async def create(

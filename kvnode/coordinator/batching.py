@@ -7,10 +7,12 @@ Rules
 -----
 1. Items share a batch if they have the same writer and options, and nearly the same timeout. The
    batch gets the earliest of their deadlines.
-2. A batch has at most TOGETHER_MAX items, and no name twice. A repeated name starts the next batch.
+2. A batch has at most TOGETHER_MAX items, and no id twice. A repeated id starts the next batch.
 3. A batch starts in the next iteration of the event loop. It waits PAUSE_S only under recent
    concurrent load, because clients that got their responses together return together. That time is
    regained later: the commit of a batch need not wait for more (``kvnode.storage.commit``).
+4. Items with different owners start together, and so share messages and commits. But each group is
+   a write of its own, so a slow node delays only the documents that it owns.
 """
 
 import asyncio
@@ -41,8 +43,8 @@ class _Queue:
         "busy_until_s",
         "callbacks",
         "deadline_s",
+        "groups",
         "items",
-        "names",
         "options",
         "timer",
         "write",
@@ -52,14 +54,15 @@ class _Queue:
         self.write, self.options = write, options
         self.items: list[Any] = []
         self.callbacks: list[Done[Any]] = []
-        self.names: set[Hashable] = set()
+        #: The group of each item by its id, in the items' order. Empty if the items have no ids.
+        self.groups: dict[bytes, Hashable] = {}
         self.deadline_s = 0.0
         self.busy_until_s = 0.0
         self.timer: asyncio.Handle | None = None
 
 
 class Batcher:
-    """The queues of one coordinator."""
+    """Queues the writes of one coordinator, and starts them in batches."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
         self._loop = loop
@@ -70,12 +73,17 @@ class Batcher:
         self,
         write: WriteBatch[T, R],
         item: T,
-        name: Hashable,
+        document_id: bytes | None,
         options: WriteOptions,
         deadline_s: float,
         done: Done[R],
+        group: Hashable = None,
     ) -> None:
-        """Queue an item, as ``kvnode.store.DocumentStore.batch`` describes."""
+        """Queue an item, as ``kvnode.store.DocumentStore.batch`` describes.
+
+        Args:
+            group: Identifies the owners of an item that has an id (``WritePlan.group``).
+        """
         now_s = self._now_s()
         kind = write, options, round((deadline_s - now_s) * _STEPS_PER_S)
         queue = self._queues.get(kind)
@@ -83,14 +91,14 @@ class Batcher:
             if len(self._queues) >= _QUEUES_MAX:
                 self._queues.clear()
             queue = self._queues[kind] = _Queue(write, options)
-        if not 0 < len(queue.items) < TOGETHER_MAX or name in queue.names:
+        if not 0 < len(queue.items) < TOGETHER_MAX or document_id in queue.groups:
             self._open(queue, now_s, deadline_s)
         elif deadline_s < queue.deadline_s:
             queue.deadline_s = deadline_s
         queue.items.append(item)
         queue.callbacks.append(done)
-        if name is not None:
-            queue.names.add(name)
+        if document_id is not None:
+            queue.groups[document_id] = group
 
     def _open(self, queue: _Queue, now_s: float, deadline_s: float) -> None:
         """Schedule the next batch of a queue. If items are waiting, they are written now."""
@@ -106,9 +114,18 @@ class Batcher:
     def _flush(self, queue: _Queue) -> None:
         assert queue.timer is not None, "an item is waiting"
         queue.timer.cancel()
-        items, callbacks = queue.items, queue.callbacks
-        queue.items, queue.callbacks = [], []
-        queue.names.clear()
+        items, callbacks, groups = queue.items, queue.callbacks, queue.groups
+        queue.items, queue.callbacks, queue.groups = [], [], {}
         if len(items) >= _CONCURRENT:
             queue.busy_until_s = self._now_s() + _RECENT_S
-        write_now(queue.write, items, queue.options, queue.deadline_s, callbacks)
+        write, options, deadline_s = queue.write, queue.options, queue.deadline_s
+        if len(groups) <= 1 or len({*groups.values()}) == 1:
+            write_now(write, items, options, deadline_s, callbacks)
+            return
+        by_group: dict[Hashable, tuple[list[Any], list[Done[Any]]]] = {}
+        for group, item, done in zip(groups.values(), items, callbacks, strict=True):
+            group_items, group_callbacks = by_group.setdefault(group, ([], []))
+            group_items.append(item)
+            group_callbacks.append(done)
+        for group_items, group_callbacks in by_group.values():
+            write_now(write, group_items, options, deadline_s, group_callbacks)

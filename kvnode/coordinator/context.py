@@ -1,6 +1,6 @@
-"""``RequestContext``: what a request needs to reach clocks, replicas and other nodes.
+"""``RequestContext`` gives a request access to the clocks, the local replica and other nodes.
 
-Reads, writes and elections hold the context instead of the coordinator that began them.
+Reads, writes and elections hold the context instead of the coordinator that started them.
 """
 
 import asyncio
@@ -58,9 +58,9 @@ class RequestContext:
         self.clock = clock
         self.clock_guard = replica.clock_guard
         self.copies = copies
-        #: Ends writes and elections at their deadlines.
+        #: Expires writes and elections at their deadlines.
         self.sweep = DeadlineSweep(self.loop, clock, _DEADLINE_TICK_S)
-        #: Wakes reads when it is time to ask one more replica.
+        #: Wakes reads when it is time to query one more replica.
         self.hedge_sweep = DeadlineSweep(self.loop, clock, _HEDGE_TICK_S)
         self.merges = Merges(self.loop, transport)
         self.peers = transport
@@ -69,9 +69,9 @@ class RequestContext:
         self.abstention_until_s = -inf
 
     def patience_until_s(self, deadline_s: float) -> float:
-        """Until when a request that could be answered still waits for other nodes.
+        """Return until when a request that has its quorum still waits for the remaining nodes.
 
-        A node that is well has answered by then. One that hangs costs no more than that.
+        A healthy node has responded by then, and a node that hangs causes no longer delay.
         """
         now_s = self.clock.monotonic_s()
         return min(now_s + ANSWER_S, share_until_s(now_s, deadline_s))
@@ -79,28 +79,29 @@ class RequestContext:
     def merge_here(
         self, flat: Sequence[bytes], target: Target, sender: Sender, span: OpenSpan | None
     ) -> Exceptions:
-        """Merge records on this node. ``sender`` hears of it as of other nodes (``Merges.send``).
+        """Merge records on this node. ``sender`` is notified as for a peer (``Merges.send``).
 
-        Returns the records that are not merged yet, or not as they were given.
+        Returns the records that are not merged yet, or whose merged form differs.
         """
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
         part = span.child("replica.merge") if span is not None else None
 
         def durable(exceptions: Mapping[int, bytes | StoreError]) -> None:
-            told = _as_sent(exceptions) if exceptions else {}
+            response = _as_peer_response(exceptions) if exceptions else {}
             if part is not None:
-                part.end(next((one.code for one in told.values() if isinstance(one, Lost)), ""))
-            sender.on_sent(target, told)
+                codes = (held.code for held in response.values() if isinstance(held, Lost))
+                part.end(next(codes, ""))
+            sender.on_sent(target, response)
 
         try:
             found = self.replica.merge_all(pairs, durable, checked=True)
         except Overloaded as error:
             found = dict.fromkeys(range(len(pairs)), error)
             self.loop.call_soon(durable, found)
-        return _as_sent(found) if found else {}
+        return _as_peer_response(found) if found else {}
 
 
-def _as_sent(exceptions: Mapping[int, bytes | StoreError]) -> Exceptions:
+def _as_peer_response(exceptions: Mapping[int, bytes | StoreError]) -> Exceptions:
     return {
         position: held if isinstance(held, bytes) else Lost(held.code, str(held), sent=False)
         for position, held in exceptions.items()

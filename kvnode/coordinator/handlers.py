@@ -21,13 +21,13 @@ from kvnode.rpc.operations import Fields, Op, fetched_to_wire, stored_to_wire, t
 from kvnode.store import EncodedRecords, ReadDocument, ReadOptions, WriteOptions, stored_in
 from kvnode.topology.ids import NodeId
 
-#: Carries out a request, given its fields and its deadline.
+#: Executes a request, given its fields and its deadline.
 Operation = Callable[[Coordinator, Fields, float], Coroutine[Any, Any, Answer]]
 
 
 async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
     document_id, encoded, keyed, required, sloppy, each_region = fields
-    options = WriteOptions(_count(required), bool(sloppy), bool(each_region), bool(keyed))
+    options = WriteOptions(_check_quorum(required), bool(sloppy), bool(each_region), bool(keyed))
     verify(document_id, encoded)
     records = EncodedRecords([document_id, encoded])
     return stored_to_wire(
@@ -37,18 +37,22 @@ async def _create(coordinator: Coordinator, fields: Fields, deadline_s: float) -
 
 async def _read(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
     *fields, each_region = fields
-    return await _found(coordinator.read, fields, deadline_s, each_region=bool(each_region))
+    return await _respond_to_read(
+        coordinator.read, fields, deadline_s, each_region=bool(each_region)
+    )
 
 
 async def _read_here(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
-    return await _found(coordinator.read_here, fields, deadline_s)
+    return await _respond_to_read(coordinator.read_here, fields, deadline_s)
 
 
-async def _found(
+async def _respond_to_read(
     read: ReadDocument, fields: Fields, deadline_s: float, *, each_region: bool = False
 ) -> Answer:
     document_id, required, sloppy, seen_create = fields
-    options = ReadOptions(_count(required), bool(sloppy), each_region, _seen(seen_create))
+    options = ReadOptions(
+        _check_quorum(required), bool(sloppy), each_region, _parse_seen(seen_create)
+    )
     return fetched_to_wire(document_id, await read(document_id, options, deadline_s))
 
 
@@ -57,7 +61,7 @@ async def _delete(coordinator: Coordinator, fields: Fields, deadline_s: float) -
     stored = await coordinator.delete(
         document_id,
         decode(document_id, encoded),
-        WriteOptions(_count(required), bool(sloppy), bool(each_region)),
+        WriteOptions(_check_quorum(required), bool(sloppy), bool(each_region)),
         deadline_s,
     )
     return stored_to_wire(document_id, stored)
@@ -73,17 +77,17 @@ async def _take(coordinator: Coordinator, fields: Fields, deadline_s: float) -> 
 
 async def _write_here(coordinator: Coordinator, fields: Fields, deadline_s: float) -> Answer:
     document_id, encoded = fields
-    write = coordinator.take_in(document_id, encoded, deadline_s, late_counts=False)
+    write = coordinator.store_shipped(document_id, encoded, deadline_s, late_counts=False)
     return stored_to_wire(document_id, stored_in(await write))
 
 
-def _count(required: object) -> int:
+def _check_quorum(required: object) -> int:
     if not isinstance(required, int):
-        raise TypeError("a quorum is not a count")
+        raise TypeError("the quorum is not an integer")
     return required
 
 
-def _seen(seen_create: object) -> SeenCreate | None:
+def _parse_seen(seen_create: object) -> SeenCreate | None:
     if seen_create is None:
         return None
     fields = tuple[int, bytes, bytes]
@@ -101,10 +105,10 @@ _OPERATIONS: Final[Mapping[int, Operation]] = {
 
 
 class CoordinatorHandlers:
-    """The handlers of these operations, for ``kvnode.rpc.dispatch``.
+    """The coordinator's RPC handlers, for ``kvnode.rpc.dispatch``.
 
     Args:
-        requests: Runs the requests that wait for other nodes, and sends their answers.
+        requests: Runs the requests that wait for other nodes, and sends their responses.
     """
 
     def __init__(
@@ -116,13 +120,13 @@ class CoordinatorHandlers:
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            **{op: partial(self._begin, operation) for op, operation in _OPERATIONS.items()},
+            **{op: partial(self._start, operation) for op, operation in _OPERATIONS.items()},
             **self._coordinator.context.reservations.handlers(),
             Op.SHIP: self._ship,
             Op.WATERMARK: self._watermark,
         }
 
-    def _begin(
+    def _start(
         self,
         operation: Operation,
         connection: Answers,
@@ -137,24 +141,25 @@ class CoordinatorHandlers:
         self._requests.start(connection, request_id, answer, size_bytes)
 
     def _ship(self, connection: Answers, request_id: int, timeout_s: float, fields: Fields) -> None:
-        """Store a batch from another region; answer when a majority of owners has each record."""
+        """Store a batch from another region; respond when each record is on a majority."""
         codec, batch = fields
         pairs = pairs_of(unpack(codec, batch), RECORDS_MAX)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
         size_bytes = sum(len(encoded) for _, encoded in pairs)
-        self._requests.start(connection, request_id, self._take_in(pairs, deadline_s), size_bytes)
+        storing = self._store_batch(pairs, deadline_s)
+        self._requests.start(connection, request_id, storing, size_bytes)
 
-    async def _take_in(self, pairs: list[tuple[bytes, bytes]], deadline_s: float) -> Answer:
+    async def _store_batch(self, pairs: list[tuple[bytes, bytes]], deadline_s: float) -> Answer:
         """Store a batch. When writes fail, wait for all of them and raise the first error."""
-        writes = [self._coordinator.take_in(*pair, deadline_s) for pair in pairs]
+        writes = [self._coordinator.store_shipped(*pair, deadline_s) for pair in pairs]
         for results in [await write for write in writes]:
             stored_in(results)
         return [], 0
 
     def _watermark(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
-        """Note how far a node of another region has come with shipping its writes here."""
+        """Record the time up to which a node of another region has replicated its writes here."""
         peer, watermark_ms = fields
         if not isinstance(watermark_ms, int):
-            raise TypeError("not a time")
+            raise TypeError("the watermark is not an integer")
         self._watermarks.take(NodeId(peer), watermark_ms)
         connection.reply(request_id, [self._coordinator.clock.wall_ms()], 9)

@@ -1,19 +1,19 @@
-"""Which nodes a request for a partition goes to right now, and in which order.
+"""Decides which nodes a request for a partition goes to right now, and in which order.
 
-``Placement`` joins the ring with what is known of the nodes: who can be reached, and how fast each
-answers (``Latencies``). Its plans are cached by partition and dropped whenever a peer comes or
-goes, so a request only looks up a tuple.
+``Placement`` combines the ring with the state of the nodes: which are reachable, and how fast each
+responds (``Latencies``). It caches its plans by partition and drops them whenever a peer connects
+or disconnects, so a request only looks up a tuple.
 
-``Latencies`` tracks a quantile of each peer's answer times without keeping samples. A sample above
-the estimate moves it up by ``q`` of a step, a sample below moves it down by ``1 - q`` of a step, so
-it rests where a share ``q`` of the samples lies below. The step is a share of the estimate and so
-adapts over orders of magnitude.
+``Latencies`` tracks a quantile ``q`` of each peer's response times without storing samples. A
+sample above the estimate moves it up by ``q`` of a step, and a sample below moves it down by
+``1 - q`` of a step. The estimate therefore settles where a share ``q`` of the samples lies below
+it. The step is proportional to the estimate, so it adapts over orders of magnitude.
 
 Source: stochastic approximation (Robbins and Monro, 1951); hedged requests: Dean and Barroso, "The
 Tail at Scale", CACM 2013.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from itertools import compress
 from typing import Final
 
@@ -25,8 +25,7 @@ from kvnode.topology.ring import Ring, Target, fallback_nodes, preference_list, 
 HEDGE_QUANTILE: Final = 0.95
 #: The estimate for a peer that was never measured.
 FIRST_S: Final = 0.02
-#: The shortest wait before a hedge. An answer that is late by less may only have waited for this
-#: process.
+#: The shortest wait before a hedged request. A shorter delay may be caused by this process itself.
 USUAL_MIN_S: Final = 0.005
 #: A step, as a share of the estimate.
 _STEP: Final = 0.05
@@ -34,14 +33,14 @@ _ESTIMATE_MIN_S: Final = 1e-5
 
 
 class Latencies:
-    """Running estimates of the 95th percentile of each peer's answer times."""
+    """Running estimates of the 95th percentile of each peer's response times."""
 
     def __init__(self) -> None:
         #: By peer, in seconds. Peers that were never measured are missing.
         self.estimate_s: dict[NodeId, float] = {}
 
     def add(self, node: NodeId, sample_s: float) -> None:
-        """Count one answer of a peer."""
+        """Update a peer's estimate with one response time."""
         estimate_s = self.estimate_s.get(node, FIRST_S)
         step_s = _STEP * estimate_s
         if sample_s > estimate_s:
@@ -51,7 +50,7 @@ class Latencies:
         self.estimate_s[node] = estimate_s
 
     def usual_s(self, node: NodeId) -> float:
-        """How long 95 % of a peer's answers take at most, and never less than USUAL_MIN_S."""
+        """Return the 95th percentile of a peer's response times, or USUAL_MIN_S if that is more."""
         return max(USUAL_MIN_S, self.estimate_s.get(node, FIRST_S))
 
 
@@ -62,32 +61,36 @@ class WritePlan(msgspec.Struct, frozen=True):
     targets: tuple[Target, ...]
     #: Primaries that are down and have no fallback node. The coordinator keeps their hints.
     uncovered: tuple[NodeId, ...]
-    #: Fallback nodes that are up and no targets yet. They replace targets that fail.
+    #: Fallback nodes that are up and not yet targets. They replace targets that fail.
     fallbacks: tuple[NodeId, ...]
     #: How many acknowledgements are required beyond W while owners change
     #: (``kvnode.topology.layout``).
     more_acks: int = 0
     #: Primaries whose acknowledgements don't count, because they are still being filled.
     filling: tuple[NodeId, ...] = ()
-    #: All targets but the first, if that is this node, all primaries are up, and each
-    #: acknowledgement counts; otherwise None.
-    others: tuple[Target, ...] | None = None
+    #: Whether all primaries are up and the partition is not moving, so that no hints are needed.
+    is_healthy: bool = False
+    #: In a healthy plan, this node if it is a target, and the other targets.
+    local: Target | None = None
+    peers: tuple[Target, ...] = ()
+    #: Documents whose plans have equal groups have the same targets, so they can share a write.
+    group: Hashable = None
 
     @property
     def countable(self) -> int:
         """How many acknowledgements can count toward W."""
         if not self.filling:
             return len(self.targets)
-        return sum((one.hint_for or one.node) not in self.filling for one in self.targets)
+        return sum((target.hint_for or target.node) not in self.filling for target in self.targets)
 
 
 class Placement:
-    """The plans of one node, or of a client, whose ``self_node`` is None.
+    """Plans reads and writes for one node, or for a document service if ``self_node`` is None.
 
     Args:
         zones: The zone of every member of the region.
         is_up: Whether a request to a member can succeed now; always true for ``self_node``.
-        latency_s: Recent answer times by node. They are read when a plan for reads is made.
+        latency_s: Recent response times by node, which order the targets of reads.
     """
 
     def __init__(
@@ -102,50 +105,50 @@ class Placement:
         self._is_up = is_up
         self._latency_s = latency_s
         self._up: frozenset[NodeId] = frozenset()
-        #: By partition, and whether they are sloppy.
+        #: Cached plans, by partition and by whether the quorum is sloppy.
         self._writes: dict[tuple[int, bool], WritePlan] = {}
         self._reads: dict[tuple[int, bool], tuple[Target, ...]] = {}
-        #: The answers of ``quorum_share``, which load balancers ask for all the time.
+        #: Cached results of ``quorum_share``, which load balancers' health checks poll.
         self._quorum_shares: dict[int, float] = {}
         self.adopt(ring, zones)
 
     def adopt(self, ring: Ring, zones: Mapping[NodeId, str]) -> None:
-        """Take over a new ring and the zones of its members, and drop all plans."""
+        """Switch to a new ring and the zones of its members, and drop all plans."""
         self.ring = ring
         self._zones = zones
         owned = frozenset(ring.partitions_of(self.self_node) if self.self_node else ())
         self._owned = [partition in owned for partition in range(ring.partitions)]
         every = [PartitionId(partition) for partition in range(ring.partitions)]
-        #: By partition, whether reads ask this node.
+        #: By partition, whether reads query this node.
         self.answers = [self.self_node in ring.readers(partition) for partition in every]
-        #: The partitions that this node answers reads for.
+        #: The partitions for which this node serves reads.
         self.read_here = tuple(compress(every, self.answers))
         self._fallbacks: dict[int, tuple[NodeId, ...]] = {}
-        self._use(self._all_up())
+        self._set_up(self._all_up())
 
     def refresh(self) -> None:
-        """Drop the plans that are out of date: a peer came or went, or latencies have changed."""
+        """Drop the plans that are out of date because peers or latencies have changed."""
         up = self._all_up()
         if up != self._up:
-            self._use(up)
+            self._set_up(up)
         self._reads.clear()
 
     def note(self, node: NodeId) -> None:
-        """Look whether one node has come or gone, and only then drop all plans."""
+        """Drop all plans if the given node has gone up or down."""
         if node in self._zones and self._is_up(node) != (node in self._up):
-            self._use(self._up ^ {node})
+            self._set_up(self._up ^ {node})
 
     def _all_up(self) -> frozenset[NodeId]:
         return frozenset(node for node in self._zones if self._is_up(node))
 
-    def _use(self, up: frozenset[NodeId]) -> None:
-        """Drop all plans, and make others for these nodes."""
+    def _set_up(self, up: frozenset[NodeId]) -> None:
+        """Record which nodes are up, and drop all cached plans."""
         self._up = up
         self._quorum_shares.clear()
         self._writes.clear()
         self._reads.clear()
 
-    def all_own_all(self, copies: int) -> bool:
+    def is_fully_replicated(self, copies: int) -> bool:
         """Whether every member owns every partition, so that all plans name the same nodes."""
         return len(self._zones) == copies and not self.ring.moves
 
@@ -154,14 +157,14 @@ class Placement:
         return self._owned[partition]
 
     def write_plan(self, partition: PartitionId, *, sloppy: bool) -> WritePlan:
-        """The nodes that a write to this partition is sent to."""
+        """Return the nodes that a write to a partition is sent to."""
         plan = self._writes.get((partition, sloppy))
         if plan is None:
             plan = self._writes[partition, sloppy] = self._plan_write(partition, sloppy=sloppy)
         return plan
 
     def read_plan(self, partition: PartitionId, *, sloppy: bool) -> tuple[Target, ...]:
-        """The nodes that a read may ask: every reader, nearest first, those that are down last.
+        """Return the nodes that a read may query: nearest first, and nodes that are down last.
 
         With ``sloppy``, fallback nodes for primaries that are down follow the readers that are up,
         because they may hold hints.
@@ -203,11 +206,10 @@ class Placement:
         served = [target.hint_for or target.node for target in targets]
         # This node comes first, because its own copy costs no hop and completes a write with W=1.
         targets = tuple(sorted(targets, key=lambda target: target.node != self.self_node))
-        is_usual = (
-            self.self_node in primaries
-            and all(node in self._up for node in primaries)
-            and partition not in self.ring.moves
-        )
+        is_healthy = self._up.issuperset(primaries) and partition not in self.ring.moves
+        is_local = is_healthy and self.self_node in primaries
+        # Otherwise the fallback nodes or the move make the plan specific to its partition.
+        is_shared = is_healthy or self.is_fully_replicated(len(primaries))
         return WritePlan(
             targets=targets,
             uncovered=tuple(node for node in primaries if node not in served),
@@ -216,5 +218,8 @@ class Placement:
             else (),
             more_acks=self.ring.more_acks(partition),
             filling=self.ring.filling(partition),
-            others=targets[1:] if is_usual else None,
+            is_healthy=is_healthy,
+            local=targets[0] if is_local else None,
+            peers=(targets[1:] if is_local else targets) if is_healthy else (),
+            group=frozenset(primaries) if is_shared else partition,
         )

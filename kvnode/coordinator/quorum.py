@@ -1,19 +1,19 @@
-"""Decides when enough replicas have answered a read or a write.
+"""Decides when enough replicas have responded to a read or a write.
 
-A tally is a small state machine: it takes in replies, and its ``verdict`` says whether the request
-can be answered. It knows no sockets, clocks or tasks, so the coordinator, the simulation and the
-property tests run the same code.
+A tally is a small state machine: it counts responses, and its ``verdict`` reports whether the
+request can complete. It uses no sockets, clocks or tasks, so the coordinator, the simulation and
+the property tests run the same code.
 
 Rules
 -----
 1. A verdict never changes once it is REACHED or LOST.
-2. A node counts once, however often it answers and in whichever roles (replica, fallback node).
+2. A node counts once, however often it responds and in whichever roles (replica, fallback node).
 3. A fallback node's hint counts toward W unless the request is strict. The write's durability then
    depends on that hint.
-4. A record that was found counts, whichever node has it. "Absent" counts only from an owner that
-   vouches for it. The whole answer is "absent" only when a majority of the N owners, and at least R
-   of them, say so, and all others have answered or had the time that an answer takes. One of them
-   may be the only one that has an acknowledged document yet.
+4. A record that was found counts, whichever node has it. "Absent" counts only from an owner that is
+   authoritative for the partition. The result is "absent" only when a majority of the N owners, and
+   at least R of them, report it, and all others have responded or had enough time to. One of them
+   may be the only replica that has a just-acknowledged document.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, sections 4.5 and 4.6.
 """
@@ -24,7 +24,7 @@ from kvnode.topology.ids import NodeId
 
 
 class Verdict(Enum):
-    """Whether enough replicas have answered."""
+    """Whether a quorum was reached, was lost, or is still pending."""
 
     PENDING = auto()
     REACHED = auto()
@@ -34,17 +34,17 @@ class Verdict(Enum):
 class WriteTally:
     """Counts durable acknowledgements toward W.
 
-    ``open_count`` is the number of nodes that were asked and have not answered. The caller may
-    still ask more.
+    ``open_count`` is the number of nodes that were sent the write and have not responded. The
+    caller may still add more.
     """
 
-    def __init__(self, required: int) -> None:
+    def __init__(self, required: int, open_count: int = 0) -> None:
         self.required = required
         self.acked = 0
         self.hints = 0
         #: How many nodes may have stored the write without acknowledging it.
         self.unknown = 0
-        self.open_count = 0
+        self.open_count = open_count
         self.acked_by: list[NodeId] = []
 
     def asked(self) -> None:
@@ -60,7 +60,7 @@ class WriteTally:
             self.hints += hint
 
     def fail(self, *, maybe_stored: bool) -> None:
-        """Count a node that refused, or was lost when it may have stored the write."""
+        """Count a node that rejected the write, or was lost and may have stored it."""
         self.open_count -= 1
         self.unknown += maybe_stored
 
@@ -75,10 +75,10 @@ class WriteTally:
 
 
 class ReadTally:
-    """Counts answers toward R.
+    """Counts responses toward R.
 
-    ``open_count`` is the number of nodes that can still answer, including those not asked yet. The
-    caller sets ``had_time`` once they have had the time that an answer takes.
+    ``open_count`` is the number of nodes that can still respond, including those not queried yet.
+    The caller sets ``had_time`` once a healthy node would have responded.
     """
 
     def __init__(self, required: int, copies: int, askable: int) -> None:
@@ -95,12 +95,12 @@ class ReadTally:
         self.found += 1
 
     def miss(self) -> None:
-        """Count an owner that vouches for having nothing."""
+        """Count an authoritative owner that has no record."""
         self.open_count -= 1
         self.absent += 1
 
     def fail(self) -> None:
-        """Count a node that was lost, or that answered "unknown" because it can't vouch."""
+        """Count a node that was lost, or that is not authoritative and responded "unknown"."""
         self.open_count -= 1
 
     @property

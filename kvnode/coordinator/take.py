@@ -51,7 +51,7 @@ _PAUSE_MAX_S: Final = 0.1
 
 
 class WriteHere(Protocol):
-    """``Coordinator.write``."""
+    """The signature of ``Writes.start``, which stores records in this region."""
 
     def __call__(
         self,

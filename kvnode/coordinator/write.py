@@ -1,37 +1,38 @@
-"""A write: documents on their way to the same owners, and what is done when something goes wrong.
+"""``Write`` replicates documents to their owners, counts acknowledgements, and handles failures.
 
-Nearly all writes are to a partition whose owners are all up. There are no hints then, and there is
-little to keep in mind: which nodes have the documents on disk. A ``Write`` knows that much. To
-whatever document more happens, it gives a ``CarefulWrite``: after an error, another record that an
-owner has, a deadline, or from the start if anything is unusual then.
+Nearly all writes go to a partition whose owners are all up. No hints are needed then, so one
+``Write`` tracks a whole batch with a single tally. A document gets a ``DocumentWrite`` of its own
+as soon as it needs more: after an error, a differing record on an owner or a missed deadline, or
+from the start if an owner is down or the partition is moving.
 
 Rules
 -----
-1. The caller is answered as soon as the outcome of all documents is known, with the results in
-   their order. Replies after that still matter, because a replica that stays silent gets a hint.
+1. The caller gets the results, in the documents' order, as soon as all outcomes are known. Later
+   responses still matter, because an unresponsive replica gets a hint.
 2. For a primary that is known to be down when the write starts, a fallback node keeps a hint. If
    there is none, the coordinator keeps it, in the same batch as its own copy.
-3. A target that fails while the verdict is open is replaced by the next fallback, which keeps a
-   hint. Without a fallback the coordinator keeps the hint itself. Unless the write is strict, a
+3. A target that fails before the verdict is replaced by the next fallback node, which keeps a hint.
+   Without a fallback node the coordinator keeps the hint itself. Unless the write is strict, a
    hint counts toward W on a node that has not counted yet.
-4. A write that fails is "unavailable" only if it has left nothing anywhere. If any hint was kept or
+4. A failed write is "unavailable" only if it has left nothing anywhere. If any hint was kept or
    any replica reached, its outcome is "unknown".
 5. While a partition moves to a new primary, neither that node's acknowledgement nor a hint for it
    counts, until the node is known to have the earlier records (``kvnode.topology.layout``).
-6. Where there are other regions, the write is in this node's outbox before it is acknowledged
-   (``kvnode.replica.outbox``). A write that came from another region is not. For a shipped write, a
-   copy in quarantine counts, because it is durable there and its owners will be asked about it.
-7. A client's delete that has reached W still waits for all other nodes that are well
+6. If there are other regions, the write is in this node's outbox before it is acknowledged
+   (``kvnode.replica.outbox``), unless it was shipped from another region. For a shipped write, a
+   quarantined copy counts, because it is durable and its owners will be queried about it.
+7. A client's delete that has reached W still waits for all other healthy owners
    (``RequestContext.patience_until_s``), so that no later read finds the document on one of them. A
-   create need not wait, because a read asks all owners before it answers "absent".
-8. A client's write is not acknowledged if this node's clock may have dated it wrongly
-   (``kvnode.coordinator.timestamps``). Nor does an owner count that has quarantined the document or
-   ignored the tombstone. A hint for that owner would meet the same fate, so none is kept.
+   create need not wait, because a read queries all owners before it returns "absent".
+8. A client's write is not acknowledged if this node's clock may have given it a wrong timestamp
+   (``kvnode.coordinator.timestamps``). An owner that has quarantined the document or ignored the
+   tombstone does not count. It would treat a hint in the same way, so none is kept.
 """
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from functools import partial
+from typing import Final
 
 from kvnode.codec import decode, has_tombstone
 from kvnode.coordinator.context import RequestContext
@@ -43,13 +44,16 @@ from kvnode.record import merge
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Exceptions
 from kvnode.store import EncodedRecords, Result, Stored, StoredAlike, WriteOptions
-from kvnode.topology.ids import NodeId
+from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Target
 from kvnode.tracing import CURRENT
 
+#: Python 3.11 takes ten times as long to look up an enum member in its class.
+_REACHED: Final = Verdict.REACHED
+
 
 class Write:
-    """Documents under way together. The caller awaits ``answer``.
+    """A batch of documents in flight to the same owners. The caller awaits ``results``.
 
     Args:
         records: Documents with their ids. All have the same owners.
@@ -78,7 +82,7 @@ class Write:
         #: Whether the timestamps hold even though the clock is suspect; see rule 8.
         self._is_vetted = shipped
         self.span = CURRENT.get()
-        #: Whether the answer waits for more than W; see rule 7.
+        #: Whether the response waits for more than W; see rule 7.
         self.awaits_all = not shipped and any(map(has_tombstone, records.flat[1::2]))
         #: When ``expire`` is called (``kvnode.rpc.timers.Expiring``).
         self.deadline_s = context.patience_until_s(until_s) if self.awaits_all else until_s
@@ -87,37 +91,54 @@ class Write:
         self.is_logged = shipped or not context.replica.outbox.regions
         #: Whether the outbox has them, on disk or not.
         self.is_in_outbox = False
-        self._acked_by: list[NodeId] = []
-        #: Whether enough owners have all documents that go on without a ``CarefulWrite``.
+        #: Counts for all documents that have no ``DocumentWrite``, and whether they are complete.
+        self._tally = WriteTally(options.quorum, len(plan.targets))
         self._is_reached = False
-        #: By position, the documents that have one.
-        self._careful: dict[int, CarefulWrite] = {}
-        #: By position, the results that are known, unless all come at the same time.
-        self._results: dict[int, Result] = {}
-        self.answer: asyncio.Future[Sequence[Result]] = context.loop.create_future()
+        #: The documents that are tracked individually, by position.
+        self._individual: dict[int, DocumentWrite] = {}
+        #: The results known so far, by position. Unused if all results come at once.
+        self._known: dict[int, Result] = {}
+        self.results: asyncio.Future[Sequence[Result]] = context.loop.create_future()
 
-    def start(self) -> None:
-        """Store the documents here, and send them to the other owners."""
+    def start(self, *, already_sent: bool = False) -> None:
+        """Store the documents locally, and send them to the other owners.
+
+        Args:
+            already_sent: The caller has sent them to the peers of a healthy plan, and passes each
+                peer's response to ``on_sent``.
+        """
         context, plan, quorum = self.context, self.plan, self.options.quorum
         if context.clock_guard.is_suspect and not self._vet():
             return
-        if plan.others is not None and quorum <= len(plan.targets):
-            flat, span = self.records.flat, self.span
-            told = context.merge_here(flat, plan.targets[0], self, span)
-            absent = {position for position, held in told.items() if isinstance(held, Lost)}
-            awaited = len(plan.others) if self.awaits_all else quorum - 1
-            context.merges.send(plan.others, flat, self.until_s, self, awaited=awaited, span=span)
-        else:
-            # Without a copy here, this node's replica has no chance to notice a jump.
+        if plan.local is None:
+            # Without a local copy, this node's replica has no chance to notice a clock jump.
             context.clock_guard.wall_ms()
+        if plan.is_healthy and quorum <= len(plan.targets):
+            absent = self._start_batch(already_sent=already_sent)
+        else:
             for position in range(len(self.records)):
-                self._take_over(position).start()
-            absent = {position for position, one in self._careful.items() if not one.is_here}
+                self._track_individually(position).start()
+            absent = {at for at, write in self._individual.items() if not write.is_here}
         if not self.is_logged:
             self._log(absent)
 
+    def _start_batch(self, *, already_sent: bool) -> Container[int]:
+        """Send all documents together. Returns the positions that are not stored locally."""
+        context, plan, flat, span = self.context, self.plan, self.records.flat, self.span
+        needed = len(plan.targets) if self.awaits_all else self.options.quorum
+        absent: Container[int] = ()
+        if plan.local is None:
+            absent = range(len(self.records))
+        else:
+            needed -= 1
+            if exceptions := context.merge_here(flat, plan.local, self, span):
+                absent = {at for at, held in exceptions.items() if isinstance(held, Lost)}
+        if not already_sent:
+            context.merges.send(plan.peers, flat, self.until_s, self, awaited=needed, span=span)
+        return absent
+
     def _vet(self) -> bool:
-        """Return whether the write may start. If not, the caller has its answer."""
+        """Return whether the write may start. If not, its results are set to the error."""
         if self._is_vetted:
             return True
         context, self._is_vetted = self.context, True
@@ -126,23 +147,23 @@ class Write:
             self.records = vetted(self.records, context.clock_guard, late_before_ms)
         except Unavailable as error:
             context.sweep.pop(self._sweep_number)
-            self._answer([error] * len(self.records))
+            self._complete([error] * len(self.records))
             return False
         return True
 
-    def _log(self, absent: set[int]) -> None:
+    def _log(self, absent: Container[int]) -> None:
         """Append the documents to the outbox, in the same batch as this node's copies.
 
         Args:
-            absent: Which of them this node has not stored.
+            absent: The positions of the documents that this node has not stored.
         """
         outbox, flat, span = self.context.replica.outbox, self.records.flat, self.span
         for position, document_id in enumerate(self.records.ids):
-            # It may have been refused already.
-            if position not in self._results:
+            # It may have been rejected already.
+            if position not in self._known:
                 outbox.append(document_id, flat[2 * position + 1] if position in absent else None)
                 if span is not None:
-                    # What ships it later continues the trace.
+                    # Cross-region replication continues the trace.
                     span.tracer.hops.keep(outbox.last, span.context, len(span.context))
         self.is_in_outbox = True
         self.context.replica.when_durable(self._on_logged, patient=False)
@@ -152,7 +173,7 @@ class Write:
         self._progress_all()
 
     def expire(self) -> None:
-        """Answer that the time is over. Before that, no longer wait for more than W."""
+        """Fail at the deadline. A delete expires once before, to stop waiting for more than W."""
         if self.awaits_all:
             self.awaits_all = False
             self.deadline_s = self.until_s
@@ -161,81 +182,82 @@ class Write:
             return
         if not self._is_reached:
             for position in range(len(self.records)):
-                self._take_over(position)
-        for write in self._careful.values():
+                self._track_individually(position)
+        for write in self._individual.values():
             write.expire()
 
     def on_sent(self, target: Target, exceptions: Exceptions) -> None:
-        """Take in an owner's answer, or the reason why there is none (``kvnode.rpc.merges``)."""
-        if exceptions or self._careful:
+        """Handle an owner's response, or its failure (``kvnode.rpc.merges``)."""
+        if exceptions or self._individual:
             for position in exceptions:
-                self._take_over(position)
-            for position, write in self._careful.items():
-                told = {0: exceptions[position]} if position in exceptions else {}
-                write.on_sent(target, told)
-        self._acked_by.append(target.node)
+                self._track_individually(position)
+            for position, write in self._individual.items():
+                write.on_sent(target, {0: exceptions[position]} if position in exceptions else {})
+        self._tally.acknowledge(target.node, hint=False)
         self._progress()
 
     def _progress_all(self) -> None:
-        for write in self._careful.values():
+        for write in self._individual.values():
             write.progress()
         self._progress()
 
     def _progress(self) -> None:
         if not self.is_logged:
             return
-        acked_by, context = self._acked_by, self.context
-        needed = len(self.plan.targets) if self.awaits_all else self.options.quorum
-        if len(acked_by) >= needed and not self._is_reached:
+        tally, context = self._tally, self.context
+        is_awaited = self.awaits_all and tally.open_count
+        if not (self._is_reached or is_awaited) and tally.verdict is _REACHED:
             self._is_reached = True
             context.merges.flush()
-            acked, required, copies = len(acked_by), self.options.quorum, context.copies
-            results = StoredAlike(self.records, acked, required, copies)
-            if not self._careful:
-                self._answer(results)
+            results = StoredAlike(self.records, tally.acked, tally.required, context.copies)
+            if not self._individual:
+                self._complete(results)
             else:
                 for position, result in enumerate(results):
-                    if position not in self._careful:
-                        self.give(position, result)
-        self.leave_if_over()
+                    if position not in self._individual:
+                        self.set_result(position, result)
+        self.release_if_finished()
 
-    def leave_if_over(self) -> None:
-        """Watch the deadline no longer if nobody has to answer any more."""
-        careful, copies = self._careful, len(self.plan.targets)
-        has_all = len(self._acked_by) == copies or len(careful) == len(self.records)
-        if self.is_logged and has_all and not any(one.tally.open_count for one in careful.values()):
+    def release_if_finished(self) -> None:
+        """Stop watching the deadline once no response is outstanding."""
+        individual = self._individual
+        has_all = not self._tally.open_count or len(individual) == len(self.records)
+        if not (has_all and self.is_logged):
+            return
+        if not (individual and any(write.tally.open_count for write in individual.values())):
             self.context.sweep.pop(self._sweep_number)
-            # They refer to this write. While a node is down, all writes have some, and the garbage
-            # collector would hold up requests for a tenth of a second to find them.
-            self._careful = {}
+            # Break the reference cycles. While a node is down every write has some, and the garbage
+            # collector would stall requests for a tenth of a second to find them.
+            self._individual = {}
 
-    def give(self, position: int, result: Result) -> None:
-        """Take the result of one document, unless it has one."""
-        results = self._results
+    def set_result(self, position: int, result: Result) -> None:
+        """Set the result of one document, unless it is set already."""
+        results = self._known
         results.setdefault(position, result)
         if len(results) == len(self.records):
-            self._answer([results[position] for position in range(len(results))])
+            self._complete([results[position] for position in range(len(results))])
 
-    def _answer(self, results: Sequence[Result]) -> None:
+    def _complete(self, results: Sequence[Result]) -> None:
         if self.context.clock_guard.is_suspect and not self._is_vetted:
             detail = "this node's clock became unreliable during the write: repeat the request"
             results = [WriteTimeout(detail, required=self.options.quorum)] * len(results)
-        # The client may have left.
-        if not self.answer.done():
-            self.answer.set_result(results)
+        # The client may have disconnected.
+        if not self.results.done():
+            self.results.set_result(results)
 
-    def _take_over(self, position: int) -> "CarefulWrite":
-        write = self._careful.get(position)
+    def _track_individually(self, position: int) -> "DocumentWrite":
+        write = self._individual.get(position)
         if write is None:
-            write = self._careful[position] = CarefulWrite(self, position, self._acked_by)
+            write = DocumentWrite(self, position, self._tally.acked_by)
+            self._individual[position] = write
         return write
 
 
-class CarefulWrite:
-    """One document of a write, or a deletion, on its way to replicas that may fail.
+class DocumentWrite:
+    """One document of a ``Write``, with its own tally, fallback nodes and hints.
 
     Args:
-        acked_by: Targets that have it on disk. There are no other answers yet.
+        acked_by: The targets that have the document on disk. No other target has responded yet.
     """
 
     def __init__(self, write: Write, position: int, acked_by: Iterable[NodeId]) -> None:
@@ -243,20 +265,20 @@ class CarefulWrite:
         self._context, self._plan = write.context, write.plan
         self._document_id, self._merged = write.records[position]
         self._encoded = write.records.flat[2 * position + 1]
-        #: What an owner has answered last. Most have the same.
+        #: The record in the latest response. Most owners have the same, so it is merged only once.
         self._held: bytes | None = None
-        self._fallbacks_used = 0
+        #: The fallback nodes not used yet; None until the first one is needed.
+        self._fallbacks: list[NodeId] | None = None
         #: Hints on their way to the disk that don't count toward W, and so are not in the tally.
         self._hints_uncounted = 0
         #: Whether there is such a hint on disk.
         self._has_uncounted = False
         #: Whether this node puts the record on its own disk.
         self.is_here = False
-        self._is_answered = False
-        self.tally = WriteTally(write.options.quorum + write.plan.more_acks)
-        # All are counted before the first is sent, because a refusal may come at once.
-        for _ in self._plan.targets:
-            self.tally.asked()
+        self._is_complete = False
+        # All targets are counted up front, because the first may reject the write at once.
+        required = write.options.quorum + write.plan.more_acks
+        self.tally = WriteTally(required, len(self._plan.targets))
         for node in acked_by:
             self.tally.acknowledge(node, hint=False)
 
@@ -264,7 +286,7 @@ class CarefulWrite:
         """Send the document to every target, and keep a hint for each uncovered primary."""
         for _ in self._plan.uncovered:
             self._expect_hint()
-        # Commits may wait for more records on nodes for which the answer does not wait.
+        # Nodes that the response does not wait for may defer their commit.
         urgent = len(self._plan.targets) if self._write.awaits_all else self.tally.required
         for number, target in enumerate(self._plan.targets):
             self._send(target, patient=number >= urgent)
@@ -272,9 +294,9 @@ class CarefulWrite:
             self._keep_hint(primary)
 
     def expire(self) -> None:
-        """Answer that the document is lost, unless it was answered before."""
-        if not self._is_answered:
-            self._lose("no answer in time")
+        """Fail the write with a timeout, unless it is complete."""
+        if not self._is_complete:
+            self._fail("no response in time")
 
     def _send(self, target: Target, *, patient: bool) -> None:
         context, write, flat = self._context, self._write, [self._document_id, self._encoded]
@@ -286,11 +308,11 @@ class CarefulWrite:
         elif target.hint_for is not None:
             self._keep_hint(target.hint_for)
         else:
-            told = context.merge_here(flat, target, self, write.span)
-            self.is_here = not isinstance(told.get(0), Lost)
+            exceptions = context.merge_here(flat, target, self, write.span)
+            self.is_here = not isinstance(exceptions.get(0), Lost)
 
     def on_sent(self, target: Target, exceptions: Exceptions) -> None:
-        """Take in a node's answer, or the reason why there is none (``kvnode.rpc.merges``)."""
+        """Handle a node's response, or its failure (``kvnode.rpc.merges``)."""
         held = exceptions.get(0)
         if isinstance(held, Lost) and self._write.late_counts and held.code == StaleCopy.code:
             held = None
@@ -322,19 +344,31 @@ class CarefulWrite:
             self.tally.acknowledge(target.node, hint=target.hint_for is not None)
 
     def _replace(self, target: Target, lost: Lost) -> None:
-        """Have another node keep the document for one that has failed; see rule 3."""
+        """Store a hint on another node for a target that has failed; see rule 3."""
         primary = target.hint_for or target.node
-        fallbacks = self._plan.fallbacks
-        if self.tally.verdict is Verdict.PENDING and self._fallbacks_used < len(fallbacks):
-            fallback = fallbacks[self._fallbacks_used]
-            self._fallbacks_used += 1
+        if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
             self.tally.asked()
             self._send(Target(fallback, hint_for=primary), patient=False)
         elif primary != self._context.node:
             self._expect_hint()
             self._keep_hint(primary)
-        # This comes after the replacement was asked, so that the tally does not give up too early.
+        # This comes after the replacement is counted, so that the tally does not give up too early.
         self.tally.fail(maybe_stored=lost.sent)
+
+    def _next_fallback(self) -> NodeId | None:
+        """Return an unused fallback node of this document's partition, where reads look for hints.
+
+        The plan of a batch is that of its first document, whose fallback nodes may differ.
+        """
+        if self._fallbacks is None:
+            placement, targets = self._context.placement, self._plan.targets
+            partition = partition_of(self._document_id, placement.ring.partitions)
+            plan = placement.write_plan(partition, sloppy=self._write.options.sloppy)
+            used = {target.node for target in targets}
+            # If the failed target is known to be down by now, its replacement is a target there.
+            standing_in = [target.node for target in plan.targets if target.hint_for is not None]
+            self._fallbacks = [node for node in (*standing_in, *plan.fallbacks) if node not in used]
+        return self._fallbacks.pop(0) if self._fallbacks else None
 
     def _expect_hint(self) -> None:
         if self._write.options.sloppy:
@@ -361,28 +395,28 @@ class CarefulWrite:
         self._has_uncounted = self._has_uncounted or kept
 
     def progress(self) -> None:
-        """Answer if the outcome is known."""
+        """Complete the write if its outcome is known."""
         tally, write = self.tally, self._write
-        if not self._is_answered:
+        if not self._is_complete:
             verdict = tally.verdict
             is_awaited = write.awaits_all and tally.open_count
             if verdict is Verdict.REACHED and write.is_logged and not is_awaited:
                 self._context.merges.flush()
                 acked, required, copies = tally.acked, tally.required, self._context.copies
-                self._answer(Stored(self._merged, acked, required, copies, tally.hints))
+                self._complete(Stored(self._merged, acked, required, copies, tally.hints))
             elif verdict is Verdict.LOST:
-                self._lose("too few replicas could store it")
+                self._fail("too few replicas could store it")
         if tally.open_count == 0:
-            write.leave_if_over()
+            write.release_if_finished()
 
-    def _lose(self, why: str) -> None:
+    def _fail(self, why: str) -> None:
         tally = self.tally
         detail = f"{tally.acked} of {tally.required} required replicas have it on disk: {why}"
         is_elsewhere = self._write.is_in_outbox or self._has_uncounted or self._hints_uncounted
         left_something = is_elsewhere or tally.acked or tally.unknown or tally.open_count
         kind = WriteTimeout if left_something else Unavailable
-        self._answer(kind(detail, acked=tally.acked, required=tally.required))
+        self._complete(kind(detail, acked=tally.acked, required=tally.required))
 
-    def _answer(self, result: Result) -> None:
-        self._is_answered = True
-        self._write.give(self._position, result)
+    def _complete(self, result: Result) -> None:
+        self._is_complete = True
+        self._write.set_result(self._position, result)

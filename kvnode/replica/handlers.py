@@ -1,4 +1,4 @@
-"""Answers the requests of other nodes to this node's replica: MERGE, FETCH, VOTE and INSPECT.
+"""RPC handlers of this node's replica: MERGE, FETCH, VOTE, VOTE_MERGE and INSPECT.
 
 INSPECT shows operators what this node holds of a document, without its content. That includes
 records that the node itself does not trust at the moment, and the reason.
@@ -21,6 +21,8 @@ from kvnode.topology.ids import NodeId, partition_of
 
 
 class ReplicaHandlers:
+    """Checks the fields of requests from peers, and passes them to the replica."""
+
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
@@ -29,6 +31,7 @@ class ReplicaHandlers:
             Op.MERGE: self._merge,
             Op.FETCH: self._fetch,
             Op.VOTE: self._vote,
+            Op.VOTE_MERGE: self._vote_merge,
             Op.INSPECT: self._inspect,
         }
 
@@ -83,6 +86,13 @@ class ReplicaHandlers:
             raise TypeError("fingerprint is not 16 bytes")
         voted = partial(_voted, connection, request_id)
         self._replica.vote(document_id, fingerprint, voted)
+
+    def _vote_merge(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+        hint_for, _patient, sender_purged, flat = fields
+        if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
+            raise TypeError("VOTE_MERGE takes only a list of records")
+        pairs = pairs_of(flat, MERGE_RECORDS_MAX)
+        self._replica.vote_and_merge(pairs, partial(_merged, connection, request_id))
 
     def _inspect(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
         (document_id,) = fields

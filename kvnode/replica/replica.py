@@ -17,7 +17,7 @@ Rules
 8. A record of a later release is never changed or removed. Its replica says "unknown".
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -32,6 +32,7 @@ from kvnode.codec import (
     decode,
     decode_verified,
     encode,
+    fingerprint_of,
     has_tombstone,
     header_of,
     is_erased,
@@ -39,6 +40,7 @@ from kvnode.codec import (
     verify,
 )
 from kvnode.errors import (
+    Contested,
     CorruptRecord,
     DiskLow,
     NotOwner,
@@ -654,6 +656,52 @@ class Replica:
         else:
             voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
         self._engine.barrier(partial(done, voted, stored))
+
+    def vote_for_new(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
+        """Vote for the bodies of verified creates whose keys have no record here.
+
+        Returns the positions of the records that did not get this replica's vote. The votes must
+        not leave this node before they are durable. Raises Overloaded, and then no vote was cast.
+        """
+        self.admit()
+        contested = []
+        for position, (document_id, encoded) in enumerate(pairs):
+            fingerprint = fingerprint_of(encoded)
+            try:
+                has_vote = (
+                    self.serves(partition_of(document_id, self._partitions))
+                    and self.records.latest(document_id) is None
+                    and self._votes.cast(document_id, fingerprint, counts=True) == fingerprint
+                )
+            except CorruptRecord:
+                # The full election meets the same corruption, and reports it.
+                has_vote = False
+            if not has_vote:
+                contested.append(position)
+        return contested
+
+    def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: OnAllMerged) -> None:
+        """Store the records that win by this replica's vote (``kvnode.coordinator.fast_election``).
+
+        ``done`` is called as by ``merge_all``.
+
+        Raises:
+            Overloaded, CorruptRecord, UnsupportedFormat: no record was stored.
+        """
+        for pair in pairs:
+            verify(*pair)
+        contested = self.vote_for_new(pairs)
+        if not contested:
+            self.merge_all(pairs, done, checked=True)
+            return
+        error = Contested("this replica has a record or another vote for the key, or can't vote")
+        exceptions: Exceptions = dict.fromkeys(contested, error)
+        elected = [position for position in range(len(pairs)) if position not in exceptions]
+
+        def merged(of_elected: Exceptions) -> None:
+            done(exceptions | {elected[at]: held for at, held in of_elected.items()})
+
+        self.merge_all([pairs[position] for position in elected], merged, checked=True)
 
     @property
     def out_of_space(self) -> bool:

@@ -39,8 +39,10 @@ OF_NODES: Final = ("quiet", "rest", "reports")
 _FORMATS: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
 }
+#: The feature of nodes that accept the operation VOTE_MERGE.
+VOTE_MERGE_FEATURE: Final = "vote-merge"
 #: What this release speaks beyond what all releases with the same version do.
-FEATURES: Final = ("access", *OF_NODES, *_FORMATS)
+FEATURES: Final = ("access", *OF_NODES, *_FORMATS, VOTE_MERGE_FEATURE)
 NONCE_BYTES: Final = 16
 #: The names of document services start with this. A node's id can't.
 CLIENT_PREFIX: Final = "client/"
@@ -48,7 +50,9 @@ CLIENT_PREFIX: Final = "client/"
 #: Enough random ones are left, because a nonce need only be unique.
 MARK: Final = b"stele+"
 #: By feature, its bit in that byte. What only makes sense on encrypted links has none.
-_BITS: Final = {feature: 1 << place for place, feature in enumerate((*OF_NODES, *_FORMATS))}
+_BITS: Final = {
+    feature: 1 << place for place, feature in enumerate((*OF_NODES, "format5", VOTE_MERGE_FEATURE))
+}
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_LENGTH_MAX: Final = 32
 #: Where these fields are in HELLO, in all versions, so that each side can say which it refuses.

@@ -1,15 +1,15 @@
-"""Sends records to peers. Many records for one peer are one request with one answer.
+"""Sends records to peers, combining all records for one peer into one request.
 
-Under load most of the cost of a merge is that of its message: an open request, a deadline, a header
-and an answer. A batch has each of these only once. The receiver puts all records of a batch in one
-group commit, and answers when all of them are durable.
+Under load, most of the cost of a merge is that of its message: an open request, a deadline, a
+header and a response. A batch pays for each of these only once. The receiver puts all records of a
+batch in one group commit, and responds when all of them are durable.
 
-A batch leaves at the end of the tick. Under load ticks are short, and hold only one record each. So
-a batch that follows soon after another one waits a moment for more records. Without that, with 32
-connections, a third of the coordinator's CPU time went into sending single records, and as much
-into receiving them.
+A batch is sent at the end of the tick. Under load ticks are short, and hold only one record each.
+So a batch that follows soon after another waits briefly for more records. Without that pause, and
+with 32 connections, a third of the coordinator's CPU time went into sending single records, and as
+much into receiving them.
 
-PROTOCOL.md has the fields of a batch, which is a MERGE, and of its answer.
+PROTOCOL.md has the fields of MERGE and VOTE_MERGE, and of their responses.
 """
 
 import asyncio
@@ -24,33 +24,32 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import Target
 from kvnode.tracing import OpenSpan
 
-#: How long a batch waits for more records. The event loop's timers have whole milliseconds.
+#: How long a batch waits for more records. The event loop's timers resolve milliseconds.
 PAUSE_S: Final = 0.001
 PATIENT_PAUSE_S: Final = 0.004
-#: A batch of this size leaves before the tick ends.
+#: A batch of this size is sent before the tick ends.
 BATCH_BYTES_MAX: Final = 192 * 1024
 _RECORD_OVERHEAD_BYTES: Final = 32
 
 
-#: The node that gets a batch; the node for which it keeps the records as hints; what this node is
-#: purged up to, if it vouches for the records.
-_Recipient = tuple[NodeId, NodeId | None, int | None]
+#: Records share a batch if they have the same recipient, hint target, ``sender_purged`` and
+#: operation.
+_BatchKey = tuple[NodeId, NodeId | None, int | None, Op]
 
-
-#: By their positions, the records that a target could not merge, or of which it holds another one
-#: now than was sent.
+#: The records of a batch that were not stored as sent, by position: the record that the target
+#: holds now, or the reason why it could not merge.
 Exceptions = Mapping[int, bytes | Lost]
 
 
 class Sender(Protocol):
-    """The sender of records, which is told what became of them."""
+    """A sender of records, which is notified of the outcome at each target."""
 
     def on_sent(self, target: Target, exceptions: Exceptions) -> None:
-        """All records are durable at the target, but for those that are lost."""
+        """Called when all records are durable at a target, except those listed as ``Lost``."""
 
 
 class Awaited:
-    """The sender of one record, with a future for code that awaits what becomes of it."""
+    """A ``Sender`` of one record that exposes the outcome as a future."""
 
     def __init__(self) -> None:
         self.outcome: asyncio.Future[bytes | Lost | None] = (
@@ -68,22 +67,22 @@ class _Batch:
 
     def __init__(self) -> None:
         self.fields: Fields = []
-        #: In the order of the records, with the number of each sender's.
+        #: Each sender with its target and its number of records, in the records' order.
         self.senders: list[tuple[Sender, Target, int]] = []
         self.size_bytes = 0
         self.deadline_s = 0.0
         self.patient = True
-        #: The spans that wait for the answer.
+        #: The spans that wait for the response.
         self.spans: list[OpenSpan] = []
 
     def trace(self, span: OpenSpan, target: Target) -> None:
-        """Leave a span of how long records wait, as a part of ``span``."""
+        """Start a child of ``span`` that lasts until the target responds."""
         part = span.child("rpc.merge", "client", peer=target.node)
         if target.hint_for is not None:
             part.note(hint_for=target.hint_for)
         self.spans.append(part)
 
-    def has_room(self, size_bytes: int, count: int) -> bool:
+    def can_hold(self, size_bytes: int, count: int) -> bool:
         return (
             self.size_bytes + size_bytes <= BATCH_BYTES_MAX
             and len(self.fields) // 2 + count <= MERGE_RECORDS_MAX
@@ -95,7 +94,7 @@ class _Batch:
             try:
                 exceptions = _parse(outcome)
             except (TypeError, ValueError):
-                outcome = Lost(BAD_ANSWER, "the answer is not one to a merge", sent=True)
+                outcome = Lost(BAD_ANSWER, "the response to a merge is malformed", sent=True)
         if isinstance(outcome, Lost):
             exceptions = dict.fromkeys(range(len(self.fields) // 2), outcome)
         for span in self.spans:
@@ -110,15 +109,14 @@ class _Batch:
 
 
 class Merges:
-    """Gathers records in batches, and sends them."""
+    """Collects records in one batch per peer, and sends the batches."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, transport: Transport) -> None:
         self._loop = loop
         self._transport = transport
-        self._batches: dict[_Recipient, _Batch] = {}
+        self._batches: dict[_BatchKey, _Batch] = {}
         self._flushed_s = -inf
-        #: The next flush, if it is scheduled, and whether a sender that is not patient waits for
-        #: it.
+        #: The next flush, if it is scheduled, and whether an urgent sender waits for it.
         self._flush_due: asyncio.Handle | None = None
         self._urgent = False
 
@@ -132,24 +130,26 @@ class Merges:
         awaited: int = 0,
         sender_purged: int | None = None,
         span: OpenSpan | None = None,
+        op: Op = Op.MERGE,
     ) -> None:
         """Send records to several targets; ``sender.on_sent`` is called once for each, later.
 
-        A batch waits for its answer until the latest deadline of its records. It is patient only if
-        all its senders are.
+        A batch waits for its response until the latest deadline of its records. Its commit is
+        deferrable only if no sender waits for it.
 
         Args:
-            flat: Ids and encoded records in turn, at most MERGE_RECORDS_MAX of each.
-            awaited: For how many targets the sender waits. It is patient with the others.
-            span: What the records are sent for, if that is traced.
+            flat: Alternating ids and encoded records, at most MERGE_RECORDS_MAX of each.
+            awaited: For how many targets the sender waits. The others may defer their commit.
+            span: The span of a traced request.
+            op: MERGE or VOTE_MERGE.
         """
         batches, count = self._batches, len(flat) // 2
         size_bytes = sum(map(len, flat[1::2])) + count * _RECORD_OVERHEAD_BYTES
         is_urgent = awaited > 0
         for target in targets:
-            key = (target.node, target.hint_for, sender_purged)
+            key = (target.node, target.hint_for, sender_purged, op)
             batch = batches.get(key)
-            if batch is None or not batch.has_room(size_bytes, count):
+            if batch is None or not batch.can_hold(size_bytes, count):
                 batch = self._next_batch(key)
             batch.fields += flat
             batch.senders.append((sender, target, count))
@@ -175,8 +175,8 @@ class Merges:
             self._flush_due.cancel()
             self._flush()
 
-    def _next_batch(self, key: _Recipient) -> _Batch:
-        """Begin a batch. If there is one, it is full and leaves."""
+    def _next_batch(self, key: _BatchKey) -> _Batch:
+        """Start a new batch, after sending the full batch with the same key if there is one."""
         full = self._batches.get(key)
         if full is not None:
             self._request(key, full)
@@ -184,7 +184,7 @@ class Merges:
         return batch
 
     def _schedule(self) -> None:
-        """Set when the batches leave, earlier than before if an impatient sender has come."""
+        """Schedule the next flush, or move it forward for an urgent sender."""
         if self._flush_due is not None:
             self._flush_due.cancel()
         pause_s = PAUSE_S if self._urgent else PATIENT_PAUSE_S
@@ -201,9 +201,9 @@ class Merges:
         for key, batch in batches.items():
             self._request(key, batch)
 
-    def _request(self, key: _Recipient, batch: _Batch) -> None:
-        node, hint_for, sender_purged = key
-        op, fields = Op.MERGE, [hint_for, batch.patient, sender_purged, batch.fields]
+    def _request(self, key: _BatchKey, batch: _Batch) -> None:
+        node, hint_for, sender_purged, op = key
+        fields = [hint_for, batch.patient, sender_purged, batch.fields]
         if batch.spans:
             op, fields = traced(b"".join(span.context for span in batch.spans), op, fields)
         self._transport.request(
@@ -211,9 +211,9 @@ class Merges:
         )
 
 
-def _parse(answer: Fields) -> Exceptions:
-    """Return the records that the answer lists, by index. Raises TypeError or ValueError."""
-    (rows,) = answer
+def _parse(response: Fields) -> Exceptions:
+    """Return the records that a response lists, by index. Raises TypeError or ValueError."""
+    (rows,) = response
     found: dict[int, bytes | Lost] = {}
     for index, held, code, detail in rows or ():
         if code is not None:

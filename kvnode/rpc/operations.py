@@ -38,6 +38,8 @@ class Op(IntEnum):
     MERGE = 16
     FETCH = 17
     VOTE = 20
+    #: Only to nodes with the feature "vote-merge" (kvnode.coordinator.fast_election).
+    VOTE_MERGE = 64
 
     # Read-once (kvnode.replica.reservations). Only in cluster format 5, as is TAKE.
     RESERVE = 60

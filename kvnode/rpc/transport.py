@@ -242,6 +242,11 @@ class Transport:
         link = self.links.get(node)
         return None if link is None else link.handshake.peer_format
 
+    def supports(self, node: NodeId, feature: str) -> bool:
+        """Return whether there is a connection to a peer whose handshake named a feature."""
+        link = self.peers.get(node)
+        return link is not None and feature in link.handshake.peer_features
+
     def formats(self) -> dict[str, int]:
         """Return the same for every open connection, also those of document services."""
         return {peer: link.handshake.peer_format for link, peer in self._names.items()}

@@ -164,7 +164,7 @@ async def test_a_write_that_its_owners_disregard_is_not_acknowledged(cluster):
     async def write(document_id, record):
         deadline_s, options = machine.clock.monotonic_s() + 2.0, WriteOptions(1, sloppy=True)
         coordinator = machine.serving.coordinator
-        stored_in(await coordinator.write([(document_id, record)], options, deadline_s))
+        stored_in(await coordinator.writes.start([(document_id, record)], options, deadline_s))
 
     for pair in ((uuid7(old_ms, bytes(10)), old), (target.document_id, tombstone)):
         with pytest.raises(WriteTimeout):

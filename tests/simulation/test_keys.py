@@ -11,7 +11,9 @@ import pytest
 
 from docservice.documents import Created
 from kvnode.errors import KeyReused, StoreError, Unavailable, WriteTimeout
+from kvnode.rpc.operations import Op
 from kvnode.rpc.silence import SILENCE_S
+from kvnode.storage.keys import vote_key
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, settings_of
@@ -19,6 +21,7 @@ from tests.simulation.conditions import Conditions
 from tests.simulation.convergence import converge
 from tests.simulation.run import simulated
 from tests.simulation.test_lifecycle import ending, purged
+from tests.simulation.test_takes import intercept
 
 KEY = "the key"
 BODIES = ("the first body", "the second body")
@@ -144,6 +147,32 @@ async def test_a_create_that_a_silent_node_may_have_stored_is_not_called_refused
     await cluster.calm()
     again = await cluster.create(DOCS, BODIES[0], key=KEY, write=2)
     assert again.replayed
+
+
+@simulated(seeds=2)
+async def test_a_record_is_sent_only_after_its_coordinators_vote_is_durable(cluster):
+    had_vote = []
+
+    def check(send, _peer):
+        had_vote.append(vote_key(id_of_key(KEY)) in cluster.nodes["a1"].disk.values)
+        send()
+
+    intercept(cluster, "a1", Op.VOTE_MERGE, check)
+    assert await attempt(cluster, "a1", BODIES[0]) == "created"
+    assert had_vote == [True, True], "no durable vote"
+
+
+@simulated(seeds=2)
+async def test_a_fast_election_whose_responses_are_lost_has_an_unknown_outcome(cluster):
+    for peer in ("a2", "a3"):
+        cluster.loop.network.cut(peer, "a1")
+    with pytest.raises(Unavailable) as failure:
+        await cluster.create("a1", BODIES[0], key=KEY, write=2)
+    assert cluster.nodes["a2"].stored(id_of_key(KEY)) is not None
+    assert failure.value.code == WriteTimeout.code
+    await cluster.calm()
+    assert await attempt(cluster, "a1", BODIES[1]) == "refused"
+    assert await attempt(cluster, "a1", BODIES[0]) == "created"
 
 
 @pytest.mark.parametrize("end", ["expires", "is deleted"])

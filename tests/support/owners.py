@@ -114,6 +114,8 @@ class Wire:
         self.fates = {}
         #: How long requests to a node are under way; without an entry a millisecond.
         self.under_way_s = {}
+        #: Nodes of an earlier release, which have no optional features.
+        self.outdated = set()
 
     def asker(self, clock):
         return Asker(self, clock)
@@ -126,7 +128,7 @@ class Wire:
         self.sent.append((node, op))
         fate = self.fates.get(node, Fate.ANSWERS)
         if fate is Fate.READS:
-            fate = Fate.HANGS if op is Op.MERGE else Fate.ANSWERS
+            fate = Fate.HANGS if op in {Op.MERGE, Op.VOTE_MERGE} else Fate.ANSWERS
         if fate in {Fate.DOWN, Fate.GONE} or op in self.losing:
             self._loop.call_soon(on_outcome, Lost("unreachable", "it is gone", sent=False))
             return
@@ -142,6 +144,10 @@ class Wire:
     def connected(self, node):
         """As ``kvnode.rpc.transport.Transport.connected``."""
         return self.fates.get(node) is not Fate.DOWN
+
+    def supports(self, node, _feature):
+        """As ``kvnode.rpc.transport.Transport.supports``."""
+        return self.connected(node) and node not in self.outdated
 
 
 class _Answer:

@@ -16,12 +16,12 @@ import msgspec
 import pytest
 
 from kvnode.codec import encode
-from kvnode.coordinator import batching, coordinator, handlers, write
+from kvnode.coordinator import batching, coordinator, handlers, write, writes
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.placement import Latencies, Placement
 from kvnode.coordinator.read import Read
-from kvnode.coordinator.write import CarefulWrite, Write
+from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import (
     CorruptRecord,
     DiskLow,
@@ -284,7 +284,6 @@ async def test_documents_that_are_created_together_fare_like_others(region, rand
 @many
 async def test_keys_that_are_written_together_fare_like_others(region, random):
     """One of them may be refused, because an owner has another body under its key."""
-    region.placement.all_own_all = lambda copies: copies == 3
     ids = [region.id[:15] + bytes([number]) for number in range(random.randint(2, 4))]
     held = {one: random.choice([None, None, LIVE, FIRST, LATER]) for one in ids}
     at = {one: random.choice(OWNERS) for one in ids}
@@ -325,11 +324,10 @@ async def test_keys_of_several_owners_are_created_together():
 async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
     """Unless one is of the same document or has less time. Each client has its own answer."""
     monkeypatch.setattr(batching, "_QUEUES_MAX", 3)
-    region, writes = Region(A1), []
-    region.placement.all_own_all = lambda copies: copies == 3
-    write = region.coordinator.write
-    region.coordinator.write = lambda records, *more: (
-        writes.append(len(records)) or write(records, *more)
+    region, sizes = Region(A1), []
+    write = region.coordinator.writes.start
+    region.coordinator.writes.start = lambda records, *more: (
+        sizes.append(len(records)) or write(records, *more)
     )
     ids = [region.id[:15] + bytes([number]) for number in (1, 2, 3, 3, 4)]
 
@@ -343,7 +341,7 @@ async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
 
     start(delete(2, ids[0]), lambda _: None).cancel()
     assert await all_of([delete(2, one) for one in ids[1:]]) == [Stored] * 4
-    assert writes == [3, 1, 1]
+    assert sizes == [3, 1, 1]
     for region.id in ids:
         assert region.having(GONE) == {*OWNERS}
     region.begin(a2=Fate.DOWN, a3=Fate.DOWN)
@@ -355,8 +353,7 @@ async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
 async def test_deletes_that_arrive_together_fail_together():
     """Whatever was wrong, no client waits for an answer that never comes."""
     region = Region(A1)
-    region.placement.all_own_all = lambda copies: True
-    region.coordinator.write = lambda *_: 1 / 0
+    region.coordinator.writes.start = lambda *_: 1 / 0
 
     async def delete():
         until_s = region.clock.monotonic_s() + DEADLINE_S
@@ -536,7 +533,7 @@ async def test_a_write_of_another_region_is_taken_in_by_a_majority(here, gone):
     """Without fallback nodes, and it is not sent back."""
     region = Region(here, regions=["b"])
     region.begin(**dict.fromkeys([A2, A3][:gone], Fate.GONE))
-    taken = region.coordinator.take_in(region.id, encode(region.id, LIVE), region._deadline_s)
+    taken = region.coordinator.store_shipped(region.id, encode(region.id, LIVE), region._deadline_s)
     if gone < 2:
         stored = stored_in(await taken)
         assert (stored.acked, stored.required, stored.hints) == (2, 2, 0)
@@ -546,13 +543,15 @@ async def test_a_write_of_another_region_is_taken_in_by_a_majority(here, gone):
     assert region.nodes[here].replica.outbox.waiting("b") == 0
     damaged, until_s = encode(region.id, LIVE)[:-1] + b"?", region._deadline_s
     with pytest.raises(CorruptRecord):
-        stored_in(await region.coordinator.take_in(region.id, damaged, until_s))
+        stored_in(await region.coordinator.store_shipped(region.id, damaged, until_s))
     create, fields = handlers._OPERATIONS[Op.CREATE], [region.id, damaged, False, 1, True, False]
     with pytest.raises(CorruptRecord):
         await create(region.coordinator, fields, until_s)
     region.begin(a3=Fate.HANGS)
     async with asyncio.timeout(SOON_S):
-        stored_in(await region.coordinator.take_in(region.id, encode(region.id, GONE), until_s))
+        stored_in(
+            await region.coordinator.store_shipped(region.id, encode(region.id, GONE), until_s)
+        )
 
 
 @pytest.mark.parametrize(("copies", "majority"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
@@ -562,7 +561,7 @@ async def test_more_than_half_of_all_copies_are_a_majority(copies, majority):
     region = Region(A1)
     region.context.copies = copies
     taking = Coordinator(region.context, SystemEntropy())
-    results = await taking.take_in(region.id, encode(region.id, LIVE), region._deadline_s)
+    results = await taking.store_shipped(region.id, encode(region.id, LIVE), region._deadline_s)
     assert stored_in(results).required == majority
 
 
@@ -639,7 +638,7 @@ async def test_what_is_over_needs_no_garbage_collector(fate):
             await region.read(2, sloppy=sloppy)
             await region.delete(2, sloppy=sloppy)
         await region.settled()
-        kinds = (Write, CarefulWrite, Read)
+        kinds = (Write, DocumentWrite, Read)
         assert [one for one in gc.get_objects() if type(one) in kinds] == []
     finally:
         gc.enable()
@@ -721,7 +720,7 @@ async def test_a_request_asks_and_hurries_as_many_as_it_needs(here, quorum):
 async def test_what_goes_as_usual_takes_the_short_way(monkeypatch):
     """This node answers alone if one replica is enough."""
     monkeypatch.setattr(coordinator, "Read", None)
-    monkeypatch.setattr(write, "CarefulWrite", None)
+    monkeypatch.setattr(write, "DocumentWrite", None)
     region = Region(A1)
     for quorum in (1, 2, 3):
         region.begin()
@@ -730,9 +729,13 @@ async def test_what_goes_as_usual_takes_the_short_way(monkeypatch):
             await region.hold(held, None, None)
             found, _, _ = await region.read(1, sloppy=True)
             assert found == Fetched(held, 1, 1, 3)
-    region.placement.all_own_all = lambda _: True
-    keys = [(bytes([number] * 16), LIVE) for number in range(3)]
-    for options in (WriteOptions(1, True, keyed=True), WriteOptions(2, True)):
+    kinds = (
+        WriteOptions(1, True, keyed=True),
+        WriteOptions(2, True, keyed=True),
+        WriteOptions(2, True),
+    )
+    for kind, options in enumerate(kinds):
+        keys = [(bytes([3 * kind + number] * 16), LIVE) for number in range(3)]
         found = await region.coordinator.create(keys, options, region._deadline_s)
         assert isinstance(found, StoredAlike), "they are one write"
 
@@ -882,7 +885,7 @@ async def test_a_key_belongs_to_its_first_body(here, quorum):
         return stored.record
 
     assert await create(LIVE) == LIVE
-    votes = [node for node, op in region.wire.sent if op is Op.VOTE]
+    votes = [node for node, op in region.wire.sent if op in {Op.VOTE, Op.VOTE_MERGE}]
     assert votes == ([owner for owner in OWNERS if owner != here] if quorum > 1 else [])
     assert (counts.replays, counts.key_conflicts) == (0, 0)
     later = Record(msgspec.structs.replace(LIVE.create, created_at_ms=9))
@@ -927,7 +930,7 @@ async def test_a_key_of_which_other_owners_know_more_is_refused_alike(
 @virtually
 async def test_a_node_refuses_writes_that_it_can_not_coordinate(monkeypatch):
     """It says why, and another one may take them."""
-    monkeypatch.setattr(coordinator, "WRITES_MAX", 2)
+    monkeypatch.setattr(writes, "WRITES_MAX", 2)
     region = Region(A1)
 
     async def error_of_create():
@@ -943,9 +946,9 @@ async def test_a_node_refuses_writes_that_it_can_not_coordinate(monkeypatch):
     here.disk_low = True
     assert await error_of_create() is DiskLow
     here.disk_low = False
-    region.coordinator.takes_part = False
+    region.coordinator.writes.is_member = False
     assert await error_of_create() is NotMember
-    region.coordinator.takes_part = True
+    region.coordinator.writes.is_member = True
     here.region_states.take({here.region_states.own: 1})
     assert await error_of_create() is Unavailable
     here.region_states.take({here.region_states.own: 2})
@@ -981,12 +984,13 @@ async def test_every_partition_of_a_node_gets_new_documents():
 @virtually
 async def test_a_batch_of_deletes_is_split_if_their_owners_have_changed_meanwhile():
     region = Region(A3)
-    region.placement.all_own_all = lambda _: True
+    plan_of = region.coordinator.writes.plan_of
+    region.coordinator.writes.plan_of = lambda _, sloppy: plan_of(region.id, sloppy=sloppy)
     ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
     options, results = WriteOptions(1, sloppy=False), []
     for one in ids:
         start(region.coordinator.delete(one, GONE, options, region._deadline_s), results.append)
-    region.placement.all_own_all = lambda _: False
+    region.coordinator.writes.plan_of = plan_of
     await region.settled()
     assert [type(result) for result in results] == [Stored] * 4
     for number, region.id in enumerate(ids):
@@ -1053,27 +1057,43 @@ async def test_other_regions_are_asked_for_what_may_be_missing_here(
 
 
 @pytest.mark.parametrize(
-    ("options", "name", "same_owners", "sizes"),
+    ("here", "options", "partitions", "sizes"),
     [
-        (WriteOptions(2, sloppy=True), None, False, [2]),
-        (WriteOptions(1, sloppy=True, keyed=True), "key", True, [2]),
-        (WriteOptions(1, sloppy=True, keyed=True), "key", False, [1, 1]),
-        (WriteOptions(2, sloppy=True, keyed=True), "key", True, [1, 1]),
-        (WriteOptions(2, sloppy=False, each_region=True), None, True, [1, 1]),
+        (A3, WriteOptions(2, sloppy=True), None, [2]),
+        (A3, WriteOptions(1, sloppy=True, keyed=True), (0, 0), [2]),
+        (A3, WriteOptions(1, sloppy=True, keyed=True), (0, 1), [1, 1]),
+        (A3, WriteOptions(2, sloppy=True, keyed=True), (0, 0), [2]),
+        (A4, WriteOptions(2, sloppy=True), (0, 0), [2]),
+        (A4, WriteOptions(2, sloppy=True, keyed=True), (0, 0), [1, 1]),
+        (A3, WriteOptions(2, sloppy=False, each_region=True), None, [1, 1]),
     ],
 )
 @virtually
-async def test_creates_wait_for_a_batch_only_if_they_can_share_a_write(
-    options, name, same_owners, sizes
-):
-    region, written = Region(A1), []
-    region.placement.all_own_all = lambda _: same_owners
+async def test_items_are_batched_only_if_they_can_share_a_write(here, options, partitions, sizes):
+    region, written = Region(here), []
+    ids = [partitions and bytes(14) + bytes([128 * partitions[at], at]) for at in range(2)]
 
     async def write(items, *_):
         written.append(len(items))
         return items
 
     batch, until_s = region.coordinator.batch, region._deadline_s
-    begins = [partial(batch, write, item, name and name + item, options, until_s) for item in "ab"]
+    begins = [
+        partial(batch, write, *item, options, until_s) for item in zip("ab", ids, strict=True)
+    ]
     assert await all_of(map(called_back, begins)) == ["a", "b"]
     assert written == sizes
+
+
+@virtually
+async def test_a_slow_owner_delays_only_its_own_documents_in_a_batch():
+    region = Region(A3)
+    region.begin(a5=Fate.HANGS)
+    options, started_s = WriteOptions(2, sloppy=False), region.clock.monotonic_s()
+
+    async def delete(partition):
+        document_id = region.id[:14] + bytes([128 * partition, 0])
+        await region.coordinator.delete(document_id, GONE, options, region._deadline_s)
+        return region.clock.monotonic_s() - started_s < SOON_S
+
+    assert await all_of(map(delete, (0, 1))) == [True, False]

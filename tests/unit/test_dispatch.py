@@ -104,7 +104,7 @@ class StubCoordinator:
     async def take(self, _, record, __):
         return Taken(RECORD.create, record, 2, 2, 3)
 
-    async def take_in(self, *_, late_counts):
+    async def store_shipped(self, *_, late_counts):
         assert not late_counts
         return [Stored(RECORD, 2, 2, 3, 0)]
 
@@ -235,6 +235,7 @@ RECORDED = {
     Op.SUMMARY: ([bytes(8)], [SUMMARY, NOW_MS]),
     Op.DOUBT: ([[["a1", 1, 3], ["a2", 0, 0]]], [[["a1", 1, 4, 0, 0]]]),
     Op.VOTE: ([ID, FINGERPRINT], [FINGERPRINT, None]),
+    Op.VOTE_MERGE: ([None, False, None, [ID, ENCODED]], [None]),
     Op.RESERVE: ([ID, bytes(16), 1, None], [0, None]),
     Op.CONSUME: ([ID, bytes(16), ERASURE], [False]),
     Op.RELEASE: ([ID, bytes(16)], []),
@@ -289,6 +290,7 @@ CHECKED = {
     Op.MERGE: {0: (str,), 1: (object,), 2: (int,)},
     Op.FETCH: {1: (object,)},
     Op.VOTE: {},
+    Op.VOTE_MERGE: {1: (object,)},
     Op.SEEN: {},
     Op.SILENT: {1: (bytes,)},
     Op.INSPECT: {},
@@ -474,21 +476,21 @@ async def test_a_batch_of_another_region_is_taken_in_whole(fates):
     }
     waited_for = []
 
-    async def take_in(document_id, encoded, deadline_s):
+    async def store_shipped(document_id, encoded, deadline_s):
         assert (encoded, deadline_s) == (ENCODED, 5.0)
         waited_for.append(document_id)
         return [results[fates[document_id[0]]]]
 
     handlers = CoordinatorHandlers(
-        SimpleNamespace(take_in=take_in), Watermarks(RINGS, A1), OpenRequests()
+        SimpleNamespace(store_shipped=store_shipped), Watermarks(RINGS, A1), OpenRequests()
     )
     pairs = [(bytes([number]) * 16, ENCODED) for number in range(3)]
     if {*fates} == {"stored"}:
-        assert await handlers._take_in(pairs, 5.0) == ([], 0)
+        assert await handlers._store_batch(pairs, 5.0) == ([], 0)
     else:
         first = next(fate for fate in fates if fate != "stored")
         with pytest.raises(StoreError, match=first):
-            await handlers._take_in(pairs, 5.0)
+            await handlers._store_batch(pairs, 5.0)
     assert len(waited_for) == 3
 
 

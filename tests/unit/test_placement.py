@@ -87,8 +87,20 @@ def test_a_write_goes_to_each_primary_or_to_a_stand_in_that_keeps_a_hint(region,
         assert plan.fallbacks == ()
     # Its own copy costs no hop.
     assert region.self_node not in nodes[1:]
-    is_usual = region.self_node in primaries and all(map(region.is_up, primaries))
-    assert plan.others == (plan.targets[1:] if is_usual else None)
+    assert plan.is_healthy == all(map(region.is_up, primaries))
+    assert (plan.local is not None) == (plan.is_healthy and region.self_node in primaries)
+    assert tuple(filter(None, (plan.local, *plan.peers))) == (
+        plan.targets if plan.is_healthy else ()
+    )
+
+
+@given(regions, st.booleans())
+def test_plans_of_one_group_have_the_same_targets(region, sloppy):
+    seen = {}
+    for partition in range(PARTITIONS):
+        plan = region.placement.write_plan(PartitionId(partition), sloppy=sloppy)
+        shared = set(plan.targets), set(plan.uncovered), plan.more_acks, plan.filling
+        assert seen.setdefault(plan.group, shared) == shared
 
 
 @given(regions, partitions, st.booleans())
@@ -109,8 +121,8 @@ def test_a_read_may_ask_every_primary_once_and_the_reachable_ones_first(region, 
 def test_a_node_owns_what_the_ring_says(region):
     """It vouches for the absence of exactly these; a client owns nothing."""
     every = [set(region.ring.primaries(PartitionId(p))) for p in range(PARTITIONS)]
-    all_own_all = region.placement.all_own_all(region.ring.copies)
-    assert not all_own_all or every == [set(region.nodes)] * PARTITIONS
+    is_fully_replicated = region.placement.is_fully_replicated(region.ring.copies)
+    assert not is_fully_replicated or every == [set(region.nodes)] * PARTITIONS
     owned = [PartitionId(p) for p in range(PARTITIONS) if region.placement.owns(p)]
     assert tuple(owned) == region.placement.read_here
     assert owned == [
@@ -177,8 +189,8 @@ def test_reads_ask_a_node_only_once_it_has_taken_over():
     # Its readers are still others than its owners, so W owners are too few.
     moving = Ring(2, 2, 1, ((old, new), (other,)), {0: Move((old, other), ())})
     placement = Placement(moving, old, zones, lambda _: True, {})
-    assert placement.write_plan(PartitionId(0), sloppy=True).others is None
-    assert not placement.all_own_all(len(zones))
+    assert not placement.write_plan(PartitionId(0), sloppy=True).is_healthy
+    assert not placement.is_fully_replicated(len(zones))
 
 
 PEER, OTHER = NodeId("a2"), NodeId("a3")

@@ -601,7 +601,7 @@ async def test_a_write_goes_on_when_the_hint_that_is_held_can_not_be_read():
     )
     write.start()
     async with asyncio.timeout(60):
-        stored = stored_in(await write.answer)
+        stored = stored_in(await write.results)
     assert (stored.acked, stored.hints) == (1, 0)
 
 

@@ -6,7 +6,7 @@ from kvnode.clocks.guard import ClockGuard
 from kvnode.clocks.jumps import Jump
 from kvnode.codec import DELETED, EXPIRING
 from kvnode.coordinator import coordinator, write
-from kvnode.coordinator.write import CarefulWrite, Write
+from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.replica.lifecycle import Admission, Lifecycle
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
@@ -64,7 +64,7 @@ def new_disks_not_told(self, peer, sent_ms, reply):
     self.observe(peer, sent_ms, reply.wall_ms)
 
 
-@instead(Write, "_answer", "has nothing|I18: ", partial(_INSTANT, kind="expiring create"))
+@instead(Write, "_complete", "has nothing|I18: ", partial(_INSTANT, kind="expiring create"))
 def jumps_during_a_write_ignored(self, original, results):
     """A write is acknowledged although it has just revealed a jump."""
     self._is_vetted = True
@@ -72,7 +72,7 @@ def jumps_during_a_write_ignored(self, original, results):
 
 
 @instead(
-    CarefulWrite,
+    DocumentWrite,
     "_is_disregarded",
     "DID NOT RAISE",
     partial(test_clocks.test_a_write_that_its_owners_disregard_is_not_acknowledged, 0),

@@ -54,7 +54,7 @@ def not_compared_with_each_old_owner(patch):
     _without_work(patch, Phase.LEVEL)
 
 
-@instead(Coordinator, "_show_all", "a later one misses", first_failing(_SHOWN))
+@instead(Coordinator, "_write_back", "a later one misses", first_failing(_SHOWN))
 async def shown_to_one_quorum_only(self, *_):
     """What a read finds while readers change is not written to the other quorum as well."""
 

@@ -54,11 +54,11 @@ def cursor_moved_when_sent(self, original, target, batch):
     return original(self, target, batch)
 
 
-@instead(CoordinatorHandlers, "_take_in", "I20|still", first_failing(_POWER))
+@instead(CoordinatorHandlers, "_store_batch", "I20|still", first_failing(_POWER))
 async def answered_before_a_majority_has_it(self, pairs, deadline_s):
     """The other region acknowledges a batch before its owners have stored it."""
     for document_id, encoded in pairs:
-        self._coordinator.take_in(document_id, encoded, deadline_s)
+        self._coordinator.store_shipped(document_id, encoded, deadline_s)
     return [], 0
 
 

@@ -14,11 +14,12 @@ import kvnode.node
 import kvnode.replica.replica
 from docservice.client import AsyncClient, wire
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.coordinator import Coordinator
+from kvnode.coordinator.fast_election import FastElection
+from kvnode.coordinator.keyed import KeyedCreates
 from kvnode.coordinator.placement import Placement
 from kvnode.coordinator.quorum import ReadTally, WriteTally
 from kvnode.coordinator.read import Read
-from kvnode.coordinator.write import CarefulWrite
+from kvnode.coordinator.write import DocumentWrite, Write
 from kvnode.errors import Unavailable
 from kvnode.record import merge
 from kvnode.replica.hints import Hints
@@ -42,6 +43,7 @@ from kvnode.topology.ring import Target
 from tests.simulation import (
     test_antientropy,
     test_handoff,
+    test_keys,
     test_lifecycle,
     test_membership,
     test_programs,
@@ -176,16 +178,50 @@ def create_beats_tombstone(a, b):
     return b if b.create is not None and a.create is None else merge(a, b)
 
 
-@instead(Coordinator, "_elect", "I8: |I9: |I12: ", played(random_history, 10))
+@instead(KeyedCreates, "_elect", "I8: |I9: |I12: ", played(random_history, 10))
 async def election_skipped(self, document_id, record, *_):
     """In the strong mode too, two bodies under one key are merged without an election."""
     return record
 
 
-@instead(Coordinator, "_is_contested", "I8: |I9: |I12: ", played(random_history, 10))
-def keys_taken_for_unused(*_):
+@ablation("I8: |I9: |I12: ", played(random_history, 10))
+def keys_taken_for_unused(patch):
     """A create under a key is written like any other, without a look at the key or a vote."""
-    return False
+    patch.setattr(KeyedCreates, "needs_election", lambda *_: False)
+    patch.setattr(KeyedCreates, "_is_unused_here", lambda *_: True)
+
+
+_RACE = partial(test_keys.test_of_two_bodies_that_race_at_most_one_is_ever_acknowledged, write=2)
+
+
+@instead(Replica, "vote_for_new", "I8: |I9: |I12: |'created', 'created'", first_failing(_RACE))
+def fast_election_ignores_other_votes(self, original, pairs):
+    """A peer stores the record of a fast election although it has voted for another body."""
+    original(self, pairs)
+    return []
+
+
+@instead(
+    FastElection,
+    "start",
+    "no durable vote",
+    first_failing(test_keys.test_a_record_is_sent_only_after_its_coordinators_vote_is_durable),
+)
+def record_sent_before_the_vote_is_durable(self, original):
+    """A power cut can take the coordinator's vote away, so another body may win too."""
+    original(self)
+    self._context.loop.call_soon(self._send)
+
+
+@instead(
+    KeyedCreates,
+    "_create_after_fast_election",
+    "unavailable|I12: ",
+    first_failing(test_keys.test_a_fast_election_whose_responses_are_lost_has_an_unknown_outcome),
+)
+async def failed_fast_election_reported_as_not_applied(self, *arguments):
+    """Peers may have stored the record, but the client is told that nothing was written."""
+    return await self._look_up_and_create(*arguments)
 
 
 @instead(Replica, "vote", "I9: |I12: ", played(random_history, 10))
@@ -242,7 +278,7 @@ def same_as_you_sent_taken_for_all_that_is_known(patch):
 
 
 @instead(
-    CarefulWrite,
+    DocumentWrite,
     "_keep_hint",
     "0 == 3",
     partial(test_handoff.test_what_a_node_missed_is_delivered_when_it_is_back, 0),
@@ -301,11 +337,11 @@ def a_majority_is_enough_for_absence(self, original):
     original(self)
 
 
-@instead(CarefulWrite, "start", "I29: still there", healthy)
-def a_delete_waits_for_its_level_only(self, original):
+@instead(Write, "start", "I29: still there", healthy)
+def a_delete_waits_for_its_level_only(self, original, **options):
     """Other owners may get the tombstone after the answer."""
-    self._write.awaits_all = False
-    original(self)
+    self.awaits_all = False
+    original(self, **options)
 
 
 @instead(RequestContext, "patience_until_s", "I29: ", healthy)

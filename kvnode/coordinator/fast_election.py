@@ -1,0 +1,129 @@
+"""Elects and stores the bodies of new idempotency keys in one round trip.
+
+A full election (``kvnode.coordinator.idempotency``) needs one round trip for the votes and another
+for the write. With at most three owners, two votes are a majority. So an owner that coordinates
+stores its own vote first, and then sends the record with VOTE_MERGE. A peer that votes for the same
+body knows that the body has won, and stores the record in the same commit as its vote.
+
+Rules
+-----
+1. The coordinator's vote is durable before the record is sent. As in a full election, no body is
+   therefore stored before it has won.
+2. A peer stores the record only if it votes for that body and has no record for the key.
+3. The first response decides. If that peer has stored all records, the election continues as an
+   ordinary ``Write``, which stores the local copy, fills the outbox and keeps hints.
+4. In every other case the caller holds a full election, which finds the votes cast here. A peer may
+   have stored a record by then, so a later failure has an unknown outcome.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.placement import WritePlan
+from kvnode.coordinator.write import Write
+from kvnode.errors import Contested, Overloaded
+from kvnode.rpc.connection import Lost
+from kvnode.rpc.merges import Exceptions
+from kvnode.rpc.operations import Op
+from kvnode.store import EncodedRecords, Result, WriteOptions
+from kvnode.topology.ring import Target
+
+#: With more owners, a peer can't tell from its own vote and the coordinator's that a body has won.
+_OWNERS_MAX: Final = 3
+
+
+def allows_fast_election(plan: WritePlan) -> bool:
+    """Return whether this node and any one peer are a majority of owners that are all healthy."""
+    return plan.is_healthy and plan.local is not None and 1 < len(plan.targets) <= _OWNERS_MAX
+
+
+class FastElection:
+    """One attempt for keyed creates with the same owners. The caller awaits ``outcome``.
+
+    Args:
+        may_continue: Returns whether ``plan`` still holds and this node may still write.
+    """
+
+    def __init__(
+        self,
+        context: RequestContext,
+        records: EncodedRecords,
+        plan: WritePlan,
+        options: WriteOptions,
+        deadline_s: float,
+        may_continue: Callable[[], bool],
+    ) -> None:
+        self._context = context
+        self._records = records
+        self._plan = plan
+        self._options = options
+        self._until_s = deadline_s
+        self._may_continue = may_continue
+        #: A full election does not need this node's disk, so a slow one is not awaited for longer.
+        self.deadline_s = context.patience_until_s(deadline_s)
+        self._sweep_number = context.sweep.add(self)
+        self._is_over = False
+        self._write: Write | None = None
+        #: Whether peers may have stored the records; see rule 4.
+        self.was_sent = False
+        #: The future results of the write, or None if a full election is needed.
+        self.outcome: asyncio.Future[asyncio.Future[Sequence[Result]] | None] = (
+            context.loop.create_future()
+        )
+
+    def start(self) -> None:
+        """Cast this node's votes, and send the records when the votes are durable."""
+        replica, flat = self._context.replica, self._records.flat
+        try:
+            is_contested = bool(replica.vote_for_new(zip(flat[::2], flat[1::2], strict=True)))
+        except Overloaded:
+            is_contested = True
+        if is_contested:
+            self._finish(None)
+        else:
+            replica.when_durable(self._send, patient=False)
+
+    def expire(self) -> None:
+        """Give up, because this node's disk or both peers are slow."""
+        self._finish(None)
+
+    def _send(self) -> None:
+        if self._is_over or not self._may_continue():
+            self._finish(None)
+            return
+        self.was_sent, peers = True, self._plan.peers
+        self._context.merges.send(
+            peers, self._records.flat, self._until_s, self, awaited=len(peers), op=Op.VOTE_MERGE
+        )
+
+    def on_sent(self, target: Target, exceptions: Exceptions) -> None:
+        """Handle a peer's response, or its failure (``kvnode.rpc.merges``)."""
+        if self._write is not None:
+            self._pass_on(self._write, target, exceptions)
+        elif self._is_over or exceptions or not self._may_continue():
+            self._finish(None)
+        else:
+            write = Write(self._context, self._records, self._plan, self._options, self._until_s)
+            self._write = write
+            write.start(already_sent=True)
+            write.on_sent(target, exceptions)
+            self._finish(write.results)
+
+    def _pass_on(self, write: Write, target: Target, exceptions: Exceptions) -> None:
+        if any(
+            isinstance(held, Lost) and held.code == Contested.code for held in exceptions.values()
+        ):
+            # The bodies have won without this peer's vote, and it needs their records all the same.
+            self._context.merges.send([target], self._records.flat, self._until_s, write, awaited=1)
+        else:
+            write.on_sent(target, exceptions)
+
+    def _finish(self, results: "asyncio.Future[Sequence[Result]] | None") -> None:
+        if not self._is_over:
+            self._is_over = True
+            self._context.sweep.pop(self._sweep_number)
+            # The caller may have been cancelled.
+            if not self.outcome.done():
+                self.outcome.set_result(results)

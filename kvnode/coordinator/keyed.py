@@ -1,0 +1,249 @@
+"""``KeyedCreates`` stores documents whose ids come from idempotency keys.
+
+A key may have a document already. The create then replays that document if the body is the same,
+and is rejected otherwise. There are three paths, from the cheapest to the most general:
+
+1. With W up to half of N, an owner that has no record for the keys writes them as one batch, and
+   checks the replicas' responses afterwards.
+2. With a larger W, such an owner holds a fast election (``kvnode.coordinator.fast_election``).
+3. Otherwise each key is looked up, put to a full election if W requires one
+   (``kvnode.coordinator.idempotency``), and written by itself.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.fast_election import FastElection, allows_fast_election
+from kvnode.coordinator.idempotency import hold_election
+from kvnode.coordinator.placement import WritePlan
+from kvnode.coordinator.regions import EachRegion
+from kvnode.coordinator.writes import Writes
+from kvnode.errors import KeyDeleted, KeyReused, StoreError, Unavailable, WriteTimeout
+from kvnode.record import Record
+from kvnode.rpc.handshake import VOTE_MERGE_FEATURE
+from kvnode.rpc.requests import share_until_s
+from kvnode.store import (
+    EncodedRecords,
+    ReadDocument,
+    ReadOptions,
+    Result,
+    Stored,
+    StoredAlike,
+    WriteOptions,
+    first_create,
+)
+from kvnode.tracing import CURRENT
+
+#: Any replica, or a fallback node, is enough to recognise a repeated key.
+_ANY_REPLICA: Final = ReadOptions(1, sloppy=True)
+
+#: Returns whether this node is authoritative for a document, and its record, decoded and encoded.
+LookUpLocally = Callable[[bytes], tuple[bool, tuple[Record, bytes] | None]]
+
+
+class KeyedCreates:
+    """The keyed creates that one node coordinates."""
+
+    def __init__(
+        self,
+        context: RequestContext,
+        writes: Writes,
+        each_region: EachRegion,
+        read: ReadDocument,
+        look_up_locally: LookUpLocally,
+    ) -> None:
+        self._context = context
+        self._writes = writes
+        self._each_region = each_region
+        self._read = read
+        self._look_up_locally = look_up_locally
+        #: The creates in flight, by id. Each future is done when its batch has finished.
+        self._in_flight: dict[bytes, asyncio.Future[None]] = {}
+
+    def needs_election(self, options: WriteOptions) -> bool:
+        """Return whether W is a majority, so that only one body per key may be acknowledged."""
+        return options.quorum > self._context.copies // 2
+
+    async def create(
+        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> Sequence[Result]:
+        """Create documents, after this node's creates in flight for the same keys.
+
+        Otherwise each create would find its key unused, and without an election all of them could
+        be acknowledged.
+        """
+        ids, in_flight = records.ids, self._in_flight
+        if not in_flight.keys().isdisjoint(ids):
+            earlier = [in_flight[document_id] for document_id in ids if document_id in in_flight]
+            await self._await_earlier(earlier, deadline_s)
+            ids = [document_id for document_id in ids if document_id not in in_flight]
+        done: asyncio.Future[None] = self._context.loop.create_future()
+        in_flight.update(dict.fromkeys(ids, done))
+        try:
+            return await self._writes.by_owners(self._create_group, records, options, deadline_s)
+        finally:
+            for document_id in ids:
+                in_flight.pop(document_id, None)
+            done.set_result(None)
+
+    async def _await_earlier(
+        self, creates: Sequence["asyncio.Future[None]"], deadline_s: float
+    ) -> None:
+        """Wait until creates have finished and their local copies are durable, or time is short."""
+        now_s = self._context.clock.monotonic_s
+        until_s = share_until_s(now_s(), deadline_s)
+        await asyncio.wait(creates, timeout=until_s - now_s())
+        durable: asyncio.Future[None] = self._context.loop.create_future()
+        self._context.replica.when_durable(partial(durable.set_result, None), patient=False)
+        await asyncio.wait([durable], timeout=until_s - now_s())
+
+    async def _create_group(
+        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> Sequence[Result]:
+        """Create documents that have the same owners, by the cheapest path that is safe."""
+        results: Sequence[Result] | None = None
+        create = self._look_up_and_create
+        if options.each_region:
+            pass
+        elif self.needs_election(options):
+            election = self._start_fast_election(records, options, deadline_s)
+            if election is not None and (write := await election.outcome) is not None:
+                results = await write
+            elif election is not None and election.was_sent:
+                create = self._create_after_fast_election
+        elif all(map(self._is_unused_here, records.ids)):
+            results = await self._writes.start(records, options, deadline_s)
+        if results is None:
+            return await asyncio.gather(*(create(*pair, options, deadline_s) for pair in records))
+        if isinstance(results, StoredAlike):
+            return results
+        return [
+            self._checked(result, record)
+            for (_, record), result in zip(records, results, strict=True)
+        ]
+
+    def _is_unused_here(self, document_id: bytes) -> bool:
+        """Return whether this node is authoritative for a key, and has no record for it."""
+        is_authoritative, held = self._look_up_locally(document_id)
+        return is_authoritative and held is None
+
+    def _start_fast_election(
+        self, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> FastElection | None:
+        """Start a fast election if one is possible. A traced create shows each vote instead."""
+        plan = self._writes.plan_of(records.flat[0], sloppy=options.sloppy)
+        is_possible = partial(self._can_elect_fast, records.flat[0], plan, options)
+        if CURRENT.get() is not None or not allows_fast_election(plan) or not is_possible():
+            return None
+        election = FastElection(self._context, records, plan, options, deadline_s, is_possible)
+        election.start()
+        return election
+
+    def _can_elect_fast(self, document_id: bytes, plan: WritePlan, options: WriteOptions) -> bool:
+        context, writes = self._context, self._writes
+        for peer in plan.peers:
+            if not context.peers.supports(peer.node, VOTE_MERGE_FEATURE):
+                return False
+        return (
+            writes.plan_of(document_id, sloppy=options.sloppy) is plan
+            and not context.clock_guard.is_suspect
+            and context.clock.monotonic_s() >= context.abstention_until_s
+            and writes.rejection(plan, options.quorum) is None
+        )
+
+    async def _look_up_and_create(
+        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    ) -> Result:
+        """Create one document, or replay the document that its key has already."""
+        try:
+            existing = await self._look_up(document_id, deadline_s)
+            if existing is None:
+                return await self._create_new(document_id, record, options, deadline_s)
+            self._check(existing, record)
+            self._context.counts.replays += 1
+            # The earlier write may have reached fewer than W replicas, so it is stored again.
+            stored = await self._writes.put(document_id, existing, options, deadline_s)
+            self._check(stored.record, existing)
+        except StoreError as error:
+            return error
+        return replace(stored, replayed=True)
+
+    async def _create_after_fast_election(
+        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    ) -> Result:
+        """Create one document whose record a peer may have stored already."""
+        try:
+            return await self._create_new(document_id, record, options, deadline_s)
+        except (KeyReused, KeyDeleted, WriteTimeout) as error:
+            return error
+        except StoreError as error:
+            acked = error.acked if isinstance(error, Unavailable) else 0
+            return WriteTimeout(str(error), acked=acked, required=options.quorum)
+
+    async def _create_new(
+        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    ) -> Stored:
+        """Store a document for a key that seems unused. Raises StoreError."""
+        if self.needs_election(options):
+            record = await self._elect(document_id, record, options, deadline_s)
+        stored = await self._writes.put(document_id, record, options, deadline_s)
+        self._check(stored.record, record)
+        return stored
+
+    async def _look_up(self, document_id: bytes, deadline_s: float) -> Record | None:
+        """Return one replica's record for a key; None if there is none or no replica responds."""
+        is_authoritative, held = self._look_up_locally(document_id)
+        if is_authoritative:
+            return held[0] if held is not None else None
+        try:
+            fetched = await self._read(document_id, _ANY_REPLICA, deadline_s)
+        except Unavailable:
+            return None
+        return fetched.record
+
+    async def _elect(
+        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    ) -> Record:
+        """Ensure that no other body can be acknowledged for this key.
+
+        Returns:
+            The record to store: the given record, or the one that a replica holds already.
+
+        Raises:
+            KeyReused: another body has won.
+            Unavailable: too few votes are known to decide.
+        """
+        assert record.create is not None
+        context, fingerprint = self._context, record.create.fingerprint
+        if options.each_region:
+            held = await self._each_region.elect(document_id, fingerprint, deadline_s)
+        else:
+            ring = context.placement.ring
+            held = await hold_election(context, ring, document_id, fingerprint, deadline_s)
+        if held is None:
+            return record
+        self._check(held, record)
+        return held
+
+    def _checked(self, result: Result, wanted: Record) -> Result:
+        """Return the result of a write, or an error if an owner has another document."""
+        if isinstance(result, Stored):
+            try:
+                self._check(result.record, wanted)
+            except StoreError as error:
+                return error
+        return result
+
+    def _check(self, held: Record, wanted: Record) -> None:
+        """Raise KeyReused or KeyDeleted if the key's record does not match the wanted document."""
+        assert wanted.create is not None
+        try:
+            first_create(held, wanted.create.fingerprint, self._context.clock.wall_ms())
+        except KeyReused:
+            self._context.counts.key_conflicts += 1
+            raise

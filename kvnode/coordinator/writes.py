@@ -1,0 +1,125 @@
+"""``Writes`` admits writes on this node, and starts one ``Write`` for each set of owners."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from functools import partial
+from typing import Final
+
+from kvnode.coordinator.context import RequestContext
+from kvnode.coordinator.placement import WritePlan
+from kvnode.coordinator.regions import EachRegion
+from kvnode.coordinator.write import Write
+from kvnode.errors import NotMember, Overloaded, StoreError, Unavailable
+from kvnode.record import Record
+from kvnode.store import EncodedRecords, Result, Stored, WriteOptions, stored_in
+from kvnode.topology.ids import partition_of
+from kvnode.work import all_of
+
+#: How many writes may be in flight at once. Further writes are rejected.
+WRITES_MAX: Final = 20_000
+
+#: Stores records that have the same owners, and returns the result of each.
+WriteGroup = Callable[[EncodedRecords, WriteOptions, float], Awaitable[Sequence[Result]]]
+
+
+class Writes:
+    """Starts the writes that this node coordinates."""
+
+    def __init__(self, context: RequestContext, each_region: EachRegion) -> None:
+        self._context = context
+        self._each_region = each_region
+        self._partitions = context.placement.ring.partitions
+        #: Whether this node may coordinate writes (``kvnode.services.layout.phases``, rule 5).
+        self.is_member = True
+
+    def plan_of(self, document_id: bytes, *, sloppy: bool) -> WritePlan:
+        """Return the nodes that a write of a document goes to now."""
+        partition = partition_of(document_id, self._partitions)
+        return self._context.placement.write_plan(partition, sloppy=sloppy)
+
+    def start(
+        self,
+        records: Sequence[tuple[bytes, Record]],
+        options: WriteOptions,
+        deadline_s: float,
+        *,
+        shipped: bool = False,
+        late_counts: bool = False,
+    ) -> "asyncio.Future[Sequence[Result]]":
+        """Start to store records that have the same owners, in this region only."""
+        context, records = self._context, EncodedRecords.of(records)
+        plan = self.plan_of(records.flat[0], sloppy=options.sloppy)
+        rejection = self.rejection(plan, options.quorum + plan.more_acks)
+        if rejection is not None:
+            return self.rejected(len(records), rejection)
+        write = Write(
+            context, records, plan, options, deadline_s, shipped=shipped, late_counts=late_counts
+        )
+        write.start()
+        return write.results
+
+    def by_owners(
+        self, write: WriteGroup, records: EncodedRecords, options: WriteOptions, deadline_s: float
+    ) -> Awaitable[Sequence[Result]]:
+        """Call ``write`` once for each group of records with the same owners."""
+        context = self._context
+        if len(records.flat) == 2 or context.placement.is_fully_replicated(context.copies):
+            return write(records, options, deadline_s)
+        groups: dict[Hashable, list[int]] = {}
+        for position, document_id in enumerate(records.ids):
+            plan = self.plan_of(document_id, sloppy=options.sloppy)
+            groups.setdefault(plan.group, []).append(position)
+        if len(groups) == 1:
+            return write(records, options, deadline_s)
+        return _write_groups(write, records, list(groups.values()), options, deadline_s)
+
+    async def put(
+        self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
+    ) -> Stored:
+        """Store one record, in every region if the options require it. Raises StoreError."""
+        records = [(document_id, record)]
+        if not options.each_region:
+            return stored_in(await self.start(records, options, deadline_s))
+        strict = WriteOptions(options.quorum, sloppy=False)
+        write_here = partial(self.start, records, strict, deadline_s)
+        return await self._each_region.write(document_id, write_here, deadline_s)
+
+    def rejected(self, count: int, error: StoreError) -> "asyncio.Future[Sequence[Result]]":
+        """Return the completed future of a write whose records all fail with the same error."""
+        results: asyncio.Future[Sequence[Result]] = self._context.loop.create_future()
+        results.set_result([error] * count)
+        return results
+
+    def rejection(self, plan: WritePlan, required: int) -> StoreError | None:
+        """Return why this node can't start a write now, or None if it can."""
+        if len(self._context.sweep) >= WRITES_MAX:
+            return Overloaded(f"{WRITES_MAX} writes are in flight on this node: retry in a moment")
+        states = self._context.replica.region_states
+        if states.declared and states.is_own_gone:
+            detail = f"an operator has declared region {states.own} gone"
+        elif not self.is_member:
+            detail = "this node is joining or leaving its region: use another node"
+            return NotMember(detail, required=required)
+        elif plan.countable < required:
+            detail = f"{plan.countable} replicas can be reached, {required} are required"
+        else:
+            return None
+        return Unavailable(detail, required=required)
+
+
+async def _write_groups(
+    write: WriteGroup,
+    records: EncodedRecords,
+    groups: list[list[int]],
+    options: WriteOptions,
+    deadline_s: float,
+) -> Sequence[Result]:
+    """Write all groups of positions concurrently, and return the results in the records' order."""
+
+    async def write_group(positions: list[int]) -> Sequence[Result]:
+        return await write(records.select(positions), options, deadline_s)
+
+    by_position: dict[int, Result] = {}
+    for positions, results in zip(groups, await all_of(map(write_group, groups)), strict=True):
+        by_position.update(zip(positions, results, strict=True))
+    return [by_position[position] for position in range(len(records))]

@@ -47,18 +47,22 @@ from kvnode.security.certificates import LOOK_INTERVAL_S, Certificates
 from kvnode.security.tokens import Signer
 from kvnode.services.access import AccessNews
 from kvnode.services.background import Background, budget_of
-from kvnode.services.context import Service, ServiceContext
+from kvnode.services.context import ServiceContext
 from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChanges
 from kvnode.services.layout.phases import Layouts
 from kvnode.services.membership.checkin import LEASE_SHARE, CheckIn
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.dismissal import Dismissal
-from kvnode.services.membership.gossip import Gossip, MayRest
+from kvnode.services.membership.gossip import Gossip
+from kvnode.services.membership.neighbours import MayRest
 from kvnode.services.membership.upgrade import Upgrade
-from kvnode.services.regions.links import Reachability, RegionLinks
-from kvnode.services.repair.exchange import TreeReader
+from kvnode.services.regions.links import RegionLinks
+from kvnode.services.regions.reachability import Reachability
+from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.services.runner import Periodic, Runner
+from kvnode.services.service import Service
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import Identity, begin_incarnation, raise_incarnation, take_replaced
 from kvnode.topology.ids import DocumentId, NodeId, mask_of_tenant, masked
@@ -290,29 +294,40 @@ class Node:
     ) -> None:
         self.clocks = ClockWatch(context, self.watermarks)
         self.access.confirmed_s = lambda: self.replica.clock_guard.confirmed_ms() / 1000
-        self.gossip = Gossip(context, self.placement.refresh)
-        context.neighbours = lambda: self.gossip.neighbours.all
-        context.hear_clock = self.clocks.observe
+        self.gossip = Gossip(context, self.placement.refresh, self.clocks.observe)
         self.access_news = AccessNews(context, self.access)
         self.access.changed.append(self._meet_moved)
         self.upgrade = Upgrade(context)
-        self.region_links = RegionLinks(context)
-        context.agrees, context.answers = self.region_links.agrees, self.region_links.hears
-        self.background = Background(context, self.watermarks)
-        transfer, ledger = self.background.transfer, self.background.ledger
-        context.distrust_all = ledger.distrust_all
-        self.dismissal = Dismissal(context, self.access, self.certificates)
+        ledger = ComparisonLedger(context)
+        self.region_links = RegionLinks(context, fence_all=ledger.distrust_all)
+        self.dismissal = Dismissal(
+            context, self.access, self.certificates, fence_all=ledger.distrust_all
+        )
         self.checkin = CheckIn(
             context,
             raise_incarnation=raise_incarnation,
             lease_s=LEASE_SHARE * self.settings.lifecycle.tombstone_retention_s,
             grace_s=CONNECT_GRACE_S,
         )
-        context.confirmed_by = self.checkin.confirmed_by
-        self.layouts = Layouts(context, adopted=self._adopt, is_done=transfer.is_done)
-        context.all_settled = self.layouts.all_settled
+        self.layouts = Layouts(
+            context,
+            adopted=self._adopt,
+            is_done=self._is_transfer_done,
+            neighbours=lambda: self.gossip.neighbours.all,
+            accepts_from=self.region_links.hears,
+        )
+        self.background = Background(
+            context,
+            self.watermarks,
+            ledger=ledger,
+            clocks=self.clocks,
+            neighbours=self.gossip.neighbours,
+            checkin=self.checkin,
+            region_links=self.region_links,
+            layouts=self.layouts,
+        )
         self.layout_changes = LayoutChanges(
-            context, self.layouts, transfer, ledger, self._meet_newcomer
+            context, self.layouts, self.background.transfer, ledger, self._meet_newcomer
         )
 
     def _new_dispatch(self) -> Dispatch:
@@ -462,6 +477,10 @@ class Node:
 
     def _meet_moved(self) -> None:
         self.transport.meet(self._moved(), corrected=True)
+
+    def _is_transfer_done(self) -> bool:
+        # The layout protocol and the transfer wait for each other, and the transfer is built later.
+        return self.background.transfer.is_done()
 
     def _adopt(self, before: Layout, layout: Layout) -> None:
         self.transport.meet(self._addresses())

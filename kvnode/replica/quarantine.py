@@ -1,7 +1,7 @@
 """The quarantine for stale copies, which may be of purged documents (``kvnode.replica.lifecycle``).
 
 A copy here is never served. While the document's owners are asked, its state is ASKED
-(``kvnode.services.removal.sweep``). If they all have nothing, it becomes an ORPHAN: evidence
+(``kvnode.services.removal.stale_copies``). If they all have nothing, it becomes an ORPHAN: evidence
 of a restored disk or of a bug, which stays, counted and listed, until an operator decides.
 """
 

@@ -12,7 +12,7 @@ Rules
 3. A peer that may rest is dialled later and less often than others, but at once when a request
    waits for it.
 4. All pauses are random, so that nodes that lost the same peer don't dial it at the same moment.
-5. A peer may *rest* when others say that it is there (``kvnode.services.membership.gossip``).
+5. A peer may *rest* when others say that it is there (``kvnode.services.membership.neighbours``).
    To those who ask, it counts as connected.
 6. A request to such a peer waits until there is a connection, for WAKE_S at most, and never beyond
    its deadline. If none is made in that time, the peer counts as gone.

@@ -52,7 +52,7 @@ class Op(IntEnum):
     SUMMARY = 41
     DOUBT = 42
 
-    # Between nodes whose link may rest (kvnode.rpc.links, kvnode.services.membership.gossip).
+    # Between nodes whose link may rest (kvnode.rpc.links, kvnode.services.membership.neighbours).
     REST = 44
     FOLLOW = 45
     SEEN = 46

@@ -16,68 +16,63 @@ from kvnode.rpc.merges import Merges
 from kvnode.services.backup.reading import Reading
 from kvnode.services.backup.restoring import Restoring
 from kvnode.services.budget import Budget
-from kvnode.services.context import NodePart, Service, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.drain import Drain
+from kvnode.services.indexing import Indexing
+from kvnode.services.layout.phases import Layouts
 from kvnode.services.layout.transfer import Transfer
-from kvnode.services.regions.shipping import RegionRepair, Shipping
+from kvnode.services.membership.checkin import CheckIn
+from kvnode.services.membership.clocks import ClockWatch
+from kvnode.services.membership.neighbours import Neighbours
+from kvnode.services.regions.links import RegionLinks
+from kvnode.services.regions.repair import RegionRepair
+from kvnode.services.regions.shipping import Shipping
 from kvnode.services.regions.watermark_tree import WatermarkTree
+from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.erasure import Erasure
 from kvnode.services.removal.purge import Purge
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.removal.review import CopyReview
-from kvnode.services.removal.sweep import Compaction, StaleCopies, Sweep, Verify
+from kvnode.services.removal.stale_copies import StaleCopies
+from kvnode.services.removal.sweep import Sweep
+from kvnode.services.removal.verification import Verify
 from kvnode.services.removal.window import RecoveryWindow
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.handoff import Handoff
 from kvnode.services.repair.ledger import ComparisonLedger
 from kvnode.services.repair.probation import ProbationReview
 from kvnode.services.repair.scrub import Scrub
+from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
 
 #: How long a node that was dismissed delivers hints, and waits for connections before that.
 HAND_OVER_S: Final = 10.0
 _REACH_S: Final = 2.0
-#: Records that one unit of work reads, which takes a few milliseconds.
-_UNIT_RECORDS: Final = 500
-#: How far the horizon of ``kvnode.replica.presence`` is ahead, and how often it is moved.
-_HORIZON_MS: Final = 30_000
-_HORIZON_INTERVAL_S: Final = 10.0
-_UNRELIABLE_INTERVAL_S: Final = 1.0
 #: Damage is rare, and reads notice it too. At the full rate, reading all records takes a tenth of a
 #: node's time.
 _SCRUB_PART: Final = 8
 
 
-class Indexing(NodePart):
-    """Shows every stored id to ``kvnode.replica.presence``, and keeps its horizon up to date.
-
-    Ids are scanned after a start, and again if ids from the future have raised its floor.
-    """
-
-    name = "indexing"
-    interval_s = 0.25
-
-    async def run_once(self) -> Work:
-        guard, records = self._replica.clock_guard, self._replica.records
-        now_ms = guard.wall_ms()
-        horizon_ms = now_ms + guard.tolerance_ms + _HORIZON_MS
-        if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
-            await self._replica.durable()
-        if records.index_some(_UNIT_RECORDS):
-            return Work.BUSY
-        self.interval_s = _HORIZON_INTERVAL_S if guard.is_reliable else _UNRELIABLE_INTERVAL_S
-        return Work.IDLE
-
-
 class Background(NodePart):
-    def __init__(self, context: ServiceContext, watermarks: Watermarks) -> None:
+    def __init__(
+        self,
+        context: ServiceContext,
+        watermarks: Watermarks,
+        *,
+        ledger: ComparisonLedger,
+        clocks: ClockWatch,
+        neighbours: Neighbours,
+        checkin: CheckIn,
+        region_links: RegionLinks,
+        layouts: Layouts,
+    ) -> None:
         super().__init__(context)
         self.budget = context.budget
         # Ended documents leave the disks.
         self.sweep = Sweep(context)
         self.reclaim = Compaction(context, self.sweep)
-        self.purge = Purge(context)
+        self.purge = Purge(context, knows_region_states=region_links.agrees)
         self.verify = Verify(context, self.sweep)
         self.inquiry = StaleCopies(context)
         # Their content leaves every file.
@@ -87,8 +82,10 @@ class Background(NodePart):
         self.erase_requests = EraseRequests(context, self.erasure)
         # This node's copies stay whole, and equal to the other owners'.
         self.handoff = Handoff(context)
-        self.ledger = ComparisonLedger(context)
-        self.transfer = Transfer(context, self.ledger, self.sweep.note_removed)
+        self.ledger = ledger
+        self.transfer = Transfer(
+            context, self.ledger, self.sweep.note_removed, all_settled=layouts.all_settled
+        )
         self.antientropy = AntiEntropy(context, self.ledger, lambda: self.transfer.peers)
         self.scrub = Scrub(context)
         # Writes reach the other regions.
@@ -96,7 +93,13 @@ class Background(NodePart):
             region: Shipping(context, region) for region in self._rings.other_regions(self._node)
         }
         self.region_repair = RegionRepair(context, self.ledger)
-        self.watermark_tree = WatermarkTree(context, watermarks)
+        self.watermark_tree = WatermarkTree(
+            context,
+            watermarks,
+            neighbours=lambda: neighbours.all,
+            confirmed_by=checkin.confirmed_by,
+            observe_clock=clocks.observe,
+        )
         # Operators take backups, restore them, and stop nodes.
         self.reading = Reading(context)
         self.restoring = Restoring(context)

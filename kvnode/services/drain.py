@@ -14,8 +14,9 @@ from collections.abc import Callable
 from typing import Final
 
 from kvnode.errors import Refused
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.jobs import Job, JobState
+from kvnode.services.service import Work
 from kvnode.views.nodes import DrainState
 
 INTERVAL_S: Final = 0.25

@@ -19,7 +19,7 @@ import msgspec
 from kvnode.ports import Clock, Entropy
 from kvnode.rpc.timers import Coalescing
 from kvnode.services.budget import Budget
-from kvnode.services.context import Service, Work, wake
+from kvnode.services.service import Service, Work, wake
 
 #: The share of the interval by which pauses vary.
 _JITTER: Final = 0.1

@@ -5,8 +5,9 @@ from random import Random
 
 from kvnode.codec import encode, lifetime_of
 from kvnode.record import Create, Record
-from kvnode.services.context import Work
-from kvnode.services.removal.sweep import Compaction, Sweep
+from kvnode.services.removal.compaction import Compaction
+from kvnode.services.removal.sweep import Sweep
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 from tests.contract.engines import LevelDBBench

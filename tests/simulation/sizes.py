@@ -42,22 +42,18 @@ SMALL = {
     "kvnode.rpc.connection": {"FLUSH_BYTES": _BYTES},
     "kvnode.rpc.merges": {"BATCH_BYTES_MAX": _BYTES, "MERGE_RECORDS_MAX": _FEW},
     "kvnode.rpc.operations": {"MERGE_RECORDS_MAX": _FEW},
-    "kvnode.services.background": {"_UNIT_RECORDS": _FEW},
+    "kvnode.services.indexing": {"_UNIT_RECORDS": _FEW},
     "kvnode.services.layout.transfer": {"_UNIT": _FEW},
     "kvnode.services.regions.shipping": {
         "RECORDS_MAX": _FEW,
         "_AHEAD": _FEW,
-        "_ASKED_MAX": _FEW,
-        "_SHED_BYTES": _BYTES,
         "_UNIT_BATCHES": _FEW,
     },
+    "kvnode.services.regions.repair": {"_ASKED_MAX": _FEW, "_SHED_BYTES": _BYTES},
     "kvnode.services.removal.purge": {"_PAGE": _FEW},
-    "kvnode.services.removal.sweep": {
-        "_ASKED": _FEW,
-        "_SAMPLE": _FEW,
-        "_UNIT_COPIES": _FEW,
-        "_UNIT_RECORDS": _FEW,
-    },
+    "kvnode.services.removal.verification": {"_ASKED": _FEW},
+    "kvnode.services.removal.sweep": {"_SAMPLE": _FEW, "_UNIT_RECORDS": _FEW},
+    "kvnode.services.removal.stale_copies": {"_UNIT_COPIES": _FEW},
     "kvnode.services.repair.antientropy": {"_UNIT_PARTITIONS": _FEW},
     "kvnode.services.repair.exchange": {
         "PAGE_ENTRIES": _FEW,
@@ -65,6 +61,7 @@ SMALL = {
         "_PAGES_AHEAD": _FEW,
         "_SPANS": _FEW,
     },
+    "kvnode.services.repair.tree_reader": {"PAGE_ENTRIES": _FEW},
     "kvnode.services.repair.handoff": {"BATCH_HINTS": _FEW},
     "kvnode.services.repair.scrub": {"_UNIT_LEAVES": (4096,), "_UNIT_RECORDS": _FEW},
     "kvnode.storage.keys": {"_PAGE": _FEW},
@@ -76,11 +73,13 @@ Sizes = Mapping[str, object]
 
 def draw(chance):
     """Draw a small value for three of four constants. Equal names get equal values."""
-    drawn = {}
-    for names in SMALL.values():
-        for name, values in names.items():
-            if name not in drawn:
-                drawn[name] = chance.choice(values) if chance.random() < 0.75 else None
+    choices = {name: values for names in SMALL.values() for name, values in names.items()}
+    # Recorded seeds depend on the order of the draws, in which this constant follows _SHED_BYTES.
+    order = [name for name in choices if name != "_UNIT_BATCHES"]
+    order.insert(order.index("_SHED_BYTES") + 1, "_UNIT_BATCHES")
+    drawn = {
+        name: chance.choice(choices[name]) if chance.random() < 0.75 else None for name in order
+    }
     return {name: value for name, value in drawn.items() if value is not None}
 
 

@@ -31,13 +31,6 @@ def context_of(node=NodeId("a1"), **parts):  # noqa: B008
         "is_up": lambda _: True,
         "is_absent": lambda _: False,
         "allow_writes": lambda _: None,
-        "neighbours": list,
-        "hear_clock": lambda *_: None,
-        "agrees": lambda _: True,
-        "answers": lambda _: True,
-        "distrust_all": lambda: None,
-        "confirmed_by": list,
-        "all_settled": lambda: True,
     }
     assert parts.keys() <= known.keys(), parts.keys() - known.keys()
     return ServiceContext(**{**known, **parts})

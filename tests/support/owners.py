@@ -14,7 +14,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Merges
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Asker
-from kvnode.services.repair.exchange import TreeReader
+from kvnode.services.repair.tree_reader import TreeReader
 from tests.simulation.loop import SimLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
 from tests.support.replicas import disk_failed, new_replica

@@ -11,8 +11,8 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import Span, digests_from_bytes, tail_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
-from kvnode.services.repair import exchange
-from kvnode.services.repair.exchange import TreeReader, place_to_wire, span_from_wire
+from kvnode.services.repair import tree_reader
+from kvnode.services.repair.tree_reader import TreeReader, place_to_wire, span_from_wire
 from kvnode.storage.keys import LEAVES, Bucket, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner
@@ -47,7 +47,7 @@ async def _filled(seed):
 @pytest.mark.parametrize("page", [1, 2, 5, 2000])
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_place_lists_its_sound_records_in_the_order_of_their_keys(seed, page, monkeypatch):
-    monkeypatch.setattr(exchange, "PAGE_ENTRIES", page)
+    monkeypatch.setattr(tree_reader, "PAGE_ENTRIES", page)
     owner, sound = await _filled(seed)
     reader, random = TreeReader(owner.replica), Random(seed)
     forest = owner.replica.records.forest
@@ -129,7 +129,7 @@ async def test_digests_are_told_of_the_children_asked_for_and_of_buckets_that_co
     (packed,) = await _ask(owner, Op.TREE, [[span.first, span.width]])
     digests = [forest.digest_of_span(child) for child in span.children()]
     assert list(digests_from_bytes(packed[0])) == digests
-    most = [[0, 1]] * exchange.SPANS_MAX
+    most = [[0, 1]] * tree_reader.SPANS_MAX
     assert len((await _ask(owner, Op.TREE, most))[0]) == len(most)
     with pytest.raises(ValueError, match="too many spans"):
         await _ask(owner, Op.TREE, [*most, [0, 1]])

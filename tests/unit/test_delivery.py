@@ -13,9 +13,10 @@ from kvnode.replica.lifecycle import PurgeState
 from kvnode.replica.quarantine import State
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.budget import Budget
-from kvnode.services.context import Work, record_in
+from kvnode.services.delivery import record_in
 from kvnode.services.repair import handoff
 from kvnode.services.repair.handoff import Handoff
+from kvnode.services.service import Work
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.settings import HintSettings

@@ -63,11 +63,11 @@ class Node:
                 rings=rings_with({"a": [(NodeId("a1" if is_member else "a2"),)]}),
                 transport=SimpleNamespace(linked_peers=lambda: self.linked, refused=self.refused),
                 allow_writes=self._allow,
-                distrust_all=self._distrust,
                 clock=SimpleNamespace(monotonic_s=lambda: self.now_s),
             ),
             self.book,
             None if made_s is None else SimpleNamespace(made_s=made_s),
+            fence_all=self._distrust,
         )
 
     def _allow(self, allowed):

@@ -40,8 +40,8 @@ from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.erasure import Erasure
 from kvnode.services.removal.purge import Purge
 from kvnode.services.removal.receipts import EraseRequests
-from kvnode.services.repair.exchange import TreeReader
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.commit import GATHERED_BYTES_MAX
 from kvnode.store import Fetched, ReadOptions, Stored, Taken, WriteOptions
 from kvnode.system import SystemClock, SystemEntropy
@@ -144,12 +144,17 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             entropy=SystemEntropy(),
         )
         watermarks = Watermarks(RINGS, A1)
-        gossip = Gossip(context, lambda: None)
+        gossip = Gossip(context, lambda: None, lambda *_: None)
         gossip.membership.review([A1, A2], clock.monotonic_s())
-        region_links = RegionLinks(context)
-        context.answers = region_links.hears
+        region_links = RegionLinks(context, fence_all=lambda: None)
         checkin = CheckIn(context, raise_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0)
-        layouts = Layouts(context, adopted=lambda *_: None, is_done=lambda: True)
+        layouts = Layouts(
+            context,
+            adopted=lambda *_: None,
+            is_done=lambda: True,
+            neighbours=list,
+            accepts_from=region_links.hears,
+        )
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         requests = OpenRequests()
         handlers = {
@@ -161,10 +166,16 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **region_links.handlers(),
             **AccessNews(context, AccessBook(engine)).handlers(),
             **layouts.handlers(),
-            **WatermarkTree(context, watermarks).handlers(),
+            **WatermarkTree(
+                context,
+                watermarks,
+                neighbours=list,
+                confirmed_by=list,
+                observe_clock=lambda *_: None,
+            ).handlers(),
             **TreeReader(replica).handlers(),
             **ComparisonLedger(context_of(replica=replica, rings=RINGS)).handlers(),
-            **Purge(context).handlers(),
+            **Purge(context, knows_region_states=lambda _: True).handlers(),
             **EraseRequests(context, Erasure(context)).handlers(),
         }
         dispatch = Dispatch(handlers, tracer)

@@ -14,12 +14,12 @@ from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.hashtree import digest_of
 from kvnode.replica.quarantine import State
 from kvnode.replica.residue import ROW_SLOTS
-from kvnode.services.context import Work
 from kvnode.services.removal import receipts
 from kvnode.services.removal.erasure import GAP_BYTES, STEP_BYTES, Erasure, step_length
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.removal.review import CopyReview
 from kvnode.services.removal.window import RecoveryWindow
+from kvnode.services.service import Work
 from kvnode.storage.identity import Identity
 from kvnode.storage.keys import HINT_PREFIX, IDENTITY_KEY, record_key, vote_key
 from kvnode.topology.ids import NodeId, uuid8_of_key

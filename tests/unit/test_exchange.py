@@ -13,7 +13,7 @@ from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.repair import exchange
+from kvnode.services.repair import exchange, tree_reader
 from kvnode.services.repair.exchange import Exchange, PeerLost
 from kvnode.storage.keys import Bucket, ending_key
 from kvnode.topology.ids import DocumentId, NodeId
@@ -36,6 +36,7 @@ Pair = tuple[Record | None, Record | None]
 @pytest.fixture(params=[1, 2, 7, exchange.PAGE_ENTRIES])
 def page(request, monkeypatch):
     monkeypatch.setattr(exchange, "PAGE_ENTRIES", request.param)
+    monkeypatch.setattr(tree_reader, "PAGE_ENTRIES", request.param)
     return request.param
 
 

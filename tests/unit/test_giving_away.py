@@ -9,10 +9,10 @@ import pytest
 
 from kvnode.codec import encode
 from kvnode.record import Create, Record
-from kvnode.services.context import Work
 from kvnode.services.layout import transfer
 from kvnode.services.layout.transfer import Transfer
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.service import Work
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, Phase
@@ -55,12 +55,12 @@ class Leaver:
                 replica=self.replica,
                 rings=self.rings,
                 merges=self.wire.merges(),
-                all_settled=lambda: self.settled,
                 clock=self.clock,
                 log=SimpleNamespace(info=lambda event, **_: self.events.append(event)),
             ),
             self.ledger,
             lambda partition, count: self.removed.update({partition: count}),
+            all_settled=lambda: self.settled,
         )
 
     def put(self, partition, number):

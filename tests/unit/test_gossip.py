@@ -120,8 +120,7 @@ class Node:
         self.clocks = ClockWatch(context, watermarks=None)
         # The simulation tests probes.
         self.clocks._linked = lambda _: ()
-        context.hear_clock = self.clocks.observe
-        self.gossip = Gossip(context, self._on_change)
+        self.gossip = Gossip(context, self._on_change, self.clocks.observe)
 
     def _note(self, event, **fields):
         self.events.append((event, fields.get("member") or fields.get("peer")))

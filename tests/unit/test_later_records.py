@@ -7,7 +7,7 @@ from kvnode.codec import VERSION, Family, encode
 from kvnode.errors import UnsupportedFormat
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
-from kvnode.services.context import Work
+from kvnode.services.service import Work
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner, virtually

@@ -230,6 +230,8 @@ def test_a_node_that_leaves_coordinates_writes_until_its_last_step_is_retired():
         ),
         adopted=lambda *_: None,
         is_done=lambda: True,
+        neighbours=list,
+        accepts_from=lambda _: True,
     )
     assert layouts.takes_part
     assert layouts._settle_s > BACKGROUND_TIMEOUT_S, "what a node sends on its own ends as well"

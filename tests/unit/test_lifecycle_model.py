@@ -28,7 +28,8 @@ from kvnode.replica.lifecycle import Lifecycle, PurgeState
 from kvnode.replica.replica import Replica
 from kvnode.rpc.operations import FetchResult
 from kvnode.services.removal.purge import Agreement
-from kvnode.services.repair.exchange import Difference, TreeReader
+from kvnode.services.repair.exchange import Difference
+from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.keys import RECORD_PREFIX, Bucket, document_id_of
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings

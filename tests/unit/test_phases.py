@@ -86,14 +86,14 @@ class Node:
                 replica=replica,
                 rings=rings,
                 allow_writes=self.allow,
-                neighbours=self.neighbours,
-                answers=lambda peer: peer not in self.cut,
                 transport=self,
                 clock=net.clock,
                 log=SimpleNamespace(info=lambda *_, **__: None),
             ),
             adopted=self.adopted,
             is_done=self.is_done,
+            neighbours=self.neighbours,
+            accepts_from=lambda peer: peer not in self.cut,
         )
         self.layouts._settle_s = SETTLE_S + 1.0
         self.handlers = self.layouts.handlers()

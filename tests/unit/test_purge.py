@@ -14,9 +14,9 @@ from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.rpc.requests import Asker
-from kvnode.services.context import Work
 from kvnode.services.removal import purge
 from kvnode.services.removal.purge import Agreement, Purge
+from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.layout import Phase
@@ -58,7 +58,10 @@ class Node:
             regions=["b" if region == "a" else "a"],
         )
         self.absent = []
-        purge = Purge(context_of(name, replica=self.replica, rings=self.rings))
+        purge = Purge(
+            context_of(name, replica=self.replica, rings=self.rings),
+            knows_region_states=lambda _: True,
+        )
         purge.absent = lambda: self.absent
         self.handlers = purge.handlers()
 
@@ -94,10 +97,10 @@ class Net:
                 asker=Asker(self, self.first.clock),
                 is_up=self.up.__contains__,
                 is_absent=self.away.__contains__,
-                agrees=lambda node: node not in self.unaware,
                 clock=self.first.clock,
                 log=SimpleNamespace(info=self._note),
-            )
+            ),
+            knows_region_states=lambda node: node not in self.unaware,
         )
 
     def _note(self, event, *, partitions):

@@ -39,11 +39,11 @@ class Links:
                 A1,
                 replica=SimpleNamespace(region_states=self.states, outbox=outbox),
                 rings=rings_with({"a": [(A1, A2)], "b": [(B1, B2)], "c": [(C1,)]}),
-                distrust_all=lambda: self.done.append(("fence",)),
                 transport=transport,
                 clock=loop,
                 log=SimpleNamespace(warning=lambda *_, **__: None),
-            )
+            ),
+            fence_all=lambda: self.done.append(("fence",)),
         )
 
     def what_was_done(self):

@@ -11,10 +11,10 @@ from kvnode.record import Create, Record
 from kvnode.replica import outbox
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.context import Work
-from kvnode.services.regions import shipping
-from kvnode.services.regions.shipping import RegionRepair
+from kvnode.services.regions import repair as region_repair
+from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.service import Work
 from kvnode.storage.keys import OUTBOX_PREFIX, outbox_key
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.layout import Phase
@@ -110,7 +110,7 @@ class Regions:
 async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_were_asked(
     seed, asked_at_once, monkeypatch
 ):
-    monkeypatch.setattr(shipping, "_ASKED_MAX", asked_at_once)
+    monkeypatch.setattr(region_repair, "_ASKED_MAX", asked_at_once)
     random = Random(seed)
     regions = Regions()
     under_way = []
@@ -212,7 +212,7 @@ async def test_owners_may_change_while_they_are_asked():
 async def test_the_oldest_writes_are_dropped_until_the_log_fits(seed, monkeypatch):
     """None before an owner has it, none that need not be, and each region is owed what it lacks."""
     random = Random(seed)
-    monkeypatch.setattr(shipping, "_SHED_BYTES", random.choice([32, 100, 300]))
+    monkeypatch.setattr(region_repair, "_SHED_BYTES", random.choice([32, 100, 300]))
     regions = Regions(outbox_bytes_max=1000)
     written = {}
     for number in range(60):

@@ -11,11 +11,11 @@ import pytest
 from kvnode.record import Create, Record
 from kvnode.rpc.operations import Op
 from kvnode.services.budget import BURST_S, Budget
-from kvnode.services.context import Work
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.repair.antientropy import AntiEntropy
 from kvnode.services.repair.exchange import Outcomes
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.layout import Layout, Phase
 from kvnode.topology.settings import AntiEntropySettings, RegionSettings

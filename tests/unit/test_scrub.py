@@ -7,8 +7,8 @@ import pytest
 from kvnode.codec import Family
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.operations import FetchResult
-from kvnode.services.context import Work
 from kvnode.services.repair.scrub import Scrub
+from kvnode.services.service import Work
 from kvnode.storage.keys import LEAVES, Bucket, ending_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvnode.rpc.timers import Coalescing
 from kvnode.services import background
-from kvnode.services.background import Background, Indexing, budget_of
+from kvnode.services.background import Background, budget_of
 from kvnode.services.budget import (
     _UNIT_MAX_S,
     BURST_S,
@@ -20,9 +20,10 @@ from kvnode.services.budget import (
     TIME_SHARE,
     Budget,
 )
-from kvnode.services.context import Work
+from kvnode.services.indexing import Indexing
 from kvnode.services.regions.shipping import Shipping
 from kvnode.services.runner import Periodic, Runner
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import AntiEntropySettings, ClusterSettings, HintSettings
 from tests.simulation.loop import SimLoop

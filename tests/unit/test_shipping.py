@@ -24,9 +24,9 @@ from kvnode.rpc.batches import (
 )
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.context import Work
 from kvnode.services.regions import shipping
 from kvnode.services.regions.shipping import Shipping
+from kvnode.services.service import Work
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import RegionSettings

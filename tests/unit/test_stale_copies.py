@@ -16,10 +16,12 @@ from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.context import NodePart, Work, deliver, is_absent, record_in
-from kvnode.services.removal import sweep
-from kvnode.services.removal.sweep import StaleCopies
+from kvnode.services.context import NodePart
+from kvnode.services.delivery import deliver, is_absent, record_in
+from kvnode.services.removal import stale_copies
+from kvnode.services.removal.stale_copies import StaleCopies
 from kvnode.services.repair.scrub import Scrub
+from kvnode.services.service import Work
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId, NodeId
 from kvnode.topology.ring import Target
@@ -113,7 +115,7 @@ LATER = Tombstone(3000, 10_000_000)
 
 @pytest.mark.parametrize("unit", [1, 5, 36, 64])
 async def test_a_stale_copy_is_decided_by_what_all_others_say(unit, monkeypatch):
-    monkeypatch.setattr(sweep, "_UNIT_COPIES", unit)
+    monkeypatch.setattr(stale_copies, "_UNIT_COPIES", unit)
     replica, _ = _replica(BEFORE)
     said = {bytes([n]) * 16: pair for n, pair in enumerate(product(SAID, repeat=2))}
     for one in said:

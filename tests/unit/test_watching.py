@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.gossip import MayRest, Neighbours
+from kvnode.services.membership.neighbours import MayRest, Neighbours
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import CIRCLES, LOOKOUTS, counterparts, lookouts, neighbours

@@ -13,7 +13,7 @@ from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.regions.links import Reachability
+from kvnode.services.regions.reachability import Reachability
 from kvnode.services.regions.watermark_tree import BELOW_MAX, Least, Report, WatermarkTree, above
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import RegionSettings
@@ -115,18 +115,18 @@ class Cluster:
                 replica=SimpleNamespace(outbox=outbox, durable=durable),
                 rings=rings,
                 regions=RegionSettings(ship_interval_s=INTERVAL_S / 10),
-                neighbours=far,
-                confirmed_by=lambda peers: [] if node in self.unsure else list(peers),
                 transport=SimpleNamespace(
                     connected_peers=lambda: [
                         one for one in self.nodes if one != node and reached(one)
                     ],
                     request=request,
                 ),
-                hear_clock=lambda *heard: self.clocks.append(heard),
                 clock=clock,
             ),
             self.known[node],
+            neighbours=far,
+            confirmed_by=lambda peers: [] if node in self.unsure else list(peers),
+            observe_clock=lambda *heard: self.clocks.append(heard),
         )
 
     def _serve(self, peer, op, fields, on_answer):

@@ -25,8 +25,9 @@ from kvnode.replica.hashtree import Span, digest_of, tail_of
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Outcome
 from kvnode.services.backup.lines import line_of
-from kvnode.services.context import NodePart, ServiceContext, is_absent, record_in
-from kvnode.services.repair.exchange import TreeReader
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.delivery import is_absent, record_in
+from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.views.backup import (

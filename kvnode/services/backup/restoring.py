@@ -37,7 +37,8 @@ from kvnode.errors import (
 from kvnode.replica.lifecycle import Admission
 from kvnode.rpc.connection import Lost
 from kvnode.services.backup.lines import record_of
-from kvnode.services.context import NodePart, deliver
+from kvnode.services.context import NodePart
+from kvnode.services.delivery import deliver
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 from kvnode.views.backup import LINES_MAX, Batch, Restored
 

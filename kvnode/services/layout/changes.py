@@ -15,11 +15,12 @@ from collections.abc import Callable
 from typing import Final
 
 from kvnode.errors import Malformed, Refused
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.jobs import Job, JobState
 from kvnode.services.layout.phases import Layouts
 from kvnode.services.layout.transfer import Transfer
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, changed
 from kvnode.topology.settings import WEIGHT_MAX, NodeSettings, is_loopback

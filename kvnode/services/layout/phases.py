@@ -33,7 +33,8 @@ import msgspec
 from kvnode.errors import Refused
 from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import BACKGROUND_TIMEOUT_S, NodePart, ServiceContext, Work
+from kvnode.services.context import BACKGROUND_TIMEOUT_S, NodePart, ServiceContext
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, Phase, advanced
 from kvnode.topology.rings import Version
@@ -83,11 +84,15 @@ class Layouts(NodePart):
         *,
         adopted: Callable[[Layout, Layout], None],
         is_done: Callable[[], bool],
+        neighbours: Callable[[], Sequence[NodeId]],
+        accepts_from: Callable[[str], bool],
     ) -> None:
         super().__init__(context)
         self._region_states = context.replica.region_states
         self._adopted = adopted
         self._is_done = is_done
+        self._neighbours = neighbours
+        self._accepts_from = accepts_from
         longest_s = max(context.settings.http.request_timeout_ms / 1000, BACKGROUND_TIMEOUT_S)
         self._settle_s = longest_s + _SETTLE_MARGIN_S
         #: The versions that peers may be told, because they are on the disk.
@@ -205,7 +210,7 @@ class Layouts(NodePart):
         told = (waiting[first:] + waiting[:first])[: 1 if is_enough else _TOLD_AT_ONCE]
         self._turns += len(told)
         if not own.is_stable:
-            told += self._context.neighbours()
+            told += self._neighbours()
         for peer in dict.fromkeys(told):
             self._tell(peer)
 
@@ -242,7 +247,7 @@ class Layouts(NodePart):
 
     def _tell(self, peer: NodeId) -> None:
         """Tell a peer what this node knows, with the layouts that it lacks if it must not ask."""
-        is_sent = peer in self._context.neighbours()
+        is_sent = peer in self._neighbours()
         self._send(peer, self._lacking(self._known.get(peer, {})) if is_sent else [])
 
     def _look_ahead(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
@@ -255,7 +260,7 @@ class Layouts(NodePart):
 
     def _answer(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
         peer, *told = fields
-        if not self._context.answers(peer):
+        if not self._accepts_from(peer):
             connection.fail(request_id, "parted", "an operator's word keeps regions apart")
             return
         versions = self._take(NodeId(peer), told).versions

@@ -23,8 +23,10 @@ from typing import Final
 
 from kvnode.ports import PAGE_BYTES
 from kvnode.replica.quarantine import HeldCopy, State
-from kvnode.services.context import NodePart, ServiceContext, Work, is_unsupported
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.integrity import is_unsupported
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, Phase
 
@@ -41,10 +43,13 @@ class Transfer(NodePart):
         context: ServiceContext,
         ledger: ComparisonLedger,
         note_removed: Callable[[int, int], None],
+        *,
+        all_settled: Callable[[], bool],
     ) -> None:
         super().__init__(context)
         self._ledger = ledger
         self._note_removed = note_removed
+        self._all_settled = all_settled
         #: The partitions of this phase, and the peers with which each must be compared.
         self._moved: dict[PartitionId, tuple[NodeId, ...]] = {}
         #: The number of the latest comparison when all had settled. Only later ones count.
@@ -131,7 +136,7 @@ class Transfer(NodePart):
         return [peer for peer in peers if not self._ledger.is_complete(partition, peer, since)]
 
     def _compare(self) -> None:
-        if self._settled_at is None and self._context.all_settled():
+        if self._settled_at is None and self._all_settled():
             self._settled_at = self._ledger.now
         if self._settled_at is not None:
             for partition in self._moved:

@@ -47,7 +47,8 @@ from typing import Final
 from kvnode.replica.cluster_state import Incarnation, incarnation_from_wire
 from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.watching import may_rest
 

@@ -24,7 +24,8 @@ from kvnode.errors import Refused
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import ClockView
 

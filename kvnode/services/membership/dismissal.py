@@ -15,6 +15,7 @@ Rules
 A node that was replaced while it was cut off can't know, and serves what it has.
 """
 
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
@@ -34,10 +35,16 @@ class Dismissal(NodePart):
     """Finds out whether this node's name is still its own; only certificates can say that."""
 
     def __init__(
-        self, context: ServiceContext, book: AccessBook, certificates: Certificates | None
+        self,
+        context: ServiceContext,
+        book: AccessBook,
+        certificates: Certificates | None,
+        *,
+        fence_all: Callable[[], None],
     ) -> None:
         super().__init__(context)
         self._book = book
+        self._fence_all = fence_all
         self._certificates = certificates
         #: Why this node may not serve, and what to do; empty if it may.
         self.reason = ""
@@ -90,5 +97,5 @@ class Dismissal(NodePart):
         if reason and not before:
             self._since_s = self._clock.monotonic_s()
             self._context.allow_writes(False)
-            self._context.distrust_all()
+            self._fence_all()
             self._log.warning("node.dismissed", reason=reason)

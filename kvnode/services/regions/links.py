@@ -24,7 +24,7 @@ An operator may be wrong, and give up a region that lives and serves clients. Ev
 copies brings a deleted document back: its nodes are untrusted before anybody talks with them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvnode.errors import Refused
@@ -33,14 +33,14 @@ from kvnode.rpc.connection import Answers, Handler
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.topology.ids import NodeId
-from kvnode.topology.rings import Rings
 
 _NAME_LENGTH_MAX: Final = 32
 
 
 class RegionLinks(NodePart):
-    def __init__(self, context: ServiceContext) -> None:
+    def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
         super().__init__(context)
+        self._fence_all = fence_all
         self._region_states = context.replica.region_states
         self._outbox = context.replica.outbox
         #: What each peer has told on its present connection.
@@ -115,7 +115,7 @@ class RegionLinks(NodePart):
         risen = self._region_states.take(declared)
         for region in risen:
             if region == self._region_states.own:
-                self._context.distrust_all()
+                self._fence_all()
             elif region not in self._rings.by_region:
                 continue
             elif self._region_states.is_gone(region):
@@ -132,39 +132,3 @@ class RegionLinks(NodePart):
     def _tell(self, only: NodeId | None = None) -> None:
         rows = [list(row) for row in sorted(self._region_states.declared.items())]
         self._transport.tell(Op.STANDING, [rows], self._deadline_s(), only=only)
-
-
-class Reachability:
-    """Since when another node, or a whole region, can't be reached from this node.
-
-    A region is cut off from the end of the last connection to any of its nodes until the next one
-    begins. A connection that is silent for too long is ended (``kvnode.rpc``).
-    """
-
-    def __init__(self, rings: Rings, node: NodeId, now_ms: int) -> None:
-        self._region_of = rings.region_of
-        self._region = rings.region_of[node]
-        #: By node, since when it is not connected; None: it is.
-        self.apart_ms: dict[NodeId, int | None] = {node: None}
-        self.review(now_ms)
-
-    def review(self, now_ms: int) -> None:
-        for peer in self._region_of:
-            self.apart_ms.setdefault(peer, now_ms)
-
-    def change(self, peer: NodeId, connected: bool, now_ms: int) -> str | None:
-        """Note that a connection has begun or ended. Returns its region if that changes state."""
-        region = self._region_of[peer]
-        was_cut_off = self.cut_off_since_ms(region) is not None
-        if connected:
-            self.apart_ms[peer] = None
-        elif self.apart_ms.get(peer) is None:
-            self.apart_ms[peer] = now_ms
-        is_cut_off = self.cut_off_since_ms(region) is not None
-        return region if region != self._region and was_cut_off != is_cut_off else None
-
-    def cut_off_since_ms(self, region: str) -> int | None:
-        """Since when a region is cut off, in Unix milliseconds; None when it is not."""
-        its = [since for one, since in self.apart_ms.items() if self._region_of[one] == region]
-        apart_ms = [since_ms for since_ms in its if since_ms is not None]
-        return max(apart_ms, default=0) if len(apart_ms) == len(its) else None

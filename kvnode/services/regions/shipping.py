@@ -35,20 +35,13 @@ import msgspec
 from kvnode.codec import RECORD_BYTES_MAX, verify
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 from kvnode.log import Sampler
-from kvnode.replica.outbox import OutboxEntry, OwedRegionComparison
+from kvnode.replica.outbox import OutboxEntry
 from kvnode.rpc.batches import RECORDS_MAX, Packer
 from kvnode.rpc.connection import Lost, Outcome
-from kvnode.rpc.operations import Fields, Op, traced
-from kvnode.services.context import (
-    Backoff,
-    NodePart,
-    ServiceContext,
-    Work,
-    deliver,
-    is_unsupported,
-    wake,
-)
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.rpc.operations import Op, traced
+from kvnode.services.backoff import Backoff
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.service import Work, wake
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id, partition_of
 from kvnode.tracing import CONTEXTS_MAX, TRACE_ID_BYTES, OpenSpan
 
@@ -58,12 +51,6 @@ _AHEAD: Final = 4
 _UNIT_BATCHES: Final = 32
 #: Ids of traces in one line of the log.
 _TRACES_TOLD: Final = 10
-#: How many intervals of shipping pass until owners are asked again.
-_ASKING_INTERVALS: Final = 5
-#: Partitions that one request asks about.
-_ASKED_MAX: Final = 512
-#: Bytes of the outbox that are dropped at once.
-_SHED_BYTES: Final = 64 * 1024
 
 
 class _Batch(msgspec.Struct):
@@ -74,7 +61,7 @@ class _Batch(msgspec.Struct):
     last: OutboxEntry | None = None
 
 
-class _OutboxPart(NodePart):
+class OutboxReader(NodePart):
     def _set_aside(self, document_id: DocumentId, record: bytes) -> None:
         """Keep a record of a later release that only the outbox has, so that its entry can go."""
         if not self._entrust(document_id, record):
@@ -82,7 +69,7 @@ class _OutboxPart(NodePart):
         self._log.warning("record.unsupported", document=format_document_id(document_id))
 
 
-class Shipping(_OutboxPart):
+class Shipping(OutboxReader):
     def __init__(self, context: ServiceContext, region: str) -> None:
         super().__init__(context)
         self.name = f"shipping to {region}"
@@ -235,107 +222,3 @@ def _end(spans: Sequence[OpenSpan], answered: "asyncio.Future[Outcome]") -> None
     answer = answered.result()
     for span in spans:
         span.end(answer.code if isinstance(answer, Lost) else "")
-
-
-class RegionRepair(_OutboxPart):
-    name = "settling"
-
-    def __init__(self, context: ServiceContext, ledger: ComparisonLedger) -> None:
-        super().__init__(context)
-        self.interval_s = _ASKING_INTERVALS * context.settings.regions.ship_interval_s
-        self._outbox = context.replica.outbox
-        self._ledger = ledger
-        #: By owed comparison and owner, the owner's incarnation and its number of comparisons when
-        #: it was first asked (``kvnode.services.repair.ledger``).
-        self._since: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
-
-    async def run_once(self) -> Work:
-        self._outbox.trim()
-        if self._outbox.overflowing and await self._shed():
-            return Work.BUSY
-        if any(map(self._outbox.owed, self._outbox.regions)):
-            # A comparison counts only for writes that were durable when it began.
-            await self._replica.durable()
-        for region in self._outbox.regions:
-            debts = self._outbox.owed(region)
-            for first in range(0, len(debts), _ASKED_MAX):
-                await self._pay(region, debts[first : first + _ASKED_MAX])
-        # A debt also gets another number when more is owed.
-        owed = {
-            debt.number for region in self._outbox.regions for debt in self._outbox.owed(region)
-        }
-        self._since = {one: since for one, since in self._since.items() if one[0] in owed}
-        return Work.IDLE
-
-    async def _shed(self) -> bool:
-        """Drop the oldest entries. Returns whether there were any to drop."""
-        entries = self._outbox.oldest(_SHED_BYTES)
-        # What only the outbox has must first arrive at an owner.
-        sole = []
-        for one in entries:
-            if one.record is not None and is_unsupported(one.document_id, one.record):
-                self._set_aside(one.document_id, one.record)
-            elif one.record is not None:
-                sole.append((one, one.record))
-        rows = [(self._owner_of(one.document_id), one.document_id, record) for one, record in sole]
-        outcomes = await deliver(self._merges, rows, self._deadline_s())
-        for (entry, _), held in zip(sole, outcomes, strict=True):
-            if isinstance(held, Lost):
-                del entries[entries.index(entry) :]
-                break
-        if not entries:
-            return False
-        self._outbox.drop(entries)
-        await self._replica.durable()
-        self._log.warning("outbox.overflowed", dropped=len(entries))
-        return True
-
-    def _owner_of(self, document_id: DocumentId) -> NodeId:
-        partition = partition_of(document_id, self._rings.partitions)
-        owners = self._rings.owners_in(self._region, partition)
-        return next((one for one in owners if self._transport.connected(one)), owners[0])
-
-    async def _pay(self, region: str, debts: Sequence[OwedRegionComparison]) -> None:
-        unpaid: dict[int, None] = {}
-        asked: dict[NodeId, list[OwedRegionComparison]] = {}
-        for debt in debts:
-            for owner in self._rings.owners_in(self._region, debt.partition):
-                asked.setdefault(owner, []).append(debt)
-        sent = {
-            owner: self._asker.send(owner, Op.COMPARED_SINCE, [region, self._rows(owner, of)])
-            for owner, of in asked.items()
-            if owner != self._node
-        }
-        for owner, of in asked.items():
-            if owner in sent:
-                answer = await sent[owner]
-            else:
-                answer = [b"", *self._ledger.answer(region, self._rows(owner, of))]
-            self._take(owner, of, answer, unpaid)
-        for debt in debts:
-            if debt.number not in unpaid:
-                self._outbox.repaid(debt)
-
-    def _rows(self, owner: NodeId, debts: Sequence[OwedRegionComparison]) -> Fields:
-        """What one owner is asked: each partition, and the number that it has told before."""
-        told = self._since
-        return [[debt.partition, told.get((debt.number, owner), (b"", None))[1]] for debt in debts]
-
-    def _take(
-        self,
-        owner: NodeId,
-        debts: Sequence[OwedRegionComparison],
-        answer: Outcome,
-        unpaid: dict[int, None],
-    ) -> None:
-        """Note what an owner has yet to compare. After a restart of the owner this begins anew."""
-        if isinstance(answer, Lost) or len(answer[2]) != len(debts):
-            unpaid.update((debt.number, None) for debt in debts)
-            return
-        process, count, done = answer
-        for debt, one_done in zip(debts, done, strict=True):
-            known = self._since.get((debt.number, owner))
-            if known is None or known[0] != process:
-                self._since[debt.number, owner] = (process, count)
-            if known is None or known[0] != process or not one_done:
-                unpaid[debt.number] = None

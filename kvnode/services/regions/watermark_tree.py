@@ -19,7 +19,7 @@ Rules
    that know a later one ignore it.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -29,7 +29,8 @@ from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ObserveClock, ServiceContext
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import is_large
 
@@ -73,8 +74,19 @@ _Answer = tuple[int, tuple[RegionWatermark, ...]]
 class WatermarkTree(NodePart):
     name = "reports"
 
-    def __init__(self, context: ServiceContext, watermarks: Watermarks) -> None:
+    def __init__(
+        self,
+        context: ServiceContext,
+        watermarks: Watermarks,
+        *,
+        neighbours: Callable[[], Sequence[NodeId]],
+        confirmed_by: Callable[[Sequence[NodeId]], list[NodeId]],
+        observe_clock: ObserveClock,
+    ) -> None:
         super().__init__(context)
+        self._neighbours = neighbours
+        self._confirmed_by = confirmed_by
+        self._observe_clock = observe_clock
         self.interval_s = _TELLING_INTERVALS * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._watermarks = watermarks
@@ -93,9 +105,9 @@ class WatermarkTree(NodePart):
             return Work.IDLE
         self.interval_s = _REPORTING_INTERVALS * self._settings.regions.ship_interval_s
         own: tuple[Least, ...] = ()
-        neighbours = self._context.neighbours()
+        neighbours = self._neighbours()
         # See rule 1. Without neighbours nobody has confirmed anything.
-        if 0 < len(neighbours) == len(self._context.confirmed_by(neighbours)):
+        if 0 < len(neighbours) == len(self._confirmed_by(neighbours)):
             regions, node = self._outbox.regions, self._node
             own = tuple(Least(region, self._outbox.tell(region), node) for region in regions)
             await self._replica.durable()
@@ -106,7 +118,7 @@ class WatermarkTree(NodePart):
             known = self._watermarks.told_regions()
             self._send(top, report, [one for one in known if one not in self._heard_above])
             return Work.IDLE
-        for peer in self._context.neighbours():
+        for peer in self._neighbours():
             region = region_of[peer]
             if region in self._outbox.regions:
                 self._send(peer, None, [self._told_to(region, report)])
@@ -116,7 +128,7 @@ class WatermarkTree(NodePart):
         watermarks = {
             peer: self._outbox.tell(region)
             for region in self._outbox.regions
-            for peer in self._context.confirmed_by(self._rings.nodes_of(region))
+            for peer in self._confirmed_by(self._rings.nodes_of(region))
         }
         await self._replica.durable()
         for peer, watermark_ms in watermarks.items():
@@ -128,7 +140,7 @@ class WatermarkTree(NodePart):
     def _on_told(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
         if not isinstance(outcome, Lost):
             (theirs_ms,) = outcome
-            self._context.hear_clock(peer, sent_ms, theirs_ms)
+            self._observe_clock(peer, sent_ms, theirs_ms)
 
     def _joined(self, own: tuple[Least, ...]) -> Report:
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
@@ -180,7 +192,7 @@ class WatermarkTree(NodePart):
             # The next report has later watermarks anyway.
             return
         wall_ms, self._heard_above = msgspec.convert(outcome, _Answer)
-        self._context.hear_clock(peer, sent_ms, wall_ms)
+        self._observe_clock(peer, sent_ms, wall_ms)
         self._take(self._heard_above)
 
     def _take(self, regions: Sequence[RegionWatermark]) -> None:

@@ -23,7 +23,8 @@ from math import inf
 from typing import Final
 
 from kvnode.replica.residue import ROW_SLOTS
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.service import Work
 from kvnode.storage.commit import NotExpunged
 from kvnode.storage.keys import record_key
 from kvnode.topology.settings import LifecycleSettings

@@ -30,7 +30,7 @@ Rules
    or is up to another node.
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial, reduce
 from operator import xor
 
@@ -41,7 +41,8 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_bucket, check_partition, check_time
 from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.rings import Rings
@@ -160,8 +161,11 @@ class Veto(msgspec.Struct):
 class Purge(NodePart):
     name = "purge"
 
-    def __init__(self, context: ServiceContext) -> None:
+    def __init__(
+        self, context: ServiceContext, *, knows_region_states: Callable[[NodeId], bool]
+    ) -> None:
         super().__init__(context)
+        self._knows_region_states = knows_region_states
         self.interval_s = context.settings.lifecycle.sweep_interval_s
         self._is_absent = context.is_absent
         self._region_states = context.replica.region_states
@@ -208,7 +212,7 @@ class Purge(NodePart):
             if one != self._node and one not in absent and not is_gone(region_of[one])
         ]
         spoken = self._region_states.changes
-        aware = dict.fromkeys(filter(self._context.agrees, others))
+        aware = dict.fromkeys(filter(self._knows_region_states, others))
         fields = [*msgspec.structs.astuple(proposal), layouts]
         answers = await self._asker.ask_all(others, Op.PROMISE, fields)
         refused = self._refusal(proposal.partition, answers, aware)

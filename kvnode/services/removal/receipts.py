@@ -24,8 +24,10 @@ from kvnode.replica.copies import pages_of_copies
 from kvnode.rpc.batches import check_id
 from kvnode.rpc.connection import Answers, Handler
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext, Work, is_sound, wake
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.integrity import is_sound
 from kvnode.services.removal.erasure import Erasure
+from kvnode.services.service import Work, wake
 from kvnode.storage.commit import NotExpunged
 
 #: How many requests are retained, finished or not.

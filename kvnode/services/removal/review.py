@@ -24,9 +24,11 @@ from kvnode.record import Record, Tombstone
 from kvnode.replica.copies import SLOTS, Copy, pages_of_copies
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.context import NodePart, ServiceContext, Work, record_in
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.delivery import record_in
 from kvnode.services.removal.erasure import CHECK_SHARE, check_interval_s
 from kvnode.services.removal.window import ROUND_SHARE
+from kvnode.services.service import Work
 from kvnode.topology.ids import partition_of
 
 

@@ -29,32 +29,19 @@ Rules
     holds when a purge or an operator's word about a region comes meanwhile.
 """
 
-from collections.abc import Sequence
-from functools import reduce
-from math import ceil
 from typing import Final
 
-from kvnode.codec import DELETED, EXPIRING, LASTING, Family, decode, encode, lifetime_of
-from kvnode.errors import StoreError
-from kvnode.record import merge
-from kvnode.replica.quarantine import HeldCopy, State
-from kvnode.rpc.connection import Outcome
-from kvnode.services.context import NodePart, ServiceContext, Work, is_absent, is_sound, record_in
+from kvnode.codec import DELETED, EXPIRING, Family
+from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.removal.erasure import check_interval_s
+from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
-from kvnode.topology.ids import DocumentId, format_document_id, partition_of
+from kvnode.topology.ids import DocumentId
 
 #: Records that one unit of work removes: less than 1 ms, for which clients wait.
 _UNIT_RECORDS: Final = 16
-#: Removed ids of each family that are kept to be verified, and that are asked about at once.
+#: Removed ids of each family that are kept to be verified.
 _SAMPLE: Final = 256
-_ASKED: Final = 16
-#: Partitions are compacted when this many records are left for each one removed, or fewer.
-_LEFT_PER_REMOVED: Final = 3
-#: Partitions are compacted together until they have so many records: a few tables of LevelDB.
-_TOGETHER_RECORDS: Final = 32_000
-#: Copies that one unit of work looks at.
-_UNIT_COPIES: Final = 64
 
 
 class Sweep(NodePart):
@@ -162,139 +149,3 @@ class Sweep(NodePart):
         sampled[document_id] = before_ms
         if len(sampled) > _SAMPLE:
             del sampled[next(iter(sampled))]
-
-
-class Compaction(NodePart):
-    name = "reclaim"
-
-    def __init__(self, context: ServiceContext, sweep: Sweep) -> None:
-        super().__init__(context)
-        self.interval_s = context.settings.lifecycle.sweep_interval_s
-        self._sweep = sweep
-        self.compacted_count = 0
-
-    async def run_once(self) -> Work:
-        due = self._due()
-        if not due:
-            return Work.IDLE
-        if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
-            return Work.THROTTLED
-        removed = sum(self._sweep.removed.pop(partition, 0) for partition in due)
-        size_bytes = await self._replica.records.compact(due[0], due[-1])
-        self._budget.spend(self.name, size_bytes)
-        self.compacted_count += len(due)
-        self._log.debug(
-            "partition.compacted", partition=due[0], partitions=len(due), removed=removed
-        )
-        return Work.BUSY
-
-    def _due(self) -> Sequence[int]:
-        """Neighbours of which enough was removed, in order; empty if there are none."""
-        removed = self._sweep.removed
-        # What was removed from a partition that this node has handed over counts as well.
-        partitions = sorted({*self._rings.partitions_of(self._node), *removed})
-        if not removed:
-            return ()
-        left = self._replica.records.count / len(partitions)
-        together = ceil(_TOGETHER_RECORDS / max(1, left))
-        for start in range(0, len(partitions), together):
-            group = partitions[start : start + together]
-            gone = sum(removed.get(partition, 0) for partition in group)
-            is_enough = gone and gone * _LEFT_PER_REMOVED >= left * len(group)
-            if is_enough and not any(map(self._sweep.is_due, group)):
-                return group
-        return ()
-
-
-class Verify(NodePart):
-    name = "verify"
-
-    def __init__(self, context: ServiceContext, sweep: Sweep) -> None:
-        super().__init__(context)
-        self.interval_s = context.settings.lifecycle.sweep_interval_s
-        self._sweep = sweep
-        self.verified_count = 0
-        self.contradicted_count = 0
-
-    async def run_once(self) -> Work:
-        # They are taken out first, because the sweep goes on meanwhile and may forget the oldest.
-        taken = [
-            (family, document_id, before_ms)
-            for family, sampled in self._sweep.sampled.items()
-            for document_id, before_ms in list(sampled.items())[:_ASKED]
-        ]
-        for family, document_id, _ in taken:
-            del self._sweep.sampled[family][document_id]
-        asked = [self._ask_owners(document_id) for _, document_id, _ in taken]
-        for (family, document_id, before_ms), outcomes in zip(taken, asked, strict=True):
-            answers = {node: await answer for node, answer in outcomes.items()}
-            if self._replica.owns(partition_of(document_id, self._rings.partitions)):
-                answers[self._node] = list(self._replica.fetch(document_id, None))
-            live = [
-                node
-                for node, answer in answers.items()
-                if self._is_live(document_id, answer, before_ms)
-            ]
-            if live:
-                self.contradicted_count += 1
-                document = format_document_id(document_id)
-                self._log.error("purge.contradicted", document=document, holders=live)
-            elif all(map(is_absent, answers.values())):
-                self.verified_count += 1
-            else:
-                self._sweep.remember(family, document_id, before_ms)
-        return Work.IDLE
-
-    def _is_live(self, document_id: DocumentId, answer: Outcome, before_ms: int) -> bool:
-        """Whether an owner still serves a document that was removed here."""
-        encoded = record_in(answer)
-        if encoded is None or not is_sound(document_id, encoded):
-            # A damaged copy says nothing of the document, so the owner is asked again.
-            return False
-        lifetime = lifetime_of(encoded)
-        if lifetime.family is DELETED or lifetime.created_at_ms > before_ms:
-            return False
-        past_ms = max(before_ms, self._replica.lifecycle.surely_past_ms())
-        return lifetime.family is LASTING or lifetime.ends_at_ms > past_ms
-
-
-class StaleCopies(NodePart):
-    name = "inquiry"
-
-    def __init__(self, context: ServiceContext) -> None:
-        super().__init__(context)
-        self.interval_s = context.settings.lifecycle.sweep_interval_s
-        self._after = b""
-
-    async def run_once(self) -> Work:
-        if not self._replica.quarantine.counts[State.ASKED]:
-            return Work.IDLE
-        copies = self._replica.quarantine.copies(self._after, _UNIT_COPIES)
-        self._after = copies[-1].document_id if copies else b""
-        asked = [copy for copy in copies if copy.state is State.ASKED]
-        answers = [self._ask_owners(copy.document_id) for copy in asked]
-        orphans_before = self._replica.quarantine.counts[State.ORPHAN]
-        judged_by = [self._judged_by(copy.document_id) for copy in asked]
-        for copy, outcomes, before in zip(asked, answers, judged_by, strict=True):
-            told = [await outcome for outcome in outcomes.values()]
-            if self._judged_by(copy.document_id) == before:
-                self._decide(copy, told)
-        await self._replica.durable()
-        if orphans := self._replica.quarantine.counts[State.ORPHAN] - orphans_before:
-            self._log.warning("orphan.quarantined", orphans=orphans)
-        return Work.BUSY if self._after else Work.IDLE
-
-    def _decide(self, copy: HeldCopy, outcomes: Sequence[Outcome]) -> None:
-        known = [one for one in map(record_in, outcomes) if one is not None]
-        try:
-            if known:
-                copies = [decode(copy.document_id, one) for one in (copy.encoded, *known)]
-                merged = encode(copy.document_id, reduce(merge, copies))
-                self._replica.merge_verified(copy.document_id, merged, vouched=True)
-        except StoreError:
-            # The copy is damaged, or the partition was untrusted. The owners are asked again.
-            return
-        if known:
-            self._replica.quarantine.release(copy)
-        elif outcomes and all(map(is_absent, outcomes)):
-            self._replica.quarantine.condemn(copy)

@@ -20,8 +20,9 @@ from kvnode.codec import DELETED, decode
 from kvnode.errors import StoreError
 from kvnode.ports import PAGE_BYTES
 from kvnode.record import Record, Tombstone
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.removal.erasure import check_interval_s
+from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 
 #: The longest time between two rounds, as a share of the deadline.

@@ -18,10 +18,12 @@ from typing import Final
 
 import msgspec
 
-from kvnode.services.context import Backoff, NodePart, ServiceContext, Work
+from kvnode.services.backoff import Backoff
+from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.jobs import Job, JobState
 from kvnode.services.repair.exchange import Exchange, Outcomes, PeerLost
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 
 #: Partitions that one unit of work compares.

@@ -31,40 +31,34 @@ Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing
-from functools import partial
 from typing import Final
 
 import msgspec
 
 from kvnode.codec import (
-    DELETED,
-    EXPIRING,
-    LASTING,
-    V1_RECORD_BYTES_MAX,
     Family,
-    lifetime_of,
     verify,
 )
-from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
-from kvnode.ports import PAGE_BYTES, is_last_page
-from kvnode.replica.hashtree import Span, digest_of, digests_from_bytes, digests_to_bytes
-from kvnode.replica.replica import Replica
+from kvnode.errors import StoreError, UnsupportedFormat
+from kvnode.ports import PAGE_BYTES
+from kvnode.replica.hashtree import digest_of, digests_from_bytes
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
-from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
+from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import FetchResult, Fields, Op
-from kvnode.services.context import NodePart, ServiceContext, deliver, is_sound
-from kvnode.storage.keys import LEAVES, Bucket, record_key
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.delivery import deliver
+from kvnode.services.repair.tree_reader import (
+    LISTED_BYTES,
+    PAGE_ENTRIES,
+    Place,
+    TreeReader,
+    place_to_wire,
+)
+from kvnode.storage.keys import Bucket, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 
-Place = Span | Bucket
-#: Entries of one page. An answer of this size is below a tenth of a frame's limit.
-PAGE_ENTRIES: Final = 2000
-#: How many bytes of records are read for one page; see rule 8.
-LISTED_BYTES: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
-#: Nodes of the hash trees that one request may ask about.
-SPANS_MAX: Final = 4096
 #: Records that are under way to or from the peer at once.
 _BATCH_RECORDS: Final = 128
 #: The first batch of fetches where records may be large. Their size is not known in advance.
@@ -76,163 +70,6 @@ _SPANS: Final = 1024
 #: Estimated bytes of a row of digests, and of a record in a listing.
 _ROW_BYTES: Final = 32
 _ENTRY_BYTES: Final = 26
-
-
-class TreeReader:
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-        self._records = replica.records
-        self.partitions = replica.records.forest.partitions
-
-    def root(self, partition: int, first_expiring: int) -> int:
-        """The digest of all records of a partition that take part in comparisons now."""
-        first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to
-        return self._records.forest.root(partition, first_expiring, first_deleted)
-
-    def handlers(self) -> Mapping[int, Handler]:
-        return {
-            Op.COMPARE: self._compare,
-            Op.TREE: self._tree,
-            Op.BUCKETS: self._buckets,
-            Op.PAGE: self._page,
-        }
-
-    def _compare(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
-        """Answer a peer with those of its partitions that differ here or are in doubt.
-
-        A partition is in doubt when it is untrusted here or has no lease. What this node holds of
-        it may then be incomplete.
-        """
-        first_expiring, rows = fields
-        check_bucket(first_expiring)
-        answer = []
-        for partition, bucket, newest_deleted_ms, root in rows:
-            check_partition(partition, self.partitions)
-            self._replica.learn_purge(partition, bucket, newest_deleted_ms)
-            state = self._replica.lifecycle.purge_state(partition)
-            ours = self.root(partition, first_expiring)
-            doubted = not self._replica.believes(partition)
-            if doubted or state.purged_up_to != bucket or root != ours:
-                answer.append(
-                    [partition, state.purged_up_to, state.newest_deleted_ms, ours, doubted]
-                )
-        # The answer waits until everything that it calls equal is on this disk.
-        compared = partial(connection.reply, request_id, [answer], 32 * len(answer))
-        self._replica.require_space()
-        self._replica.when_durable(compared, patient=True)
-
-    def _tree(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
-        (spans,) = fields
-        if len(spans) > SPANS_MAX:
-            raise ValueError("too many spans")
-        packed = self.children([span_from_wire(span) for span in spans])
-        connection.reply(request_id, [packed], sum(map(len, packed)))
-
-    def _buckets(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
-        partition, first_expiring = fields
-        check_partition(partition, self.partitions)
-        check_bucket(first_expiring)
-        found = self.buckets(partition, first_expiring)
-        rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
-        connection.reply(request_id, [rows], 24 * len(rows))
-
-    def _page(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
-        place, after = fields
-        if after:
-            check_id(after)
-        found, stopped_at = self.within(self.place_from_wire(place), after, None)
-        rows = [[one, digest_of(one, encoded)] for one, encoded in found.items()]
-        is_cut = stopped_at is not None and len(rows) < PAGE_ENTRIES
-        connection.reply(request_id, [rows, True] if is_cut else [rows], 32 * len(rows))
-
-    def children(self, spans: Iterable[Span]) -> list[bytes]:
-        forest = self._records.forest
-        return [
-            digests_to_bytes(forest.digest_of_span(child) for child in span.children())
-            for span in spans
-        ]
-
-    def buckets(self, partition: int, first_expiring: int) -> dict[Bucket, int]:
-        """The digests of a partition's buckets that take part in comparisons now."""
-        forest = self._records.forest
-        firsts = {
-            EXPIRING: first_expiring,
-            DELETED: self._replica.lifecycle.purge_state(partition).purged_up_to,
-        }
-        return {
-            Bucket(family, partition, number): digest
-            for family, first in firsts.items()
-            for number, digest in forest.buckets(family, partition, first)
-        }
-
-    def place_from_wire(self, raw: object) -> Place:
-        """The inverse of ``place_to_wire``. Raises ValueError for a malformed place."""
-        kind, first, second = msgspec.convert(raw, tuple[int, int, int])
-        if kind == 0:
-            return span_from_wire([first, second])
-        check_partition(first, self.partitions)
-        check_bucket(second)
-        return Bucket(Family(kind), first, second)
-
-    def within(
-        self, place: Place, after: bytes, upto: bytes | None
-    ) -> tuple[dict[DocumentId, bytes], DocumentId | None]:
-        """One page of a place's records behind ``after``, up to and with ``upto`` (None: the end).
-
-        Also returns the last id if the page is full, so that more may follow.
-        """
-        last = None if upto is None else record_key(upto)
-        found: dict[DocumentId, bytes] = {}
-        size_bytes = 0
-        for document_id, encoded in self._listed(place, after):
-            if last is not None and record_key(document_id) > last:
-                break
-            found[document_id] = encoded
-            size_bytes += len(encoded)
-            if len(found) == PAGE_ENTRIES or size_bytes >= LISTED_BYTES:
-                return found, document_id
-        return found, None
-
-    def _listed(self, place: Place, after: bytes) -> Iterator[tuple[DocumentId, bytes]]:
-        behind: bytes | None = after
-        while behind is not None:
-            found, _, behind = self.some(place, behind, PAGE_ENTRIES)
-            yield from found
-
-    def some(
-        self, place: Place, after: bytes, limit: int
-    ) -> tuple[list[tuple[DocumentId, bytes]], int, bytes | None]:
-        """Read at most ``limit`` records of a place, or about PAGE_BYTES, behind ``after``.
-
-        Returns the sound ones that belong there, how many were read, and behind which id to go on;
-        None at the end.
-        """
-        if isinstance(place, Span):
-            rows = self._records.in_span(place, after, limit)
-        else:
-            rows, size_bytes = [], 0
-            for document_id, _ in self._records.in_bucket(place, after, limit):
-                rows.append((document_id, self._read(document_id)))
-                size_bytes += len(rows[-1][1])
-                if size_bytes >= PAGE_BYTES:
-                    break
-        found = [one for one in rows if self._belongs(place, *one)]
-        return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
-
-    def _read(self, document_id: bytes) -> bytes:
-        """The durable record; empty if it is missing or can't be read."""
-        try:
-            return self._records.durable(document_id) or b""
-        except CorruptRecord:
-            return b""
-
-    def _belongs(self, place: Place, document_id: bytes, encoded: bytes) -> bool:
-        if not is_sound(document_id, encoded):
-            return False
-        lifetime = lifetime_of(encoded)
-        if isinstance(place, Span):
-            return lifetime.family is LASTING
-        return self._records.forest.bucket(document_id, lifetime) == place
 
 
 class Difference(msgspec.Struct):
@@ -275,20 +112,6 @@ class Difference(msgspec.Struct):
                 self.aside.append(document_id)
         if pull:
             self.pull += missing
-
-
-def place_to_wire(place: Place) -> list[int]:
-    if isinstance(place, Span):
-        return [0, place.first, place.width]
-    return [place.family, place.partition, place.number]
-
-
-def span_from_wire(raw: object) -> Span:
-    """A span from its fields, [first leaf, width]. Raises ValueError for malformed ones."""
-    first, width = msgspec.convert(raw, tuple[int, int])
-    if width < 1 or width & (width - 1) or first % width or not 0 <= first <= LEAVES - width:
-        raise ValueError("no such span")
-    return Span(first, width)
 
 
 class PeerLost(Exception):

@@ -31,7 +31,11 @@ from kvnode.ports import is_last_page
 from kvnode.record import merge
 from kvnode.replica.hints import Fate, decode_hint
 from kvnode.rpc.connection import Lost
-from kvnode.services.context import Backoff, NodePart, ServiceContext, Work, deliver, is_corrupt
+from kvnode.services.backoff import Backoff
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.delivery import deliver
+from kvnode.services.integrity import is_corrupt
+from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 
 #: Hints in one batch.

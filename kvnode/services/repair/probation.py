@@ -12,8 +12,9 @@ Rules
 from typing import Final
 
 from kvnode.replica.reservations import TAKE_MAX_S
-from kvnode.services.context import NodePart, ServiceContext, Work
+from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.service import Work
 from kvnode.topology.ids import PartitionId
 
 #: The clocks of two nodes don't run at exactly the same rate.

@@ -23,7 +23,10 @@ from kvnode.codec import LASTING, lifetime_of, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import DIGEST_BYTES, Span, digest_of, tail_of
-from kvnode.services.context import NodePart, ServiceContext, Work, is_corrupt, is_sound, record_in
+from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.delivery import record_in
+from kvnode.services.integrity import is_corrupt, is_sound
+from kvnode.services.service import Work
 from kvnode.storage.keys import LEAVES, Bucket
 from kvnode.topology.ids import DocumentId, format_document_id
 

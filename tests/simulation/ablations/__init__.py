@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvnode.errors import StoreError
-from kvnode.services.context import Work
 from kvnode.services.repair.antientropy import AntiEntropy
+from kvnode.services.service import Work
 from tests.simulation.plan import FAULTS, Plan
 
 #: Further histories to try, beginning with the one that caught it when this was written.

@@ -3,7 +3,6 @@
 from functools import partial
 
 import msgspec
-from msgspec.structs import replace
 
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.idempotency import judge
@@ -76,9 +75,9 @@ def talks_before_it_knows_the_layout(self, peer):
 
 
 @instead(Transfer, "__init__", "I3", first_failing(_UNDER_WAY))
-def compared_before_all_have_settled(self, original, context, *args):
+def compared_before_all_have_settled(self, original, *args, all_settled):
     """A new owner compares as soon as LEVEL begins, while earlier writes are still under way."""
-    original(self, replace(context, all_settled=lambda: True), *args)
+    original(self, *args, all_settled=lambda: True)
 
 
 @ablation("I23", first_failing(_GIVEN))

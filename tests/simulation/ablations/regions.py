@@ -4,7 +4,6 @@ import asyncio
 from functools import partial
 
 import pytest
-from msgspec.structs import replace
 
 from kvnode.codec import decode
 from kvnode.coordinator.handlers import CoordinatorHandlers
@@ -17,9 +16,10 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
 from kvnode.services.background import Background
-from kvnode.services.regions import shipping
+from kvnode.services.regions import repair
 from kvnode.services.regions.links import RegionLinks
-from kvnode.services.regions.shipping import RegionRepair, Shipping
+from kvnode.services.regions.repair import RegionRepair
+from kvnode.services.regions.shipping import Shipping
 from kvnode.services.removal.purge import Purge
 from kvnode.services.repair.ledger import ComparisonLedger
 from kvnode.topology.rings import Rings
@@ -110,7 +110,7 @@ class _LastOwner:
         return self._rings.owners_in(region, partition)[-1:]
 
 
-@instead(shipping, "deliver", "assert", first_failing(_FALLBACK))
+@instead(repair, "deliver", "assert", first_failing(_FALLBACK))
 async def dropped_before_an_owner_has_it(_merges, records, _deadline_s):
     """A record leaves the outbox though perhaps no owner has it."""
     return [None] * len(records)
@@ -188,9 +188,9 @@ def taken_from_a_region_that_is_gone(self, peer):
 
 
 @instead(RegionLinks, "__init__", "I22.*believes", first_failing(_WRONG))
-def believed_after_its_region_was_given_up(self, original, context):
+def believed_after_its_region_was_given_up(self, original, context, fence_all):
     """A node that learns that its region was given up, or is back, distrusts nothing."""
-    original(self, replace(context, distrust_all=lambda: None))
+    original(self, context, fence_all=lambda: None)
 
 
 @instead(Outbox, "_owe_whole", "assert 0 == 16", first_failing(_BACK))

@@ -28,7 +28,7 @@ from kvnode.rpc import silence
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.rpc.transport import Transport
-from kvnode.services.context import deliver
+from kvnode.services.delivery import deliver
 from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.purge import Purge
 from kvnode.services.repair import handoff

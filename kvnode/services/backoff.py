@@ -1,0 +1,24 @@
+"""Exponential backoff for requests to a failing peer."""
+
+from math import inf
+from typing import Final
+
+import msgspec
+
+_BACKOFF_MIN_S: Final = 0.5
+
+
+class Backoff(msgspec.Struct):
+    """Leaves a peer alone that has failed: each time for twice as long, until it succeeds."""
+
+    max_s: float = 60.0
+    wait_s: float = 0.0
+    #: As a reading of ``Clock.monotonic_s``.
+    until_s: float = -inf
+
+    def fail(self, now_s: float) -> None:
+        self.wait_s = min(self.max_s, max(_BACKOFF_MIN_S, 2 * self.wait_s))
+        self.until_s = now_s + self.wait_s
+
+    def end(self) -> None:
+        self.wait_s, self.until_s = 0.0, -inf

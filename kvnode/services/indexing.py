@@ -1,0 +1,34 @@
+"""Maintains the in-memory index of stored ids."""
+
+from typing import Final
+
+from kvnode.services.context import NodePart
+from kvnode.services.service import Work
+
+#: Records that one unit of work reads, which takes a few milliseconds.
+_UNIT_RECORDS: Final = 500
+#: How far the horizon of ``kvnode.replica.presence`` is ahead, and how often it is moved.
+_HORIZON_MS: Final = 30_000
+_HORIZON_INTERVAL_S: Final = 10.0
+_UNRELIABLE_INTERVAL_S: Final = 1.0
+
+
+class Indexing(NodePart):
+    """Shows every stored id to ``kvnode.replica.presence``, and keeps its horizon up to date.
+
+    Ids are scanned after a start, and again if ids from the future have raised its floor.
+    """
+
+    name = "indexing"
+    interval_s = 0.25
+
+    async def run_once(self) -> Work:
+        guard, records = self._replica.clock_guard, self._replica.records
+        now_ms = guard.wall_ms()
+        horizon_ms = now_ms + guard.tolerance_ms + _HORIZON_MS
+        if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
+            await self._replica.durable()
+        if records.index_some(_UNIT_RECORDS):
+            return Work.BUSY
+        self.interval_s = _HORIZON_INTERVAL_S if guard.is_reliable else _UNRELIABLE_INTERVAL_S
+        return Work.IDLE

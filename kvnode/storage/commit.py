@@ -38,25 +38,25 @@ from kvnode.errors import DamagedBlock
 from kvnode.ports import Salvage
 from kvnode.storage.notes import Note
 
-#: None deletes the key.
+#: New values by key. None deletes the key.
 Changes = dict[bytes, bytes | None]
 
-#: How much later than the last commit the next one begins, so that more writes can come. The event
-#: loop's timers have whole milliseconds.
+#: The minimum time between the starts of two commits, so that more writes can join the second. The
+#: event loop's timers resolve milliseconds.
 PAUSE_S: Final = 0.002
 PATIENT_PAUSE_S: Final = 0.008
 #: How long after a commit with several callers more writes are expected.
 _RECENT_S: Final = 0.02
 #: A batch of this size is committed without a pause.
-_WORTH_BYTES: Final = 256 * 1024
-#: So is one with so many keys, if somebody waits for it.
-_WORTH_KEYS: Final = 8
-#: Gathered bytes beyond which the engine reports itself full.
+_NO_PAUSE_BYTES: Final = 256 * 1024
+#: A batch with this many keys is committed without a pause if a client waits for it.
+_NO_PAUSE_KEYS: Final = 8
+#: Pending bytes beyond which the engine reports itself full.
 GATHERED_BYTES_MAX: Final = 16 * 1024 * 1024
-#: How much the latest commit counts in the average of how long they take.
-_LATEST_SHARE: Final = 0.1
-#: After so much time without a commit nothing is known of the disk's speed.
-_KNOWN_S: Final = 60.0
+#: The weight of the latest commit in the moving average of commit durations.
+_AVERAGE_WEIGHT: Final = 0.1
+#: After this long without a commit, the average is considered out of date.
+_AVERAGE_VALID_S: Final = 60.0
 
 
 class NotExpunged(Exception):
@@ -64,7 +64,7 @@ class NotExpunged(Exception):
 
 
 class Engine(ABC):
-    """An ordered map of byte strings. Changes are gathered, and written one batch at a time.
+    """An ordered map of byte strings. Changes are collected, and committed one batch at a time.
 
     Args:
         failed: Called once in the event loop when a batch could not be written (rule 6).
@@ -75,18 +75,19 @@ class Engine(ABC):
     ) -> None:
         self._loop = loop
         self._failed = failed
-        self._before: Callable[[], int] = int
+        self._before_commit: Callable[[], int] = int
         self._gathered: Changes = {}
         self._gathered_bytes = 0
         self._gathered_barriers: list[Callable[[], None]] = []
         #: The batch that is being written; empty if there is none.
         self.under_way: Changes = {}
-        self._barriers_under_way: list[Callable[[], None]] = []
-        #: How many records it changes.
-        self._records_under_way = 0
-        #: The next start, if it is scheduled, and whether a caller that is not patient waits for
-        #: it.
+        self._barriers_in_flight: list[Callable[[], None]] = []
+        #: How many records the batch in flight changes.
+        self._records_in_flight = 0
+        #: The scheduled start of the next commit, and whether that is a timer.
         self._start_due: asyncio.Handle | None = None
+        self._is_paused = False
+        #: Whether a client waits for the pending batch.
         self._urgent = False
         #: Whether the pending batch has a deferrable barrier.
         self._has_deferrable = False
@@ -97,12 +98,12 @@ class Engine(ABC):
         #: Whether commits wait for free space (rule 7).
         self.out_of_space = False
         self.is_closed = False
-        #: When the last commit with several callers ended.
-        self._had_company_s = -inf
+        #: When concurrent load was last seen (rule 2).
+        self._concurrent_s = -inf
         self._began_s = self._ended_s = -inf
-        self._takes_s = 0.0
+        self._average_s = 0.0
 
-    # What the engines do.
+    # Implemented by each engine.
 
     @abstractmethod
     def get(self, key: bytes) -> bytes | None:
@@ -110,17 +111,17 @@ class Engine(ABC):
 
     @abstractmethod
     def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
-        """Return pairs as ``scan`` does, but skip those that can't be read and say where they were.
+        """Return pairs as ``scan`` does, but skip unreadable pairs and report the gaps.
 
-        If they reach neither limit, they reach to the end of the range. Otherwise go on behind the
-        last one.
+        If neither limit is reached, the pairs cover the whole range. Otherwise the caller continues
+        after the last key.
         """
 
     @abstractmethod
     async def compact(self, start: bytes, stop: bytes) -> int:
-        """Give back the space of values that were deleted or replaced, with start <= key < stop.
+        """Reclaim the space of values that were deleted or replaced, with start <= key < stop.
 
-        Reads and writes go on meanwhile. Returns how many bytes were written for that.
+        Reads and writes continue meanwhile. Returns how many bytes the compaction wrote.
         """
 
     @abstractmethod
@@ -135,7 +136,7 @@ class Engine(ABC):
 
     @abstractmethod
     def size_bytes(self, start: bytes, stop: bytes) -> int:
-        """Estimate how much of the files the keys with start <= key < stop take."""
+        """Estimate the disk space of the keys with start <= key < stop."""
 
     @abstractmethod
     def _begin(self, changes: Changes) -> None:
@@ -146,7 +147,7 @@ class Engine(ABC):
         """Release the files."""
 
     def native(self) -> object | None:
-        """Return the open database of the native core, if this engine is on one."""
+        """Return the open database of the native core, if this engine uses it."""
         return None
 
     def set_aside(self) -> list[str]:
@@ -165,7 +166,7 @@ class Engine(ABC):
         self.barrier(done)
 
     def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - the same
-        """Have ``put`` add the content of each note from earlier runs to the gathered batch."""
+        """Have ``put`` add the content of each note from earlier runs to the pending batch."""
 
     # Reading.
 
@@ -195,7 +196,7 @@ class Engine(ABC):
 
     @property
     def gathered_bytes(self) -> int:
-        """The size of the batch that is being gathered."""
+        """The size of the pending batch."""
         return self._gathered_bytes
 
     def full(self) -> bool:
@@ -203,38 +204,39 @@ class Engine(ABC):
         return self._gathered_bytes > GATHERED_BYTES_MAX or self.out_of_space
 
     def commit_s(self) -> float:
-        """How long the disk takes lately to have a batch for good; 0 if nothing was written."""
-        return self._takes_s if self._loop.time() - self._ended_s < _KNOWN_S else 0.0
+        """Return the recent average duration of a commit; 0 if there was none recently."""
+        return self._average_s if self._loop.time() - self._ended_s < _AVERAGE_VALID_S else 0.0
 
     # Writing.
 
     def before_commit(self, call: Callable[[], int]) -> None:
-        """Have ``call`` called just before each batch is closed. A later call replaces ``call``.
+        """Register the function that runs just before each commit, replacing any earlier one.
 
         So a key that every write changes, such as a count, is put only once in each batch. ``call``
         returns how many records the batch changes.
         """
-        self._before = call
+        self._before_commit = call
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Add a new value to the gathered batch. The last change of a key wins."""
+        """Add a new value to the pending batch. The last change of a key wins."""
         self._gathered[key] = value
         self._grow(len(key) + len(value))
 
     def put_all(self, changes: Mapping[bytes, bytes]) -> None:
-        """Add several, by their keys."""
+        """Add several new values to the pending batch."""
         self._gathered.update(changes)
         self._grow(sum(map(len, changes)) + sum(map(len, changes.values())))
 
     def delete(self, key: bytes) -> None:
-        """Add a deletion to the gathered batch. The key may be absent."""
+        """Add a deletion to the pending batch. The key may be absent."""
         self._gathered[key] = None
         self._grow(len(key))
 
     def _grow(self, size_bytes: int) -> None:
         self._gathered_bytes += size_bytes
         if self._start_due is None and not self.under_way:
-            self._schedule()
+            # The pause depends on the barriers that follow in this tick, so it is chosen later.
+            self._start_due = self._loop.call_soon(self._start_or_pause)
 
     def barrier(self, done: Callable[[], None], *, patient: bool = False) -> None:
         """Call ``done`` once, in a later tick, when everything put so far is durable.
@@ -247,17 +249,17 @@ class Engine(ABC):
                 self._has_deferrable = True
             elif not self._urgent:
                 self._urgent = True
-                if not self.under_way:
-                    self._schedule()
+                if self._is_paused:
+                    self._reschedule()
         elif self.under_way:
-            self._barriers_under_way.append(done)
+            self._barriers_in_flight.append(done)
         elif not self.broken:
             self._loop.call_soon(done)
 
     async def durable(self) -> None:
         """Return when everything put so far is durable."""
         done = self._loop.create_future()
-        # The caller may be cancelled before. That must not disturb the barriers behind this one.
+        # The caller may be cancelled before. That must not disturb later barriers.
         self.barrier(lambda: None if done.done() else done.set_result(None))
         await done
 
@@ -271,7 +273,7 @@ class Engine(ABC):
             self._release()
 
     def finished(self, error: BaseException | None) -> None:
-        """Note that the batch in flight is durable, or failed. To be called in the event loop."""
+        """Report that the batch in flight is durable or has failed. Call it in the event loop."""
         if self.broken:
             return
         if error is not None:
@@ -279,42 +281,49 @@ class Engine(ABC):
             self._failed(error)
             return
         self._ended_s = self._loop.time()
-        self._takes_s += _LATEST_SHARE * (self._ended_s - self._began_s - self._takes_s)
-        had_several = self._records_under_way > 1 and not self._deferrable_in_flight
+        self._average_s += _AVERAGE_WEIGHT * (self._ended_s - self._began_s - self._average_s)
+        had_several = self._records_in_flight > 1 and not self._deferrable_in_flight
         if self._urgent_in_flight and (self._urgent or had_several):
-            self._had_company_s = self._ended_s
-        barriers = self._barriers_under_way
-        self.under_way, self._barriers_under_way = {}, []
+            self._concurrent_s = self._ended_s
+        barriers = self._barriers_in_flight
+        self.under_way, self._barriers_in_flight = {}, []
         if self._gathered:
-            self._schedule()
+            self._start_due = self._loop.call_soon(self._start_or_pause)
         for done in barriers:
             done()
 
-    def _schedule(self) -> None:
-        """Set when the next commit starts, earlier than before if an impatient caller has come."""
-        if self._start_due is not None:
-            self._start_due.cancel()
+    def _reschedule(self) -> None:
+        """Choose the pause again, because a client now waits for the pending batch."""
+        assert self._start_due is not None
+        self._start_due.cancel()
+        self._is_paused = False
+        self._start_due = self._loop.call_soon(self._start_or_pause)
+
+    def _start_or_pause(self) -> None:
+        """Start the next commit, or wait for more writes by rules 2 and 3."""
         now_s, pause_s = self._loop.time(), 0.0
-        is_worth = self._gathered_bytes >= _WORTH_BYTES or (
-            self._urgent and len(self._gathered) >= _WORTH_KEYS
+        is_large = self._gathered_bytes >= _NO_PAUSE_BYTES or (
+            self._urgent and len(self._gathered) >= _NO_PAUSE_KEYS
         )
-        if not is_worth and (not self._urgent or now_s - self._had_company_s < _RECENT_S):
+        if not is_large and (not self._urgent or now_s - self._concurrent_s < _RECENT_S):
             pause_s = self._began_s + (PAUSE_S if self._urgent else PATIENT_PAUSE_S) - now_s
         if pause_s > 0.0:
+            self._is_paused = True
             self._start_due = self._loop.call_later(pause_s, self._start)
         else:
-            self._start_due = self._loop.call_soon(self._start)
+            self._start()
 
     def _start(self) -> None:
+        self._is_paused = False
         if self.under_way or self.broken or not self._gathered:
             self._start_due = None
             return
         self._began_s = self._loop.time()
-        self._records_under_way = self._before()
-        # Not earlier, or what that has put would schedule another start.
+        self._records_in_flight = self._before_commit()
+        # Cleared only now, or the puts of that callback would schedule another start.
         self._start_due = None
         self.under_way, self._gathered = self._gathered, {}
-        self._barriers_under_way, self._gathered_barriers = self._gathered_barriers, []
+        self._barriers_in_flight, self._gathered_barriers = self._gathered_barriers, []
         self._gathered_bytes = 0
         self._urgent_in_flight, self._deferrable_in_flight = self._urgent, self._has_deferrable
         self._urgent = self._has_deferrable = False

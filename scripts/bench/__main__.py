@@ -26,6 +26,7 @@ from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
 from scripts.bench.results import ROOT, PageError, Table, machine, renew
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
+from scripts.bench.scaling import measure_scaling
 from scripts.bench.tables import balancers_table, default_table, requests_table
 from scripts.bench.traffic import Plan, measure_kinds
 from scripts.bench.versions import THIS_TREE, check_out
@@ -48,6 +49,7 @@ _TABLES: Final = {
     "requests": [kind.name for kind in KINDS],
     "operations": [row.name for row in ROWS],
     "peers": list(peers.ROWS_BY_NAME),
+    "scaling": ["scaling"],
 }
 #: These are measured if no row is named.
 _DEFAULT_TABLES: Final = ("default", "requests", "operations")
@@ -155,6 +157,9 @@ def bench(
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
         )
+    if "scaling" in names:
+        count = plan((_PEER_ROUNDS, 0)).rounds
+        work.append(partial(measure_scaling, versions=versions, rounds=count))
     work += [measure for name, measure in _OTHERS.items() if name in names]
     if latency is not None:
         work = [lambda place, _: measure_latency(place, latency, rate, versions)]

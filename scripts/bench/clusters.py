@@ -45,7 +45,7 @@ _BOUND_PORT: Final = re.compile(r"^( *bind \S+:)(\d+)", re.MULTILINE)
 
 
 class Stele(LocalCluster):
-    """A cluster with three nodes per region that runs the code of a source tree."""
+    """A local cluster that runs the code of a source tree."""
 
     #: The directory of its files, and the credentials that clients need.
     files, token = "var", ""
@@ -58,11 +58,12 @@ class Stele(LocalCluster):
         source: Path = ROOT,
         *,
         regions: int = 1,
+        nodes: int = 3,
         config: str = "",
         edge: bool = False,
     ) -> None:
         directory.mkdir()
-        super().__init__(directory, regions=regions, config=config, edge=edge)
+        super().__init__(directory, regions=regions, nodes=nodes, config=config, edge=edge)
         self._source = source
         self._node_statuses: list[dict[str, Any]] = []
 

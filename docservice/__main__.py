@@ -23,7 +23,7 @@ from kvnode.admin.listener import Route
 from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
 from kvnode.client import ClusterClient
 from kvnode.process import Program, run_program
-from kvnode.security.certificates import LOOK_INTERVAL_S
+from kvnode.security.certificates import CHECK_INTERVAL_S
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer
@@ -82,7 +82,7 @@ def _checks(process: Process, is_draining: bool, client: ClusterClient) -> list[
         Check("time", Weight.UNREADY, client.clock_guard.trouble),
         Check("capacity", Weight.WARNING, process.capacity.trouble),
         Check("certificate", Weight.WARNING, ends),
-        Check("provider", Weight.WARNING, shown.provider_trouble() if shown else ""),
+        Check("provider", Weight.WARNING, shown.provider_warning() if shown else ""),
         Check("openness", Weight.WARNING, INSECURE if settings.insecure else ""),
     ]
 
@@ -126,16 +126,16 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             drain=draining.set,
             stop=stop.set,
         ) as data:
-            data.leave_while(draining.is_set)
+            data.shed_clients_while(draining.is_set)
             redis_port = settings.redis.port(data.port)
             more = {} if redis_port is None else {"redis_port": redis_port}
             log.info("docservice.started", port=data.port, **more)
             while not stop.is_set():
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_INTERVAL_S):
+                    async with asyncio.timeout(CHECK_INTERVAL_S):
                         await stop.wait()
                 if certificates is not None:
-                    certificates.look()
+                    certificates.reload_if_changed()
     finally:
         await client.close()
     log.info("docservice.stopped")

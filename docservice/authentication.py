@@ -5,12 +5,12 @@ A token is never logged or sent back. The log has its name if the signature was 
 
 from typing import Final
 
-from kvnode.capacity.tokenchecks import TokenChecks, TooManyWrong
+from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import StoreError, Unavailable
 from kvnode.log import Log, Sampler
 from kvnode.ports import Clock
-from kvnode.replica.access import AccessBook
-from kvnode.security.tokens import Grant, Reason, Rejected, Scope, Unchecked, Verifier
+from kvnode.replica.access import AccessRegistry
+from kvnode.security.tokens import Grant, Reason, Rejected, Scope, Unverifiable, Verifier
 
 _LINES_PER_S: Final = 5
 #: Reasons to reject a request, in addition to the reasons to reject a token.
@@ -47,9 +47,11 @@ class TooManyTokens(StoreError):
 class Authenticator:
     """Verifies tokens, and counts and logs the requests that are rejected."""
 
-    def __init__(self, verifier: Verifier, access: AccessBook, *, clock: Clock, log: Log) -> None:
+    def __init__(
+        self, verifier: Verifier, access: AccessRegistry, *, clock: Clock, log: Log
+    ) -> None:
         self.verifier, self.access = verifier, access
-        self._checks = TokenChecks(verifier, clock)
+        self._checks = TokenCache(verifier, clock)
         self._clock = clock
         self._log = log
         self._lines = Sampler(_LINES_PER_S)
@@ -67,9 +69,9 @@ class Authenticator:
             raise TokenMissing
         try:
             grant = self._checks.grant(token, address)
-        except Unchecked as error:
+        except Unverifiable as error:
             raise Unavailable(str(error)) from error
-        except TooManyWrong:
+        except TooManyInvalidTokens:
             self._count(_TOO_MANY, address=address)
             raise TooManyTokens from None
         except Rejected as error:

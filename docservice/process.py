@@ -24,10 +24,15 @@ from kvnode.admin.operators import Operators
 from kvnode.admin.otlp import exporting
 from kvnode.admin.traces import TraceViews
 from kvnode.capacity.capacity import Capacity
-from kvnode.capacity.limits import MemoryWatch, fitted, raise_limit, refusals_within
+from kvnode.capacity.limits import (
+    MemoryMonitor,
+    fit_to_file_limit,
+    raise_file_limit,
+    refusals_within,
+)
 from kvnode.errors import CannotStart
 from kvnode.process import FINISH_WITHIN_S, Program
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
 from kvnode.security.tokens import Verifier
 from kvnode.services.jobs import Jobs
@@ -57,9 +62,9 @@ class Process:
         *,
         tables: bool,
     ) -> None:
-        files = raise_limit()
+        files = raise_file_limit()
         self.log, self.events, self.signals = program
-        self.settings = fitted(settings, files, self.log, tables=tables)
+        self.settings = fit_to_file_limit(settings, files, self.log, tables=tables)
         self.secret = secret
         self.certificates = certificates
         #: The release, which nodes tell each other if links are secure (``kvnode.rpc.handshake``).
@@ -68,7 +73,7 @@ class Process:
         self.capacity = Capacity(
             self.settings.http,
             self.clock.monotonic_s,
-            MemoryWatch().left,
+            MemoryMonitor().left,
             refused_max=refusals_within(self.settings, files, tables=tables),
         )
         self.registry = CollectorRegistry()
@@ -83,7 +88,7 @@ class Process:
     async def serving(
         self,
         store: DocumentStore,
-        access: AccessBook,
+        access: AccessRegistry,
         traces: TraceViews,
         *,
         region: str,
@@ -121,7 +126,7 @@ class Process:
             authenticator = operators = None
             if certificates is not None:
                 if provider is not None:
-                    certificates.provider_trouble = lambda: provider.warning
+                    certificates.provider_warning = lambda: provider.warning
                 verifier = Verifier(self.secret, settings.cluster_id, provider)
                 authenticator = Authenticator(verifier, access, clock=self.clock, log=self.log)
                 operators = Operators(settings, self.secret, verifier, access, self.clock)
@@ -170,7 +175,7 @@ class Process:
                 settings.edge.drain_s,
                 drain=drain,
                 stop=stop,
-                read_again=certificates.read_again if certificates else lambda: None,
+                reload=certificates.reload if certificates else lambda: None,
             )
             yield data
             await data.stop(FINISH_WITHIN_S)

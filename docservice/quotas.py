@@ -17,7 +17,7 @@ import msgspec
 
 from kvnode.errors import StoreError
 from kvnode.ports import Clock
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.views.nodes import Quota
 
 TENANTS_NAMED: Final = 50
@@ -112,7 +112,7 @@ class Account:
 class Quotas:
     """The accounts of all tenants."""
 
-    def __init__(self, access: AccessBook, clock: Clock) -> None:
+    def __init__(self, access: AccessRegistry, clock: Clock) -> None:
         self._access, self._clock = access, clock
         #: An account lives as long as a token of its tenant is cached.
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()

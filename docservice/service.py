@@ -22,7 +22,7 @@ from docservice.session import Tokens
 from kvnode.admin.metrics import Calls
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
-from kvnode.recent import Recent
+from kvnode.recent import RecentCache
 from kvnode.security.tokens import Grant, Scope
 from kvnode.store import DocumentStore, OwnDisk
 from kvnode.topology.settings import ClusterSettings
@@ -86,7 +86,7 @@ class Service:
         )
         #: The caller of every request, if the cluster has no tokens.
         self.anonymous = Caller(self.documents) if authenticator is None else None
-        self._callers: Recent[tuple[Caller, Grant, Account]] = Recent(_CALLERS_BYTES_MAX)
+        self._callers: RecentCache[tuple[Caller, Grant, Account]] = RecentCache(_CALLERS_BYTES_MAX)
         if authenticator is not None:
             self.quotas = Quotas(authenticator.access, clock)
             authenticator.access.changed.append(self._evict_callers)
@@ -129,5 +129,5 @@ class Service:
 
     def _evict_callers(self) -> None:
         assert self.quotas is not None
-        self._callers = Recent(_CALLERS_BYTES_MAX)
+        self._callers = RecentCache(_CALLERS_BYTES_MAX)
         self.quotas.reset()

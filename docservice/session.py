@@ -105,7 +105,7 @@ def gone(record: Record | None, *, region: bytes, now_ms: int, clock_skew_ms: in
         until_ms = now_ms + clock_skew_ms
     elif record.tombstone is not None:
         tombstone = record.tombstone
-        until_ms = max(tombstone.delete_at_ms, tombstone.deleted_at_ms + clock_skew_ms)
+        until_ms = max(tombstone.purge_at_ms, tombstone.deleted_at_ms + clock_skew_ms)
     else:
         assert record.create is not None
         until_ms = max(record.create.expires_at_ms, record.create.created_at_ms)

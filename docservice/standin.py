@@ -29,8 +29,8 @@ from kvnode.codec import encode, lifetime_of
 from kvnode.errors import StoreError
 from kvnode.log import Log
 from kvnode.record import CONTENT_BYTES_MAX, V1_CONTENT_BYTES_MAX, Record, Status, merge
-from kvnode.replica.access import AccessBook
-from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Scope, Signer, Verifier
+from kvnode.replica.access import AccessRegistry
+from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope, Signer, Verifier
 from kvnode.store import (
     Done,
     Fetched,
@@ -234,7 +234,7 @@ async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[U
     settings = ClusterSettings(cluster_id=cluster_id, documents=documents, node=())
     verifier = Verifier(secret, cluster_id)
     # Tokens follow the real time, so that they outlive ``advance``.
-    authenticator = Authenticator(verifier, AccessBook(), clock=SystemClock(), log=log)
+    authenticator = Authenticator(verifier, AccessRegistry(), clock=SystemClock(), log=log)
     service = Service(
         _PurgingStore(settings, clock),
         settings,
@@ -256,7 +256,7 @@ async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[U
         capacity=Capacity(settings.http, clock.monotonic_s),
     )
     url, now_s = Url(f"http://127.0.0.1:{listener.port}"), clock.wall_ms() // 1000
-    grant = Grant("test", "", frozenset(Scope), now_s, now_s + TOKEN_LIFE_S)
+    grant = Grant("test", "", frozenset(Scope), now_s, now_s + TOKEN_LIFETIME_MAX_S)
     url.token = Signer(secret, cluster_id).sign(grant)
     url._clock = clock  # noqa: SLF001 (a subclass of str has no constructor for it)
     try:

@@ -25,7 +25,7 @@ from kvnode.store import (
     WriteOptions,
 )
 from kvnode.topology.ids import format_document_id, masked
-from kvnode.tracing import CURRENT, OpenSpan, working_for
+from kvnode.tracing import CURRENT, OpenSpan, use_span
 
 T = TypeVar("T")
 #: None for a take, which has no options.
@@ -133,7 +133,7 @@ class TenantStore:
         spans = [self._span(name, one, options) for one in ids]
         results: Sequence[object] = ()
         try:
-            with working_for(spans[0]):
+            with use_span(spans[0]):
                 answer = await call
             results = answer if isinstance(answer, Sequence) else (answer,)
         except StoreError as error:

@@ -22,22 +22,22 @@ from kvnode.admin.health import check
 from kvnode.admin.metrics import Calls, Figures, node_figures
 from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
 from kvnode.console.pages import Console
-from kvnode.errors import CannotStart, DamagedBlock
+from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.log import Log
 from kvnode.node import Node
 from kvnode.process import Program, run_program
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import COALESCING_S, Coalescing
-from kvnode.storage.database import is_damage, is_full, text_of
+from kvnode.storage.database import is_corruption, is_full, text_of
 from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import Identity
 from kvnode.storage.leveldb import ClosedWhileFull, LevelDBEngine
 from kvnode.storage.recovery.mapped import BUS_ERROR, last_fault, unreadable_table, watch_for_faults
 from kvnode.storage.recovery.replacement import (
-    has_put_aside,
-    mark_damaged,
-    mend_power_cut,
-    replace_if_damaged,
+    has_set_aside,
+    mark_corrupt,
+    replace_if_corrupt,
+    truncate_torn_writes,
 )
 from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
@@ -72,7 +72,7 @@ def _open_engine(
             os._exit(0)
         # It is no longer known which writes are durable. Only a new start can find out.
         try:
-            if is_damage(error):
+            if is_corruption(error):
                 _start_anew(directory, text_of(error), log)
         except OSError as reason:
             detail = f"the database is damaged, which the next start must find by itself: {reason}"
@@ -117,10 +117,10 @@ def _open_engine(
 def _recover(directory: Path, identity: Identity, storage: StorageSettings, log: Log) -> None:
     """Repair what a crash left, or replace a damaged database. Raises CannotStart."""
     _heed_last_fault(directory, log)
-    for cut in mend_power_cut(directory, synced=storage.fsync == "always"):
+    for cut in truncate_torn_writes(directory, synced=storage.fsync == "always"):
         detail = f"a write was under way when this node last ended; {cut} were cut off"
         log.warning("database.mended", detail=detail)
-    replaced = replace_if_damaged(directory, identity, SystemClock().wall_ms())
+    replaced = replace_if_corrupt(directory, identity, SystemClock().wall_ms())
     if replaced is not None:
         detail = (
             f"the database was damaged and is in {directory / replaced.aside} now; this node "
@@ -145,7 +145,7 @@ def _heed_last_fault(directory: Path, log: Log) -> None:
                 detail += "; the disk may have failed to read, so all tables are read first"
             log.error("node.crashed", detail=detail)
         if fault == BUS_ERROR and (damage := unreadable_table(directory)):
-            mark_damaged(directory, damage)
+            mark_corrupt(directory, damage)
         watch_for_faults(directory)
     except OSError as error:
         raise CannotStart(f"cannot check the database in {directory}: {error}") from error
@@ -157,8 +157,8 @@ def _start_anew(directory: Path, reason: str, log: Log) -> None:
     If a database was put aside before, this only marks the database and returns. Then the disk may
     be failing, and a human must decide whether to trust it.
     """
-    before = has_put_aside(directory)
-    mark_damaged(directory, reason)
+    before = has_set_aside(directory)
+    mark_corrupt(directory, reason)
     if not before:
         log.error("database.damaged", detail=f"this node starts anew: {reason}")
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
@@ -167,7 +167,7 @@ def _start_anew(directory: Path, reason: str, log: Log) -> None:
 async def _start(node: Node, directory: Path, log: Log) -> None:
     try:
         await node.start()
-    except DamagedBlock as error:
+    except CorruptBlock as error:
         try:
             _start_anew(directory, str(error), log)
         except OSError as reason:
@@ -219,7 +219,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
     settings = node.settings
     try:
         await _start(node, arguments.directory, program.log)
-        asker = Asker(node.transport, node.clock, ASK_WITHIN_S)
+        asker = Requester(node.transport, node.clock, ASK_WITHIN_S)
         traces = TraceViews(node.tracer, asker, node.all_peers)
         calls = Calls(node.coordinator.copies)
         process.registry.register(Figures(partial(node_figures, node)))
@@ -250,7 +250,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             draining = node.background.draining
             draining.requests = lambda: (int(process.traffic().requests), data.in_flight)
             draining.clients = data.staying
-            data.leave_while(lambda: draining.stage is not DrainState.SERVING)
+            data.shed_clients_while(lambda: draining.stage is not DrainState.SERVING)
             await node.run()
     finally:
         await node.stop()

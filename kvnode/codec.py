@@ -53,7 +53,7 @@ _V2_FLAGS: Final = frozenset({_HAS_CREATE, _HAS_CREATE | _HAS_TOMBSTONE, _HAS_TO
 _CRC: Final = struct.Struct(">I")
 #: crc, version, flags
 _START: Final = struct.Struct(">IBB")
-#: version, flags, created_at_ms, expires_at_ms, checksum, fingerprint, deleted_at_ms, delete_at_ms
+#: version, flags, created_at_ms, expires_at_ms, checksum, fingerprint, deleted_at_ms, purge_at_ms
 _BODY: Final = struct.Struct(f">BBQQ{CHECKSUM_BYTES}s{FINGERPRINT_BYTES}sQQ")
 HEADER_BYTES: Final = _CRC.size + _BODY.size
 _FINGERPRINT_AT: Final = _CRC.size + struct.calcsize(f">BBQQ{CHECKSUM_BYTES}s")
@@ -89,7 +89,7 @@ def encode(document_id: bytes, record: Record) -> bytes:
             create.checksum,
             create.fingerprint,
             tombstone.deleted_at_ms,
-            tombstone.delete_at_ms,
+            tombstone.purge_at_ms,
         )
         + rest
     )
@@ -189,7 +189,7 @@ def decode_verified(encoded: bytes) -> Record:
         checksum,
         fingerprint,
         deleted_at_ms,
-        delete_at_ms,
+        purge_at_ms,
     ) = _BODY.unpack_from(encoded, _CRC.size)
     create = tombstone = None
     if flags & _HAS_CREATE:
@@ -200,7 +200,7 @@ def decode_verified(encoded: bytes) -> Record:
             attributes, content = encoded[_ATTRIBUTES_AT:content_at], encoded[content_at:]
         create = Create(content, created_at_ms, expires_at_ms, checksum, fingerprint, attributes)
     if flags & _HAS_TOMBSTONE:
-        tombstone = Tombstone(deleted_at_ms, delete_at_ms, flags & _ERASED > 0)
+        tombstone = Tombstone(deleted_at_ms, purge_at_ms, flags & _ERASED > 0)
     return Record(create, tombstone)
 
 
@@ -209,7 +209,7 @@ def header_of(encoded: bytes) -> bytes:
     return encoded[:HEADER_BYTES]
 
 
-#: flags, created_at_ms, expires_at_ms, (checksum, fingerprint), deleted_at_ms, delete_at_ms
+#: flags, created_at_ms, expires_at_ms, (checksum, fingerprint), deleted_at_ms, purge_at_ms
 _TIMES: Final = struct.Struct(">BQQ48xQQ")
 _TIMES_AT: Final = 5
 assert _TIMES_AT + _TIMES.size == HEADER_BYTES
@@ -241,11 +241,11 @@ class Lifetime(msgspec.Struct, frozen=True, gc=False):
 
 def lifetime_of(encoded: bytes) -> Lifetime:
     """Read the lifetime of an encoded record, which must have been verified."""
-    flags, created_at_ms, expires_at_ms, deleted_at_ms, delete_at_ms = _TIMES.unpack_from(
+    flags, created_at_ms, expires_at_ms, deleted_at_ms, purge_at_ms = _TIMES.unpack_from(
         encoded, _TIMES_AT
     )
     if flags & _HAS_TOMBSTONE:
-        return Lifetime(DELETED, delete_at_ms, created_at_ms, deleted_at_ms)
+        return Lifetime(DELETED, purge_at_ms, created_at_ms, deleted_at_ms)
     family = EXPIRING if expires_at_ms else LASTING
     return Lifetime(family, expires_at_ms, created_at_ms, 0)
 

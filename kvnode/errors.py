@@ -28,7 +28,7 @@ class CorruptRecord(StoreError):
     code = "corrupt-record"
 
 
-class DamagedBlock(CorruptRecord):
+class CorruptBlock(CorruptRecord):
     """A part of the database's files can't be read. It is not known which keys are in it."""
 
 
@@ -63,7 +63,7 @@ class NotMember(Unavailable):
 
     #: The code in messages between nodes, after which the sender asks another node. Clients get the
     #: code of ``Unavailable``.
-    passed_on_as: ClassVar[str] = "not-member"
+    rpc_code: ClassVar[str] = "not-member"
 
 
 class ClockWrong(NotMember):
@@ -119,7 +119,7 @@ class KeyDeleted(StoreError):
     code = "deleted"
 
 
-class Untrusted(StoreError):
+class Fenced(StoreError):
     """This replica's records must not be trusted until it has been rebuilt from its peers."""
 
     code = "fenced"
@@ -153,5 +153,5 @@ class CannotStart(StoreError):
     code = "cannot-start"
 
 
-class DatabaseDamaged(CannotStart):
+class DatabaseCorrupt(CannotStart):
     """The files of a database are damaged. The database is put aside, and never repaired."""

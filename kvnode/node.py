@@ -31,19 +31,19 @@ from kvnode.coordinator.placement import Latencies, Placement
 from kvnode.coordinator.regions import OtherRegions
 from kvnode.log import Log, Sampler
 from kvnode.ports import Clock, Disk, Entropy
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES, Incarnation, restore_layouts
-from kvnode.replica.conflicts import Conflict, conflict_words
+from kvnode.replica.conflicts import Conflict, conflict_fields
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.replica import Replica
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Connection
 from kvnode.rpc.dispatch import Dispatch, OpenRequests
 from kvnode.rpc.frames import Message
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.rpc.timers import Coalescing
 from kvnode.rpc.transport import Transport
-from kvnode.security.certificates import LOOK_INTERVAL_S, Certificates
+from kvnode.security.certificates import CHECK_INTERVAL_S, Certificates
 from kvnode.security.tokens import Signer
 from kvnode.services.access import AccessNews
 from kvnode.services.background import Background, budget_of
@@ -119,7 +119,7 @@ class Node:
         self.jobs = Jobs(clock)
         self.capacity = capacity or Capacity(settings.http, clock.monotonic_s)
         self.tracer = Tracer(own.id, settings.trace, clock, entropy)
-        self.access = AccessBook(engine)
+        self.access = AccessRegistry(engine)
         self.rings = rings.copy()
         self._secret = secret
         self.certificates = certificates
@@ -179,12 +179,12 @@ class Node:
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
             await self.replica.rebuild_trees()
         self.background.ledger.review()
-        self.replica.incarnations.find_place(
+        self.replica.incarnations.detect_copy(
             self.disk.place(), self.clock.wall_ms(), identity.incarnation
         )
         gone = self.replica.region_states.gone
         self.replica.outbox.restore(is_new=identity.incarnation == 1, gone=gone)
-        await self._distrust_replacement()
+        await self._fence_replacement()
         self.dismissal.review()
         self._started_s = self.clock.monotonic_s()
         await self.transport.listen(self.listen, self.own.rpc_port)
@@ -201,7 +201,9 @@ class Node:
             Periodic("placement", PLACEMENT_INTERVAL_S, self.placement.refresh),
         ]
         if self.certificates is not None:
-            services.append(Periodic("certificates", LOOK_INTERVAL_S, self.certificates.look))
+            services.append(
+                Periodic("certificates", CHECK_INTERVAL_S, self.certificates.reload_if_changed)
+            )
         self._check_disk()
         self._services = asyncio.get_running_loop().create_task(
             self._runner.run(services, self.background.budget), name="services"
@@ -241,12 +243,12 @@ class Node:
         await durable
         return identity
 
-    async def _distrust_replacement(self) -> None:
+    async def _fence_replacement(self) -> None:
         replaced = take_replaced(self._engine)
         if replaced is None:
             return
-        self.background.ledger.distrust_all()
-        self.replica.outbox.owe_all()
+        self.background.ledger.fence_all()
+        self.replica.outbox.schedule_full_repair()
         await self.replica.durable()
         self.log.warning("node.fenced", reason=f"its database is new: {replaced.reason}")
 
@@ -299,9 +301,9 @@ class Node:
         self.access.changed.append(self._meet_moved)
         self.upgrade = Upgrade(context)
         ledger = ComparisonLedger(context)
-        self.region_links = RegionLinks(context, fence_all=ledger.distrust_all)
+        self.region_links = RegionLinks(context, fence_all=ledger.fence_all)
         self.dismissal = Dismissal(
-            context, self.access, self.certificates, fence_all=ledger.distrust_all
+            context, self.access, self.certificates, fence_all=ledger.fence_all
         )
         self.checkin = CheckIn(
             context,
@@ -376,7 +378,7 @@ class Node:
             replica=self.replica,
             transport=self.transport,
             merges=self.coordinator.context.merges,
-            asker=Asker(self.transport, self.clock),
+            asker=Requester(self.transport, self.clock),
             budget=budget_of(self.settings),
             jobs=self.jobs,
             tracer=self.tracer,
@@ -394,7 +396,7 @@ class Node:
     def _meet_newcomer(self, newcomer: NodeSettings) -> None:
         self.rings.region_of.setdefault(newcomer.node_id, newcomer.region)
         at = {newcomer.node_id: (newcomer.host, newcomer.rpc_port)}
-        self.transport.meet(at, corrected=True)
+        self.transport.add_addresses(at, corrected=True)
 
     def is_up(self, node: NodeId) -> bool:
         if node == self.own.node_id:
@@ -450,7 +452,7 @@ class Node:
         unlogged = self._conflicts_told.admit(self.clock.monotonic_s())
         if unlogged is not None:
             left_out = {"unlogged": unlogged} if unlogged else {}
-            self.log.warning("document.key_conflict", **conflict_words(conflict), **left_out)
+            self.log.warning("document.key_conflict", **conflict_fields(conflict), **left_out)
 
     def _check_disk(self) -> None:
         self.disk.check()
@@ -476,14 +478,14 @@ class Node:
         return {node: at for node, at in moved if node in self.rings.region_of}
 
     def _meet_moved(self) -> None:
-        self.transport.meet(self._moved(), corrected=True)
+        self.transport.add_addresses(self._moved(), corrected=True)
 
     def _is_transfer_done(self) -> bool:
         # The layout protocol and the transfer wait for each other, and the transfer is built later.
         return self.background.transfer.is_done()
 
     def _adopt(self, before: Layout, layout: Layout) -> None:
-        self.transport.meet(self._addresses())
+        self.transport.add_addresses(self._addresses())
         self.gossip.review()
         if layout.region == self.region:
             self._adopt_own(before, layout)
@@ -498,6 +500,6 @@ class Node:
         unbelieved = [one for one in taken if not self.replica.believes(one)]
         self.placement.adopt(self.rings.by_region[self.region], layout.zones)
         for partition in unbelieved:
-            self.replica.set_untrusted(partition, True)
+            self.replica.set_fenced(partition, True)
         self.checkin.review()
-        self.background.ledger.distrust(one for one in has if one not in had)
+        self.background.ledger.fence(one for one in has if one not in had)

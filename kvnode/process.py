@@ -32,7 +32,7 @@ import uvloop
 from kvnode.admin.events import EventRing
 from kvnode.errors import CannotStart
 from kvnode.log import Log, LogFile, process_log
-from kvnode.system import SystemEntropy, end_at_once
+from kvnode.system import SystemEntropy, exit_immediately
 
 _REOPEN: Final = (signal.SIGHUP, signal.SIGUSR1)
 #: Requests under way may take so long to end when connections are closed.
@@ -67,7 +67,7 @@ class Signals:
         *,
         drain: Callable[[], None],
         stop: Callable[[], None],
-        read_again: Callable[[], None] = lambda: None,
+        reload: Callable[[], None] = lambda: None,
     ) -> None:
         """Handle signals in the event loop from now on.
 
@@ -76,10 +76,10 @@ class Signals:
             1).
             drain: Called at the beginning of that time.
             stop: Called at its end. It must shut the process down.
-            read_again: Reads again what may have changed; called after SIGHUP.
+            reload: Reads again what may have changed; called after SIGHUP.
         """
         loop = asyncio.get_running_loop()
-        self._read_again = read_again
+        self._read_again = reload
 
         def leave() -> None:
             # A second SIGTERM ends the wait.
@@ -142,7 +142,7 @@ def run_program(
 
     def end(signal_name: str) -> None:
         log.info(stopped, detail=f"{signal_name} came before it served")
-        end_at_once(0)
+        exit_immediately(0)
 
     program = Program(log, events, Signals(log, file, end))
     try:

@@ -1,4 +1,4 @@
-"""``Recent`` keeps what was used lately, in bounded memory.
+"""``RecentCache`` keeps what was used lately, in bounded memory.
 
 Values are in two generations. A value that is used moves into the young one. When that is full, it
 becomes the old one, and what was left in the old one is forgotten. So the values that are used most
@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class Recent(Generic[T]):
+class RecentCache(Generic[T]):
     """Values by key.
 
     Args:

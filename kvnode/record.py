@@ -9,7 +9,7 @@ Rules
    idempotent, so messages may be late, lost, repeated and reordered.
 2. The create with the smaller (created_at_ms, checksum) wins. There are two different creates under
    one id only if an idempotency key came twice, to nodes that knew nothing of each other's create.
-3. The tombstone with the larger delete_at_ms wins. Any tombstone hides any create.
+3. The tombstone with the larger purge_at_ms wins. Any tombstone hides any create.
 4. Both orders are total: all other fields are compared after those named above. If the order of
    arrival decided, replicas could stay different for ever.
 5. An erasing tombstone drops the create: its content, checksum, fingerprint and attributes. Erasure
@@ -70,10 +70,10 @@ class Create(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tombstone(msgspec.Struct, frozen=True, gc=False):
-    """A deletion. The record may leave the disk after ``delete_at_ms``."""
+    """A deletion. The record may leave the disk after ``purge_at_ms``."""
 
     deleted_at_ms: int
-    delete_at_ms: int
+    purge_at_ms: int
     #: Whether the content is dropped at once. A record with such a tombstone has no create.
     erased: bool = False
 
@@ -144,8 +144,8 @@ def merge(a: Record, b: Record) -> Record:
 
 
 def _merge_tombstones(a: Tombstone, b: Tombstone) -> Tombstone:
-    if (b.delete_at_ms, b.deleted_at_ms) > (a.delete_at_ms, a.deleted_at_ms):
+    if (b.purge_at_ms, b.deleted_at_ms) > (a.purge_at_ms, a.deleted_at_ms):
         a, b = b, a
     if b.erased and not a.erased:
-        return Tombstone(a.deleted_at_ms, a.delete_at_ms, erased=True)
+        return Tombstone(a.deleted_at_ms, a.purge_at_ms, erased=True)
     return a

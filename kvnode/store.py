@@ -226,7 +226,7 @@ def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
         KeyReused: the key's document came from another body.
     """
     if held.tombstone is not None:
-        raise KeyDeleted(reason_gone(held.tombstone.delete_at_ms, now_ms))
+        raise KeyDeleted(reason_gone(held.tombstone.purge_at_ms, now_ms))
     assert held.create is not None
     if held.create.fingerprint != fingerprint:
         raise KeyReused("the key's document has another body")

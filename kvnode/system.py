@@ -25,7 +25,7 @@ class SystemClock:
     elapsed_s = staticmethod(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
 
 
-def end_at_once(code: int) -> NoReturn:
+def exit_immediately(code: int) -> NoReturn:
     """End this process at once, like a crash, without finishing anything."""
     os._exit(code)
 

@@ -31,7 +31,7 @@ import msgspec
 
 from kvnode.log import Sampler
 from kvnode.ports import Clock, Entropy
-from kvnode.recent import Recent
+from kvnode.recent import RecentCache
 from kvnode.topology.ids import format_document_id
 from kvnode.topology.settings import TraceSettings
 
@@ -42,7 +42,7 @@ CONTEXT_BYTES: Final = TRACE_ID_BYTES + SPAN_ID_BYTES
 #: How many contexts a message may have. A batch may hold records of many traces.
 CONTEXTS_MAX: Final = 256
 #: How many spans each of the two shelves of a ``TraceStore`` has, and a trace.
-SHELF_SPANS_MAX: Final = 8192
+BUFFER_SPANS_MAX: Final = 8192
 TRACE_SPANS_MAX: Final = 512
 #: Those of some 2,000 entries: a region that is away for a day must not fill the memory.
 _HOPS_BYTES: Final = 48 * 1024
@@ -144,7 +144,7 @@ CURRENT: Final[ContextVar[OpenSpan | None]] = ContextVar("span", default=None)
 
 
 @contextmanager
-def working_for(span: OpenSpan | None) -> Iterator[None]:
+def use_span(span: OpenSpan | None) -> Iterator[None]:
     """Make what begins in this block a part of a span, or of none."""
     before = CURRENT.set(span)
     try:
@@ -162,7 +162,7 @@ class Tracer:
         self.entropy = entropy
         self.store = TraceStore()
         #: By the number of an entry in the outbox, the context of the span that has put it there.
-        self.hops: Recent[bytes] = Recent(_HOPS_BYTES)
+        self.hops: RecentCache[bytes] = RecentCache(_HOPS_BYTES)
         #: Called with every span that has ended.
         self.export: Callable[[Span], None] | None = None
         self.slow_s = settings.slow_ms / 1000
@@ -170,23 +170,23 @@ class Tracer:
         self._epoch_us = 0
         self._ratio = settings.sample_ratio
         #: How many requests it takes until the next one is traced; 0 or less if none ever is.
-        #: ``is_next`` counts a request, and so does whoever answers one without asking it.
-        self.until_next = round(1 / self._ratio) if self._ratio else 0
+        #: ``should_sample`` counts a request, and so does whoever answers one without asking it.
+        self.until_next_sample = round(1 / self._ratio) if self._ratio else 0
         self._begun = Sampler(settings.per_s_max)
         self._told_late = Sampler(settings.per_s_max)
         self.span_count = 0
 
-    def is_next(self) -> bool:
+    def should_sample(self) -> bool:
         """Return whether to trace a request whose client does not say.
 
         The number of requests between two traced ones is random. So a client that works in a
         regular rhythm can't escape tracing. A random number is drawn only for each traced request.
         """
-        self.until_next -= 1
-        if self.until_next:
+        self.until_next_sample -= 1
+        if self.until_next_sample:
             return False
         low, high = 0.5 / self._ratio, 1.5 / self._ratio
-        self.until_next = max(1, round(self.entropy.uniform(low, high)))
+        self.until_next_sample = max(1, round(self.entropy.uniform(low, high)))
         return True
 
     def admits(self) -> bool:
@@ -251,7 +251,7 @@ class _Shelf(dict[bytes, list[Span]]):
         self.setdefault(trace_id, []).extend(spans)
         self.span_count += len(spans)
         removed = {}
-        while self.span_count > SHELF_SPANS_MAX:
+        while self.span_count > BUFFER_SPANS_MAX:
             oldest = next(iter(self))
             removed[oldest] = self.pop(oldest)
             self.span_count -= len(removed[oldest])

@@ -64,7 +64,7 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -
     return None
 
 
-async def called_back(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
+async def await_callback(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
     """Call ``begin`` with a callback, and return what that gets. An exception is raised."""
     future: asyncio.Future[T | Exception] = asyncio.get_running_loop().create_future()
     # The waiting caller may have been cancelled.

@@ -282,7 +282,7 @@ def renew(
     if not nodes:
         own.renew_operator()
         call.say(f"{call.var.cluster_file} has a new certificate")
-    settings = admin.opened(call.var.cluster_file, even_expired=True)
+    settings = admin.opened(call.var.cluster_file, allow_expired=True)
     members.catch_up(call.var, settings.node, call.screen)
     every = settings.region_nodes(region) if region else settings.node
     chosen = named(call.var, nodes) if nodes else every

@@ -36,7 +36,7 @@ from cluster.config.clusterfile import render_cluster_file
 from cluster.config.tomlfile import parsed, read_text
 from cluster.config.topology import CREDENTIALS_TABLES, read_cluster_file
 from cluster.errors import UsageError
-from kvnode.security.identity import ANY_IPV4, Credentials, Hidden
+from kvnode.security.identity import ANY_IPV4, Credentials, Redacted
 from kvnode.security.listener import ANYWHERE
 from kvnode.storage.disk import replace_file, write_synced
 from kvnode.topology.settings import ClusterSettings, is_address
@@ -114,7 +114,7 @@ def secret_of(text: str, what: str) -> bytes:
     )
 
 
-class Trust(Hidden, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Trust(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     #: The certificate of the cluster's authority, as PEM.
     authority: str
     #: One for each node of the host, or the operator's.
@@ -238,20 +238,20 @@ def read_credentials(
 def _certificates(
     path: Path, trust: Trust, own: Credentials, settings: ClusterSettings, log: "Log"
 ) -> "Certificates":
-    from kvnode.security.certificates import Certificates, Shown  # noqa: PLC0415
+    from kvnode.security.certificates import Certificates, PresentedCertificates  # noqa: PLC0415
 
     # The paths may be relative to the node file.
     for_clients = [path.parent / one for one in (settings.tls.certificate, settings.tls.key) if one]
     files = [path, *for_clients]
 
-    def read() -> Shown:
+    def read() -> PresentedCertificates:
         try:
             now = read_trust(path)
             if now is None:
                 raise ValueError(f"{path} has no credentials any more")
             # Around the certificates there may be anything, such as names in any encoding.
             texts = (one.read_text("ascii", "replace") for one in for_clients)
-            return Shown(now.own(own.name), *texts)
+            return PresentedCertificates(now.own(own.name), *texts)
         except UsageError as error:
             raise ValueError(str(error)) from error
 

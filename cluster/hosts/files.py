@@ -40,7 +40,7 @@ from cluster.config.topology import following, read_cluster_file
 from cluster.errors import UsageError
 from cluster.hosts.plan import Host
 from cluster.local.vardir import OPERATOR_FILE, VarDirectory, stele_program
-from kvnode.security.identity import Credentials, Hidden, is_name
+from kvnode.security.identity import Credentials, Redacted, is_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.expiry import EndingCertificate, ending
@@ -56,7 +56,7 @@ _OPERATOR: Final = "operator"
 _WARNED_S: Final = 30 * 86_400
 
 
-class Signing(Hidden, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Signing(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What ``ca.key`` holds: whoever has it can let others into the cluster."""
 
     certificate: str

@@ -30,7 +30,7 @@ import msgspec
 from cluster.config.nodefile import read_trust
 from cluster.config.topology import read_cluster_file
 from cluster.errors import EXIT_UNREACHABLE, CommandError, UsageError
-from kvnode.security.contexts import to_nodes
+from kvnode.security.contexts import client_context
 from kvnode.security.identity import subject_of
 from kvnode.security.listener import NEEDS_TLS, reason_of
 from kvnode.topology.ids import CLUSTER_HEADER
@@ -90,10 +90,10 @@ class Stranger(OSError):
     """A different node responded than the one that was called. The message names both."""
 
 
-def opened(file: Path, *, even_expired: bool = False) -> ClusterSettings:
+def opened(file: Path, *, allow_expired: bool = False) -> ClusterSettings:
     """Read a cluster file, and attach the credentials for reaching its nodes.
 
-    With ``even_expired``, nodes are trusted even if their certificates have expired.
+    With ``allow_expired``, nodes are trusted even if their certificates have expired.
     """
     settings, trust = read_cluster_file(file), read_trust(file)
     if trust is not None:
@@ -103,7 +103,9 @@ def opened(file: Path, *, even_expired: bool = False) -> ClusterSettings:
                 f"{file} is the node file of {names}, and grants no operator access. Use the "
                 "cluster's operator.stele."
             )
-        operations = to_nodes(trust.authority, trust.credentials[0], even_expired=even_expired)
+        operations = client_context(
+            trust.authority, trust.credentials[0], allow_expired=allow_expired
+        )
         clients = operations
         if settings.tls.certificate:
             clients = ssl.create_default_context()

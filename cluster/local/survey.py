@@ -201,8 +201,8 @@ def examine(
     besides: Sequence[Finding] = (),
 ) -> list[Finding]:
     """Return all findings, worst first: about nodes, links between them, and local disks."""
-    are_untrusted = any(view.status and view.status.fenced for view in views)
-    owners = _owners(settings, views) if are_untrusted else None
+    any_fenced = any(view.status and view.status.fenced for view in views)
+    owners = _owners(settings, views) if any_fenced else None
     return diagnose(settings, views, owners, [*besides, *_disks(var, views), *_edge(edge, views)])
 
 

@@ -45,7 +45,7 @@ from cluster.config.tomlfile import read_text
 from cluster.config.topology import read_cluster_file
 from cluster.errors import UsageError
 from cluster.local import admin
-from kvnode.storage.disk import OF_THE_DISK, sync_directory, write_synced
+from kvnode.storage.disk import FILESYSTEM_ENTRIES, sync_directory, write_synced
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.cluster import EDGE
 from kvnode.views.pasting import RemoteTyping, pasteable
@@ -298,7 +298,7 @@ class VarDirectory:
 
 def _held(directory: Path) -> list[Path]:
     """List a directory, without the entries that belong to the file system itself."""
-    return sorted(path for path in directory.iterdir() if path.name not in OF_THE_DISK)
+    return sorted(path for path in directory.iterdir() if path.name not in FILESYSTEM_ENTRIES)
 
 
 def has_database(directory: Path) -> bool:

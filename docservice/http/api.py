@@ -70,7 +70,7 @@ from kvnode.security.tokens import Scope
 from kvnode.store import WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
-from kvnode.work import called_back
+from kvnode.work import await_callback
 
 _ID_AT: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
@@ -126,7 +126,7 @@ class DocumentApi:
         method, headers, session, cors = request.method, request.headers, None, replies.cors
         if route is DOCUMENTS and method == "POST" and isinstance(caller, Caller):
             # Only a traced create comes this way, because its span needs a coroutine.
-            return await called_back(partial(self.create, exchange, caller, query))
+            return await await_callback(partial(self.create, exchange, caller, query))
         try:
             if isinstance(caller, Caller):
                 sessions = self._service.sessions
@@ -329,7 +329,7 @@ class DocumentApi:
             )
         quorums = self.quorums(query)
         within_ms = timeout_ms(headers, self._timeout_ms_max)
-        body: bytes = await called_back(
+        body: bytes = await await_callback(
             partial(exchange.read_body, BULK_BYTES_MAX, cost=cost_of_bulk)
         )
         operations = self._bodies.bulk(body)

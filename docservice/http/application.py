@@ -85,7 +85,7 @@ class DocumentApplication:
             caller = None
         elif caller is None:
             caller = self._admit(exchange, route)
-        if (TRACEPARENT in request.headers or self._tracer.is_next()) and (
+        if (TRACEPARENT in request.headers or self._tracer.should_sample()) and (
             span := self._traces.begin(request.headers)
         ):
             serve = partial(self._api.respond, exchange, route, path, query, caller)

@@ -46,7 +46,7 @@ from kvnode.errors import KeyDeleted, KeyReused
 from kvnode.ports import Clock
 from kvnode.store import ReadOptions
 from kvnode.topology.ids import DocumentId
-from kvnode.work import called_back
+from kvnode.work import await_callback
 
 #: How many copies of its content a create holds at once: the buffer, the body, the record, and the
 #: messages to two other replicas.
@@ -135,7 +135,7 @@ class ObjectApi:
         )
         deadline_s, origin = self._now_s() + timeout_s, partial(origin_of, headers, request_id)
         try:
-            result: Created | Unchanged = await called_back(
+            result: Created | Unchanged = await await_callback(
                 partial(put, documents, new, quorums, deadline_s, session, origin)
             )
         except KeyReused:
@@ -180,7 +180,7 @@ class ObjectApi:
 
 async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
     try:
-        content: bytes = await called_back(
+        content: bytes = await await_callback(
             partial(exchange.read_body, bytes_max, cost=lambda length: CONTENT_COPIES * length)
         )
     except RequestRefused as refused:

@@ -120,7 +120,7 @@ class _Keeper:
         self._path = path
         self._written = b""
         self._missed = asyncio.Event()
-        self.provider.misses_key = self._missed.set
+        self.provider.on_unknown_key = self._missed.set
         #: Set when the first fetch has succeeded or failed.
         self.asked = asyncio.Event()
         #: What the log says about the last fetch, so that it says nothing twice.

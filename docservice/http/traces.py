@@ -20,7 +20,7 @@ from typing import Final
 from docservice.http.headers import TRACEPARENT, trace_parent
 from docservice.http.replies import METHODS, OTHER_METHOD, Reply
 from docservice.http.server.messages import Headers, Request
-from kvnode.tracing import DOCUMENT, OpenSpan, Tracer, Value, working_for
+from kvnode.tracing import DOCUMENT, OpenSpan, Tracer, Value, use_span
 
 _VERSION: Final = "00"
 #: The flags of a traceparent: sampled, and the trace id is random if this server made it.
@@ -38,7 +38,7 @@ class RequestTraces:
 
     def __init__(self, tracer: Tracer) -> None:
         self.tracer = tracer
-        self._is_next = tracer.is_next
+        self._is_next = tracer.should_sample
         #: A request that takes this long gets a span by rule 4.
         self.slow_s = tracer.slow_s
 
@@ -76,7 +76,7 @@ class RequestTraces:
     ) -> Reply | None:
         """Serve a request as a part of its span, and end the span."""
         flags = _OF_CLIENT if trace_parent(request.headers) is not None else _OF_SERVER
-        with working_for(span):
+        with use_span(span):
             reply = await respond()
         if reply is None:
             span.end("client-gone")

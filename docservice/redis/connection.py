@@ -119,8 +119,8 @@ class Connection(ClientSocket):
         if self._is_closing:
             return
         shared = self._shared
-        if shared.sends_away:
-            shared.send_away(self._address())
+        if shared.closes_after_response:
+            shared.note_lingering(self._address())
         is_busy = self._slots or self._input.size or self._blocked or self.writing_paused
         if not is_busy and (arguments := parse_pair(data)):
             self._active_s = shared.now_s
@@ -177,7 +177,7 @@ class Connection(ClientSocket):
             not self._client.is_authenticated and now_s - self._opened_s > http.idle_timeout_s
         ):
             self.drain()
-        if not shared.sends_away:
+        if not shared.closes_after_response:
             self._leaving_since_s = None
         elif self._leaving_since_s is None:
             self._leaving_since_s = now_s
@@ -193,7 +193,7 @@ class Connection(ClientSocket):
         self._serve()
 
     # An error that no command has asked for would crash some clients.
-    make_way = drain
+    evict = drain
 
     def cut_off(self) -> None:
         self._drop_input()

@@ -38,7 +38,7 @@ from kvnode.record import NEVER_MS, Create
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
-from kvnode.work import all_of, called_back
+from kvnode.work import all_of, await_callback
 
 #: The reply, or a coroutine that returns it.
 Outcome = bytes | Coroutine[Any, Any, bytes]
@@ -172,7 +172,7 @@ class KeyCommands:
         quorums = self._exclusive_writes if new.exclusive else self._writes
         deadline_s = self._deadline_s()
         try:
-            await called_back(
+            await await_callback(
                 partial(objects.put, documents, new, quorums, deadline_s, Session(), _origin)
             )
         except KeyReused:

@@ -27,7 +27,7 @@ from kvnode.errors import KeyDeleted, Malformed, Refused, StoreError
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.replica.access import Entry
 from kvnode.security.identity import is_name
-from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFE_S, Grant, Scope
+from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services.backup.lines import record_of
 from kvnode.services.jobs import Job
 from kvnode.store import WriteOptions, stored_in
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 #: Stands for the default tenant, whose name is empty. No tenant can be called so.
 DEFAULT_TENANT: Final = "_default"
 _DAY_S: Final = 86_400
-_DAYS_MAX: Final = TOKEN_LIFE_S // _DAY_S
+_DAYS_MAX: Final = TOKEN_LIFETIME_MAX_S // _DAY_S
 _RECOVERED_WITHIN_S: Final = 5.0
 #: Keys of clients have no such character.
 _RECOVERED_KEY: Final = "\0recovered "
@@ -258,7 +258,7 @@ def renew(node: "Node", renewed: _Renewed) -> dict[str, Any]:
         raise Malformed(f"nothing was changed: {error}") from error
     except OSError as error:
         raise Refused(f"nothing was changed, for the file can't be written: {error}") from error
-    return {"ends_s": node.certificates.ends_s}
+    return {"ends_s": node.certificates.expiry_times_s}
 
 
 def issue(node: "Node", wanted: _Wanted) -> Token:
@@ -267,7 +267,10 @@ def issue(node: "Node", wanted: _Wanted) -> Token:
     now_s = node.access_news.now_s
     if not 0 < wanted.days <= _DAYS_MAX:
         raise Malformed(f"a token lives for up to {_DAYS_MAX} days, and not for {wanted.days:g}")
-    issued_s, expires_s = node.access.issue_s(wanted.name, now_s), now_s + wanted.days * _DAY_S
+    issued_s, expires_s = (
+        node.access.next_issue_time_s(wanted.name, now_s),
+        now_s + wanted.days * _DAY_S,
+    )
     if issued_s > now_s + CLOCK_SKEW_S:
         raise Refused(
             f"tokens of {wanted.name} were revoked by a clock that is ahead of this one; a new one "

@@ -16,7 +16,7 @@ from kvnode.errors import Malformed, Refused, StoreError
 from kvnode.record import Record, Tombstone
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.security.identity import is_name
 from kvnode.services.removal.receipts import Progress
 from kvnode.store import WriteOptions
@@ -93,8 +93,8 @@ def _document_id(node: "Node", request: EraseRequest) -> DocumentId:
 
 async def _ask_all(node: "Node", stored_id: bytes, tombstone: Tombstone) -> dict[NodeId, Outcome]:
     fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
-    asker = Asker(node.transport, node.clock, _WITHIN_S)
-    outcomes = dict(await asker.ask_all(node.all_peers(), Op.ERASE, fields))
+    asker = Requester(node.transport, node.clock, _WITHIN_S)
+    outcomes = dict(await asker.send_all(node.all_peers(), Op.ERASE, fields))
     try:
         own = node.background.erase_requests.request(stored_id, tombstone)
         outcomes[node.own.node_id] = list(msgspec.structs.astuple(own))

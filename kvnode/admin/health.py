@@ -76,7 +76,7 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True):
 def check(node: Node) -> list[Check]:
     """Run all health checks of a node."""
     joining = sum(node.placement.answers[one] for one in node.checkin.joining)
-    untrusted = sum(node.placement.answers[one] for one in node.background.ledger.untrusted())
+    fenced = sum(node.placement.answers[one] for one in node.background.ledger.fenced())
     is_gone = node.replica.region_states.is_own_gone
     unready = {
         "draining": _DRAINING[node.background.draining.stage],
@@ -86,7 +86,7 @@ def check(node: Node) -> list[Check]:
         "quorum": _quorum(node),
         "peers": _peers(node),
         "joining": f"{joining} partitions wait for a peer to confirm this disk" if joining else "",
-        "fences": f"{untrusted} partitions are being rebuilt" if untrusted else "",
+        "fences": f"{fenced} partitions are being rebuilt" if fenced else "",
     }
     warned = {"hellos": _refused(node), "regions": _regions(node), "layout": _layout(node)}
     return [
@@ -113,7 +113,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     lag_s, removed = background.budget.lag_s, background.verify.contradicted_count
     damaged, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage: Code = "damage" if healed >= damaged else "damage-left"
-    why = certificates.provider_trouble() if certificates else ""
+    why = certificates.provider_warning() if certificates else ""
     guard = replica.clock_guard
     # A clock that is wrong has a finding of its own.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
@@ -297,6 +297,6 @@ def _comparisons(node: Node) -> Iterator[Finding]:
             late[peer] = since_s
     if late:
         yield found("comparisons", node.own.id, others=list(late), for_s=max(late.values()))
-    if owed := node.replica.hints.owed():
+    if owed := node.replica.hints.pending_repairs():
         others = list(dict.fromkeys(debt.target for debt in owed))
         yield found("owed", node.own.id, others=others, count=len(owed))

@@ -179,7 +179,7 @@ class AdminListener:
             self._server = SecureServer(
                 self._new_connection,
                 self._offered.tls,
-                plain_answer=NEEDS_TLS,
+                plaintext_response=NEEDS_TLS,
                 on_refused=on_refused,
                 handshakes_max=CONNECTIONS_MAX,
             )

@@ -34,7 +34,7 @@ from kvnode.capacity.capacity import Capacity
 from kvnode.native import WITHOUT_CORE
 from kvnode.ports import Clock
 from kvnode.replica.quarantine import State
-from kvnode.rpc.connection import Answered
+from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.security.certificates import Certificates
 from kvnode.topology.ids import NodeId
@@ -250,7 +250,7 @@ def process_figures(
         "stele_connections_made_room": seen.made_room,
         "stele_refused": seen.refused,
         "stele_certificate_expires_timestamp_seconds": (
-            certificates.ends_s if certificates else None
+            certificates.expiry_times_s if certificates else None
         ),
         "stele_trace_spans": tracer.span_count,
         "stele_trace_spans_held": len(tracer.store),
@@ -290,7 +290,7 @@ def _records(node: "Node") -> Mapping[str, Value]:
         "stele_idempotency_conflicts": key_conflicts,
         "stele_hints_pending": few(count, sum),
         "stele_hints_pending_bytes": few(size_bytes, sum),
-        "stele_hints_comparisons_owed": len(book.owed()),
+        "stele_hints_comparisons_owed": len(book.pending_repairs()),
         "stele_antientropy_keys_repaired": {
             "pushed": repair.totals.pushed,
             "pulled": repair.totals.pulled,
@@ -299,7 +299,7 @@ def _records(node: "Node") -> Mapping[str, Value]:
         "stele_antientropy_last_complete_timestamp_seconds": few(
             complete_s, min, lambda at_s: 1 / at_s if at_s else 0
         ),
-        "stele_fenced_partitions": len(node.background.ledger.untrusted()),
+        "stele_fenced_partitions": len(node.background.ledger.fenced()),
         "stele_purge_vetoed_seconds": vetoed_s,
         "stele_quarantined_copies": quarantine.counts[State.ASKED],
         "stele_orphans_total": quarantine.counts[State.ORPHAN],
@@ -328,7 +328,7 @@ def _regions(node: "Node") -> Mapping[str, Value]:
         "stele_region_connected_nodes": each(
             lambda one: sum(map(node.transport.connected, node.rings.nodes_of(one)))
         ),
-        "stele_region_comparisons_owed": each(lambda one: len(outbox.owed(one))),
+        "stele_region_comparisons_owed": each(lambda one: len(outbox.pending_repairs(one))),
         "stele_region_shipped": each(lambda one: shipping[one].shipped_count),
         "stele_layout_epoch": {region: layout.epoch for region, layout in layouts.items()},
         "stele_layout_moves_left": {
@@ -375,7 +375,7 @@ def few(
 
 
 def answered(
-    by_peer: Mapping[NodeId, Mapping[Op, Answered]],
+    by_peer: Mapping[NodeId, Mapping[Op, ResponseStats]],
 ) -> dict[tuple[str, str], tuple[int, float]]:
     """How often and how long peers took to answer, by operation and peer; see rule 3."""
     sums: dict[tuple[str, str], tuple[int, float]] = {}

@@ -19,12 +19,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from kvnode.capacity.tokenchecks import TokenChecks, TooManyWrong
+from kvnode.capacity.tokenchecks import TokenCache, TooManyInvalidTokens
 from kvnode.errors import Unavailable
 from kvnode.ports import Clock
-from kvnode.replica.access import AccessBook
-from kvnode.security.identity import is_name, name_of_operator, shown_since_s, subject_of
-from kvnode.security.tokens import Grant, Rejected, Scope, Signer, Unchecked, Verifier
+from kvnode.replica.access import AccessRegistry
+from kvnode.security.identity import is_name, name_of_operator, peer_issued_at_s, subject_of
+from kvnode.security.tokens import Grant, Rejected, Scope, Signer, Unverifiable, Verifier
 from kvnode.topology.settings import ClusterSettings
 
 SIGN_IN: Final = "/ui/sign-in"
@@ -69,12 +69,12 @@ class Operators:
         settings: ClusterSettings,
         secret: bytes,
         verifier: Verifier,
-        revocations: AccessBook,
+        revocations: AccessRegistry,
         clock: Clock,
     ) -> None:
         self._cluster_id = settings.cluster_id
         self._signer = Signer(secret, settings.cluster_id)
-        self._checks = TokenChecks(verifier, clock)
+        self._checks = TokenCache(verifier, clock)
         verifier.changed.append(self._checks.forget)
         self._revocations = revocations
         self._clock = clock
@@ -108,7 +108,7 @@ class Operators:
         subject = subject_of(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
             name = name_of_operator(subject.name)
-            if subject.kind == "operator" and self._is_revoked(name, shown_since_s(certificate)):
+            if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
                 raise NotAdmitted(f"The file of operator {subject.name} was revoked.", 403)
             if subject.kind == "operator" or path in _OF_NODES:
                 now_s = self._now_s
@@ -125,9 +125,9 @@ class Operators:
             grant = self._checks.grant(token, address)
         except Rejected as error:
             raise NotAdmitted(str(error)) from error
-        except Unchecked as error:
+        except Unverifiable as error:
             raise NotAdmitted(f"Retry in a moment: {error}.", 503) from error
-        except TooManyWrong:
+        except TooManyInvalidTokens:
             raise NotAdmitted(_TOO_MANY, 429) from None
         if self._is_revoked(grant.name, grant.issued_s):
             raise NotAdmitted("The token was revoked.")
@@ -162,7 +162,7 @@ class Operators:
 
     def _shortened(self, grant: Grant, longest_s: int) -> tuple[str, int]:
         ends_s = min(grant.expires_s, self._now_s + longest_s)
-        return self._signer.sign_again(replace(grant, expires_s=ends_s)), ends_s - self._now_s
+        return self._signer.sign_unvalidated(replace(grant, expires_s=ends_s)), ends_s - self._now_s
 
     @property
     def _now_s(self) -> int:

@@ -19,7 +19,7 @@ import msgspec
 from kvnode.errors import Malformed
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
 from kvnode.tracing import TRACES_MAX, Span, Tracer, spans_for, spans_from_wire
 from kvnode.views.traces import SpanView, TracesView, TraceView
@@ -36,7 +36,7 @@ class TraceViews(msgspec.Struct):
 
     tracer: Tracer
     #: Asks peers, with a deadline of ``ASK_WITHIN_S``.
-    asker: Asker
+    asker: Requester
     #: Returns the nodes that may remember more spans of a trace.
     peers: Callable[[], Sequence[NodeId]]
 
@@ -84,7 +84,7 @@ class TraceViews(msgspec.Struct):
         self, peers: Sequence[NodeId], fields: Fields
     ) -> tuple[list[Span], list[NodeId]]:
         """Collect the spans of this process and of peers, and the peers that did not answer."""
-        answers = await self.asker.ask_all(peers, Op.TRACES, fields)
+        answers = await self.asker.send_all(peers, Op.TRACES, fields)
         silent = [peer for peer, answer in answers if isinstance(answer, Lost)]
         spans = spans_for(self.tracer, fields)
         for _, answer in answers:

@@ -17,12 +17,12 @@ from kvnode.admin import health
 from kvnode.admin.traces import ASK_WITHIN_S
 from kvnode.codec import DELETED, EXPIRING, Family
 from kvnode.native import WITHOUT_CORE
-from kvnode.replica.conflicts import conflict_words
+from kvnode.replica.conflicts import conflict_fields
 from kvnode.replica.handlers import Held, Inspection, from_wire, inspect
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document_id, partition_of
 from kvnode.topology.membership import Member
 from kvnode.topology.settings import NodeSettings
@@ -59,7 +59,7 @@ def status(node: "Node", *, brief: bool = False) -> nodes.NodeStatus:
         late=trouble[health.LAG],
         provider=trouble["provider"],
         findings=[one for each in checks for one in each.findings],
-        fenced=[*node.background.ledger.untrusted()],
+        fenced=[*node.background.ledger.fenced()],
         apart={
             peer: round(health.apart_s(node, peer), 3)
             for peer in node.all_peers()
@@ -119,7 +119,7 @@ def hints(node: "Node") -> nodes.HintsView:
         delivered=book.delivered,
         superseded=book.superseded,
         dropped=dict(book.dropped.items()),
-        comparisons_owed=dict(Counter(str(debt.target) for debt in book.owed())),
+        comparisons_owed=dict(Counter(str(debt.target) for debt in book.pending_repairs())),
     )
 
 
@@ -150,7 +150,7 @@ def lifecycle(node: "Node") -> nodes.LifecycleView:
             for partition, veto in list(vetoes.items())[:_LISTED_MAX]
         ],
         vetoed_partitions=len(vetoes),
-        fenced=[*background.ledger.untrusted()],
+        fenced=[*background.ledger.fenced()],
         comparisons={
             peer: nodes.Comparison(
                 last_complete_s=age_s(round_.complete_ms) if round_.complete_ms else None,
@@ -214,7 +214,7 @@ def backup(node: "Node") -> About:
 def conflicts(node: "Node") -> dict[str, Any]:
     """How many keys were given two bodies, as far as this node has met them, and the newest."""
     met = node.replica.conflicts
-    return {"held": len(met), "conflicts": list(map(conflict_words, met.newest(_LISTED_MAX)))}
+    return {"held": len(met), "conflicts": list(map(conflict_fields, met.newest(_LISTED_MAX)))}
 
 
 def ring(node: "Node") -> nodes.RingView:
@@ -293,11 +293,11 @@ async def owners(node: "Node", tenant: str, document_id: DocumentId) -> nodes.Ow
     near = node.rings.owners_in(node.region, partition)
     primaries = list(dict.fromkeys([*near, *node.rings.owners(partition)]))
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own.node_id]
-    asker = Asker(node.transport, node.clock, ASK_WITHIN_S)
+    asker = Requester(node.transport, node.clock, ASK_WITHIN_S)
     answers: dict[NodeId, Outcome | Inspection] = {
         node.own.node_id: inspect(node.replica, document_id, partition)
     }
-    answers |= await asker.ask_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
+    answers |= await asker.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
     return nodes.OwnersView(
         format_document_id(document_id),
         partition,
@@ -356,7 +356,7 @@ def _region(node: "Node", region: str) -> nodes.RegionSeen:
         waiting=outbox.waiting(region),
         waiting_bytes=outbox.waiting_bytes(region),
         fullness=round(outbox.fullness(region), 4),
-        comparisons_owed=len(outbox.owed(region)),
+        comparisons_owed=len(outbox.pending_repairs(region)),
         behind_s=round(max(0, now_ms - outbox.watermark_ms(region)) / 1000, 3),
         shipped=shipping.shipped_count,
         shipped_bytes=shipping.shipped_bytes,

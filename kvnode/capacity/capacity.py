@@ -33,11 +33,11 @@ SPARE_BYTES: Final = 64 * 1024 * 1024
 #: much.
 SMALL_BYTES: Final = 64 * 1024
 #: How long ``trouble`` mentions a refusal.
-TOLD_S: Final = 30.0
+WARNING_TTL_S: Final = 30.0
 _MIB: Final = 1024 * 1024
 
 
-class Scarce(Enum):
+class Resource(Enum):
     CONNECTIONS = "connections"
     MEMORY = "memory"
 
@@ -64,14 +64,14 @@ class Capacity:
         #: Returns the current number of connections, including those that are being refused or
         #: closed. Set by the listener.
         self.connection_count: Callable[[], int] = lambda: 0
-        self.made_room_count = 0
-        self.refused_count = dict.fromkeys(Scarce, 0)
-        self._refused_s = dict.fromkeys(Scarce, -inf)
+        self.evicted_count = 0
+        self.refused_count = dict.fromkeys(Resource, 0)
+        self._refused_s = dict.fromkeys(Resource, -inf)
         self._now_s = now_s
         self.memory_left = memory_left
         self._left_bytes: int | None = None
 
-    def look(self) -> None:
+    def measure_memory(self) -> None:
         self._left_bytes = self.memory_left()
 
     @property
@@ -86,37 +86,37 @@ class Capacity:
         if self.held_bytes + size > self.held_bytes_max or (
             size > SMALL_BYTES and not self._is_left(size)
         ):
-            self.refuse(Scarce.MEMORY)
+            self.refuse(Resource.MEMORY)
             return False
         self.held_bytes += size
         return True
 
-    def give_back(self, size: int) -> None:
+    def release(self, size: int) -> None:
         self.held_bytes -= size
         assert self.held_bytes >= 0
 
-    def refuse(self, missing: Scarce) -> None:
+    def refuse(self, missing: Resource) -> None:
         self.refused_count[missing] += 1
         # If the machine itself lacks memory, ``troubles`` says so for as long as that lasts.
-        if missing is not Scarce.MEMORY or self._is_left(0):
+        if missing is not Resource.MEMORY or self._is_left(0):
             self._refused_s[missing] = self._now_s()
 
     @property
-    def troubles(self) -> dict[Scarce, str]:
+    def troubles(self) -> dict[Resource, str]:
         """Why clients were refused lately, to be read behind a node's name; empty if none were."""
-        since_s, told = self._now_s() - TOLD_S, {}
+        since_s, told = self._now_s() - WARNING_TTL_S, {}
         if not self._is_left(0):
-            told[Scarce.MEMORY] = (
+            told[Resource.MEMORY] = (
                 "refuses large requests and new clients: only "
                 f"{(self._left_bytes or 0) // _MIB:,} MiB of memory are left"
             )
-        elif self._refused_s[Scarce.MEMORY] > since_s:
-            told[Scarce.MEMORY] = (
+        elif self._refused_s[Resource.MEMORY] > since_s:
+            told[Resource.MEMORY] = (
                 "refused large requests lately: all clients together may hold "
                 f"{self.held_bytes_max // _MIB:,} MiB of its memory"
             )
-        if self._refused_s[Scarce.CONNECTIONS] > since_s:
-            told[Scarce.CONNECTIONS] = (
+        if self._refused_s[Resource.CONNECTIONS] > since_s:
+            told[Resource.CONNECTIONS] = (
                 f"refused new clients lately: all {self.connections_max:,} connections were in use"
             )
         return told
@@ -134,9 +134,9 @@ class Capacity:
             held_bytes_max=self.held_bytes_max,
             memory_left_bytes=self._left_bytes,
             refused={missing.value: count for missing, count in self.refused_count.items()},
-            made_room=self.made_room_count,
+            made_room=self.evicted_count,
             trouble=self.trouble,
-            short_of=[missing.value for missing in Scarce if missing in troubles],
+            short_of=[missing.value for missing in Resource if missing in troubles],
         )
 
     def _is_left(self, size: int) -> bool:
@@ -157,6 +157,6 @@ class MemoryReservation:
             if not self._capacity.take(more):
                 return False
         elif more:
-            self._capacity.give_back(-more)
+            self._capacity.release(-more)
         self.size = size
         return True

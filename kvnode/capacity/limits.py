@@ -48,7 +48,7 @@ _REFUSED_MAX: Final = 1024
 _CONNECTIONS_MIN: Final = 16
 
 
-class MemoryWatch:
+class MemoryMonitor:
     """Finds the bounds once, at start. After that it only reads how much memory is in use."""
 
     def __init__(self, proc: Path = _PROC, groups: Path = _GROUPS) -> None:
@@ -110,7 +110,7 @@ def _lines(path: Path) -> list[str]:
         return []
 
 
-def raise_limit() -> int:
+def raise_file_limit() -> int:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -128,7 +128,9 @@ def refusals_within(settings: ClusterSettings, limit: int, *, tables: bool) -> i
     return min(_REFUSED_MAX, REFUSED_MIN + max(0, room - settings.http.connections_max))
 
 
-def fitted(settings: ClusterSettings, limit: int, log: Log, *, tables: bool) -> ClusterSettings:
+def fit_to_file_limit(
+    settings: ClusterSettings, limit: int, log: Log, *, tables: bool
+) -> ClusterSettings:
     """Return the settings with no more connections than there is room for (rule 4).
 
     Raises:

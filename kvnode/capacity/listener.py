@@ -19,7 +19,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, Protocol
 
-from kvnode.capacity.capacity import Capacity, Scarce
+from kvnode.capacity.capacity import Capacity, Resource
 from kvnode.log import Log, Sampler
 from kvnode.ports import Clock
 from kvnode.security.listener import SecureServer
@@ -28,7 +28,7 @@ from kvnode.topology.settings import HttpSettings
 #: Longest time between two checks of all connections' deadlines.
 SWEEP_INTERVAL_S: Final = 0.25
 #: Time between two checks of how much memory is left.
-LOOK_INTERVAL_S: Final = 1.0
+CHECK_INTERVAL_S: Final = 1.0
 #: How often deadlines are checked during the shortest one. So a deadline is exceeded by at most a
 #: quarter.
 _SWEEPS_PER_DEADLINE: Final = 4
@@ -47,8 +47,8 @@ class Client(Protocol):
     @property
     def idle_since_s(self) -> float | None: ...
     def check(self) -> None: ...
-    def make_way(self) -> None: ...
-    def leave_now(self) -> None: ...
+    def evict(self) -> None: ...
+    def close_now(self) -> None: ...
     def drain(self) -> None: ...
     def cut_off(self) -> None: ...
 
@@ -77,12 +77,12 @@ class ConnectionLimit:
         if present - len(self.leaving) < capacity.admitted_max:
             return Admission.SERVED
         if len(self.leaving) >= _LEAVING_SHARE * capacity.refused_max:
-            next(iter(self.leaving)).leave_now()
+            next(iter(self.leaving)).close_now()
         is_answered = present < capacity.connections_max + capacity.refused_max
         if is_answered and self._make_room(now_s):
             return Admission.SERVED
         is_short = capacity.admitted_max < capacity.connections_max
-        capacity.refuse(Scarce.MEMORY if is_short else Scarce.CONNECTIONS)
+        capacity.refuse(Resource.MEMORY if is_short else Resource.CONNECTIONS)
         if not is_answered:
             return Admission.CUT_OFF
         self.leaving[new] = None
@@ -103,8 +103,8 @@ class ConnectionLimit:
             since_s, one = self._idle.pop()
             if one.idle_since_s == since_s:
                 self.leaving[one] = None
-                self._capacity.made_room_count += 1
-                one.make_way()
+                self._capacity.evicted_count += 1
+                one.evict()
                 return True
         return False
 
@@ -130,7 +130,7 @@ class ClientListener:
         #: Returns whether clients should go elsewhere, because the process is to be stopped.
         self._is_leaving: Callable[[], bool] = lambda: False
         #: Whether every answer is the last one of its connection, for either reason.
-        self.sends_away = False
+        self.closes_after_response = False
         #: The addresses of clients that were sent away and asked again, and when; latest last.
         self._staying: dict[str, float] = {}
         #: The coarse clock: the monotonic time of the last tick. This is exact enough for
@@ -167,7 +167,7 @@ class ClientListener:
             server = SecureServer(
                 new_connection,
                 tls,
-                plain_answer=needs_tls,
+                plaintext_response=needs_tls,
                 on_refused=self.note_refused,
                 shutdown_s=self.http.body_timeout_s,
             )
@@ -188,7 +188,7 @@ class ClientListener:
         After that time the remaining ones are cancelled. Returns when all connections are closed,
         and nothing more is done for them.
         """
-        self.draining = self.sends_away = True
+        self.draining = self.closes_after_response = True
         for server in self._servers:
             server.close()
         for connection in tuple(self.connections):
@@ -218,11 +218,11 @@ class ClientListener:
 
     # Sending clients away.
 
-    def leave_while(self, is_leaving: Callable[[], bool]) -> None:
+    def shed_clients_while(self, is_leaving: Callable[[], bool]) -> None:
         """Send clients away as long as ``is_leaving()``, each between two of its requests."""
         self._is_leaving = is_leaving
 
-    def send_away(self, address: str) -> None:
+    def note_lingering(self, address: str) -> None:
         self._staying.pop(address, None)
         self._staying[address] = self.now_s
         if len(self._staying) > _STAYING_MAX:
@@ -246,10 +246,10 @@ class ClientListener:
     def tick(self) -> None:
         """Move the coarse clock and check every connection."""
         self.now_s = self.clock.monotonic_s()
-        if self.now_s - self._looked_s >= LOOK_INTERVAL_S:
+        if self.now_s - self._looked_s >= CHECK_INTERVAL_S:
             self._looked_s = self.now_s
-            self.capacity.look()
-        self.sends_away = self.draining or self._is_leaving()
+            self.capacity.measure_memory()
+        self.closes_after_response = self.draining or self._is_leaving()
         for connection in tuple(self.connections):
             connection.check()
 

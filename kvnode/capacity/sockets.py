@@ -59,7 +59,7 @@ class ClientSocket(asyncio.Protocol):
             # The client has reset the connection, and asyncio has not noticed yet.
             transport.abort()
 
-    def leave_now(self) -> None:
+    def close_now(self) -> None:
         """Close at once, without waiting for the client to close its side."""
         if self.transport is not None and self._encrypted and self.transport.is_closing():
             # It waits for the client, which TLS asks to confirm the end.

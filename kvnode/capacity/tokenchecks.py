@@ -15,22 +15,22 @@ from typing import Final
 import msgspec
 
 from kvnode.ports import Clock
-from kvnode.recent import Recent
+from kvnode.recent import RecentCache
 from kvnode.security.tokens import Grant, Reason, Rejected, Verifier
 
 #: Most wrong tokens that are checked each second, of all clients and of one address. A check takes
 #: up to a millisecond.
-WRONG_PER_S: Final = 100
-WRONG_OF_ADDRESS_PER_S: Final = 25
+INVALID_PER_S: Final = 100
+INVALID_PER_ADDRESS_PER_S: Final = 25
 #: How long a wrong token is refused without another check.
-WRONG_AGE_S: Final = 10.0
+INVALID_TTL_S: Final = 10.0
 _RIGHT_BYTES_MAX: Final = 16 * 1024 * 1024
 _WRONG_BYTES_MAX: Final = 2 * 1024 * 1024
 #: Memory of what is remembered beside the text.
 _ENTRY_BYTES: Final = 512
 
 
-class TooManyWrong(Exception):
+class TooManyInvalidTokens(Exception):
     """Lately so many tokens were wrong that this one is not checked."""
 
 
@@ -41,12 +41,12 @@ class _Wrong(msgspec.Struct, frozen=True):
     until_s: float
 
 
-class TokenChecks:
+class TokenCache:
     def __init__(self, verifier: Verifier, clock: Clock) -> None:
         self._verifier = verifier
         self._clock = clock
-        self._right: Recent[Grant] = Recent(_RIGHT_BYTES_MAX)
-        self._wrong: Recent[_Wrong] = Recent(_WRONG_BYTES_MAX)
+        self._right: RecentCache[Grant] = RecentCache(_RIGHT_BYTES_MAX)
+        self._wrong: RecentCache[_Wrong] = RecentCache(_WRONG_BYTES_MAX)
         #: The wrong tokens that were checked within the present second.
         self._second_from_s = float("-inf")
         self._count = 0
@@ -57,8 +57,8 @@ class TokenChecks:
 
         Raises:
             Rejected: The token is wrong.
-            TooManyWrong: See rule 3.
-            Unchecked: It can't be found out now.
+            TooManyInvalidTokens: See rule 3.
+            Unverifiable: It can't be found out now.
         """
         wall_s = self._clock.wall_ms() / 1000
         grant = self._right.get(token)
@@ -69,25 +69,25 @@ class TokenChecks:
         if wrong is not None and now_s < wrong.until_s:
             raise Rejected(wrong.reason, wrong.text, wrong.name)
         if self._are_too_many(address, now_s):
-            raise TooManyWrong
+            raise TooManyInvalidTokens
         try:
             grant = self._verifier.verify(token, wall_s)
         except Rejected as error:
             self._count += 1
             self._by_address[address] = self._by_address.get(address, 0) + 1
-            wrong = _Wrong(error.reason, str(error), error.name, now_s + WRONG_AGE_S)
+            wrong = _Wrong(error.reason, str(error), error.name, now_s + INVALID_TTL_S)
             self._wrong.keep(token, wrong, len(token) + _ENTRY_BYTES)
             raise
         self._right.keep(token, grant, len(token) + _ENTRY_BYTES)
         return grant
 
     def forget(self) -> None:
-        self._right = Recent(_RIGHT_BYTES_MAX)
-        self._wrong = Recent(_WRONG_BYTES_MAX)
+        self._right = RecentCache(_RIGHT_BYTES_MAX)
+        self._wrong = RecentCache(_WRONG_BYTES_MAX)
 
     def _are_too_many(self, address: str, now_s: float) -> bool:
         if now_s - self._second_from_s >= 1.0:
             self._second_from_s, self._count = now_s, 0
             self._by_address.clear()
         of_address = self._by_address.get(address, 0)
-        return self._count >= WRONG_PER_S or of_address >= WRONG_OF_ADDRESS_PER_S
+        return self._count >= INVALID_PER_S or of_address >= INVALID_PER_ADDRESS_PER_S

@@ -55,7 +55,7 @@ class ClockGuard:
         self._clock = clock
         self._tolerance_s = max(settings.clock_skew_max_s, TOLERANCE_MIN_S)
         self.tolerance_ms = round(self._tolerance_s * 1000)
-        self._warn_s = settings.clock_skew_told_s
+        self._warn_s = settings.clock_skew_warning_s
         self._period_ms = round(min(CONFIRMATION_S, settings.tombstone_retention_s) * 1000)
         #: Both clocks at the last ``check``.
         self._wall_ms, self._elapsed_ms = clock.wall_ms(), round(clock.elapsed_s() * 1000)
@@ -115,7 +115,7 @@ class ClockGuard:
         return self._jump.left_ms(self._period_ms) / 1000
 
     @property
-    def opponents(self) -> dict[NodeId, Skew]:
+    def disagreeing_peers(self) -> dict[NodeId, Skew]:
         """The peers whose clocks differ from this one by more than the tolerance."""
         return {peer: skew for peer, skew in self.far.items() if skew.least_s > self._tolerance_s}
 
@@ -124,7 +124,7 @@ class ClockGuard:
         """Why the clock is wrong, to follow the name of the process; empty if it is not."""
         if not self.is_wrong:
             return ""
-        skews = sorted(self.opponents.values())
+        skews = sorted(self.disagreeing_peers.values())
         ahead_s = skews[len(skews) // 2].ahead_s
         direction = "behind" if ahead_s > 0 else "ahead of"
         return f"its clock is {abs(ahead_s):,.0f} s {direction} those of most peers"
@@ -188,7 +188,7 @@ class ClockGuard:
     # Probes and restarts ------------------------------------------------------------------------
 
     @property
-    def wants_voucher(self) -> bool:
+    def needs_confirmation(self) -> bool:
         return bool(self.jump_ms) or not self._is_anchored
 
     def vouched_jump_ms(self) -> int | None:
@@ -238,7 +238,7 @@ class ClockGuard:
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
         self.has_stepped = self.has_stepped and bool(self.jump_ms)
-        against = len(self.opponents) if self.far else 0
+        against = len(self.disagreeing_peers) if self.far else 0
         backing = len(self.skews) - against
         if backing and against <= backing and self._agreed_at_ms is None:
             self._agreed_at_ms = self._elapsed_ms

@@ -45,7 +45,7 @@ from kvnode.store import (
 )
 from kvnode.topology.ids import partition_of
 from kvnode.tracing import CURRENT
-from kvnode.work import called_back
+from kvnode.work import await_callback
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -196,7 +196,7 @@ class Coordinator:
             read.take_local(targets[0], *(held or (None, None)))
         read.start()
         fetched = await read.answer
-        if required > 1 and context.placement.ring.more_acks(partition):
+        if required > 1 and context.placement.ring.extra_acks(partition):
             await self._write_back(document_id, fetched.record, required, deadline_s)
         return fetched
 
@@ -235,8 +235,8 @@ class Coordinator:
         if options.each_region:
             return await self.writes.put(document_id, record, options, deadline_s)
         deletion = document_id, record
-        # ``called_back`` raises a result that is a StoreError.
-        stored: Stored = await called_back(
+        # ``await_callback`` raises a result that is a StoreError.
+        stored: Stored = await await_callback(
             partial(self.batch, self._delete_all, deletion, document_id, options, deadline_s)
         )
         return stored

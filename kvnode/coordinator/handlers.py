@@ -15,7 +15,7 @@ from kvnode.coordinator.coordinator import Coordinator
 from kvnode.record import SeenCreate
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.batches import RECORDS_MAX, check_id, pairs_of, unpack
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.dispatch import Answer, OpenRequests
 from kvnode.rpc.operations import Fields, Op, fetched_to_wire, stored_to_wire, taken_to_wire
 from kvnode.store import EncodedRecords, ReadDocument, ReadOptions, WriteOptions, stored_in
@@ -129,7 +129,7 @@ class CoordinatorHandlers:
     def _start(
         self,
         operation: Operation,
-        connection: Answers,
+        connection: Responder,
         request_id: int,
         timeout_s: float,
         fields: Fields,
@@ -140,7 +140,9 @@ class CoordinatorHandlers:
         size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
         self._requests.start(connection, request_id, answer, size_bytes)
 
-    def _ship(self, connection: Answers, request_id: int, timeout_s: float, fields: Fields) -> None:
+    def _ship(
+        self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
+    ) -> None:
         """Store a batch from another region; respond when each record is on a majority."""
         codec, batch = fields
         pairs = pairs_of(unpack(codec, batch), RECORDS_MAX)
@@ -156,7 +158,7 @@ class CoordinatorHandlers:
             stored_in(results)
         return [], 0
 
-    def _watermark(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _watermark(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         """Record the time up to which a node of another region has replicated its writes here."""
         peer, watermark_ms = fields
         if not isinstance(watermark_ms, int):

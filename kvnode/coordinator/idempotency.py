@@ -40,7 +40,7 @@ from kvnode.errors import CorruptRecord, KeyReused, StoreError, Unavailable, Uns
 from kvnode.record import Record
 from kvnode.rpc.connection import Lost, OnOutcome, Outcome, settle
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import request_within, share_until_s
+from kvnode.rpc.requests import attempt_deadline_s, request_in_span
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT
@@ -141,7 +141,7 @@ async def _wait_for_turn(
 ) -> None:
     """Return when asking all voters no longer risks splitting their votes; see rule 5."""
     now_s, pause_s = context.clock.monotonic_s, _PAUSE_S
-    until_s, left = share_until_s(now_s(), deadline_s), list(voters)
+    until_s, left = attempt_deadline_s(now_s(), deadline_s), list(voters)
     winner_due_s = None
     while left and now_s() < until_s:
         outcome: asyncio.Future[Outcome] = context.loop.create_future()
@@ -169,7 +169,7 @@ def _request_vote(
 ) -> None:
     if node != context.node:
         span, fields = CURRENT.get(), [document_id, fingerprint]
-        request_within(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
+        request_in_span(span, context.peers, node, Op.VOTE, deadline_s, fields, 0, on_outcome)
         return
     try:
         context.replica.vote(document_id, fingerprint, lambda *vote: on_outcome([*vote]))

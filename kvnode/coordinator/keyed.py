@@ -26,7 +26,7 @@ from kvnode.coordinator.writes import Writes
 from kvnode.errors import KeyDeleted, KeyReused, StoreError, Unavailable, WriteTimeout
 from kvnode.record import Record
 from kvnode.rpc.handshake import VOTE_MERGE_FEATURE
-from kvnode.rpc.requests import share_until_s
+from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.store import (
     EncodedRecords,
     ReadDocument,
@@ -96,7 +96,7 @@ class KeyedCreates:
     ) -> None:
         """Wait until creates have finished and their local copies are durable, or time is short."""
         now_s = self._context.clock.monotonic_s
-        until_s = share_until_s(now_s(), deadline_s)
+        until_s = attempt_deadline_s(now_s(), deadline_s)
         await asyncio.wait(creates, timeout=until_s - now_s())
         durable: asyncio.Future[None] = self._context.loop.create_future()
         self._context.replica.when_durable(partial(durable.set_result, None), patient=False)

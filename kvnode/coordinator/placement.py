@@ -65,7 +65,7 @@ class WritePlan(msgspec.Struct, frozen=True):
     fallbacks: tuple[NodeId, ...]
     #: How many acknowledgements are required beyond W while owners change
     #: (``kvnode.topology.layout``).
-    more_acks: int = 0
+    extra_acks: int = 0
     #: Primaries whose acknowledgements don't count, because they are still being filled.
     filling: tuple[NodeId, ...] = ()
     #: Whether all primaries are up and the partition is not moving, so that no hints are needed.
@@ -216,7 +216,7 @@ class Placement:
             fallbacks=tuple(node for node in others if node in self._up and node not in used)
             if sloppy
             else (),
-            more_acks=self.ring.more_acks(partition),
+            extra_acks=self.ring.extra_acks(partition),
             filling=self.ring.filling(partition),
             is_healthy=is_healthy,
             local=targets[0] if is_local else None,

@@ -33,7 +33,7 @@ from kvnode.record import Record, SeenCreate, merge
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.merges import Exceptions
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.rpc.requests import request_within
+from kvnode.rpc.requests import request_in_span
 from kvnode.store import Fetched
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import Target
@@ -244,7 +244,7 @@ class Read:
             outcome = list(context.replica.fetch(self._document_id, None))
             context.loop.call_soon(self._on_outcome, target, 0.0, outcome)
             return
-        request_within(
+        request_in_span(
             self._span,
             context.peers,
             target.node,

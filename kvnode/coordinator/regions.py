@@ -63,7 +63,7 @@ from kvnode.record import Record, SeenCreate, merge, region_tag
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Fields, Op, fetched_from_wire
-from kvnode.rpc.requests import ask_in_turn, share_until_s
+from kvnode.rpc.requests import attempt_deadline_s, request_in_turn
 from kvnode.store import Fetched, ReadDocument, ReadOptions, Result, Stored, stored_in
 from kvnode.topology.ids import NodeId, minted_ms, partition_of
 from kvnode.topology.rings import Rings
@@ -101,7 +101,7 @@ async def _ask_region(
 ) -> _Share:
     """Send a request about a document to one other region; see rule 1."""
     nodes = _reachable(context, region, document_id)
-    answer = await ask_in_turn(
+    answer = await request_in_turn(
         context.peers, context.clock, nodes, op, deadline_s, fields, size_bytes
     )
     outcome = answer.outcome
@@ -189,7 +189,7 @@ class OtherRegions:
         lost: Unavailable | None = None
         now_s = self.context.clock.monotonic_s
         try:
-            merged = await read_here(document_id, options, share_until_s(now_s(), deadline_s))
+            merged = await read_here(document_id, options, attempt_deadline_s(now_s(), deadline_s))
         except Unavailable as error:
             lost = error
         else:
@@ -201,7 +201,7 @@ class OtherRegions:
         rounds = [regions for regions in (named, others) if regions]
         for regions in rounds:
             last = regions is rounds[-1]
-            until_s = deadline_s if last else share_until_s(now_s(), deadline_s)
+            until_s = deadline_s if last else attempt_deadline_s(now_s(), deadline_s)
             found, unable = await self._ask(regions, document_id, seen, options.quorum, until_s)
             lost = lost or unable
             if found is None:

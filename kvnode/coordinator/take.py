@@ -40,7 +40,7 @@ from kvnode.record import Create, Record, Status, merge
 from kvnode.replica.reservations import TAKE_MAX_S, TOKEN_BYTES
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op, Reserved
-from kvnode.rpc.requests import request_within, share_until_s
+from kvnode.rpc.requests import attempt_deadline_s, request_in_span
 from kvnode.store import EncodedRecords, Result, Taken, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.tracing import CURRENT
@@ -81,7 +81,7 @@ def electorates_of(context: RequestContext, document_id: bytes) -> list[Electora
     states, found = context.replica.region_states, []
     for region in sorted([states.own, *states.others]):
         ring = context.rings.by_region[region]
-        required = len(ring.readers(partition)) // 2 + 1 + ring.more_acks(partition)
+        required = len(ring.readers(partition)) // 2 + 1 + ring.extra_acks(partition)
         found.append(Electorate(region, ring.epoch, ring.voters(partition), required))
     return found
 
@@ -97,7 +97,7 @@ async def take(
     """Take a document, as ``kvnode.store.DocumentStore`` describes."""
     now_s = context.clock.monotonic_s
     deadline_s = min(deadline_s, now_s() + TAKE_MAX_S)
-    reserve_until_s, pause_s = share_until_s(now_s(), deadline_s), _PAUSE_MIN_S
+    reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _PAUSE_MIN_S
     while True:
         token = entropy.random_bytes(TOKEN_BYTES)
         attempt = _Attempt(context, write, document_id, token, deadline_s)
@@ -310,7 +310,7 @@ class _Attempt:
     ) -> None:
         fields = [self._document_id, self._token, *fields]
         peers = self._context.peers
-        request_within(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
+        request_in_span(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
 
     def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
         return all(one.count(nodes) >= one.required for one in self._electorates)

@@ -277,7 +277,7 @@ class DocumentWrite:
         self.is_here = False
         self._is_complete = False
         # All targets are counted up front, because the first may reject the write at once.
-        required = write.options.quorum + write.plan.more_acks
+        required = write.options.quorum + write.plan.extra_acks
         self.tally = WriteTally(required, len(self._plan.targets))
         for node in acked_by:
             self.tally.acknowledge(node, hint=False)

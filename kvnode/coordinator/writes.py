@@ -49,7 +49,7 @@ class Writes:
         """Start to store records that have the same owners, in this region only."""
         context, records = self._context, EncodedRecords.of(records)
         plan = self.plan_of(records.flat[0], sloppy=options.sloppy)
-        rejection = self.rejection(plan, options.quorum + plan.more_acks)
+        rejection = self.rejection(plan, options.quorum + plan.extra_acks)
         if rejection is not None:
             return self.rejected(len(records), rejection)
         write = Write(

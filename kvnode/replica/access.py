@@ -1,4 +1,4 @@
-"""``AccessBook`` has what operators have said and every process must know.
+"""``AccessRegistry`` has what operators have said and every process must know.
 
 It says which tokens there are and which are void before they expire, what each tenant may use up,
 where nodes are that have moved, and how old the latest backup is. Operators change it on any node.
@@ -12,9 +12,11 @@ Rules
 2. Whatever an operator says is newer than what the node knew before, even if its clock is behind.
 3. Revoking a name makes all tokens void that were issued up to a moment. That moment is ahead of
    the clock by as much as clocks may differ, for another node may have issued a token just before
-   by a clock that is ahead. Later tokens of the name count again: ``issue_s`` says from when on.
+   by a clock that is ahead. Later tokens of the name count again:
+   ``next_issue_time_s`` says from when on.
 4. A revocation is forgotten when all tokens that it is about have expired, so no token may live
-   longer than TOKEN_LIFE_S. So are a quota that was lifted and the latest backup, after the same
+   longer than that.
+   So are a quota that was lifted and the latest backup, after the same
    time. Other quotas, and addresses, are kept. That there are tokens of a name is forgotten when
    the last one has expired.
 5. Entries of other kinds are those of a later release. They are left out, also on the disk: a node
@@ -30,11 +32,11 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from kvnode.errors import DamagedBlock, Refused, Unavailable
+from kvnode.errors import CorruptBlock, Refused, Unavailable
 from kvnode.security.identity import Place
-from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Scope
+from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import ACCESS_PREFIX, all_with
+from kvnode.storage.keys import ACCESS_PREFIX, scan_prefix
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
@@ -85,13 +87,13 @@ _TIME_MAX_S: Final = 1 << 40
 Entry = tuple[bytes, bytes]
 
 
-class AccessBook:
+class AccessRegistry:
     def __init__(self, engine: Engine | None = None) -> None:
         self._engine = engine
         #: Returns a time that has certainly passed (``kvnode.clocks.guard``).
         self.confirmed_s: Callable[[], float] = lambda: inf
         #: Whether it is known which tokens were revoked. A document service has to hear that first.
-        self.is_heard = True
+        self.is_synced = True
         self._entries: dict[bytes, bytes] = {}
         self._digest: bytes | None = None
         #: When the first entry can be forgotten.
@@ -109,8 +111,8 @@ class AccessBook:
         #: Called after each change, so that nothing is remembered which is no longer true.
         self.changed: list[Callable[[], None]] = []
 
-    def require_heard(self) -> None:
-        if not self.is_heard:
+    def require_synced(self) -> None:
+        if not self.is_synced:
             raise Unavailable(
                 "this service has heard from no node yet which tokens were revoked; check that the "
                 "nodes run and can be reached from here, and come again"
@@ -118,7 +120,7 @@ class AccessBook:
 
     def is_revoked(self, name: str, issued_s: int) -> bool:
         """Return whether a token of this name, issued at this time, is void. Raises Unavailable."""
-        self.require_heard()
+        self.require_synced()
         return issued_s <= self.revoked.get(name, -1)
 
     def quota(self, tenant: str) -> Quota:
@@ -148,7 +150,7 @@ class AccessBook:
         at = self.addresses.get(node.id)
         return node if at is None else replace(node, **asdict(at))
 
-    def issue_s(self, name: str, now_s: int) -> int:
+    def next_issue_time_s(self, name: str, now_s: int) -> int:
         """Return the time with which a new token must be issued, so that it counts (rule 3)."""
         return max(now_s, self.revoked.get(name, -1) + 1)
 
@@ -194,7 +196,8 @@ class AccessBook:
         if key not in self._entries and count >= most:
             raise Refused(
                 f"there are {count} {what}, and no more than {most} are kept; those that no longer "
-                f"matter are forgotten {TOKEN_LIFE_S // 86_400} days after they were last changed"
+                f"matter are forgotten {TOKEN_LIFETIME_MAX_S // 86_400} days "
+                "after they were last changed"
             )
         return key
 
@@ -242,11 +245,11 @@ class AccessBook:
 
     def restore(self, now_s: int) -> None:
         assert self._engine is not None
-        for row_key, value in all_with(self._engine, ACCESS_PREFIX):
+        for row_key, value in scan_prefix(self._engine, ACCESS_PREFIX):
             try:
                 key, _ = _checked(row_key[len(ACCESS_PREFIX) :], value)
             except ValueError as error:
-                raise DamagedBlock(f"an entry of the access book is damaged: {error}") from error
+                raise CorruptBlock(f"an entry of the access book is damaged: {error}") from error
             if key[:1] in _ROWS:
                 self._keep(key, value)
         self.forget(now_s)
@@ -303,7 +306,7 @@ def _outlived_s(key: bytes, value: bytes) -> float:
     time_s, *numbers = _ROWS[key[:1]].unpack_from(value)
     if key[:1] == _ISSUED:
         return float(numbers[0])
-    return inf if any(numbers) else time_s + TOKEN_LIFE_S
+    return inf if any(numbers) else time_s + TOKEN_LIFETIME_MAX_S
 
 
 def _checked(key: bytes, value: bytes) -> Entry:

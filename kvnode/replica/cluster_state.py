@@ -32,7 +32,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvnode.codec import version_of
-from kvnode.errors import DamagedBlock, UpgradeNotFinalized
+from kvnode.errors import CorruptBlock, UpgradeNotFinalized
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import store_format, stored_format
 from kvnode.storage.keys import (
@@ -40,11 +40,11 @@ from kvnode.storage.keys import (
     LAYOUT_PREFIX,
     PLACE_KEY,
     REGION_STATE_PREFIX,
-    all_with,
     incarnation_key,
     name_of,
     own_incarnation_key,
     region_state_key,
+    scan_prefix,
 )
 from kvnode.storage.notes import Note
 from kvnode.storage.rows import Row
@@ -88,7 +88,7 @@ class Incarnations:
         #: earlier one has known the files before they were copied.
         self._copied_incarnation = 0
 
-    def find_place(self, place: bytes, now_ms: int, incarnation: int) -> None:
+    def detect_copy(self, place: bytes, now_ms: int, incarnation: int) -> None:
         """Find out by the files' place whether they are a copy. To be called once, at start."""
         row = self._engine.latest(PLACE_KEY)
         if row is not None:
@@ -160,7 +160,7 @@ class Incarnations:
         A node in doubt leaves out that of the listener (rule 5).
         """
         if peers is None:
-            peers = [name_of(key) for key, _ in all_with(self._engine, INCARNATION_PREFIX)]
+            peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
         met = [(node, self._remembered(node)) for node in sorted(peers)]
         found = [(node, incarnations[-1]) for node, incarnations in met if incarnations]
         return [one for one in found if one[0] != listener or not self.copied_ms]
@@ -186,7 +186,7 @@ class Incarnations:
 def decode_incarnations(row: bytes) -> list[Incarnation]:
     incarnations = [Incarnation(*fields) for fields in _ROW.iter_unpack(row)]
     if not incarnations:
-        raise DamagedBlock("a peer is remembered without an incarnation")
+        raise CorruptBlock("a peer is remembered without an incarnation")
     return incarnations
 
 
@@ -237,7 +237,7 @@ class RegionStates:
         return risen
 
     def restore(self) -> None:
-        for key, value in all_with(self._engine, REGION_STATE_PREFIX):
+        for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
             (self.declared[name_of(key)],) = _DECLARED_ROW.unpack(value)
 
 
@@ -274,9 +274,9 @@ class ClusterFormat:
 
 def restore_layouts(engine: Engine, rings: Rings) -> None:
     """Put stored layouts that are newer into ``rings``, before anything is derived from these."""
-    for _, encoded in all_with(engine, LAYOUT_PREFIX):
+    for _, encoded in scan_prefix(engine, LAYOUT_PREFIX):
         try:
             if layout := rings.newer(encoded):
                 rings.adopt(layout)
         except ValueError as error:
-            raise DamagedBlock(f"a layout is damaged: {error}") from error
+            raise CorruptBlock(f"a layout is damaged: {error}") from error

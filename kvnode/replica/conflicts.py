@@ -19,7 +19,7 @@ from kvnode.ports import Clock
 from kvnode.record import Create
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import CONFLICT_PREFIX, conflict_key, number_of, readable_with
+from kvnode.storage.keys import CONFLICT_PREFIX, conflict_key, number_of, salvage_prefix
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, format_document_id
 
@@ -43,7 +43,7 @@ class Conflict(msgspec.Struct, frozen=True):
         return self.document_id, self.kept_created_at_ms, self.lost_created_at_ms
 
 
-def conflict_words(conflict: Conflict) -> dict[str, str | int]:
+def conflict_fields(conflict: Conflict) -> dict[str, str | int]:
     fields = msgspec.structs.asdict(conflict)
     document = format_document_id(fields.pop("document_id"))
     words = {name: one.hex() if isinstance(one, bytes) else one for name, one in fields.items()}
@@ -69,13 +69,13 @@ class Conflicts:
         self.count = 0
 
     def restore(self) -> None:
-        for key, value in readable_with(self._engine, CONFLICT_PREFIX):
+        for key, value in salvage_prefix(self._engine, CONFLICT_PREFIX):
             number, conflict = number_of(key), Conflict(*_ROW.unpack(value))
             is_erased = value == _encode(number, without_fingerprints(conflict))
             self._take(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next = number + 1
 
-    def meet(self, document_id: bytes, kept: Create, lost: Create) -> Conflict | None:
+    def record(self, document_id: bytes, kept: Create, lost: Create) -> Conflict | None:
         """Store that ``lost`` gave way to ``kept``. Returns None if that is known already."""
         conflict = Conflict(
             DocumentId(document_id),

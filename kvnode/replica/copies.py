@@ -41,7 +41,7 @@ def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
     """Yield all durable copies, a page at a time. The replica may change between two pages."""
     for target, _ in replica.hints.targets():
         after = b""
-        while hints := replica.hints.behind(target, after, _PAGE):
+        while hints := replica.hints.page_after(target, after, _PAGE):
             after = hints[-1][0]
             yield [_hint(replica, target, *hint) for hint in hints]
     for entries in replica.outbox.pages_with_records():

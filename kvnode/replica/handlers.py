@@ -15,7 +15,7 @@ from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.record import FINGERPRINT_BYTES, NEVER_MS, Record
 from kvnode.replica.replica import Exceptions, Replica
 from kvnode.rpc.batches import check_id, pairs_of
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Fields, Op
 from kvnode.topology.ids import NodeId, partition_of
 
@@ -35,7 +35,7 @@ class ReplicaHandlers:
             Op.INSPECT: self._inspect,
         }
 
-    def _merge(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _merge(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         hint_for, patient, sender_purged, flat = fields
         if not (hint_for is None or isinstance(hint_for, str)) or not isinstance(flat, list):
             raise TypeError("not a hint's target and a list of records")
@@ -50,7 +50,7 @@ class ReplicaHandlers:
 
     def _hold_all(
         self,
-        connection: Answers,
+        connection: Responder,
         request_id: int,
         target: NodeId,
         pairs: list[tuple[bytes, bytes]],
@@ -73,13 +73,13 @@ class ReplicaHandlers:
         answer = partial(_answer, connection, request_id, exceptions)
         self._replica.when_durable(answer, patient=False)
 
-    def _fetch(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _fetch(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         document_id, known_header = fields
         check_id(document_id)
         result, encoded = self._replica.fetch(document_id, known_header)
         connection.reply(request_id, [result, encoded], len(encoded) if encoded else 0)
 
-    def _vote(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _vote(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         document_id, fingerprint = fields
         check_id(document_id)
         if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
@@ -87,21 +87,21 @@ class ReplicaHandlers:
         voted = partial(_voted, connection, request_id)
         self._replica.vote(document_id, fingerprint, voted)
 
-    def _vote_merge(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _vote_merge(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         hint_for, _patient, sender_purged, flat = fields
         if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
             raise TypeError("VOTE_MERGE takes only a list of records")
         pairs = pairs_of(flat, MERGE_RECORDS_MAX)
         self._replica.vote_and_merge(pairs, partial(_merged, connection, request_id))
 
-    def _inspect(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _inspect(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (document_id,) = fields
         check_id(document_id)
         partition = partition_of(document_id, self._replica.records.forest.partitions)
         connection.reply(request_id, to_wire(inspect(self._replica, document_id, partition)), 256)
 
 
-def _merged(connection: Answers, request_id: int, exceptions: Exceptions) -> None:
+def _merged(connection: Responder, request_id: int, exceptions: Exceptions) -> None:
     rows: list[Fields] = [
         [index, what, None, None]
         if isinstance(what, bytes)
@@ -111,12 +111,12 @@ def _merged(connection: Answers, request_id: int, exceptions: Exceptions) -> Non
     _answer(connection, request_id, rows)
 
 
-def _answer(connection: Answers, request_id: int, exceptions: list[Fields]) -> None:
+def _answer(connection: Responder, request_id: int, exceptions: list[Fields]) -> None:
     size_bytes = sum(len(row[1]) for row in exceptions if row[1] is not None)
     connection.reply(request_id, [exceptions or None], size_bytes)
 
 
-def _voted(connection: Answers, request_id: int, voted: bytes, held: bytes | None) -> None:
+def _voted(connection: Responder, request_id: int, voted: bytes, held: bytes | None) -> None:
     connection.reply(request_id, [voted, held], len(held) if held else 0)
 
 
@@ -156,7 +156,7 @@ def inspect(replica: Replica, document_id: bytes, partition: int) -> Inspection:
     except (CorruptRecord, UnsupportedFormat):
         damaged = True
     doubt: Literal["fenced", "joining"] | None = None
-    if replica.untrusted[partition]:
+    if replica.fenced[partition]:
         doubt = "fenced"
     elif not replica.believes(partition):
         doubt = "joining"
@@ -189,5 +189,5 @@ def _held(record: Record) -> Held:
         checksum=create.checksum if create else None,
         size_bytes=len(create.content) if create else None,
         deleted_at_ms=tombstone.deleted_at_ms if tombstone else None,
-        delete_at_ms=tombstone.delete_at_ms if tombstone else expires_at_ms,
+        delete_at_ms=tombstone.purge_at_ms if tombstone else expires_at_ms,
     )

@@ -206,7 +206,7 @@ class HashForest:
         self._sum()
         return struct.pack(f">{count}Q", *self._leaves[first : first + count])
 
-    def unlike(self, first: int, digests: "array[int]") -> list[int]:
+    def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
         """Return which of the leaves from ``first`` on differ from the given digests."""
         self._sum()
         ours = self._leaves[first : first + len(digests)]
@@ -304,7 +304,7 @@ class LeafLog:
             changes: The values under CHANGES_PREFIX.
 
         Raises:
-            DamagedBlock: one of the values was not made by ``put``.
+            CorruptBlock: one of the values was not made by ``put``.
         """
         first = 0
         for chunk in chunks:

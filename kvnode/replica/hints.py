@@ -33,19 +33,19 @@ from kvnode.record import merge
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
-    DEBT_PREFIX,
     HINT_PREFIX,
+    PENDING_REPAIR_PREFIX,
     RECORD_PREFIX,
-    debt_key,
-    debt_of,
     document_id_of,
     hint_key,
     hint_prefix,
     hint_tails,
     hint_target_of,
+    parse_pending_repair_key,
     partition_range,
+    pending_repair_key,
     prefix_stop,
-    readable_with,
+    salvage_prefix,
 )
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
@@ -68,7 +68,7 @@ class TargetHints(msgspec.Struct):
     oldest_ms: int | None = None
 
 
-class OwedComparison(msgspec.Struct, frozen=True):
+class PendingRepair(msgspec.Struct, frozen=True):
     """A comparison owed to a target because hints for one of its partitions were lost.
 
     Each loss there puts another object in its place, by which ``repaid`` recognises later ones.
@@ -106,7 +106,7 @@ class Hints:
         self._window_ms = int(settings.window_s * 1000)
         self._targets: dict[NodeId, TargetHints] = {}
         #: By (target, partition).
-        self._debts: dict[tuple[NodeId, int], OwedComparison] = {}
+        self._debts: dict[tuple[NodeId, int], PendingRepair] = {}
         #: (target, partition) where hints may lie in a part of the disk that can't be read.
         self._unreadable: dict[tuple[NodeId, int], None] = {}
         self.created = 0
@@ -124,10 +124,12 @@ class Hints:
         return [(node, hints) for node, hints in self._targets.items() if hints.count]
 
     def restore(self) -> None:
-        for key, _ in readable_with(self._engine, DEBT_PREFIX):
-            self._debts[debt_of(key)] = OwedComparison(*debt_of(key))
+        for key, _ in salvage_prefix(self._engine, PENDING_REPAIR_PREFIX):
+            self._debts[parse_pending_repair_key(key)] = PendingRepair(
+                *parse_pending_repair_key(key)
+            )
         gaps: list[tuple[bytes, bytes]] = []
-        for key, value in readable_with(self._engine, HINT_PREFIX, gaps):
+        for key, value in salvage_prefix(self._engine, HINT_PREFIX, gaps):
             self._count(hint_target_of(key), None, value)
         for gap in gaps:
             for target, _ in self.targets():
@@ -197,7 +199,7 @@ class Hints:
             if self._engine.latest(key) != value:
                 return False
         except CorruptRecord:
-            # Its current value can't be read. ``behind`` will count it as lost.
+            # Its current value can't be read. ``page_after`` will count it as lost.
             return False
         self._engine.delete(key)
         self._residue.mark(HINT_PREFIX)
@@ -208,13 +210,13 @@ class Hints:
             self.superseded += 1
         else:
             self.dropped[fate] += 1
-            self.owe(target, partition_of(document_id, self._partitions))
+            self.schedule_repair(target, partition_of(document_id, self._partitions))
         return True
 
     def _refuse(self, target: NodeId, partition: int, loss: Loss) -> None:
         self.created += 1
         self.dropped[loss] += 1
-        self.owe(target, partition)
+        self.schedule_repair(target, partition)
 
     def _count(self, target: NodeId, replaced: bytes | None, value: bytes) -> None:
         self.created += 1
@@ -231,7 +233,9 @@ class Hints:
             held.oldest_ms = None
         assert held.count >= 0, "more hints gone than were held"
 
-    def behind(self, target: NodeId, after: bytes, limit: int) -> list[tuple[DocumentId, bytes]]:
+    def page_after(
+        self, target: NodeId, after: bytes, limit: int
+    ) -> list[tuple[DocumentId, bytes]]:
         """Return a page of durable hints as (id, value), in key order, behind ``after``."""
         prefix = hint_prefix(target)
         start = hint_key(target, after) + b"\x00" if after else prefix
@@ -265,7 +269,7 @@ class Hints:
         )
         return any(one.pairs or one.gaps for one in found)
 
-    def some_in(self, target: NodeId, partition: int, after: bytes, limit: int) -> list[DocumentId]:
+    def ids_in(self, target: NodeId, partition: int, after: bytes, limit: int) -> list[DocumentId]:
         """Return ids of durable hints in a partition, in key order, behind the id ``after``."""
         start, stop = self._range(target, partition)
         if after:
@@ -296,12 +300,12 @@ class Hints:
     def expired(self, held_at_ms: int, now_ms: int) -> bool:
         return now_ms - held_at_ms > self._window_ms
 
-    def round_due(self, target: NodeId, now_ms: int) -> bool:
+    def is_age_check_due(self, target: NodeId, now_ms: int) -> bool:
         oldest_ms = self._targets[target].oldest_ms
         slack_ms = self._window_ms // _SWEEPS_PER_WINDOW
         return oldest_ms is not None and self.expired(oldest_ms, now_ms - slack_ms)
 
-    def round_begins(self, target: NodeId, now_ms: int) -> None:
+    def start_age_check(self, target: NodeId, now_ms: int) -> None:
         """Note that all of a target's hints are being checked. ``seen`` follows for each kept."""
         self._targets[target].oldest_ms = now_ms
 
@@ -309,26 +313,26 @@ class Hints:
         held = self._targets[target]
         held.oldest_ms = min(held_at_ms, held_at_ms if held.oldest_ms is None else held.oldest_ms)
 
-    def put_off(self, target: NodeId, now_ms: int) -> None:
+    def postpone(self, target: NodeId, now_ms: int) -> None:
         """Note that an expired hint stays for now. It is checked again later, but not at once."""
         self.seen(target, now_ms - self._window_ms)
 
-    def owed(self) -> list[OwedComparison]:
+    def pending_repairs(self) -> list[PendingRepair]:
         return list(self._debts.values())
 
-    def owe(self, target: NodeId, partition: int) -> None:
+    def schedule_repair(self, target: NodeId, partition: int) -> None:
         """Owe a target a comparison in place of records for which it gets no hint (rule 4)."""
         if self._owned(partition):
             if (target, partition) not in self._debts:
                 lost_at_ms = self._clock.wall_ms().to_bytes(8, "big")
-                self._engine.put(debt_key(target, partition), lost_at_ms)
-            self._debts[target, partition] = OwedComparison(target, partition)
+                self._engine.put(pending_repair_key(target, partition), lost_at_ms)
+            self._debts[target, partition] = PendingRepair(target, partition)
 
-    def repaid(self, debt: OwedComparison) -> bool:
+    def complete_repair(self, debt: PendingRepair) -> bool:
         """Note the end of a comparison. Returns whether it began after the last loss (rule 5)."""
         place = debt.target, debt.partition
         if self._debts.get(place) is not debt:
             return False
         del self._debts[place]
-        self._engine.delete(debt_key(*place))
+        self._engine.delete(pending_repair_key(*place))
         return True

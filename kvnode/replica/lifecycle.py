@@ -60,10 +60,10 @@ class PurgeState(msgspec.Struct, frozen=True):
     promised: int = 0
     newest_deleted_ms: int = 0
     #: Whether this node's records of the partition must not be trusted until they are rebuilt.
-    untrusted: bool = False
+    fenced: bool = False
 
     def encode(self) -> bytes:
-        return _ROW.pack(self.purged_up_to, self.promised, self.newest_deleted_ms, self.untrusted)
+        return _ROW.pack(self.purged_up_to, self.promised, self.newest_deleted_ms, self.fenced)
 
     def promise(self, bucket: int) -> "PurgeState":
         return msgspec.structs.replace(self, promised=max(self.promised, bucket))
@@ -74,7 +74,7 @@ class PurgeState(msgspec.Struct, frozen=True):
             max(self.purged_up_to, bucket),
             max(self.promised, bucket),
             max(self.newest_deleted_ms, newest_deleted_ms),
-            self.untrusted,
+            self.fenced,
         )
 
     def meet(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
@@ -82,12 +82,12 @@ class PurgeState(msgspec.Struct, frozen=True):
         if bucket <= self.purged_up_to:
             return self
         learned = self.advance(bucket, newest_deleted_ms)
-        return msgspec.structs.replace(learned, untrusted=self.untrusted or bucket > self.promised)
+        return msgspec.structs.replace(learned, fenced=self.fenced or bucket > self.promised)
 
 
 def decode_purge_state(encoded: bytes) -> PurgeState:
-    bucket, promised, newest_deleted_ms, untrusted = _ROW.unpack(encoded)
-    return PurgeState(bucket, promised, newest_deleted_ms, bool(untrusted))
+    bucket, promised, newest_deleted_ms, fenced = _ROW.unpack(encoded)
+    return PurgeState(bucket, promised, newest_deleted_ms, bool(fenced))
 
 
 class Admission(Enum):
@@ -192,24 +192,24 @@ class Lifecycle:
 
     def purged(self, partition: int, deleted: Record) -> bool:
         assert deleted.tombstone is not None
-        bucket = deleted.tombstone.delete_at_ms // self.bucket_ms
+        bucket = deleted.tombstone.purge_at_ms // self.bucket_ms
         return bucket < self._purge_states[partition].purged_up_to
 
-    def met_alive(self, partition: int, alive: Record, merged: Record) -> Record:
+    def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
         """Return what to store when a live record is merged with a tombstone (rule 3)."""
         assert alive.create is not None
         assert merged.tombstone is not None
         tombstone = merged.tombstone
         promised = self._purge_states[partition].promised
-        if tombstone.delete_at_ms // self.bucket_ms >= promised:
+        if tombstone.purge_at_ms // self.bucket_ms >= promised:
             return merged
         now_ms = self._guard.latest_ms()
         if tombstone.deleted_at_ms + self.skew_ms < alive.create.created_at_ms:
             return alive
         if self._guard.is_wrong:
             now_ms = max(now_ms, promised * self.bucket_ms)
-        delete_at_ms = now_ms + self.retention_ms
-        renewed = Tombstone(tombstone.deleted_at_ms, delete_at_ms, tombstone.erased)
+        purge_at_ms = now_ms + self.retention_ms
+        renewed = Tombstone(tombstone.deleted_at_ms, purge_at_ms, tombstone.erased)
         return Record(merged.create, renewed)
 
     def first_compared_expiring(self) -> int:
@@ -218,9 +218,9 @@ class Lifecycle:
 
     def first_kept(self) -> int:
         """Return the first bucket of EXPIRING records that must not be removed yet (rule 4)."""
-        return first_open(self.surely_past_ms(), self.bucket_ms)
+        return first_open(self.safe_past_ms(), self.bucket_ms)
 
-    def surely_past_ms(self) -> int:
+    def safe_past_ms(self) -> int:
         """Return a time that every node's clock has passed."""
         return self._guard.confirmed_ms() - self.skew_ms
 
@@ -241,7 +241,7 @@ class Lifecycle:
         elif self.is_future(bucket):
             bucket = newest_deleted_ms // self.bucket_ms + 1
         promised = max(bucket, first_open(now_ms, self.bucket_ms))
-        return PurgeState(bucket, promised, newest_deleted_ms, state.untrusted)
+        return PurgeState(bucket, promised, newest_deleted_ms, state.fenced)
 
     def purge_state(self, partition: int) -> PurgeState:
         return self._purge_states[partition]

@@ -37,14 +37,14 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.keys import (
     CURSOR_PREFIX,
     OUTBOX_PREFIX,
-    REGION_DEBT_PREFIX,
-    all_with,
+    REGION_REPAIR_PREFIX,
     cursor_key,
-    debt_key,
-    debt_of,
     number_of,
     outbox_key,
+    parse_pending_repair_key,
+    pending_repair_key,
     prefix_stop,
+    scan_prefix,
 )
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
@@ -95,7 +95,7 @@ class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     slowest: NodeId
 
 
-class OwedRegionComparison(msgspec.Struct, frozen=True):
+class PendingRegionRepair(msgspec.Struct, frozen=True):
     """A comparison of a partition that is owed to a region in place of lost entries."""
 
     region: str
@@ -124,7 +124,7 @@ class Outbox:
         #: The regions that take part.
         self.regions = tuple(regions)
         self.cursors = {region: Cursor() for region in regions}
-        self._debts: dict[str, dict[int, OwedRegionComparison]] = {region: {} for region in regions}
+        self._debts: dict[str, dict[int, PendingRegionRepair]] = {region: {} for region in regions}
         self._debt_count = 0
         #: The numbers of the last entry that was deleted, and of the last one, durable or not.
         self._deleted = self.last = 0
@@ -138,7 +138,7 @@ class Outbox:
         self._awaiting: list[Callable[[], None]] = []
         #: How many entries were dropped beyond the bound, and how many debts were repaid.
         self.dropped_count = 0
-        self.repaid_count = 0
+        self.completed_repair_count = 0
 
     def append(self, document_id: bytes, record: bytes | None) -> None:
         """Append a write that this node coordinates, with its record if there is no copy here."""
@@ -163,7 +163,7 @@ class Outbox:
         start, stop = outbox_key(after + 1), prefix_stop(OUTBOX_PREFIX)
         found = self._engine.salvage(start, stop, limit, PAGE_BYTES)
         if found.gaps:
-            self.lose_all()
+            self.abandon_log()
             return []
         return [_entry(key, value) for key, value in found.pairs]
 
@@ -224,52 +224,56 @@ class Outbox:
             for entry in entries:
                 if entry.sequence > self.cursors[region].sequence:
                     partition = partition_of(entry.document_id, self._partitions)
-                    self.owe(region, partition, entry.coordinated_ms)
+                    self.schedule_repair(region, partition, entry.coordinated_ms)
             self.acknowledge(region, entries[-1])
         self.dropped_count += len(entries)
 
-    def owe(self, region: str, partition: int, since_ms: int) -> None:
+    def schedule_repair(self, region: str, partition: int, since_ms: int) -> None:
         """Note that a region may lack writes of a partition, of this time and later."""
         self._debt_count += 1
         before = self._debts[region].get(partition)
         since_ms = min(since_ms, before.since_ms) if before is not None else since_ms
-        debt = OwedRegionComparison(region, partition, since_ms, self._debt_count)
+        debt = PendingRegionRepair(region, partition, since_ms, self._debt_count)
         self._debts[region][partition] = debt
         if before is None or since_ms != before.since_ms:
-            self._engine.put(debt_key(region, partition, REGION_DEBT_PREFIX), _DEBT.pack(since_ms))
+            self._engine.put(
+                pending_repair_key(region, partition, REGION_REPAIR_PREFIX), _DEBT.pack(since_ms)
+            )
 
-    def owe_all(self) -> None:
+    def schedule_full_repair(self) -> None:
         """Owe all regions all partitions, because this disk has lost its log or a part of it."""
         for region in self.regions:
             self._owe_whole(region, self.cursors[region].told_ms)
 
     def _owe_whole(self, region: str, since_ms: int) -> None:
         for partition in range(self._partitions):
-            self.owe(region, partition, since_ms)
+            self.schedule_repair(region, partition, since_ms)
 
-    def lose_all(self) -> None:
+    def abandon_log(self) -> None:
         """Begin a new log because this one can't be read, and owe all partitions."""
-        self.owe_all()
+        self.schedule_full_repair()
         for region in self.regions:
             self._skip_log(region)
         self.trim()
 
-    def owed(self, region: str) -> list[OwedRegionComparison]:
+    def pending_repairs(self, region: str) -> list[PendingRegionRepair]:
         return list(self._debts[region].values())
 
-    def repaid(self, debt: OwedRegionComparison) -> None:
+    def complete_repair(self, debt: PendingRegionRepair) -> None:
         """Note the end of a comparison that began when ``debt`` was owed."""
         if self._debts[debt.region].get(debt.partition) == debt:
             del self._debts[debt.region][debt.partition]
-            self._engine.delete(debt_key(debt.region, debt.partition, REGION_DEBT_PREFIX))
-            self.repaid_count += 1
+            self._engine.delete(
+                pending_repair_key(debt.region, debt.partition, REGION_REPAIR_PREFIX)
+            )
+            self.completed_repair_count += 1
 
-    def leave_out(self, region: str) -> None:
+    def remove_region(self, region: str) -> None:
         """Keep nothing for a region any more, because it is gone (rule 7)."""
         self.regions = tuple(one for one in self.regions if one != region)
         self.trim()
 
-    def take_back(self, region: str) -> None:
+    def readd_region(self, region: str) -> None:
         """Ship new writes to a region again, because it is back. All partitions are owed to it."""
         self.regions = tuple(one for one in self.cursors if one == region or one in self.regions)
         self._skip_log(region)
@@ -286,7 +290,7 @@ class Outbox:
         debts = self._debts[region].values()
         return min([oldest_ms, *(debt.since_ms for debt in debts)])
 
-    def tell(self, region: str) -> int:
+    def publish_watermark(self, region: str) -> int:
         """Store and return a region's watermark. It may be told once it is durable (rule 4)."""
         cursor = self.cursors[region]
         watermark_ms = self.watermark_ms(region)
@@ -306,7 +310,7 @@ class Outbox:
                 oldest_ms = int(ENTRY.unpack_from(value)[1])
                 is_reliable = sequence > self._rewound and oldest_ms <= self._last_ms
                 return oldest_ms if is_reliable else 0
-            self.lose_all()
+            self.abandon_log()
         return self._now_ms()
 
     def rewind(self, limit_ms: int) -> None:
@@ -330,7 +334,7 @@ class Outbox:
         Unless the database is new, a region without a cursor is, and is owed all partitions.
         """
         self.regions = tuple(region for region in self.regions if region not in gone)
-        rows = dict(all_with(self._engine, CURSOR_PREFIX))
+        rows = dict(scan_prefix(self._engine, CURSOR_PREFIX))
         for region, cursor in self.cursors.items():
             row = rows.get(cursor_key(region))
             if row is not None:
@@ -338,10 +342,10 @@ class Outbox:
                 self._last_ms = max(self._last_ms, cursor.told_ms)
         known = [region for region in self.regions if cursor_key(region) in rows]
         self._find_ends([self.cursors[region] for region in known])
-        for key, value in all_with(self._engine, REGION_DEBT_PREFIX):
-            region, partition = debt_of(key)
+        for key, value in scan_prefix(self._engine, REGION_REPAIR_PREFIX):
+            region, partition = parse_pending_repair_key(key)
             if region in self._debts:
-                self.owe(region, partition, *_DEBT.unpack(value))
+                self.schedule_repair(region, partition, *_DEBT.unpack(value))
         for region in self.regions:
             if region not in known:
                 self._skip_log(region)
@@ -367,7 +371,7 @@ class Outbox:
             self._written_bytes = entry.written_bytes
             self._last_ms = max(self._last_ms, entry.coordinated_ms)
         elif found.gaps:
-            self.lose_all()
+            self.abandon_log()
 
     def _next(self, sequence: int) -> Salvage:
         """Return the first durable entry with this number or a later one."""

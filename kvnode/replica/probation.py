@@ -10,7 +10,7 @@ replaced. It serves reads and writes as usual, but has no vote in takes until
 
 from kvnode.ports import Clock
 from kvnode.storage.commit import Engine
-from kvnode.storage.keys import PROBATION_PREFIX, all_with, number_of, probation_key
+from kvnode.storage.keys import PROBATION_PREFIX, number_of, probation_key, scan_prefix
 
 
 class Probation:
@@ -35,5 +35,5 @@ class Probation:
         self._engine.delete(probation_key(partition))
 
     def restore(self) -> None:
-        for key, _ in all_with(self._engine, PROBATION_PREFIX):
+        for key, _ in scan_prefix(self._engine, PROBATION_PREFIX):
             self.since_s[number_of(key)] = self._clock.elapsed_s()

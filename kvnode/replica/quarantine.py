@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvnode.errors import DamagedBlock
+from kvnode.errors import CorruptBlock
 from kvnode.ports import PAGE_BYTES, Clock
 from kvnode.replica.residue import Residue
 from kvnode.storage.commit import Engine
@@ -72,7 +72,7 @@ class Quarantine:
         _, state, _ = _split(found[0][1])
         return "orphan" if state is State.ORPHAN else "asked"
 
-    def condemn(self, copy: HeldCopy) -> None:
+    def mark_orphan(self, copy: HeldCopy) -> None:
         if self.release(copy):
             self._put(copy.document_id, copy.held_at_ms, State.ORPHAN, copy.encoded)
             self.counts[State.ORPHAN] += 1
@@ -94,8 +94,8 @@ class Quarantine:
 
 
 def _split(value: bytes) -> tuple[int, State, bytes]:
-    """Return (held_at_ms, state, encoded record) from a stored value. Raises DamagedBlock."""
+    """Return (held_at_ms, state, encoded record) from a stored value. Raises CorruptBlock."""
     held_at_ms, state = _HEAD.unpack_from(value)
     if state not in (State.ASKED, State.ORPHAN):
-        raise DamagedBlock(f"a copy in quarantine has the state {state}, which does not exist")
+        raise CorruptBlock(f"a copy in quarantine has the state {state}, which does not exist")
     return held_at_ms, State(state), value[_HEAD.size :]

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, cast
 
 from kvnode.codec import DELETED, EXPIRING, LASTING, Lifetime, decode_verified, lifetime_of, verify
-from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock, UnsupportedFormat
+from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.native import core
 from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of
@@ -40,8 +40,8 @@ from kvnode.storage.keys import (
     ending_prefix,
     partition_range,
     prefix_stop,
-    readable_with,
     record_key,
+    salvage_prefix,
     tail_key,
 )
 from kvnode.storage.rows import Row
@@ -365,13 +365,13 @@ class RecordStore:
                 f"{bucket_ms / 1000:g} when this database was written; it can't be changed"
             )
         self._presence = Presence(newest_ms)
-        for key, value in readable_with(self._engine, TREE_PREFIX):
+        for key, value in salvage_prefix(self._engine, TREE_PREFIX):
             self.forest.restore_bucket(bucket_of_key(key), int.from_bytes(value, "big"))
-        chunks = [value for _, value in readable_with(self._engine, LEAVES_PREFIX)]
-        changes = [value for _, value in readable_with(self._engine, CHANGES_PREFIX)]
+        chunks = [value for _, value in salvage_prefix(self._engine, LEAVES_PREFIX)]
+        changes = [value for _, value in salvage_prefix(self._engine, CHANGES_PREFIX)]
         try:
             self._leaf_log.restore(self.forest, chunks, changes)
-        except DamagedBlock:
+        except CorruptBlock:
             return False
         return bool(self.forest.total == total)
 
@@ -386,10 +386,10 @@ class RecordStore:
         self._leaf_log = LeafLog(self._engine)
         self.count = self.deleted_count = 0
         for prefix in (TREE_PREFIX, LEAVES_PREFIX, CHANGES_PREFIX, ENDING_PREFIX):
-            for key, _ in readable_with(self._engine, prefix):
+            for key, _ in salvage_prefix(self._engine, prefix):
                 self._engine.delete(key)
                 yield
-        for key, encoded in readable_with(self._engine, RECORD_PREFIX):
+        for key, encoded in salvage_prefix(self._engine, RECORD_PREFIX):
             self.count += 1
             document_id = document_id_of(key)
             # The scrub finds damaged records and replaces them. Those of a later release stay.

@@ -43,12 +43,12 @@ from kvnode.errors import (
     Contested,
     CorruptRecord,
     DiskLow,
+    Fenced,
     NotOwner,
     Overloaded,
     StaleCopy,
     StoreError,
     UnsupportedFormat,
-    Untrusted,
 )
 from kvnode.ports import Clock
 from kvnode.record import FINGERPRINT_BYTES, Create, Record, Tombstone, merge
@@ -70,10 +70,10 @@ from kvnode.storage.keys import (
     LEAVES_PREFIX,
     PURGE_PREFIX,
     Bucket,
-    all_with,
     layout_key,
     number_of,
     purge_key,
+    scan_prefix,
 )
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import partition_of
@@ -158,7 +158,7 @@ class Replica:
         outbox_bytes_max = settings.regions.outbox_bytes_max
         self.outbox = Outbox(engine, residue, clock, regions, partitions, outbox_bytes_max)
         #: By partition, whether its records must not be trusted until it is rebuilt.
-        self.untrusted = [False] * partitions
+        self.fenced = [False] * partitions
         #: By partition, when its lease ends, as a reading of ``Clock.elapsed_s``
         #: (``kvnode.services.membership.checkin``).
         self.leased_until_s = [inf] * partitions
@@ -177,7 +177,7 @@ class Replica:
     def believes(self, partition: int) -> bool:
         """Return whether this node's records of a partition may be trusted."""
         leased = self._clock.elapsed_s() < self.leased_until_s[partition]
-        return leased and not self.untrusted[partition]
+        return leased and not self.fenced[partition]
 
     def get(self, document_id: bytes) -> tuple[Record, bytes] | None:
         """Return the durable record and its bytes. Raises CorruptRecord."""
@@ -322,7 +322,7 @@ class Replica:
         )
 
     def _takes_new(self, partition: int) -> bool:
-        return not self.untrusted[partition] and self._owned(partition)
+        return not self.fenced[partition] and self._owned(partition)
 
     def merge_verified(
         self, document_id: bytes, encoded: bytes, *, vouched: bool = False
@@ -342,7 +342,7 @@ class Replica:
             NotOwner: this node does not keep the document.
             CorruptRecord: the stored record is damaged, and nothing was changed. (If the given one
                 is ``vouched``, it replaces the damaged one instead.)
-            Untrusted: the partition is untrusted, and nothing was changed.
+            Fenced: the partition is untrusted, and nothing was changed.
             DiskLow: there is no space for another document. Deletes and repairs are accepted.
             StaleCopy: the record was put into quarantine.
             UpgradeNotFinalized: the record needs a later format than this database has.
@@ -351,8 +351,8 @@ class Replica:
         partition = partition_of(document_id, self._partitions)
         if not self._owned(partition):
             raise NotOwner("this node is no owner of the partition")
-        if self.untrusted[partition] and not vouched:
-            raise Untrusted("this replica is being rebuilt")
+        if self.fenced[partition] and not vouched:
+            raise Fenced("this replica is being rebuilt")
         try:
             stored = self.records.latest(document_id)
             if stored is None:
@@ -408,9 +408,9 @@ class Replica:
             self._note_conflict(document_id, merged, ours.create, theirs.create)
         if merged.tombstone is not None:
             if ours.tombstone is None:
-                return self.lifecycle.met_alive(partition, ours, merged)
+                return self.lifecycle.resolve_late_tombstone(partition, ours, merged)
             if vouched and theirs.tombstone is None and self.lifecycle.purged(partition, ours):
-                return self.lifecycle.met_alive(partition, theirs, merged)
+                return self.lifecycle.resolve_late_tombstone(partition, theirs, merged)
         return merged
 
     def _note_conflict(
@@ -423,7 +423,7 @@ class Replica:
         if (ours.checksum, ours.fingerprint) == (theirs.checksum, theirs.fingerprint):
             return
         kept, lost = (ours, theirs) if merged.create is ours else (theirs, ours)
-        conflict = self.conflicts.meet(document_id, kept, lost)
+        conflict = self.conflicts.record(document_id, kept, lost)
         if conflict is not None:
             self._on_conflict(without_fingerprints(conflict))
 
@@ -546,7 +546,7 @@ class Replica:
         if state != self.lifecycle.purge_state(partition):
             self._keep_purge_state(partition, state)
             self._engine.put(purge_key(partition), state.encode())
-            if state.untrusted:
+            if state.fenced:
                 self.probation.start(partition)
 
     def put_layout(self, layout: Layout) -> None:
@@ -557,10 +557,10 @@ class Replica:
         """Return the bucket that a document's partition is purged up to."""
         return self.lifecycle.purge_state(partition_of(document_id, self._partitions)).purged_up_to
 
-    def set_untrusted(self, partition: int, untrusted: bool) -> None:
+    def set_fenced(self, partition: int, fenced: bool) -> None:
         """Say whether a partition must be rebuilt, in the batch that is being gathered."""
         state = self.lifecycle.purge_state(partition)
-        self.set_purge_state(partition, msgspec.structs.replace(state, untrusted=untrusted))
+        self.set_purge_state(partition, msgspec.structs.replace(state, fenced=fenced))
 
     def purges(self) -> list[list[int]]:
         """Return [partition, purged_up_to, newest_deleted_ms] of each partition that was purged.
@@ -623,7 +623,7 @@ class Replica:
 
     def _keep_purge_state(self, partition: int, state: PurgeState) -> None:
         self.lifecycle.set_purge_state(partition, state)
-        self.untrusted[partition] = state.untrusted
+        self.fenced[partition] = state.fenced
 
     def when_durable(self, done: Callable[[], None], *, patient: bool) -> None:
         """Call ``done`` once, later, when everything put so far is durable."""
@@ -639,14 +639,14 @@ class Replica:
                 voted, now or before, and the record if there already is one.
 
         Raises:
-            Overloaded, NotOwner, CorruptRecord, Untrusted: as ``merge_verified``. No vote was cast.
+            Overloaded, NotOwner, CorruptRecord, Fenced: as ``merge_verified``. No vote was cast.
         """
         self.admit()
         partition = partition_of(document_id, self._partitions)
         if not self._owned(partition):
             raise NotOwner("this node is no owner of the partition")
         if not self.believes(partition):
-            raise Untrusted("this replica is not sure of its disk")
+            raise Fenced("this replica is not sure of its disk")
         stored = self.records.latest(document_id)
         if stored is not None:
             self._decode_stored(document_id, stored)
@@ -730,7 +730,7 @@ class Replica:
         checkpoint = self._engine.get(CLOCK_KEY)
         if checkpoint is not None:
             self.clock_guard.restore(Checkpoint(*_CHECKPOINT.unpack(checkpoint)))
-        for key, value in all_with(self._engine, PURGE_PREFIX):
+        for key, value in scan_prefix(self._engine, PURGE_PREFIX):
             self._keep_purge_state(number_of(key), decode_purge_state(value))
         self.residue.restore()
         self.hints.restore()

@@ -22,11 +22,11 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvnode.codec import has_tombstone, verify
-from kvnode.errors import CorruptRecord, NotOwner, Overloaded, UnsupportedFormat, Untrusted
+from kvnode.errors import CorruptRecord, Fenced, NotOwner, Overloaded, UnsupportedFormat
 from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_id
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import FetchResult, Fields, Op, Reserved
 from kvnode.topology.ids import partition_of
 
@@ -62,7 +62,7 @@ class Reservations:
         """Reserve a document if possible. Also returns its record, unless that has ``header``.
 
         Raises:
-            NotOwner, Untrusted, Overloaded: nothing was reserved.
+            NotOwner, Fenced, Overloaded: nothing was reserved.
         """
         replica, partition = self._replica, self._partition_of(document_id)
         if epoch < self._epoch():
@@ -71,7 +71,7 @@ class Reservations:
             raise NotOwner("this node is no owner of the partition")
         result, encoded = replica.fetch(document_id, header)
         if result is FetchResult.UNKNOWN:
-            raise Untrusted("this replica is not sure of its disk")
+            raise Fenced("this replica is not sure of its disk")
         found = header if result is FetchResult.SAME else encoded
         if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
             return Reserved.REFUSED, encoded
@@ -139,7 +139,7 @@ class Reservations:
         return {Op.RESERVE: self._reserve, Op.CONSUME: self._consume, Op.RELEASE: self._release}
 
     def _reserve(
-        self, connection: Answers, request_id: int, timeout_s: float, fields: Fields
+        self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
         document_id, token, epoch, header = fields
         if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
@@ -149,7 +149,7 @@ class Reservations:
         )
         connection.reply(request_id, [state, encoded], len(encoded or b""))
 
-    def _consume(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _consume(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         document_id, token, tombstone = fields
         verify(check_id(document_id), tombstone)
         if not has_tombstone(tombstone):
@@ -160,7 +160,7 @@ class Reservations:
 
         self.consume(document_id, _check_token(token), tombstone, voted)
 
-    def _release(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _release(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         document_id, token = fields
         self.release(check_id(document_id), _check_token(token))
         connection.reply(request_id, [], 0)

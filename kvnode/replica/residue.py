@@ -36,7 +36,7 @@ from kvnode.storage.keys import (
     TREE_PREFIX,
     VOTE_PREFIX,
     prefix_stop,
-    readable_with,
+    salvage_prefix,
     tail_key,
 )
 
@@ -121,7 +121,7 @@ class Residue:
         gaps: list[tuple[bytes, bytes]] = []
         rows = {
             key.removeprefix(RESIDUE_PREFIX): int.from_bytes(value, "big")
-            for key, value in readable_with(self._engine, RESIDUE_PREFIX, gaps)
+            for key, value in salvage_prefix(self._engine, RESIDUE_PREFIX, gaps)
         }
         previous = rows.pop(b"", None)
         self._marks = rows | self._marks

@@ -40,25 +40,25 @@ from kvnode.storage.disk import sync_directory
 from kvnode.storage.identity import Identity, decode_identity
 from kvnode.storage.keys import (
     ACCESS_PREFIX,
-    DEBT_PREFIX,
     HINT_PREFIX,
     IDENTITY_KEY,
     INCARNATION_PREFIX,
     OWN_INCARNATION_PREFIX,
+    PENDING_REPAIR_PREFIX,
     QUARANTINE_PREFIX,
     REGION_STATE_PREFIX,
     REPLACED_KEY,
     VOTE_PREFIX,
-    all_between,
-    all_with,
     document_id_of,
     hint_target_of,
     partition_range,
     purge_key,
     region_state_key,
+    scan_prefix,
+    scan_range,
 )
 from kvnode.storage.leveldb import LevelDBEngine
-from kvnode.storage.recovery.powercut import look, mend
+from kvnode.storage.recovery.powercut import inspect_files, truncate_torn
 from kvnode.storage.recovery.replacement import ASIDE_PREFIX, TAKEN_NAME, TAKING_NAME
 from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
@@ -71,7 +71,7 @@ _CHOICES: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
     ACCESS_PREFIX: max,
     REGION_STATE_PREFIX: max,
     **dict.fromkeys(
-        (QUARANTINE_PREFIX, DEBT_PREFIX, OWN_INCARNATION_PREFIX, INCARNATION_PREFIX),
+        (QUARANTINE_PREFIX, PENDING_REPAIR_PREFIX, OWN_INCARNATION_PREFIX, INCARNATION_PREFIX),
         lambda new, _: new,
     ),
 }
@@ -82,7 +82,7 @@ def find(directory: Path, *, synced: bool) -> Sequence[Path]:
     found = []
     for aside in sorted(directory.glob(f"{ASIDE_PREFIX}*")):
         if (aside / "CURRENT").is_file() and not (aside / TAKEN_NAME).exists():
-            seen = look(aside, synced=synced)
+            seen = inspect_files(aside, synced=synced)
             if seen.damage is None and seen.cuts:
                 found.append(aside)
     return found
@@ -101,7 +101,7 @@ def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> 
                 )
             ignored = shutil.ignore_patterns("LOCK", "LOG*")
             shutil.copytree(aside, copy, copy_function=_copy, ignore=ignored)
-            mend(copy, synced=synced)
+            truncate_torn(copy, synced=synced)
             asyncio.run(_merge_files(copy, directory, settings, own))
             (aside / TAKEN_NAME).touch()
             sync_directory(aside)
@@ -168,10 +168,10 @@ async def merge_databases(
         since = replica.lifecycle.purge_state(partition)
         before = decode_purge_state(old.get(purge_key(partition)) or PurgeState().encode())
         purged = await _merge_records(old, new, replica, partition, before)
-        doubted = (since.untrusted or is_empty) and (before.untrusted or purged or changed)
+        doubted = (since.fenced or is_empty) and (before.fenced or purged or changed)
         state = since.advance(before.purged_up_to, before.newest_deleted_ms)
-        untrusted = doubted or partition not in owned
-        states.append(replace(state.promise(before.promised), untrusted=untrusted))
+        fenced = doubted or partition not in owned
+        states.append(replace(state.promise(before.promised), fenced=fenced))
     _merge_rows(old, new, replica.hints)
     # What says that the new database was empty goes in one batch with what is trusted instead.
     new.delete(REPLACED_KEY)
@@ -181,7 +181,7 @@ async def merge_databases(
         if layout.epoch > 1:
             replica.put_layout(layout)
     replica.outbox.restore(is_new=False, gone=replica.region_states.gone)
-    replica.outbox.owe_all()
+    replica.outbox.schedule_full_repair()
     incarnation = max(known.incarnation, identity.incarnation)
     identity = replace(identity, incarnation=incarnation, format=replica.format.number)
     new.put(IDENTITY_KEY, identity.encode())
@@ -194,13 +194,13 @@ async def _merge_records(
     """Merge the records of a partition. Returns whether others have purged since (rule 3)."""
     since = replica.lifecycle.purge_state(partition)
     # An untrusted replica may have learned of a purge that it never promised.
-    purged = since.purged_up_to > (0 if before.untrusted else before.promised)
+    purged = since.purged_up_to > (0 if before.fenced else before.promised)
     if purged:
         # This is for the merges alone, and not stored.
         kept = PurgeState(0, since.promised, since.newest_deleted_ms)
         replica.lifecycle.set_purge_state(partition, kept)
-        replica.untrusted[partition] = False
-    for key, encoded in all_between(old, *partition_range(partition, len(replica.untrusted))):
+        replica.fenced[partition] = False
+    for key, encoded in scan_range(old, *partition_range(partition, len(replica.fenced))):
         document_id = document_id_of(key)
         try:
             verify(document_id, encoded)
@@ -216,7 +216,7 @@ async def _merge_records(
 
 
 def _merge_rows(old: Engine, new: Engine, hints: Hints) -> None:
-    for key, row in all_with(old, HINT_PREFIX):
+    for key, row in scan_prefix(old, HINT_PREFIX):
         if new.latest(key) is None:
             new.put(key, row)
         else:
@@ -225,5 +225,5 @@ def _merge_rows(old: Engine, new: Engine, hints: Hints) -> None:
             with suppress(StoreError):
                 hints.hold(*hint, lambda _: None, capped=False)
     for prefix, chosen in _CHOICES.items():
-        for key, row in all_with(old, prefix):
+        for key, row in scan_prefix(old, prefix):
             new.put(key, chosen(new.latest(key) or row, row))

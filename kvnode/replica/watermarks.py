@@ -47,7 +47,7 @@ class Watermarks:
         if node in told_ms:
             told_ms[node] = max(told_ms[node], watermark_ms)
 
-    def hear_region(self, told: RegionWatermark) -> None:
+    def update_region(self, told: RegionWatermark) -> None:
         """Take in what all members of a region say, unless this node knows later members."""
         layout = self._rings.layouts.get(told.region)
         if told.region not in self._told_ms or layout is None or told.epoch < layout.epoch:
@@ -64,7 +64,7 @@ class Watermarks:
             told_ms.update({node: 0 for node, ms in told_ms.items() if ms > limit_ms})
         self._of_all = {name: one for name, one in self._of_all.items() if one.until_ms <= limit_ms}
 
-    def told_regions(self) -> Sequence[RegionWatermark]:
+    def region_watermarks(self) -> Sequence[RegionWatermark]:
         return tuple(self._of_all.values())
 
     def of(self, region: str) -> int:

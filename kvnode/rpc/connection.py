@@ -8,7 +8,7 @@ Rules
    the connection went). ``request`` never calls back before it returns.
 3. If a peer does not read what is sent, requests to it fail at once. They are not queued without a
    bound.
-4. A dead link is noticed even if no request is on it (``kvnode.rpc.silence``).
+4. A dead link is noticed even if no request is on it (``kvnode.rpc.liveness``).
 5. A message that is too large for a frame fails its request, and the connection goes on.
 6. Large replies are not queued without a bound either, because a small request can ask for one.
    The peer is told that the reply was dropped, and treats the request as if it had been lost.
@@ -30,11 +30,11 @@ from kvnode.rpc.frames import (
     ProtocolError,
     encode_frame,
 )
-from kvnode.rpc.handshake import OF_NODES, Handshake
+from kvnode.rpc.handshake import NODE_FEATURES, Handshake
+from kvnode.rpc.liveness import HEARTBEAT_S, HeartbeatMonitor, LivenessMonitor, ProbeMonitor
 from kvnode.rpc.operations import BAD_ANSWER, OPEN_REQUESTS_MAX, Fields, Op, fault_in
-from kvnode.rpc.silence import HEARTBEAT_S, Heartbeats, Quiet, Silence
 from kvnode.rpc.timers import Coalescing, DeadlineSweep
-from kvnode.security.listener import MIXED, TLS_BEGINS
+from kvnode.security.listener import MIXED, TLS_FIRST_BYTE
 
 if TYPE_CHECKING:
     from kvnode.rpc.transport import Transport
@@ -82,7 +82,7 @@ def settle(outcome: "asyncio.Future[Outcome]") -> OnOutcome:
     return on_outcome
 
 
-class Answers(Protocol):
+class Responder(Protocol):
     """Where a request is answered: a connection, or one that ends spans then."""
 
     def reply(self, request_id: int, fields: Fields, size_bytes: int) -> None:
@@ -96,7 +96,7 @@ class Answers(Protocol):
 
 
 #: Called with the connection, a request's id, its timeout in seconds and its fields.
-Handler = Callable[[Answers, int, float, Fields], None]
+Handler = Callable[[Responder, int, float, Fields], None]
 
 
 class _OpenRequest(msgspec.Struct):
@@ -113,7 +113,7 @@ class _OpenRequest(msgspec.Struct):
         self.on_outcome(Lost("timeout", "no answer in time", sent=True))
 
 
-class Answered(msgspec.Struct):
+class ResponseStats(msgspec.Struct):
     """How many requests of one operation a peer has answered, and how long that took in total."""
 
     count: int = 0
@@ -159,10 +159,10 @@ class Connection(asyncio.Protocol):
         #: that is being received.
         self.heard_s = self.wrote_s = self.began_s = clock.monotonic_s()
         self._handshake_timer: asyncio.TimerHandle | None = None
-        self._silence: Silence | None = None
+        self._silence: LivenessMonitor | None = None
         #: By operation. The owner may replace it by a table that is kept longer than the
         #: connection.
-        self.answered: dict[Op, Answered] = {}
+        self.answered: dict[Op, ResponseStats] = {}
 
     @property
     def open_count(self) -> int:
@@ -192,7 +192,7 @@ class Connection(asyncio.Protocol):
         if not self._decoder.in_frame:
             self.began_s = self.heard_s
         elif self._silence is not None:
-            self._silence.frame_goes_on()
+            self._silence.on_partial_frame()
         try:
             self._decoder.feed(data)
             while (messages := self._decoder.next_frame()) is not None:
@@ -208,7 +208,7 @@ class Connection(asyncio.Protocol):
                         self._receive_handshake(message)
         except ProtocolError as error:
             # A frame of that length is too long for a HELLO.
-            is_tls = not self._established and data.startswith(TLS_BEGINS)
+            is_tls = not self._established and data.startswith(TLS_FIRST_BYTE)
             self._refuse(MIXED if is_tls else str(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -350,7 +350,7 @@ class Connection(asyncio.Protocol):
         elif op == Op.REFUSED:
             self._hear_refusal(message)
         elif op == _PULSE:
-            self.show_life()
+            self.send_heartbeat()
         else:
             raise ProtocolError(f"operation {op} after the handshake")
 
@@ -370,7 +370,7 @@ class Connection(asyncio.Protocol):
         asked = cast("_OpenRequest", entry)
         answered = self.answered.get(asked.op)
         if answered is None:
-            answered = self.answered[asked.op] = Answered()
+            answered = self.answered[asked.op] = ResponseStats()
         answered.count += 1
         answered.total_s += self._clock.monotonic_s() - asked.began_s
         on_outcome = asked.on_outcome
@@ -439,10 +439,13 @@ class Connection(asyncio.Protocol):
     @property
     def is_quiet(self) -> bool:
         """Whether neither side sends heartbeats, because both are nodes and can be asked."""
-        return self.handshake.features & self.handshake.peer_features >= {*OF_NODES}
+        return self.handshake.features & self.handshake.peer_features >= {*NODE_FEATURES}
 
-    def _new_silence(self) -> Silence:
-        asks_first, kind = self.handshake.dialer, Quiet if self.is_quiet else Heartbeats
+    def _new_silence(self) -> LivenessMonitor:
+        asks_first, kind = (
+            self.handshake.dialer,
+            ProbeMonitor if self.is_quiet else HeartbeatMonitor,
+        )
         return kind(self._loop, self._clock, self, self._coalescing, asks_first=asks_first)
 
     def watch(self, watched: bool) -> None:
@@ -466,7 +469,7 @@ class Connection(asyncio.Protocol):
         """Whether a frame has arrived only in part."""
         return self._decoder.in_frame
 
-    def show_life(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send an empty frame."""
         if self._transport is not None:
             self._transport.write(encode_frame([]))
@@ -476,6 +479,6 @@ class Connection(asyncio.Protocol):
         """Ask the other side for a sign of life."""
         self.send([_PULSE], 0)
 
-    def fell_silent(self) -> None:
+    def on_unresponsive(self) -> None:
         """Report the other side's silence to the owner."""
-        self._listener.fell_silent(self)
+        self._listener.on_unresponsive(self)

@@ -18,10 +18,10 @@ from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, Final
 
 from kvnode.errors import NotMember, StoreError, Unavailable
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.rpc.operations import Fields, Op
-from kvnode.tracing import OpenSpan, Tracer, spans_for, spans_to_wire, working_for
+from kvnode.tracing import OpenSpan, Tracer, spans_for, spans_to_wire, use_span
 
 #: How many requests may wait for other nodes at the same time.
 OPEN_REQUESTS_MAX: Final = 10_000
@@ -59,7 +59,7 @@ class OpenRequests:
 
     def start(
         self,
-        connection: Answers,
+        connection: Responder,
         request_id: int,
         operation: Coroutine[Any, Any, Answer],
         size_bytes: int = 0,
@@ -95,7 +95,7 @@ class Dispatch:
             Op.TRACES: self._traces,
         }
 
-    def __call__(self, connection: Answers, peer: str, message: Message) -> None:
+    def __call__(self, connection: Responder, peer: str, message: Message) -> None:
         """Serve one request: [operation, request id, timeout_ms, *fields]."""
         if message[0] in _SIGNED:
             message = [*message[:3], peer, *message[3:]]
@@ -115,7 +115,7 @@ class Dispatch:
             _fail(connection, request_id, error)
 
     def _traced(
-        self, connection: Answers, request_id: int, timeout_s: float, fields: Fields
+        self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
         """Carry out the operation that TRACED contains, with a span for each of its traces."""
         contexts, op, *fields = fields
@@ -124,20 +124,20 @@ class Dispatch:
         spans = self._tracer.received(contexts, f"rpc.{Op(op).name.lower()}")
         answers = _TracedAnswers(connection, spans)
         try:
-            with working_for(spans[0] if op in _COORDINATED else None):
+            with use_span(spans[0] if op in _COORDINATED else None):
                 self._handlers[op](answers, request_id, timeout_s, fields)
         except StoreError as error:
             _fail(answers, request_id, error)
 
-    def _traces(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _traces(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         spans = spans_for(self._tracer, fields)
         connection.reply(request_id, spans_to_wire(spans), 512 * len(spans))
 
 
 class _TracedAnswers:
-    """``kvnode.rpc.connection.Answers``, which ends spans when the request is answered."""
+    """``kvnode.rpc.connection.Responder``, which ends spans when the request is answered."""
 
-    def __init__(self, connection: Answers, spans: Sequence[OpenSpan]) -> None:
+    def __init__(self, connection: Responder, spans: Sequence[OpenSpan]) -> None:
         self._connection = connection
         self._spans = spans
 
@@ -159,7 +159,7 @@ class _TracedAnswers:
 
 
 async def _answer(
-    connection: Answers, request_id: int, operation: Coroutine[Any, Any, Answer]
+    connection: Responder, request_id: int, operation: Coroutine[Any, Any, Answer]
 ) -> None:
     try:
         fields, size_bytes = await operation
@@ -171,7 +171,7 @@ async def _answer(
         connection.reply(request_id, fields, size_bytes)
 
 
-def _fail(connection: Answers, request_id: int, error: StoreError) -> None:
+def _fail(connection: Responder, request_id: int, error: StoreError) -> None:
     counts = (error.acked, error.required) if isinstance(error, Unavailable) else (0, 0)
-    code = error.passed_on_as if isinstance(error, NotMember) else error.code
+    code = error.rpc_code if isinstance(error, NotMember) else error.code
     connection.fail(request_id, code, str(error), *counts)

@@ -34,7 +34,7 @@ from kvnode.topology.rings import Version
 PROTOCOL_VERSION: Final = 2
 #: What only nodes speak, and all of them do: they can be asked for signs of life, do without a link
 #: while nobody needs it, and report watermarks. So a node at rest costs the same in any cluster.
-OF_NODES: Final = ("quiet", "rest", "reports")
+NODE_FEATURES: Final = ("quiet", "rest", "reports")
 #: The features that say which cluster formats a process supports, beyond the oldest one.
 _FORMATS: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
@@ -42,7 +42,7 @@ _FORMATS: Final = {
 #: The feature of nodes that accept the operation VOTE_MERGE.
 VOTE_MERGE_FEATURE: Final = "vote-merge"
 #: What this release speaks beyond what all releases with the same version do.
-FEATURES: Final = ("access", *OF_NODES, *_FORMATS, VOTE_MERGE_FEATURE)
+FEATURES: Final = ("access", *NODE_FEATURES, *_FORMATS, VOTE_MERGE_FEATURE)
 NONCE_BYTES: Final = 16
 #: The names of document services start with this. A node's id can't.
 CLIENT_PREFIX: Final = "client/"
@@ -51,7 +51,8 @@ CLIENT_PREFIX: Final = "client/"
 MARK: Final = b"stele+"
 #: By feature, its bit in that byte. What only makes sense on encrypted links has none.
 _BITS: Final = {
-    feature: 1 << place for place, feature in enumerate((*OF_NODES, "format5", VOTE_MERGE_FEATURE))
+    feature: 1 << place
+    for place, feature in enumerate((*NODE_FEATURES, "format5", VOTE_MERGE_FEATURE))
 }
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_LENGTH_MAX: Final = 32
@@ -207,7 +208,7 @@ def _features_marked(nonce: bytes) -> frozenset[str]:
     return frozenset(feature for feature, bit in _BITS.items() if bits & bit)
 
 
-def other_owner(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:
+def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:
     """Return whose certificate a peer shows; empty if it is its own.
 
     A document service may have that of anybody in the cluster.

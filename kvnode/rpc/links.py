@@ -43,11 +43,11 @@ if TYPE_CHECKING:
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
 #: How long a node waits to be dialled before it knocks, and at most between two knocks.
-KNOCK_S: Final = 2.0
-KNOCK_BACKOFF_MAX_S: Final = 8.0
+DIAL_BACK_S: Final = 2.0
+DIAL_BACK_BACKOFF_MAX_S: Final = 8.0
 #: How long a node waits to hear that a peer rests before it dials, and at most between attempts.
 PATIENCE_S: Final = 5.0
-PATIENT_BACKOFF_MAX_S: Final = 30.0
+DEFERRED_BACKOFF_MAX_S: Final = 30.0
 #: How long a peer that rests has to be connected when it is needed.
 WAKE_S: Final = 3.0
 WAITING_MAX: Final = 1024
@@ -61,7 +61,7 @@ _APART_S: Final = 0.01
 _SWEEP_TICK_S: Final = 0.05
 
 
-class Dialling:
+class Dialer:
     """Tries to connect with each peer that has no link, for as long as one is needed."""
 
     def __init__(self, transport: "Transport") -> None:
@@ -120,7 +120,7 @@ class Dialling:
         CURRENT.set(None)
         backoff_s = DIAL_BACKOFF_MIN_S
         may_rest = self._transport.may_rest(node)
-        backoff_max_s = PATIENT_BACKOFF_MAX_S if may_rest else DIAL_BACKOFF_MAX_S
+        backoff_max_s = DEFERRED_BACKOFF_MAX_S if may_rest else DIAL_BACKOFF_MAX_S
         while self._transport.resting.is_needed(node):
             dialled_s = self._transport.clock.monotonic_s()
             worked = await self._transport.connect(node)
@@ -133,7 +133,7 @@ class Dialling:
     async def _wait_for(self, node: NodeId, at_once: bool) -> None:
         """Wait until ``node`` has dialled, and knock now and then (rule 2)."""
         CURRENT.set(None)
-        pause_s = KNOCK_S
+        pause_s = DIAL_BACK_S
         while self._transport.resting.is_needed(node):
             if not at_once:
                 random_s = self._transport.entropy.uniform(pause_s / 2, pause_s)
@@ -142,7 +142,7 @@ class Dialling:
             if node in self._links:
                 return
             await self._transport.connect(node)
-            pause_s = min(KNOCK_BACKOFF_MAX_S, pause_s * 2)
+            pause_s = min(DIAL_BACK_BACKOFF_MAX_S, pause_s * 2)
 
     async def _pause(self, node: NodeId, pause_s: float) -> None:
         self._pausing[node] = None
@@ -165,7 +165,7 @@ class Waiting(msgspec.Struct):
         self.on_outcome(Lost("unreachable", "no connection was made in time", sent=False))
 
 
-class Resting:
+class IdlePeers:
     """Peers that are there without a connection, and the requests that wait for one."""
 
     def __init__(self, transport: "Transport") -> None:
@@ -287,12 +287,12 @@ class Resting:
 
     # Links that are closed (rule 7)
 
-    def stays_linked(self, node: NodeId) -> bool:
+    def is_persistent(self, node: NodeId) -> bool:
         """Return whether a link must not rest, although nobody uses it."""
         return node not in self._seen or node in self._kept
 
     def _may_close(self, node: NodeId, link: Connection) -> bool:
-        return not (self.stays_linked(node) or link.open_count)
+        return not (self.is_persistent(node) or link.open_count)
 
     def _look(self) -> None:
         """Propose to close the links that nobody uses."""

@@ -1,6 +1,6 @@
 """Ways to ask other nodes: one node, all of them, or one after the other until one answers.
 
-``ask_in_turn`` tries one node after the other. It ends with the first answer that says how the
+``request_in_turn`` tries one node after the other. It ends with the first answer that says how the
 request went, even if that is a failure. It passes over a node only if that can't be reached, gives
 no answer or a malformed one, is overloaded or is no member. A node that was passed over may still
 carry out the request, so the request must be one that can safely be repeated.
@@ -20,7 +20,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT, OpenSpan
 
 
-class Asker:
+class Requester:
     def __init__(self, transport: Transport, clock: Clock, timeout_s: float = 5.0) -> None:
         self._transport = transport
         self._clock = clock
@@ -34,7 +34,7 @@ class Asker:
         self._transport.request(node, op, deadline_s, fields, size_bytes, settle(outcome))
         return outcome
 
-    async def ask_all(
+    async def send_all(
         self, nodes: Iterable[NodeId], op: Op, fields: Fields
     ) -> list[tuple[NodeId, Outcome]]:
         sent = [(node, self.send(node, op, fields)) for node in nodes]
@@ -46,11 +46,11 @@ _TRY_SHARE: Final = 0.6
 #: After these errors the next node is asked.
 _PASSED_OVER: Final = (
     *("unreachable", "timeout", "overloaded"),
-    *(BAD_ANSWER, NotMember.passed_on_as),
+    *(BAD_ANSWER, NotMember.rpc_code),
 )
 
 
-def request_within(
+def request_in_span(
     span: OpenSpan | None,
     transport: Transport,
     node: NodeId,
@@ -82,16 +82,16 @@ class Answer(NamedTuple):
     maybe_applied: bool
 
     @property
-    def is_silence(self) -> bool:
+    def is_unanswered(self) -> bool:
         return isinstance(self.outcome, Lost) and self.outcome.code in _PASSED_OVER
 
 
-def share_until_s(now_s: float, deadline_s: float) -> float:
+def attempt_deadline_s(now_s: float, deadline_s: float) -> float:
     """Return when to stop waiting for one answer, so that time is left to ask others."""
     return now_s + (deadline_s - now_s) * _TRY_SHARE
 
 
-async def ask_in_turn(
+async def request_in_turn(
     transport: Transport,
     clock: Clock,
     nodes: Iterable[NodeId],
@@ -108,10 +108,10 @@ async def ask_in_turn(
         now_s = clock.monotonic_s()
         if now_s >= deadline_s:
             break
-        until_s = share_until_s(now_s, deadline_s)
+        until_s = attempt_deadline_s(now_s, deadline_s)
         outcome: asyncio.Future[Outcome] = loop.create_future()
         done = settle(outcome)
-        request_within(CURRENT.get(), transport, node, op, until_s, fields, size_bytes, done)
+        request_in_span(CURRENT.get(), transport, node, op, until_s, fields, size_bytes, done)
         found = await outcome
         if not isinstance(found, Lost) or found.code not in _PASSED_OVER:
             return Answer(found, maybe_applied)

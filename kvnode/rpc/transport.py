@@ -12,7 +12,7 @@ Rules
    other requests. If a connected peer becomes such a peer, the connection is closed, so no request
    that was under way on it arrives later.
 5. The node that answers at a peer's address must prove that it is this peer. A side that is refused
-   is told the reason, and both sides report it (``kvnode.rpc.refusals``).
+   is told the reason, and both sides report it (``kvnode.rpc.rejections``).
 6. In a secure cluster a peer is who its certificate says, and its HELLO must claim the same. A
    document service may have the certificate of anybody in the cluster. A side that has dialled says
    nothing to another node than the one that it looks for. Otherwise that node would take the new
@@ -31,22 +31,28 @@ from functools import partial
 from typing import Final
 
 from kvnode.ports import Clock, Entropy
-from kvnode.rpc.connection import Answered, Connection, Lost, OnOutcome, Outcome
+from kvnode.rpc.connection import Connection, Lost, OnOutcome, Outcome, ResponseStats
 from kvnode.rpc.frames import Message, encode_frame
 from kvnode.rpc.handshake import (
     CLIENT_PREFIX,
     FEATURES,
+    NODE_FEATURES,
     NONCE_BYTES,
-    OF_NODES,
     Handshake,
-    other_owner,
+    certificate_mismatch,
 )
-from kvnode.rpc.links import Dialling, Resting, Waiting
+from kvnode.rpc.links import Dialer, IdlePeers, Waiting
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.refusals import TAKEN, UNKNOWN, Refusals, is_about_name, outdated_release
+from kvnode.rpc.rejections import (
+    TAKEN,
+    UNKNOWN,
+    RecentRejections,
+    is_name_rejection,
+    outdated_release,
+)
 from kvnode.rpc.timers import Coalescing
 from kvnode.security.contexts import NodeContexts
-from kvnode.security.listener import MIXED, NOT_ACCEPTED, SecureServer, lasting_reason
+from kvnode.security.listener import MIXED, NOT_ACCEPTED, SecureServer, permanent_failure_reason
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Version
@@ -57,7 +63,7 @@ DIAL_TIMEOUT_S: Final = 2.0
 KEEP_ALIVE_S: Final = 60
 #: How many accepted connections may be without a proven name, or one for each known node if there
 #: are more. A peer proves its name at once, but after a restart all may dial at the same time.
-STRANGERS_MAX: Final = 32
+UNAUTHENTICATED_MAX: Final = 32
 
 #: Called with a connection, its peer and a request, which must be answered through the connection.
 OnRequest = Callable[[Connection, str, Message], None]
@@ -137,7 +143,7 @@ class Transport:
         self._process = process
         self._required_format = OLDEST_FORMAT
         self._tls = tls
-        self._refusals = Refusals()
+        self._refusals = RecentRejections()
         #: The node that this side wanted to reach with a connection.
         self._dialled: dict[Connection, NodeId] = {}
         #: The connection of each linked peer.
@@ -153,10 +159,12 @@ class Transport:
         self._connections: dict[Connection, asyncio.Event] = {}
         #: Accepted connections whose peer has not yet proved its name.
         self._strangers: dict[Connection, None] = {}
-        self.dialling, self.resting = Dialling(self), Resting(self)
+        self.dialling, self.resting = Dialer(self), IdlePeers(self)
         self._server: asyncio.Server | SecureServer | None = None
         #: Counts of answered requests, over all connections that there were with a peer.
-        self.answered: dict[NodeId, dict[Op, Answered]] = {node: {} for node in self._addresses}
+        self.answered: dict[NodeId, dict[Op, ResponseStats]] = {
+            node: {} for node in self._addresses
+        }
         #: How many connections ended because the other side broke the protocol.
         self.protocol_errors = 0
 
@@ -184,7 +192,7 @@ class Transport:
         self._server = SecureServer(
             self._accept,
             self._tls.accept_nodes,
-            plain_answer=encode_frame([[Op.REFUSED, MIXED]]),
+            plaintext_response=encode_frame([[Op.REFUSED, MIXED]]),
             on_refused=lambda address, reason: self._refuse("", f"{reason} ({address})"),
             handshakes_max=self._strangers_max(),
         )
@@ -196,7 +204,9 @@ class Transport:
         for node in self._addresses:
             self.dialling.begin(node)
 
-    def meet(self, addresses: Mapping[NodeId, tuple[str, int]], *, corrected: bool = False) -> None:
+    def add_addresses(
+        self, addresses: Mapping[NodeId, tuple[str, int]], *, corrected: bool = False
+    ) -> None:
         """Take over the addresses of new nodes.
 
         No node is ever forgotten, because one that has left its region may still have to be told
@@ -222,10 +232,10 @@ class Transport:
             name: reason
             for name, reason in self._refusals.current(self.clock.monotonic_s()).items()
             if name in self._addresses and name not in self.links
-            if not (is_about_name(reason) and reason.startswith(f"{name} "))
+            if not (is_name_rejection(reason) and reason.startswith(f"{name} "))
         }
 
-    def review_names(self) -> None:
+    def reject_replaced_hosts(self) -> None:
         """Ask ``outdated`` again for all linked peers, and refuse those that it names (rule 7)."""
         for node, link in list(self.links.items()):
             if reason := self.outdated(node, link):
@@ -259,9 +269,9 @@ class Transport:
         """Return whether there is a connection with ``node``: it is connected and does not rest."""
         return node in self.peers
 
-    def stays_linked(self, node: NodeId) -> bool:
+    def is_persistent(self, node: NodeId) -> bool:
         """Return whether there is a connection with ``node`` that must not rest."""
-        return node in self.peers and self.resting.stays_linked(node)
+        return node in self.peers and self.resting.is_persistent(node)
 
     def connected_peers(self) -> list[NodeId]:
         """Return the peers that are there, so that requests to them can be sent."""
@@ -271,12 +281,12 @@ class Transport:
         """Return the connected peers that do not rest."""
         return list(self.peers)
 
-    def staying_peers(self) -> list[NodeId]:
+    def persistent_peers(self) -> list[NodeId]:
         """Return the connected peers whose links must not rest.
 
         What is sent on a timer to peers of one's choice goes to these, or no link would ever rest.
         """
-        return [node for node in self.peers if self.resting.stays_linked(node)]
+        return [node for node in self.peers if self.resting.is_persistent(node)]
 
     @property
     def is_secure(self) -> bool:
@@ -443,7 +453,7 @@ class Transport:
             request_id = message[1] if len(message) > 1 else 0
             connection.fail(request_id, "parted", f"{self.name} does not talk with {peer} now")
 
-    def fell_silent(self, connection: Connection) -> None:
+    def on_unresponsive(self, connection: Connection) -> None:
         """Report a peer that is watched and says nothing."""
         node = NodeId(self._names[connection])
         if self.peers.get(node) is connection:
@@ -492,7 +502,11 @@ class Transport:
 
     def _other_owner(self, connection: Connection, peer: str) -> str:
         """Return whose certificate a peer shows if it is not its own; see rule 6."""
-        return other_owner(connection.certificate, self._cluster_id, peer) if self._tls else ""
+        return (
+            certificate_mismatch(connection.certificate, self._cluster_id, peer)
+            if self._tls
+            else ""
+        )
 
     def _connect(self, node: NodeId, link: Connection) -> None:
         self.peers[node] = link
@@ -503,7 +517,7 @@ class Transport:
             self.on_peer_change(node, True, "connected")
 
     def _strangers_max(self) -> int:
-        return max(STRANGERS_MAX, len(self._addresses))
+        return max(UNAUTHENTICATED_MAX, len(self._addresses))
 
     def _accept(self) -> Connection:
         """Make the protocol of an accepted connection. If there are too many strangers, end one."""
@@ -562,7 +576,7 @@ class Transport:
             self._dialled.pop(connection, None)
             if not isinstance(error, OSError | TimeoutError | UnicodeError):
                 raise
-            if reason := lasting_reason(error):
+            if reason := permanent_failure_reason(error):
                 self._refuse(node, reason)
             return False
         await gone.wait()
@@ -572,7 +586,7 @@ class Transport:
 def features_of(name: str) -> Sequence[str]:
     """Return what a process speaks. Links of a document service have heartbeats."""
     is_client = name.startswith(CLIENT_PREFIX)
-    return [one for one in FEATURES if not (is_client and one in OF_NODES)]
+    return [one for one in FEATURES if not (is_client and one in NODE_FEATURES)]
 
 
 def _keep_alive(quiet: TransportSocket) -> None:

@@ -25,12 +25,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvnode.security.identity import (
     ANY_NODE,
-    EARLY_S,
+    BACKDATE_S,
     Credentials,
-    Hidden,
     Kind,
+    Redacted,
     Subject,
-    subject_named,
+    parse_subject,
     uri_of,
 )
 
@@ -42,7 +42,7 @@ _OWN_HOST: Final = ("localhost", "127.0.0.1", "::1")
 _COMMON_NAME_MAX: Final = 64
 
 
-class Authority(Hidden, msgspec.Struct, frozen=True):
+class Authority(Redacted, msgspec.Struct, frozen=True):
     """The certificate of a cluster's authority and the key that signs, both as PEM."""
 
     certificate: str
@@ -116,7 +116,7 @@ def subject_in(certificate: str) -> Subject | None:
     except x509.ExtensionNotFound:
         return None
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-    return next(filter(None, map(subject_named, uris)), None)
+    return next(filter(None, map(parse_subject, uris)), None)
 
 
 def hosts_in(certificate: str) -> set[str]:
@@ -128,9 +128,9 @@ def hosts_in(certificate: str) -> set[str]:
     return found - {*_OWN_HOST, ANY_NODE}
 
 
-def made_s(certificate: str) -> float:
+def issued_at_s(certificate: str) -> float:
     parsed = x509.load_pem_x509_certificate(certificate.encode())
-    return parsed.not_valid_before_utc.timestamp() + EARLY_S
+    return parsed.not_valid_before_utc.timestamp() + BACKDATE_S
 
 
 def expires_s(certificate: str) -> float:
@@ -148,7 +148,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - timedelta(seconds=EARLY_S))
+        .not_valid_before(now - timedelta(seconds=BACKDATE_S))
         .not_valid_after(now + timedelta(days=days))
     )
 

@@ -18,13 +18,13 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from kvnode.log import Log
-from kvnode.security.authority import expires_s, made_s, subject_in
+from kvnode.security.authority import expires_s, issued_at_s, subject_in
 from kvnode.security.contexts import NodeContexts
 from kvnode.security.identity import Credentials, Subject
 from kvnode.views.expiry import EndingCertificate, ending
 
 #: How often the files are checked for changes.
-LOOK_INTERVAL_S: Final = 10.0
+CHECK_INTERVAL_S: Final = 10.0
 _DAY_S: Final = 86_400
 #: For each certificate, the start of its warning and the warning period. Tools that renew public
 #: certificates do so a few weeks before expiry, and must not trigger a warning.
@@ -35,7 +35,7 @@ _EXPIRY_WARNINGS: Final = {
 }
 
 
-class Shown(NamedTuple):
+class PresentedCertificates(NamedTuple):
     """The certificates that a process presents."""
 
     own: Credentials
@@ -61,7 +61,7 @@ class Certificates:
         cluster_id: str,
         authority: str,
         files: Sequence[Path],
-        read: Callable[[], Shown],
+        read: Callable[[], PresentedCertificates],
         save: Callable[[Credentials], None],
         log: Log,
     ) -> None:
@@ -76,7 +76,7 @@ class Certificates:
         self._check(self._shown.own)
         self.contexts = NodeContexts(authority, *self._shown)
         #: Returns the warning about the identity provider's keys, if there is a provider.
-        self.provider_trouble: Callable[[], str] = lambda: ""
+        self.provider_warning: Callable[[], str] = lambda: ""
         #: Why the last reload failed; empty if it succeeded.
         self._refused = ""
 
@@ -87,7 +87,7 @@ class Certificates:
         return x509.load_pem_x509_certificate(seen.encode()).fingerprint(SHA256())
 
     @property
-    def ends_s(self) -> dict[str, float]:
+    def expiry_times_s(self) -> dict[str, float]:
         """When each certificate ends, in seconds since 1970."""
         shown = {"node": self._shown.own.certificate, "authority": self._authority}
         if self._shown.certificate:
@@ -95,18 +95,18 @@ class Certificates:
         return {of: expires_s(certificate) for of, certificate in shown.items()}
 
     @property
-    def made_s(self) -> float:
+    def issued_at_s(self) -> float:
         """When the certificate was made that other nodes see, in seconds since 1970."""
-        return made_s(self._shown.own.certificate)
+        return issued_at_s(self._shown.own.certificate)
 
-    def look(self) -> None:
+    def reload_if_changed(self) -> None:
         """Reload the files if they have changed."""
         seen = self._stamps()
         if seen != self._seen:
             self._seen = seen
-            self.read_again()
+            self.reload()
 
-    def read_again(self) -> None:
+    def reload(self) -> None:
         try:
             shown = self._read()
             if shown != self._shown:
@@ -144,7 +144,7 @@ class Certificates:
     def ending(self, now_s: float) -> list[EndingCertificate]:
         """Return warnings about certificates that expire soon, and about a failed reload."""
         found = []
-        for of, end_s in self.ends_s.items():
+        for of, end_s in self.expiry_times_s.items():
             has, warned_s = _EXPIRY_WARNINGS[of]
             found.append(ending(of, has, end_s - now_s, warned_s))
         if self._refused:
@@ -156,7 +156,7 @@ class Certificates:
         """Return the certificate warnings as one text, which is empty if there are none."""
         return ", ".join(one.what for one in self.ending(now_s))
 
-    def _use(self, shown: Shown) -> None:
+    def _use(self, shown: PresentedCertificates) -> None:
         self._check(shown.own)
         self.contexts.renew(*shown)
         self._shown = shown

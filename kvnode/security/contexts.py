@@ -81,8 +81,8 @@ def _http_server_context(certificate: str, key: str) -> ssl.SSLContext:
     return context
 
 
-def to_nodes(
-    authority: str, own: Credentials | None = None, *, even_expired: bool = False
+def client_context(
+    authority: str, own: Credentials | None = None, *, allow_expired: bool = False
 ) -> ssl.SSLContext:
     """Return the context for calls to the HTTP listeners of nodes.
 
@@ -91,7 +91,7 @@ def to_nodes(
 
     Args:
         own: The operator's client certificate.
-        even_expired: Accept an expired certificate, so that it can be renewed. An attacker with an
+        allow_expired: Accept an expired certificate, so that it can be renewed. An attacker with an
             old node file gains nothing from this, because the file also has the cluster secret,
             which does not expire.
     """
@@ -99,7 +99,7 @@ def to_nodes(
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False
     context.load_verify_locations(cadata=authority)
-    if even_expired:
+    if allow_expired:
         context.verify_flags |= _NO_CHECK_TIME
     if own is not None:
         _load(context, own.certificate, own.key)

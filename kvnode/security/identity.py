@@ -16,12 +16,12 @@ ANY_NODE: Final = "node.stele.internal"
 #: then means all addresses of both families.
 ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes ask everybody who they are)
 #: Certificates are backdated by this much, to tolerate clock skew.
-EARLY_S: Final = 86_400
+BACKDATE_S: Final = 86_400
 _SCHEME: Final = "stele"
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 
 
-class Hidden:
+class Redacted:
     """A mixin that keeps secrets out of ``repr``, in case the value is logged."""
 
     __slots__ = ()
@@ -30,7 +30,7 @@ class Hidden:
         return f"{type(self).__name__}(...)"
 
 
-class Credentials(Hidden, msgspec.Struct, frozen=True):
+class Credentials(Redacted, msgspec.Struct, frozen=True):
     """A certificate and its key, both as PEM, with what the certificate says."""
 
     kind: Kind
@@ -63,7 +63,7 @@ def name_of_operator(name: str) -> str:
     return f"operator:{name}"
 
 
-def subject_named(uri: str) -> Subject | None:
+def parse_subject(uri: str) -> Subject | None:
     scheme, _, rest = uri.partition("://")
     parts = rest.split("/")
     if scheme != _SCHEME or len(parts) != 3:
@@ -79,7 +79,7 @@ def subject_of(peer: Mapping[str, Any] | None) -> Subject | None:
     """
     names = (peer or {}).get("subjectAltName", ())
     return next(
-        (found for kind, text in names if kind == "URI" and (found := subject_named(text))), None
+        (found for kind, text in names if kind == "URI" and (found := parse_subject(text))), None
     )
 
 
@@ -96,10 +96,10 @@ class Place(NamedTuple):
     since_s: float
 
     def is_at(self, host: str) -> bool:
-        return plain_host(host) in map(plain_host, self.hosts)
+        return normalize_host(host) in map(normalize_host, self.hosts)
 
 
-def plain_host(host: str) -> str:
+def normalize_host(host: str) -> str:
     try:
         return ipaddress.ip_address(host).compressed
     except ValueError:
@@ -114,11 +114,11 @@ def place_of(peer: Mapping[str, Any] | None) -> Place | None:
     if peer is None:
         return None
     names: Iterable[tuple[str, str]] = peer.get("subjectAltName", ())
-    hosts = tuple(plain_host(text) for kind, text in names if kind in ("DNS", "IP Address"))
-    return Place(hosts, shown_since_s(peer)) if hosts else None
+    hosts = tuple(normalize_host(text) for kind, text in names if kind in ("DNS", "IP Address"))
+    return Place(hosts, peer_issued_at_s(peer)) if hosts else None
 
 
-def shown_since_s(peer: Mapping[str, Any]) -> int:
+def peer_issued_at_s(peer: Mapping[str, Any]) -> int:
     """Return when a peer's certificate was made, in seconds since 1970."""
     begins = datetime.strptime(peer["notBefore"], "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC)
-    return int(begins.timestamp()) + EARLY_S
+    return int(begins.timestamp()) + BACKDATE_S

@@ -8,7 +8,7 @@ Rules
 1. A connection's protocol is created only after the handshake has succeeded.
 2. Handshakes have a deadline, and their number is limited. At the limit, new connections wait in
    the kernel's backlog, because all clients may reconnect at once after a restart. However, a
-   handshake older than YIELDS_AFTER_S is aborted to admit the next one.
+   handshake older than EVICTABLE_AFTER_S is aborted to admit the next one.
 3. If the process runs out of file descriptors, accepting pauses briefly, as in asyncio.
 """
 
@@ -24,7 +24,7 @@ from typing import Final
 import msgspec
 
 #: The first byte of a TLS connection. Neither HTTP nor the protocol of nodes begins with it.
-TLS_BEGINS: Final = b"\x16"
+TLS_FIRST_BYTE: Final = b"\x16"
 
 #: Reasons for a failed connection, which follow the peer's name. Released nodes and commands parse
 #: these texts (``kvnode.views.rejections``), so do not reword them.
@@ -52,7 +52,7 @@ HANDSHAKE_S: Final = 3.0
 HANDSHAKES_MAX: Final = 256
 _BACKLOG: Final = 1024
 #: See rule 2.
-YIELDS_AFTER_S: Final = 1.0
+EVICTABLE_AFTER_S: Final = 1.0
 _FULL_PAUSE_S: Final = 0.01
 #: See rule 3.
 _PAUSE_S: Final = 1.0
@@ -77,7 +77,7 @@ class SecureServer(msgspec.Struct, eq=False):
     new_protocol: Callable[[], asyncio.Protocol]
     context: ssl.SSLContext
     #: What to send to somebody who speaks plain text.
-    plain_answer: bytes = b""
+    plaintext_response: bytes = b""
     on_refused: Callable[[str, str], None] = lambda *_: None
     #: See rule 2.
     handshakes_max: int = HANDSHAKES_MAX
@@ -145,7 +145,7 @@ class SecureServer(msgspec.Struct, eq=False):
 
     def _abort_oldest(self) -> bool:
         oldest, began_s = next(iter(self._handshakes.items()))
-        if self._loop.time() - began_s < YIELDS_AFTER_S:
+        if self._loop.time() - began_s < EVICTABLE_AFTER_S:
             return False
         del self._handshakes[oldest]
         oldest.cancel()
@@ -172,7 +172,7 @@ class SecureServer(msgspec.Struct, eq=False):
         """
         async with asyncio.timeout(HANDSHAKE_S):
             first = await self._first_byte(stream)
-            if first == TLS_BEGINS:
+            if first == TLS_FIRST_BYTE:
                 await self._loop.connect_accepted_socket(
                     partial(_Handover, self.new_protocol),
                     stream,
@@ -204,7 +204,7 @@ class SecureServer(msgspec.Struct, eq=False):
         """
         with suppress(OSError, TimeoutError):
             async with asyncio.timeout(SHUTDOWN_S):
-                await self._loop.sock_sendall(stream, self.plain_answer)
+                await self._loop.sock_sendall(stream, self.plaintext_response)
                 stream.shutdown(socket.SHUT_WR)
                 while await self._loop.sock_recv(stream, _READ_BYTES):
                     pass
@@ -222,7 +222,7 @@ class _Handover(asyncio.Protocol):
         protocol.connection_made(transport)
 
 
-def lasting_reason(error: BaseException) -> str:
+def permanent_failure_reason(error: BaseException) -> str:
     """Return why a connection could not be made; empty if the other side may just be down."""
     # Names such as ``a..b`` are not even looked up.
     if isinstance(error, socket.gaierror | UnicodeError):

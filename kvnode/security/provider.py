@@ -22,7 +22,7 @@ import jwt
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unchecked, granted
+from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unverifiable, granted
 from kvnode.topology.settings import AuthSettings
 
 #: What the library raises, beside its own errors, for keys with missing or odd fields.
@@ -54,7 +54,7 @@ class IdentityProvider:
         self._keys: tuple[_Key, ...] = ()
         self.changed: list[Callable[[], None]] = []
         #: Called when a token names a key that is not known, because it may be a new one.
-        self.misses_key: Callable[[], None] = lambda: None
+        self.on_unknown_key: Callable[[], None] = lambda: None
 
     def use(self, published: bytes) -> int:
         """Use the keys that the provider has published, and no others. Returns their number.
@@ -97,9 +97,9 @@ class IdentityProvider:
                         raise
                     refusal = error
         if refusal is None:
-            self.misses_key()
+            self.on_unknown_key()
             if self.trouble:
-                raise Unchecked(
+                raise Unverifiable(
                     "the token cannot be verified, because the identity provider's keys are "
                     "unavailable"
                 )

@@ -43,7 +43,7 @@ TOKEN_LENGTH_MAX: Final = 14 * 1024
 #: How far the clock of whoever has signed a token may be ahead.
 CLOCK_SKEW_S: Final = 60
 #: No token counts for longer, so a revocation can be forgotten after this time.
-TOKEN_LIFE_S: Final = 400 * 86_400
+TOKEN_LIFETIME_MAX_S: Final = 400 * 86_400
 _KEY_BYTES: Final = 32
 _PURPOSE: Final = b"stele client tokens "
 #: The last second of the year 9999.
@@ -106,7 +106,7 @@ class Rejected(Exception):
         self.name = name
 
 
-class Unchecked(Exception):
+class Unverifiable(Exception):
     """The token cannot be verified at the moment. The message says why, without a full stop."""
 
 
@@ -139,7 +139,7 @@ class Signer:
 
         Raises:
             ValueError: A name is invalid (``is_name``), the grant has no scope, or its lifetime
-                exceeds TOKEN_LIFE_S.
+                exceeds TOKEN_LIFETIME_MAX_S.
         """
         if not is_name(grant.name):
             raise ValueError(f"{grant.name!r} is not a valid token name; {_NAMES}")
@@ -147,11 +147,13 @@ class Signer:
             raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {_NAMES}")
         if not grant.scopes:
             raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
-        if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFE_S:
-            raise ValueError(f"a token's lifetime must be 1 to {TOKEN_LIFE_S // 86_400} days")
-        return self.sign_again(grant)
+        if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFETIME_MAX_S:
+            raise ValueError(
+                f"a token's lifetime must be 1 to {TOKEN_LIFETIME_MAX_S // 86_400} days"
+            )
+        return self.sign_unvalidated(grant)
 
-    def sign_again(self, grant: Grant) -> str:
+    def sign_unvalidated(self, grant: Grant) -> str:
         """Sign a grant without validating its names, which may come from an identity provider."""
         claims = {
             "iss": self._issuer,
@@ -182,7 +184,7 @@ class Verifier:
 
         Raises:
             Rejected: The token permits nothing. Whether it was revoked is not checked here.
-            Unchecked: The keys of another issuer are not known now.
+            Unverifiable: The keys of another issuer are not known now.
         """
         if len(token) > TOKEN_LENGTH_MAX:
             raise Rejected(
@@ -225,7 +227,7 @@ def granted(
     named = expected.scope_claim
     names = (named,) if isinstance(named, str) else named
     scopes = frozenset[Scope]().union(*(_scopes(claims.get(name)) for name in names))
-    expires_s = int(min(known.exp, known.iat + TOKEN_LIFE_S))
+    expires_s = int(min(known.exp, known.iat + TOKEN_LIFETIME_MAX_S))
     begins_s = int(max(known.iat, known.nbf))
     if now_s >= expires_s:
         text = f"The token expired at {moment(expires_s * 1000)} UTC."

@@ -17,11 +17,11 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from kvnode.replica.access import PAGE, AccessBook, Entry
-from kvnode.rpc.connection import Answers, Connection, Handler
+from kvnode.replica.access import PAGE, AccessRegistry, Entry
+from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.refusals import REPLACED
+from kvnode.rpc.rejections import REPLACED
 from kvnode.security.identity import place_of
 from kvnode.security.tokens import Grant
 from kvnode.services.context import NodePart, ServiceContext
@@ -36,7 +36,7 @@ _OVERHEAD_BYTES: Final = 8
 
 
 class AccessNews(NodePart):
-    def __init__(self, context: ServiceContext, book: AccessBook) -> None:
+    def __init__(self, context: ServiceContext, book: AccessRegistry) -> None:
         super().__init__(context)
         self._book = book
         self._skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)
@@ -46,7 +46,7 @@ class AccessNews(NodePart):
         #: By node, the host on which it ran before, and when that was last refused.
         self._returned: dict[NodeId, tuple[str, float]] = {}
         context.transport.outdated = self.outdated
-        book.changed.append(context.transport.review_names)
+        book.changed.append(context.transport.reject_replaced_hosts)
 
     @property
     def now_s(self) -> int:
@@ -113,7 +113,7 @@ class AccessNews(NodePart):
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.ACCESS: self._hear, Op.ACCESS_PAGE: self._answer}
 
-    def _hear(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, entries, has_caught_up = fields
         if peer.startswith(CLIENT_PREFIX):
             raise ValueError("a document service only asks")
@@ -131,7 +131,7 @@ class AccessNews(NodePart):
         ):
             self._caught_up.set()
 
-    def _answer(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _answer(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         """Answer a document service, which asks for the part of the book behind a key."""
         digest, after = fields
         self._book.forget(self.now_s)

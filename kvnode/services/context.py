@@ -20,7 +20,7 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.connection import Outcome
 from kvnode.rpc.merges import Merges
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.rpc.transport import Transport
 from kvnode.services.budget import Budget
 from kvnode.services.integrity import is_corrupt
@@ -45,7 +45,7 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     replica: Replica
     transport: Transport
     merges: Merges
-    asker: Asker
+    asker: Requester
     budget: Budget
     jobs: Jobs
     tracer: Tracer

@@ -91,13 +91,13 @@ def _find_aside(arguments: argparse.Namespace) -> None:
 def _take_back(arguments: argparse.Namespace) -> None:
     """Take back old databases; as at a start, a database that is damaged is set aside first."""
     from kvnode.replica.takeback import take_back  # noqa: PLC0415
-    from kvnode.storage.recovery.replacement import mend_power_cut, replace_if_damaged  # noqa: PLC0415
+    from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
     node, directory = node_named(settings, arguments.node), arguments.directory
     identity = Identity.new(settings, node.id)
-    mend_power_cut(directory, synced=settings.storage.fsync == "always")
-    replace_if_damaged(directory, identity, SystemClock().wall_ms())
+    truncate_torn_writes(directory, synced=settings.storage.fsync == "always")
+    replace_if_corrupt(directory, identity, SystemClock().wall_ms())
     take_back(directory, settings, node)
 
 

@@ -34,7 +34,7 @@ from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final
 
-from kvnode.errors import DamagedBlock
+from kvnode.errors import CorruptBlock
 from kvnode.ports import Salvage
 from kvnode.storage.notes import Note
 
@@ -180,7 +180,7 @@ class Engine(ABC):
         """
         pairs, gaps = self.salvage(start, stop, limit, bytes_max)
         if gaps:
-            raise DamagedBlock(f"can't read all of {gaps[0][0].hex()}..{gaps[0][1].hex()}")
+            raise CorruptBlock(f"can't read all of {gaps[0][0].hex()}..{gaps[0][1].hex()}")
         return pairs
 
     def latest(self, key: bytes) -> bytes | None:

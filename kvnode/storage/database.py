@@ -24,12 +24,12 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from kvnode.errors import CannotStart, DatabaseDamaged
+from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.native import core, leveldb
 from kvnode.storage.commit import Changes
 from kvnode.storage.disk import FULL, has_free_space
 from kvnode.storage.recovery.mapped import is_unreadable
-from kvnode.storage.recovery.powercut import look
+from kvnode.storage.recovery.powercut import inspect_files
 
 #: With a larger buffer fewer bytes are compacted: with 400,000 records of 1 KB, a fifth fewer than
 #: with 32 MiB. A node may hold two such buffers in memory.
@@ -81,7 +81,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
         read_only: Write nothing, so that it works on a full disk. Needs ``can_open_read_only``.
 
     Raises:
-        DatabaseDamaged: its files are not what was written.
+        DatabaseCorrupt: its files are not what was written.
         CannotStart: there never was a database, or it can't be opened for a reason that may pass:
             another process has it open, the disk is full, the files can't be read.
     """
@@ -97,7 +97,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
             damage: str | None = "its CURRENT file is missing"
         else:
             with locked(directory):
-                damage = look(directory).damage
+                damage = inspect_files(directory).damage
         if damage is None and read_only:
             _sync_logs(directory)
             return _open(directory, create_if_missing=False, read_only=True)
@@ -105,9 +105,9 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
             return _open(directory, create_if_missing=False)
     except (leveldb.Error, OSError) as error:
         msg = f"LevelDB does not open {directory}: {text_of(error)}"
-        raise (DatabaseDamaged if is_damage(error) else CannotStart)(msg) from error
+        raise (DatabaseCorrupt if is_corruption(error) else CannotStart)(msg) from error
     msg = f"the database in {directory} is damaged: {damage}"
-    raise DatabaseDamaged(msg)
+    raise DatabaseCorrupt(msg)
 
 
 def can_open_read_only() -> bool:
@@ -194,10 +194,10 @@ def check_key(directory: Path, key: bytes) -> None:
             database.get(key, verify_checksums=True)
         except leveldb.Error as error:
             msg = f"LevelDB cannot read {directory}: {text_of(error)}"
-            raise (DatabaseDamaged if is_damage(error) else CannotStart)(msg) from error
+            raise (DatabaseCorrupt if is_corruption(error) else CannotStart)(msg) from error
 
 
-def is_damage(error: BaseException) -> bool:
+def is_corruption(error: BaseException) -> bool:
     """Whether the files are damaged. Writes fail so after a compaction has met the damage."""
     # EINVAL: a damaged offset in a table may point behind the table's end.
     if isinstance(error, leveldb.CorruptionError) or _says(error, errno.EINVAL):

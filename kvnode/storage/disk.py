@@ -32,7 +32,7 @@ BALLAST_NAME: Final = "ballast"
 FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 #: What file systems and the devices that serve them put into a directory by themselves. A new disk
 #: or share has some of it, and is empty all the same. Nobody but their makers may move it.
-OF_THE_DISK: Final = frozenset(
+FILESYSTEM_ENTRIES: Final = frozenset(
     {
         "lost+found",  # ext4
         *("System Volume Information", "$RECYCLE.BIN"),  # Windows

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.errors import CannotStart, DamagedBlock
+from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.storage.commit import Engine
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY, own_incarnation_key
 from kvnode.storage.notes import Note
@@ -73,12 +73,12 @@ class Replaced(msgspec.Struct, frozen=True, array_like=True):
 
 
 def decode_replaced(encoded: bytes) -> Replaced:
-    """Return the note that ``Replaced.encode`` made these bytes from. Raises DamagedBlock."""
+    """Return the note that ``Replaced.encode`` made these bytes from. Raises CorruptBlock."""
     try:
         return msgspec.msgpack.decode(encoded, type=Replaced)
     except ValueError as error:
         msg = f"the note that this database replaces another one can't be read: {error}"
-        raise DamagedBlock(msg) from error
+        raise CorruptBlock(msg) from error
 
 
 def decode_identity(encoded: bytes | None) -> Identity:

@@ -31,7 +31,7 @@ class Bucket(msgspec.Struct, frozen=True, order=True):
 RECORD_PREFIX: Final = b"r"
 VOTE_PREFIX: Final = b"v"
 HINT_PREFIX: Final = b"h"
-DEBT_PREFIX: Final = b"x"
+PENDING_REPAIR_PREFIX: Final = b"x"
 IDENTITY_KEY: Final = b"i"
 REPLACED_KEY: Final = b"d"
 RECORDS_KEY: Final = b"n"
@@ -47,7 +47,7 @@ PLACE_KEY: Final = b"p"
 OWN_INCARNATION_PREFIX: Final = b"o"
 OUTBOX_PREFIX: Final = b"w"
 CURSOR_PREFIX: Final = b"a"
-REGION_DEBT_PREFIX: Final = b"y"
+REGION_REPAIR_PREFIX: Final = b"y"
 REGION_STATE_PREFIX: Final = b"g"
 CONFLICT_PREFIX: Final = b"c"
 LAYOUT_PREFIX: Final = b"k"
@@ -106,13 +106,15 @@ def hint_tails(target: NodeId, start: bytes, stop: bytes) -> range:
     return range(first, last + 1)
 
 
-def debt_key(lacking: str, partition: int, prefix: bytes = DEBT_PREFIX) -> bytes:
-    """Return the key of what a node lacks, or with REGION_DEBT_PREFIX a region."""
+def pending_repair_key(
+    lacking: str, partition: int, prefix: bytes = PENDING_REPAIR_PREFIX
+) -> bytes:
+    """Return the key of what a node lacks, or with REGION_REPAIR_PREFIX a region."""
     name = lacking.encode()
     return prefix + bytes((len(name),)) + name + partition.to_bytes(2, "big")
 
 
-def debt_of(key: bytes) -> tuple[NodeId, int]:
+def parse_pending_repair_key(key: bytes) -> tuple[NodeId, int]:
     """Return (node or region, partition) from the key of what either lacks."""
     return hint_target_of(key), int.from_bytes(key[-2:], "big")
 
@@ -217,13 +219,13 @@ def prefix_stop(prefix: bytes) -> bytes:
 _PAGE: Final = 1000
 
 
-def all_with(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+def scan_prefix(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield every durable pair with a prefix, in key order. Raises CorruptRecord."""
-    return all_between(engine, prefix, prefix_stop(prefix))
+    return scan_range(engine, prefix, prefix_stop(prefix))
 
 
-def all_between(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield every durable pair with start <= key < stop, in key order, as ``all_with`` does."""
+def scan_range(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield every durable pair with start <= key < stop, in key order, as ``scan_prefix`` does."""
     while True:
         found = engine.scan(start, stop, _PAGE, PAGE_BYTES)
         yield from found
@@ -232,7 +234,7 @@ def all_between(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[byt
         start = found[-1][0] + b"\x00"
 
 
-def readable_with(
+def salvage_prefix(
     engine: Engine, prefix: bytes, gaps: list[tuple[bytes, bytes]] | None = None
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield every durable pair with a prefix that can be read, in key order.

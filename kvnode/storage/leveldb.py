@@ -24,7 +24,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from kvnode.errors import CannotStart, DamagedBlock
+from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import core, leveldb
 from kvnode.ports import Salvage
 from kvnode.storage import writer
@@ -32,7 +32,7 @@ from kvnode.storage.commit import Changes, Engine, NotExpunged
 from kvnode.storage.database import can_open_read_only, has_space_to_open, is_full, open_database
 from kvnode.storage.disk import sync_directory
 from kvnode.storage.notes import Note, read_notes, write_note
-from kvnode.storage.recovery.replacement import ASIDE_PREFIX, TAKING_NAME, mend_power_cut
+from kvnode.storage.recovery.replacement import ASIDE_PREFIX, TAKING_NAME, truncate_torn_writes
 from kvnode.storage.tables import Table, file_numbers, live_tables
 
 FSYNC_INTERVAL_S: Final = 1.0
@@ -64,7 +64,7 @@ class LevelDBEngine(Engine):
             not wait for space, but fails.
 
     Raises:
-        DatabaseDamaged, CannotStart: as ``kvnode.storage.database.open_database``.
+        DatabaseCorrupt, CannotStart: as ``kvnode.storage.database.open_database``.
     """
 
     def __init__(
@@ -108,12 +108,12 @@ class LevelDBEngine(Engine):
         self._compaction: Future[Any] | None = None
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the durable value. Raises DamagedBlock when a block fails its checksum."""
+        """Return the durable value. Raises CorruptBlock when a block fails its checksum."""
         try:
             return self._database.get(key, verify_checksums=True)  # type: ignore[no-any-return]
         except leveldb.Error as error:
             msg = f"LevelDB cannot read a key: {error}"
-            raise DamagedBlock(msg) from error
+            raise CorruptBlock(msg) from error
 
     def native(self) -> object | None:
         return self._database if leveldb is core else None
@@ -135,7 +135,7 @@ class LevelDBEngine(Engine):
                 start += b"\x00"
                 try:
                     value = self.get(behind)
-                except DamagedBlock:
+                except CorruptBlock:
                     behind = start
                 else:
                     if value is not None:
@@ -209,7 +209,7 @@ class LevelDBEngine(Engine):
             await self._rewrite_tables(start, stop)
             await self._remove_obsolete_tables()
             await self._in_compactor(partial(sync_directory, self._directory))
-        except (OSError, DamagedBlock) as error:
+        except (OSError, CorruptBlock) as error:
             raise NotExpunged(f"the database's files can't be read: {error}") from error
         return self._written_since(before_bytes, start, stop)
 
@@ -382,7 +382,7 @@ class LevelDBEngine(Engine):
             if has_space_to_open(self._directory):
                 self._close_database()
                 # The page cache is intact, so only the last batch can be torn.
-                mend_power_cut(self._directory, synced=True)
+                truncate_torn_writes(self._directory, synced=True)
                 self._open()
         except (CannotStart, OSError) as reason:
             super().finished(reason)

@@ -188,7 +188,7 @@ class Membership:
         self._silent_since_s.pop(node, None)
         self._doubted.pop(node, None)
 
-    def parted(self, node: NodeId, now_s: float) -> None:
+    def disconnected(self, node: NodeId, now_s: float) -> None:
         if node in self._members:
             self._silent_since_s[node] = now_s
 
@@ -301,7 +301,7 @@ class Membership:
             self._silent_since_s[doubt.node] = min(self._silent_since_s[doubt.node], now_s)
         return True
 
-    def doubtful(self, now_s: float) -> tuple[Doubt, ...]:
+    def due_doubts(self, now_s: float) -> tuple[Doubt, ...]:
         """The members about whom the others must be asked now."""
         limit_s = DOUBT_INTERVALS * self._interval_s
         return self.doubts_of(

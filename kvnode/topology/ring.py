@@ -78,7 +78,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         filling = self.filling(partition)
         return tuple(node for node in self.owners[partition] if node not in filling)
 
-    def more_acks(self, partition: PartitionId) -> int:
+    def extra_acks(self, partition: PartitionId) -> int:
         """How many acknowledgements a write needs beyond W while its partition is moved.
 
         With that many more, both the readers before the move and those after it have W among them.

@@ -82,7 +82,7 @@ class LifecycleSettings(_Table, frozen=True, kw_only=True):
     clock_skew_max_s: Annotated[float, Meta(ge=0)] = 5.0
 
     @property
-    def clock_skew_told_s(self) -> float:
+    def clock_skew_warning_s(self) -> float:
         """Operators are warned when clocks differ by more than this, half of what is allowed."""
         return self.clock_skew_max_s / 2
 

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from cluster.config.nodefile import read_trust
 from cluster.config.topology import read_cluster_file
-from kvnode.security.contexts import to_nodes
+from kvnode.security.contexts import client_context
 from kvnode.security.tokens import Grant, Scope, Signer
 from kvnode.views.cluster import EDGE
 from scripts.bench.kinds import KEY_PREFIX, TOKENS
@@ -158,7 +158,7 @@ class SecureStele(Stele):
         host_file = self.directory / "prod" / "a1.stele"
         trust = read_trust(host_file)
         assert trust is not None, "it is a host's file"
-        self.tls = to_nodes(trust.authority)
+        self.tls = client_context(trust.authority)
         # Signed here, because `stele token new` takes most of a second for each token.
         signer = Signer(trust.secret_bytes, read_cluster_file(host_file).cluster_id)
         scopes = frozenset({Scope.CREATE, Scope.READ, Scope.DELETE, Scope.METRICS})

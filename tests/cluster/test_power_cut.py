@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from kvnode.storage.recovery.replacement import mark_damaged
+from kvnode.storage.recovery.replacement import mark_corrupt
 from scripts.stage.cluster import call
 from tests.cluster.test_disks import check_readable, create
 
@@ -54,7 +54,7 @@ def test_a_power_cut_of_everything_costs_no_document(make_cluster):
     documents |= create(cluster, "a3", 10)
     cut_power(cluster)
     for node in cluster.nodes:  # what it did when LevelDB refused the log
-        mark_damaged(cluster.var.node_directory(node), "Corruption: checksum mismatch")
+        mark_corrupt(cluster.var.node_directory(node), "Corruption: checksum mismatch")
     refused = cluster.up(exit_code=1).stderr
     (typed,) = re.findall(r"`(stele recover[^`]*)`", refused)
     assert f"`{typed}`" in cluster.stele("doctor", exit_code=None).stdout

@@ -17,7 +17,7 @@ from kvnode.storage.disk import DiskGuard
 from kvnode.storage.identity import begin_incarnation
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
 from kvnode.storage.leveldb import ClosedWhileFull, LevelDBEngine
-from kvnode.storage.recovery.replacement import replace_if_damaged
+from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import StorageSettings
 from tests.contract.test_recovery import NOW_MS, OWN
@@ -119,7 +119,7 @@ async def test_an_engine_that_may_not_wait_for_space_fails_and_loses_nothing(dis
 
 
 async def check_after_restart(directory, confirmed):
-    assert replace_if_damaged(directory, OWN, NOW_MS) is None
+    assert replace_if_corrupt(directory, OWN, NOW_MS) is None
     again = Writer(directory, directory / "ballast")
     again.confirmed = confirmed
     again.check()
@@ -228,7 +228,7 @@ async def test_a_read_only_database_has_all_rows_and_changes_no_file(tmp_path, c
 
 async def started(directory, incarnation_id):
     """Start as a node does. Returns the writer, and the number of its incarnation."""
-    assert replace_if_damaged(directory, OWN, NOW_MS) is None
+    assert replace_if_corrupt(directory, OWN, NOW_MS) is None
     writer, durable = Writer(directory, directory / "ballast", waits=True), asyncio.Event()
     identity = begin_incarnation(writer.engine, OWN, incarnation_id, durable.set)
     await asyncio.wait_for(durable.wait(), PATIENCE_S)

@@ -13,7 +13,11 @@ from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import Identity
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
 from kvnode.storage.recovery import replacement
-from kvnode.storage.recovery.replacement import mark_damaged, mend_power_cut, replace_if_damaged
+from kvnode.storage.recovery.replacement import (
+    mark_corrupt,
+    replace_if_corrupt,
+    truncate_torn_writes,
+)
 from tests.contract.test_recovery import NOW_MS, OWN
 from tests.support.torn import (
     PAGE_BYTES,
@@ -110,8 +114,8 @@ class Written:
 
 def started(directory, *, synced=True):
     """As a node starts: nothing is put aside. Returns what was mended."""
-    done = mend_power_cut(directory, synced=synced)
-    assert replace_if_damaged(directory, OWN, NOW_MS) is None
+    done = truncate_torn_writes(directory, synced=synced)
+    assert replace_if_corrupt(directory, OWN, NOW_MS) is None
     return done
 
 
@@ -169,9 +173,9 @@ def test_a_page_that_is_missing_between_batches_is_damage_only_where_each_is_syn
     log.write_bytes(content)
     if synced:
         before = files_of(copy)
-        assert mend_power_cut(copy, synced=True) == ()
+        assert truncate_torn_writes(copy, synced=True) == ()
         assert files_of(copy) == before
-        assert replace_if_damaged(copy, OWN, NOW_MS) is not None
+        assert replace_if_corrupt(copy, OWN, NOW_MS) is not None
     else:
         assert len(started(copy, synced=False)) == 1
         check_holds(copy, 5)
@@ -191,7 +195,9 @@ def test_without_a_sync_the_older_of_two_logs_may_be_torn_and_the_newer_goes_wit
     (copy / log.name).write_bytes(older[:-100])
     (copy / newer.name).write_bytes(content)
     before = files_of(copy)
-    assert mend_power_cut(copy, synced=True) == (), "each was on the disk before the next log began"
+    assert truncate_torn_writes(copy, synced=True) == (), (
+        "each was on the disk before the next log began"
+    )
     assert files_of(copy) == before
     assert len(started(copy, synced=False)) == 2
     check_holds(copy, count - 1)
@@ -229,8 +235,8 @@ def test_zeros_between_batches_are_damage_that_leveldb_overlooks(tmp_path):
     second = content.index(b"r000001") - 7 - 12 - 2  # where its record begins
     content[second : 32 * 1024] = bytes(32 * 1024 - second)
     log.write_bytes(content)
-    assert mend_power_cut(copy, synced=True) == ()
-    replaced = replace_if_damaged(copy, OWN, NOW_MS)
+    assert truncate_torn_writes(copy, synced=True) == ()
+    replaced = replace_if_corrupt(copy, OWN, NOW_MS)
     assert replaced is not None
     assert log.name in replaced.reason
 
@@ -239,7 +245,7 @@ def test_a_database_that_is_marked_as_damaged_is_left_as_it_is(tmp_path):
     create_database(tmp_path, {IDENTITY_KEY: Identity("00" * 16, "a1", 256).encode()})
     (log,) = tmp_path.glob("*.log")
     log.write_bytes(b"torn")
-    mark_damaged(tmp_path, "a compaction met it")
-    assert mend_power_cut(tmp_path, synced=True) == ()
+    mark_corrupt(tmp_path, "a compaction met it")
+    assert truncate_torn_writes(tmp_path, synced=True) == ()
     assert log.read_bytes() == b"torn"
     assert (tmp_path / replacement.MARK_NAME).exists()

@@ -16,17 +16,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.__main__ import _start
-from kvnode.errors import CannotStart, DamagedBlock
+from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.native import leveldb
 from kvnode.storage import database
-from kvnode.storage.database import create_database, is_damage, is_full, open_database
+from kvnode.storage.database import create_database, is_corruption, is_full, open_database
 from kvnode.storage.disk import BALLAST_NAME
 from kvnode.storage.identity import Identity, decode_identity, decode_replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
 from kvnode.storage.recovery.mapped import BUS_ERROR, is_unreadable, last_fault, unreadable_table
-from kvnode.storage.recovery.replacement import mark_damaged, replace_if_damaged
+from kvnode.storage.recovery.replacement import mark_corrupt, replace_if_corrupt
 from tests.support.torn import files_of, found_at_start, memory_directory, rows_in, write
 
 OWN = Identity("00" * 16, "a1", 256)
@@ -59,7 +59,7 @@ def check_replaced(directory, before):
     aside = files_of(directory / replaced.aside)
     assert {name: aside.get(name) for name in before} == before
     assert not (directory / replacement.MARK_NAME).exists()
-    assert replace_if_damaged(directory, OWN, NOW_MS) is None, "once is enough"
+    assert replace_if_corrupt(directory, OWN, NOW_MS) is None, "once is enough"
 
 
 @given(
@@ -83,7 +83,7 @@ def test_a_flipped_bit_anywhere_is_harmless_or_an_error_or_puts_the_database_asi
         content[int(place * len(content))] ^= 1 << bit
         file.write_bytes(content)
         before = {file.name: bytes(content)}  # others may have been compacted by then
-        if replace_if_damaged(directory, OWN, NOW_MS) is not None:
+        if replace_if_corrupt(directory, OWN, NOW_MS) is not None:
             check_replaced(directory, before)
             return
         loop = asyncio.new_event_loop()
@@ -91,7 +91,7 @@ def test_a_flipped_bit_anywhere_is_harmless_or_an_error_or_puts_the_database_asi
         for key, value in held.items():
             try:
                 assert engine.get(key) == value
-            except DamagedBlock:
+            except CorruptBlock:
                 continue
         pairs, _ = engine.salvage(b"r", b"s", 999)
         assert dict(pairs).items() <= held.items()
@@ -135,7 +135,7 @@ def test_a_missing_or_cut_file_puts_the_database_aside(tmp_path, name):
     before = files_of(tmp_path)
     (tmp_path / BALLAST_NAME).write_bytes(b"ballast")
     (tmp_path / "lost+found").mkdir()  # it belongs to root, so a node could not even move it
-    replaced = replace_if_damaged(tmp_path, OWN, NOW_MS)
+    replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
     assert replaced is not None
     assert replaced.aside == "damaged-20260101T000000Z"
     check_replaced(tmp_path, before)
@@ -149,7 +149,7 @@ def test_a_damaged_identity_puts_the_database_aside(tmp_path):
     for table in tmp_path.glob("*.ldb"):
         table.write_bytes(table.read_bytes().replace(b"a1", b"b1"))
     before = {name: found for name, found in files_of(tmp_path).items() if name.endswith(".ldb")}
-    assert replace_if_damaged(tmp_path, OWN, NOW_MS) is not None
+    assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is not None
     check_replaced(tmp_path, before)
 
 
@@ -171,7 +171,7 @@ def test_a_young_database_whose_log_lost_everything_still_knows_whose_it_is(tmp_
     """A log may be torn anywhere; without an identity the node would be refused for ever."""
     build(tmp_path, [20], 1)
     _largest(tmp_path, "*.log").write_bytes(b"")
-    assert replace_if_damaged(tmp_path, OWN, NOW_MS) is None
+    assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is None
     with closing(open_database(tmp_path)) as opened:
         assert decode_identity(opened.get(IDENTITY_KEY)) == OWN
 
@@ -181,7 +181,7 @@ def test_a_second_damage_in_the_same_second_has_a_directory_of_its_own(tmp_path)
     build(tmp_path, [50], 1)
     for name in ("damaged-20260101T000000Z", "damaged-20260101T000000Z-2"):
         (tmp_path / "CURRENT").unlink()
-        replaced = replace_if_damaged(tmp_path, OWN, NOW_MS)
+        replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
         assert replaced is not None
         assert replaced.aside == name
 
@@ -212,8 +212,8 @@ def test_putting_aside_that_was_interrupted_is_done_again(tmp_path, monkeypatch,
         patched.setattr(replacement, "sync_directory", counted(replacement.sync_directory))
         patched.setattr(replacement, "create_database", counted(create_database))
         with pytest.raises(PowerCut):
-            replace_if_damaged(tmp_path, OWN, NOW_MS)
-    assert replace_if_damaged(tmp_path, OWN, NOW_MS) is not None or step == 0
+            replace_if_corrupt(tmp_path, OWN, NOW_MS)
+    assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is not None or step == 0
     aside: dict[str, bytes] = {}
     for directory in sorted(tmp_path.glob("damaged-*")):
         aside = files_of(directory) | aside
@@ -232,7 +232,7 @@ def test_a_directory_that_never_held_a_database_is_refused_and_left_alone(tmp_pa
         (directory / BALLAST_NAME).write_bytes(b"")
         (directory / "notes.txt").write_bytes(b"")
     with pytest.raises(CannotStart, match=r"'python -m kvnode\.storage'"):
-        replace_if_damaged(directory, OWN, NOW_MS)
+        replace_if_corrupt(directory, OWN, NOW_MS)
     assert not (directory / replacement.MARK_NAME).exists()
     assert list(tmp_path.rglob("damaged-*")) == []
 
@@ -244,7 +244,7 @@ def test_a_directory_that_never_held_a_database_is_refused_and_left_alone(tmp_pa
 def test_a_strangers_database_and_one_of_another_version_are_left_as_they_are(tmp_path, identity):
     """They are whole: ``kvnode.storage.identity`` refuses them."""
     create_database(tmp_path, {IDENTITY_KEY: identity})
-    assert replace_if_damaged(tmp_path, OWN, NOW_MS) is None
+    assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is None
 
 
 def test_a_database_that_another_process_has_is_left_alone_even_when_it_looks_damaged(tmp_path):
@@ -265,10 +265,10 @@ def test_a_database_that_another_process_has_is_left_alone_even_when_it_looks_da
         assert other.stdout is not None
         other.stdout.readline()
         with pytest.raises(CannotStart, match="another process"):
-            replace_if_damaged(tmp_path, OWN, NOW_MS)
-        mark_damaged(tmp_path, "marked by hand")
+            replace_if_corrupt(tmp_path, OWN, NOW_MS)
+        mark_corrupt(tmp_path, "marked by hand")
         with pytest.raises(CannotStart, match="another process"):
-            replace_if_damaged(tmp_path, OWN, NOW_MS)
+            replace_if_corrupt(tmp_path, OWN, NOW_MS)
         other.communicate()
     assert list(tmp_path.glob("damaged-*")) == []
 
@@ -294,10 +294,10 @@ def test_what_may_pass_is_refused_and_not_taken_for_damage(tmp_path, monkeypatch
     with monkeypatch.context() as patched:
         patched.setattr(database, "_open", refuse)
         with pytest.raises(CannotStart, match=said.decode().rpartition(": ")[2]):
-            replace_if_damaged(tmp_path, OWN, NOW_MS)
-    assert replace_if_damaged(tmp_path, OWN, NOW_MS) is None
+            replace_if_corrupt(tmp_path, OWN, NOW_MS)
+    assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is None
     assert is_full(leveldb.IOError(said)) == said.startswith(b"IO error: /d/000012.log")
-    assert not is_damage(leveldb.IOError(said))
+    assert not is_corruption(leveldb.IOError(said))
 
 
 def _damage_tables(directory):
@@ -318,12 +318,12 @@ async def test_damage_that_a_compaction_meets_ends_the_node_and_the_next_start_r
     await asyncio.to_thread(engine._database.compact_range, start=b"", stop=b"z")
     engine.put(b"k", b"v")
     error = await asyncio.wait_for(failed, 20)
-    assert is_damage(error)
+    assert is_corruption(error)
     await engine.close()
-    mark_damaged(tmp_path, str(error))
+    mark_corrupt(tmp_path, str(error))
     before = files_of(tmp_path)
     del before[replacement.MARK_NAME]
-    assert replace_if_damaged(tmp_path, OWN, NOW_MS) is not None
+    assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is not None
     check_replaced(tmp_path, before)
 
 
@@ -331,7 +331,7 @@ def test_damage_that_can_not_be_noted_is_reported_as_what_it_is(tmp_path):
     """The disk may be full or gone; an error of the file must not pass for one of a port."""
 
     async def start():
-        raise DamagedBlock("a row is damaged")
+        raise CorruptBlock("a row is damaged")
 
     with pytest.raises(CannotStart, match=r"a row is damaged.*No such file"):
         asyncio.run(_start(SimpleNamespace(start=start), tmp_path / "gone", Mock()))
@@ -390,11 +390,11 @@ def test_a_table_with_a_bad_sector_is_damaged_and_one_that_can_be_read_again_is_
     table = next(tmp_path.glob("*.ldb"))
     error = leveldb.IOError(f"IO error: {table}: Input/output error".encode())
     assert not is_unreadable(table)
-    assert not is_damage(error)
+    assert not is_corruption(error)
 
     table.unlink()
     table.symlink_to(UNREADABLE)
-    assert is_damage(error)
+    assert is_corruption(error)
     assert unreadable_table(tmp_path) == f"{table.name} can't be read: Input/output error"
 
 

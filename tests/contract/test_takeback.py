@@ -14,7 +14,7 @@ from kvnode.storage.database import open_database
 from kvnode.storage.keys import vote_key
 from kvnode.storage.leveldb import LevelDBEngine
 from kvnode.storage.recovery import replacement
-from kvnode.storage.recovery.replacement import replace_if_damaged
+from kvnode.storage.recovery.replacement import replace_if_corrupt
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from tests.contract.test_recovery import NOW_MS, OWN, build
 from tests.support.torn import files_of, write
@@ -37,7 +37,7 @@ def aside(tmp_path):
     put(tmp_path, BEFORE)
     (log,) = tmp_path.glob("*.log")
     log.write_bytes(log.read_bytes() + b"crc.\x88\x13\x01" + bytes(5000))
-    replaced = replace_if_damaged(tmp_path, OWN, NOW_MS)
+    replaced = replace_if_corrupt(tmp_path, OWN, NOW_MS)
     assert replaced is not None
     put(tmp_path, SINCE)
     return tmp_path / replaced.aside
@@ -46,13 +46,13 @@ def aside(tmp_path):
 def check_taken_back(aside, before):
     """It holds what both held; every file that was set aside is as it was."""
     directory = aside.parent
-    assert replace_if_damaged(directory, OWN, NOW_MS) is None
+    assert replace_if_corrupt(directory, OWN, NOW_MS) is None
     with closing(open_database(directory)) as opened:
         assert opened.get(BEFORE) == opened.get(SINCE) == b"vote"
     assert files_of(aside) == before | {replacement.TAKEN_NAME: b""}
     assert find(directory, synced=True) == []
     assert not (directory / replacement.TAKING_NAME).exists()
-    assert not replacement.has_put_aside(directory), "so a damaged database is set aside at once"
+    assert not replacement.has_set_aside(directory), "so a damaged database is set aside at once"
 
 
 @pytest.mark.parametrize("links", [True, False])
@@ -72,7 +72,7 @@ def _failing(error):
     return fail
 
 
-@pytest.mark.parametrize("step", ["mend", "merge_databases", "sync_directory"])
+@pytest.mark.parametrize("step", ["truncate_torn", "merge_databases", "sync_directory"])
 def test_an_interrupted_one_can_be_repeated(aside, monkeypatch, step):
     """A copy that is left would fill the disk."""
     before = files_of(aside)
@@ -126,4 +126,4 @@ def test_what_an_earlier_release_had_begun_is_left_to_it(tmp_path, state):
     build(tmp_path, [3], 1)
     (tmp_path / f"taking-back.{state}").mkdir()
     with pytest.raises(CannotStart, match="start the node with that release"):
-        replace_if_damaged(tmp_path, OWN, NOW_MS)
+        replace_if_corrupt(tmp_path, OWN, NOW_MS)

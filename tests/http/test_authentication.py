@@ -17,14 +17,14 @@ from docservice.http.credentials import Proxies
 from docservice.process import access_figures
 from kvnode.admin.metrics import Figures
 from kvnode.capacity import tokenchecks
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import (
     TOKEN_LENGTH_MAX,
     Grant,
     Reason,
     Scope,
     Signer,
-    Unchecked,
+    Unverifiable,
     Verifier,
 )
 from kvnode.topology.settings import HttpSettings, TraceSettings
@@ -40,7 +40,7 @@ TARGET = "/documents/01890a5d-ac96-774b-bcce-b302099a8057"
 
 @pytest.fixture
 def book():
-    return AccessBook()
+    return AccessRegistry()
 
 
 @pytest.fixture
@@ -251,7 +251,7 @@ async def test_a_known_token_ends_with_its_time_and_with_its_revocation(secure, 
 
 async def test_a_flood_of_wrong_tokens_costs_few_checks(secure, book, monkeypatch):
     """Known tokens are served meanwhile; new ones are asked to come again."""
-    monkeypatch.setattr(tokenchecks, "WRONG_OF_ADDRESS_PER_S", 3)
+    monkeypatch.setattr(tokenchecks, "INVALID_PER_ADDRESS_PER_S", 3)
     known, new = bearer(), bearer(name="new")
     assert (await secure.call("GET", TARGET, **known)).status == 404
     now_s = secure.clock.monotonic_s()
@@ -272,7 +272,7 @@ async def test_a_token_that_cannot_be_checked_now_is_not_called_wrong(secure, mo
     """The keys of an identity provider may be away; then clients come again by themselves."""
 
     def verify(*_):
-        raise Unchecked("its keys are away")
+        raise Unverifiable("its keys are away")
 
     monkeypatch.setattr(Verifier, "verify", verify)
     answer = await secure.call("GET", TARGET, **bearer())
@@ -282,7 +282,9 @@ async def test_a_token_that_cannot_be_checked_now_is_not_called_wrong(secure, mo
 async def test_only_a_trusted_balancer_is_believed():
     """And of what it says only what it, or another one, has seen itself. The log has that."""
     for proxies in ((), ("10.0.0.9", "10.1.0.0/16", "127.0.0.1")):
-        async with serving(book=AccessBook(), http=HttpSettings(trusted_proxies=proxies)) as served:
+        async with serving(
+            book=AccessRegistry(), http=HttpSettings(trusted_proxies=proxies)
+        ) as served:
             for came_from, said, client in [
                 ("10.0.0.9", ["198.51.100.1, 192.0.2.7"], "192.0.2.7"),
                 ("10.0.0.9", ["198.51.100.1", "192.0.2.7, 10.1.2.3"], "192.0.2.7"),
@@ -301,13 +303,13 @@ async def test_only_a_trusted_balancer_is_believed():
 
 
 async def test_no_token_counts_before_a_node_has_said_which_were_revoked(secure, book):
-    book.is_heard = False
+    book.is_synced = False
     answer = await secure.call("GET", TARGET, **bearer())
     assert (answer.status, answer.problem.code) == (503, "unavailable")
     assert "which tokens were revoked" in answer.problem.detail
     assert "retry-after" in answer.headers
     assert (await secure.call("GET", TARGET, Authorization="Bearer x")).status == 401
-    book.is_heard = True
+    book.is_synced = True
     assert (await secure.call("GET", TARGET, **bearer())).status == 404
 
 
@@ -381,7 +383,7 @@ OTHERS = ["https://app.example.com:8443", "http://app.example.com", "https://evi
 @pytest.fixture
 async def shared():
     http = HttpSettings(cors_origins=(APP, "http://localhost:5173"), requests_max=1)
-    async with serving(http=http, book=AccessBook()) as running:
+    async with serving(http=http, book=AccessRegistry()) as running:
         yield running
 
 

@@ -16,13 +16,13 @@ import pytest
 from docservice.client import (
     AsyncClient,
     Client,
+    Fenced,
     NewDocument,
     NoAnswer,
     NotStele,
     Retrying,
     SteleError,
     Unauthorized,
-    Untrusted,
     transport,
 )
 from docservice.client.errors import (
@@ -37,7 +37,7 @@ from docservice.client.retrying import Endpoints
 from docservice.client.transport import HttpTransport
 from docservice.client.wire import Request
 from kvnode.errors import Unavailable as StoreUnavailable
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.authority import Authority, new_authority
 from kvnode.security.contexts import NodeContexts
 from kvnode.security.tokens import Scope
@@ -354,13 +354,13 @@ def authority():
 async def over_tls(signer, days=1):
     own = signer.credentials("node", CLUSTER, "a1", ["127.0.0.1"], now_s=time.time(), days=days)
     context = NodeContexts(signer.certificate, own).clients
-    async with serving(book=AccessBook(), tls=context) as served:
+    async with serving(book=AccessRegistry(), tls=context) as served:
         yield served, f"https://127.0.0.1:{served.port}"
 
 
 @pytest.fixture
 async def secure():
-    async with serving(book=AccessBook()) as running:
+    async with serving(book=AccessRegistry()) as running:
         yield running
 
 
@@ -400,7 +400,7 @@ async def test_documents_are_kept_over_tls_with_a_token(ca):
 
 async def test_a_token_that_is_revoked_is_replaced_by_the_next(tmp_path):
     """The request that met the refusal succeeds, and nobody hears of it."""
-    book = AccessBook()
+    book = AccessRegistry()
     path = tmp_path / "token"
     path.write_text(token(*Scope, name="old"))
     async with serving(book=book) as served, AsyncClient(url(served), token=path) as client:
@@ -422,7 +422,7 @@ async def test_a_server_that_can_not_be_trusted_gets_nothing(ca):
     ):
         for server, reason in ((expired, "expired"), (foreign, "unable to get|self.signed")):
             async with AsyncClient(server, token=token(*Scope), ca=ca, deadline_s=600.0) as client:
-                with pytest.raises(Untrusted, match=rf"({reason}).*as ca=") as caught:
+                with pytest.raises(Fenced, match=rf"({reason}).*as ca=") as caught:
                     await client.create("text")
                 assert caught.value.outcome == "not_applied"
         urls = [expired, foreign, good]

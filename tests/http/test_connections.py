@@ -335,7 +335,7 @@ async def test_a_process_that_is_to_be_stopped_sends_its_clients_away(monkeypatc
         async with await served.connect() as busy, await served.connect() as idle:
             for wire in (busy, idle):
                 assert "connection" not in (await wire.ask(GET)).headers
-            served.listener.leave_while(lambda: True)
+            served.listener.shed_clients_while(lambda: True)
             told = await idle.receive()
             assert (told.status, told.problem.outcome) == (408, "not_applied")
             assert await idle.ends()
@@ -345,7 +345,7 @@ async def test_a_process_that_is_to_be_stopped_sends_its_clients_away(monkeypatc
             assert (response.status, response.headers["connection"]) == (404, "close")
             assert await again.ends()
         assert served.listener.staying(60.0) == ["127.0.0.1"]
-        served.listener.leave_while(lambda: False)
+        served.listener.shed_clients_while(lambda: False)
         async with asyncio.timeout(PATIENCE_S):
             while "connection" in (await served.ask(GET)).headers:
                 pass

@@ -81,7 +81,7 @@ async def test_large_creates_count_towards_the_memory_limit():
         head = request("POST", "/documents", b"", Content_Length="1000000")
         assert (await served.ask(head)).problem.code == "short-of-memory"
         assert (await create(served, {"content": "small"})).status == 201
-        served.capacity.give_back(30 * 1024 * 1024)
+        served.capacity.release(30 * 1024 * 1024)
 
 
 async def test_text_and_its_bytes_are_one_document_but_attributes_make_another(served):

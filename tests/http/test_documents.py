@@ -96,7 +96,7 @@ async def test_a_deleted_document_is_gone_and_its_tombstone_stays(served):
     assert deleted.headers["stele-acks"] == "1/1; n=3; hints=0"
     assert (problem.code, problem.acks, problem.required) == ("deleted", 1, 1)
     (record,) = served.store.records.values()
-    assert record.tombstone.delete_at_ms == NOW_MS + 5 + int(RETENTION_S * 1000)
+    assert record.tombstone.purge_at_ms == NOW_MS + 5 + int(RETENTION_S * 1000)
 
 
 async def test_an_unknown_document_is_not_found_and_nothing_is_written(served):

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvnode.errors import WriteTimeout
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
 from tests.support.http import bearer, serving
 
@@ -112,7 +112,7 @@ async def test_a_rejected_take_leaves_the_document(served, method, query, header
 
 
 async def test_a_take_needs_both_scopes_and_stays_within_its_tenant():
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         await create(served, **bearer(tenant="shop"))
         statuses = [
             (await served.call("POST", "/documents/take?key=a+b", **token)).status

@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import HttpSettings, TraceSettings
 from tests.support.http import (
@@ -152,7 +152,7 @@ async def start(stack, is_secure, *, has_core):
         listener = serving(
             http=HttpSettings(cors_origins=(ORIGIN,) if is_secure else ()),
             trace=TraceSettings(sample_ratio=0.0, per_s_max=10_000),
-            book=AccessBook() if is_secure else None,
+            book=AccessRegistry() if is_secure else None,
             entropy=SeededEntropy(),
         )
         return await stack.enter_async_context(listener)

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from docservice.http.bodies import CreatedDocument, Document
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
 from tests.http.test_bulk import bulk, results_of
 from tests.support.http import NOW_MS, RETENTION_S, bearer, one_loop, request, serving
@@ -135,7 +135,7 @@ async def test_an_expired_documents_key_says_so_too(served):
 
 async def test_a_token_reaches_the_keys_of_its_tenant_and_scope_alone():
     """Two tenants use one key for two documents."""
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         ann, shop = bearer(tenant="ann"), bearer(tenant="shop")
         await create(served, "k", "of ann", **ann)
         assert (await served.call("GET", by_key("k"), **shop)).status == 404

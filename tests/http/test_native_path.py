@@ -11,10 +11,10 @@ from docservice.creation import NewDocument
 from docservice.http.replies import DOCUMENT
 from docservice.session import Session
 from kvnode.coordinator.batching import Batcher
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.topology.settings import HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
-from kvnode.work import called_back
+from kvnode.work import await_callback
 from tests.native.building import needs_core
 from tests.support.http import (
     NEVER_SLOW_MS,
@@ -137,7 +137,7 @@ async def test_creates_are_logged_with_their_request_id_up_to_the_limit(served):
 
 
 async def test_native_reads_see_only_the_tenant_of_a_valid_token():
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         mine, theirs = bearer(), bearer(name="other", tenant="other")
         path = await create(served, **mine)
         assert await is_read_natively(served, path, **mine)
@@ -149,7 +149,7 @@ async def test_native_reads_see_only_the_tenant_of_a_valid_token():
 
 @pytest.mark.parametrize("query", ["", "?r=2"])
 async def test_every_read_is_charged_to_its_tenant(query):
-    book, headers = AccessBook(), bearer()
+    book, headers = AccessRegistry(), bearer()
     async with serving(book=book) as served:
         path = await create(served, **headers) + query
         usage = served.service.quotas.usage["_default"]
@@ -167,7 +167,7 @@ async def test_every_read_is_charged_to_its_tenant(query):
 
 async def test_concurrent_creates_share_a_write_only_within_a_tenant():
     """Each client still gets its own document, session and error."""
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         documents, sizes, store_create = served.service.documents, [], served.store.create
         documents._store.batch = Batcher(asyncio.get_running_loop(), Mock(monotonic_s=float)).add
         served.store.create = lambda records, *more: (
@@ -180,7 +180,7 @@ async def test_concurrent_creates_share_a_write_only_within_a_tenant():
         deadline_s = 5.0
         results = await asyncio.gather(
             *(
-                called_back(
+                await_callback(
                     partial(tenant.create, NewDocument(text), options, deadline_s, session, dict)
                 )
                 for (tenant, text), session in zip(clients, sessions, strict=True)

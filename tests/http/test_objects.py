@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import pytest
 
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import DocumentSettings
 from tests.support.http import NOW_MS, bearer, request, serving
@@ -138,7 +138,7 @@ async def test_too_large_content_is_rejected_before_it_is_sent(served):
 
 
 async def test_objects_need_scopes_and_stay_within_their_tenant():
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         shop = bearer(tenant="shop")
         assert (await put(served, "/objects/k", b"x")).status == 401
         assert (await put(served, "/objects/k", b"x", **bearer(Scope.READ))).status == 403

@@ -97,7 +97,7 @@ async def test_with_little_memory_left_only_a_few_connections_are_taken():
     """Those that are there are served on, however many they are."""
     async with serving() as served, used(served, 2) as (first, _):
         served.capacity.memory_left = lambda: 10 * MIB
-        served.capacity.look()
+        served.capacity.measure_memory()
         assert served.capacity.admitted_max == 128
         assert "only 10 MiB of memory are left" in served.capacity.trouble
         ask = bulk({"op": "get", "id": TARGET[11:]}, 100)
@@ -105,7 +105,7 @@ async def test_with_little_memory_left_only_a_few_connections_are_taken():
         assert (refused.status, refused.problem.code) == (503, "short-of-memory")
         assert (await first.receive()).status == 404
         served.capacity.memory_left = lambda: 1024 * MIB
-        served.capacity.look()
+        served.capacity.measure_memory()
         assert (await first.ask(ask)).status == 200
 
 

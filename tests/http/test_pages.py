@@ -11,7 +11,7 @@ from docservice.http.problems import CATALOGUE, WITH_TOKENS
 from docservice.http.replies import BULK, DOCUMENT, DOCUMENTS, OBJECT, TAKE, TAKE_BY_KEY
 from kvnode import errors
 from kvnode.errors import StoreError
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from scripts.browser import chromium, find_chromium, open_page
 from tests.support.http import bearer, one_loop, serving
 
@@ -157,7 +157,7 @@ async def test_the_pages_can_be_used_on_a_telephone_and_show_no_token():
             page.goto(f"http://127.0.0.1:{port}/problems/{max(CATALOGUE, key=len)}")
             complaints.extend(page.evaluate(OUT_OF_VIEW))
 
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         body = b'{"content":"other"}'
         await served.call("POST", "/documents", body, Idempotency_Key="a/b c", **header)
         await asyncio.to_thread(look, served.port)
@@ -168,7 +168,7 @@ async def test_the_pages_can_be_used_on_a_telephone_and_show_no_token():
 async def test_the_page_lists_every_problem(served):
     """With a link to its explanation. That of a plain cluster leaves out those of tokens."""
     plain = (await served.call("GET", "/docs")).body.decode()
-    async with serving(book=AccessBook()) as secure:
+    async with serving(book=AccessRegistry()) as secure:
         text = (await secure.call("GET", "/docs")).body.decode()
         described = (await secure.call("GET", "/openapi.json")).body
     listed = re.compile(r'href="/problems/([a-z0-9-]+)"')

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from docservice.http.bodies import CreatedDocument
 from kvnode.errors import WriteTimeout
 from kvnode.log import Sampler
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import LogSettings, TraceSettings
 from tests.support.http import bearer, serving
@@ -281,7 +281,7 @@ async def whole_life(served, **headers):
 
 async def test_no_answer_log_line_or_trace_has_the_id_that_a_document_is_stored_under():
     """Whoever has both ids of one document knows the way to those of other tenants."""
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         document_id, answers = await whole_life(
             served, traceparent=SAMPLED, **bearer(tenant="shop")
         )
@@ -300,7 +300,7 @@ async def test_no_answer_log_line_or_trace_has_the_id_that_a_document_is_stored_
 
 async def test_lines_and_spans_name_the_tenant():
     """So an operator knows whose id it is."""
-    async with serving(book=AccessBook()) as served:
+    async with serving(book=AccessRegistry()) as served:
         document_id, _ = await whole_life(served, **SHOP)
         (spans,) = served.traces.of_document(document_id)
     events = [line for line in served.logged if line["event"].startswith("document.")]

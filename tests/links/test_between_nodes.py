@@ -96,7 +96,7 @@ async def test_a_node_at_another_ones_address_does_not_even_hear_who_calls(link)
     await acceptor.until(lambda: acceptor.transport.connected(NodeId("a1")))
     good = acceptor.connection("a1")
 
-    dialler.transport.meet({NodeId("a6"): dialler.transport._addresses[NodeId("a2")]})
+    dialler.transport.add_addresses({NodeId("a6"): dialler.transport._addresses[NodeId("a2")]})
     await dialler.until(lambda: bool(dialler.refusals))
 
     assert dialler.refusals == [("a6", "a2 answers where a6 is looked for")]
@@ -129,13 +129,13 @@ async def test_a_handshake_that_stalls_is_ended_and_keeps_nobody_out(new_peer, m
     acceptor = new_peer("a2", tls=contexts("a2"))
     address = await acceptor.listen()
     stalled = [await RawPeer.connect(address) for _ in range(2)]
-    stalled[1].send_raw(listener.TLS_BEGINS)
+    stalled[1].send_raw(listener.TLS_FIRST_BYTE)
     for one in stalled:
         assert await one.message() is None
     assert acceptor.refusals == [("", f"{listener.TOO_SLOW} ({HOST})")], "the same is told once"
 
     monkeypatch.setattr(listener, "HANDSHAKE_S", 60.0)
-    monkeypatch.setattr(listener, "YIELDS_AFTER_S", 0.1)
+    monkeypatch.setattr(listener, "EVICTABLE_AFTER_S", 0.1)
     crowd = [await RawPeer.connect(address) for _ in range(33)]
     assert await crowd[0].message() is None
     dialler = new_peer("a1", {NodeId("a2"): address}, tls=contexts("a1"))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cluster.config.nodefile import only_name, read_credentials, read_trust, write_trusted
 from cluster.config.topology import read_cluster_file
 from cluster.errors import UsageError
-from kvnode.security.contexts import to_nodes
+from kvnode.security.contexts import client_context
 from kvnode.security.identity import subject_of
 from kvnode.security.listener import ANYWHERE, SecureServer
 from kvnode.topology.settings import TlsSettings
@@ -69,7 +69,7 @@ async def seen(certificates):
         server = SecureServer(asyncio.Protocol, context)
         await server.start(HOST, 0)
         port = server.sockets[0].getsockname()[1]
-        tls = to_nodes(authority().certificate, credentials("a2"))
+        tls = client_context(authority().certificate, credentials("a2"))
         _, writer = await asyncio.open_connection(HOST, port, ssl=tls)
         shown = writer.get_extra_info("peercert")
         subject = subject_of(shown)
@@ -84,11 +84,11 @@ async def test_a_changed_node_file_is_noticed_and_a_bad_one_changes_nothing(file
     """No restart, and no Sunday without certificates because of a typing error."""
     certificates = files.read().certificates
     first = await seen(certificates)
-    certificates.look()
+    certificates.reload_if_changed()
     assert files.events() == [], "nothing has changed"
 
     files.change(renewed())
-    certificates.look()
+    certificates.reload_if_changed()
     second = await seen(certificates)
     assert files.events() == ["certificate.renewed"]
     assert second[0] != first[0]
@@ -98,13 +98,13 @@ async def test_a_changed_node_file_is_noticed_and_a_bad_one_changes_nothing(file
     mixed = replace(renewed(), key=others.key)
     for bad in (renewed("a3"), others, mixed, replace(mixed, certificate="no certificate")):
         files.change(bad)
-        certificates.look()
+        certificates.reload_if_changed()
         assert files.events() == ["certificate.refused"]
         assert await seen(certificates) == second
-        certificates.look()
+        certificates.reload_if_changed()
         assert files.events() == [], "once for each change"
     files.path.unlink()
-    certificates.read_again()
+    certificates.reload()
     assert files.events() == ["certificate.refused"]
     assert await seen(certificates) == second
 
@@ -120,19 +120,19 @@ async def test_clients_see_the_operators_own_files_and_nodes_do_not(files):
 
     newer = renewed("a3")
     files.publish(newer, key=credentials("a3").key)
-    certificates.look()
+    certificates.reload_if_changed()
     assert files.events() == ["certificate.refused"]
     assert await seen(certificates) == first
     assert "the new files cannot be loaded" in certificates.trouble(time.time())
     files.publish(newer)
-    certificates.look()
+    certificates.reload_if_changed()
     assert files.events() == ["certificate.renewed"]
     assert "refused" not in [one.of for one in certificates.ending(time.time())]
     assert (await seen(certificates))[0] == first[0]
     assert (await seen(certificates))[1] != first[1]
 
     files.change(renewed())
-    certificates.look()
+    certificates.reload_if_changed()
     assert (await seen(certificates))[1].startswith("a3 "), "the node's own is for nodes"
 
 
@@ -160,10 +160,10 @@ async def test_a_renewed_certificate_is_kept_in_the_node_file(files):
     certificates = files.read().certificates
     newer = renewed()
     certificates.renew(newer.certificate, newer.key)
-    certificates.look()
+    certificates.reload_if_changed()
     assert files.events() == ["certificate.renewed"]
     again = files.read().certificates
-    assert again.ends_s == certificates.ends_s
+    assert again.expiry_times_s == certificates.expiry_times_s
     assert await seen(again) == await seen(certificates)
 
     before = files.path.read_bytes()
@@ -198,7 +198,7 @@ def test_an_end_is_told_a_month_ahead(files):
     assert certificates.trouble(now_s + 20 * DAY_S) == "has a certificate that expires in 20 days"
     (ended,) = certificates.ending(now_s + 41 * DAY_S)
     assert (ended.of, ended.has_ended) == ("node", True)
-    years_later_s = certificates.ends_s["authority"] - 20 * DAY_S
+    years_later_s = certificates.expiry_times_s["authority"] - 20 * DAY_S
     assert {one.of for one in certificates.ending(years_later_s)} == {"node", "authority"}
 
 

@@ -4,10 +4,10 @@ import time
 
 import pytest
 
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.rpc import links
 from kvnode.rpc.operations import Op
-from kvnode.rpc.refusals import REPLACED, TAKEN
+from kvnode.rpc.rejections import REPLACED, TAKEN
 from kvnode.security.contexts import NodeContexts
 from kvnode.services.access import AccessNews
 from kvnode.system import SystemClock
@@ -29,7 +29,7 @@ def at(name, host, age_s=0.0):
 
 def replaced(peer, name):
     """Tell a node that another one is at NEW by now."""
-    news = AccessNews(context_of(transport=peer.transport, clock=SystemClock()), AccessBook())
+    news = AccessNews(context_of(transport=peer.transport, clock=SystemClock()), AccessRegistry())
     news.set_address(name, Address(NEW, 1, 2, 3))
     return news
 
@@ -37,7 +37,7 @@ def replaced(peer, name):
 @pytest.mark.parametrize("name", ["a1", "a3"])
 async def test_a_former_host_is_refused_and_told_where_its_node_is(new_peer, monkeypatch, name):
     """Node a1 dials a2. Node a3 waits to be dialled, and nobody does so at its old address."""
-    monkeypatch.setattr(links, "KNOCK_S", 0.01)
+    monkeypatch.setattr(links, "DIAL_BACK_S", 0.01)
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     news = replaced(a2, name)
     address = await a2.listen()

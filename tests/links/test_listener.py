@@ -40,7 +40,7 @@ async def greeting(server):
 
 async def test_a_crowd_that_comes_at_once_is_let_in_one_after_the_other(server, monkeypatch):
     """All clients come back together when a node was restarted. Nobody is sent away."""
-    monkeypatch.setattr(listener_module, "YIELDS_AFTER_S", 60.0)
+    monkeypatch.setattr(listener_module, "EVICTABLE_AFTER_S", 60.0)
     assert await asyncio.gather(*(greeting(server) for _ in range(24))) == [b"hello"] * 24
 
 

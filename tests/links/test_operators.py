@@ -19,8 +19,8 @@ from kvnode.admin.traces import TraceViews
 from kvnode.capacity import tokenchecks
 from kvnode.console import pages
 from kvnode.console.pages import SIGN_OUT, SignIn
-from kvnode.replica.access import AccessBook
-from kvnode.security.contexts import to_nodes
+from kvnode.replica.access import AccessRegistry
+from kvnode.security.contexts import client_context
 from kvnode.security.identity import name_of_operator
 from kvnode.security.listener import EXPIRED, FOREIGN
 from kvnode.security.tokens import Grant, Scope, Signer, Verifier
@@ -43,7 +43,7 @@ class Listening:
     def __init__(self, auth):
         self.clock = clock = SystemClock()
         settings = ClusterSettings(cluster_id=CLUSTER, secure=True, auth=auth, node=())
-        self.book = AccessBook()
+        self.book = AccessRegistry()
         verifier = Verifier(SECRET, CLUSTER)
         operators = Operators(settings, SECRET, verifier, self.book, clock)
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
@@ -77,7 +77,7 @@ class Listening:
         async with (
             aiohttp.ClientSession(f"https://127.0.0.1:{self.port}") as client,
             client.request(
-                method, path, ssl=to_nodes(OURS, own), headers=named, allow_redirects=False
+                method, path, ssl=client_context(OURS, own), headers=named, allow_redirects=False
             ) as answer,
         ):
             return answer.status, await answer.text()
@@ -161,7 +161,7 @@ async def test_a_token_is_refused_with_its_reason(listening, case):
 
 async def test_a_flood_of_wrong_tokens_costs_few_checks(listening, monkeypatch):
     """Operators who are known are served meanwhile, and so are certificates."""
-    monkeypatch.setattr(tokenchecks, "WRONG_OF_ADDRESS_PER_S", 3)
+    monkeypatch.setattr(tokenchecks, "INVALID_PER_ADDRESS_PER_S", 3)
     now_s = listening.clock.monotonic_s()
     monkeypatch.setattr(listening.clock, "monotonic_s", lambda: now_s)
     known, new = ({"Authorization": f"Bearer {token(name=name)}"} for name in ("known", "new"))
@@ -177,7 +177,7 @@ async def test_a_flood_of_wrong_tokens_costs_few_checks(listening, monkeypatch):
     url = f"https://127.0.0.1:{listening.port}{SIGN_IN}"
     async with aiohttp.ClientSession() as client:
         form = {"token": token(name="new")}
-        async with client.post(url, ssl=to_nodes(OURS), data=form) as answer:
+        async with client.post(url, ssl=client_context(OURS), data=form) as answer:
             assert answer.status == 429
             assert "Too many invalid tokens" in await answer.text()
     now_s += 1
@@ -186,13 +186,13 @@ async def test_a_flood_of_wrong_tokens_costs_few_checks(listening, monkeypatch):
 
 async def test_nobody_is_admitted_before_a_node_has_said_who_was_revoked(listening):
     """A document service may start before its cluster. Load balancers see that it is not ready."""
-    listening.book.is_heard = False
+    listening.book.is_synced = False
     for asked in ({"Authorization": f"Bearer {token()}"}, {"as_": "operator"}):
         status, text = await listening.ask(**asked)
         assert status == 503
         assert "which tokens were revoked" in text
     assert (await listening.ask("/readyz"))[0] == 200
-    listening.book.is_heard = True
+    listening.book.is_synced = True
     assert (await listening.ask(as_="operator"))[0] == 200
 
 
@@ -204,7 +204,7 @@ async def test_a_certificate_of_another_cluster_does_not_even_connect(listening)
     async with aiohttp.ClientSession(f"https://127.0.0.1:{listening.port}") as client:
         for shown in own.values():
             with pytest.raises((aiohttp.ClientError, ssl.SSLError)):
-                await client.get("/admin/status", ssl=to_nodes(OURS, shown))
+                await client.get("/admin/status", ssl=client_context(OURS, shown))
     # A browser only says that the connection was reset.
     assert list(dict.fromkeys(listening.refused)) == [
         ("127.0.0.1", FOREIGN),
@@ -223,7 +223,7 @@ async def test_plain_text_is_told_what_to_use_instead(listening):
 async def test_a_browser_signs_in_with_a_token_and_out(listening):
     """Its cookie is short-lived, no script can read it, and no other site can use it."""
     url = f"https://127.0.0.1:{listening.port}"
-    tls = to_nodes(OURS)
+    tls = client_context(OURS)
     async with aiohttp.ClientSession(url, cookie_jar=aiohttp.DummyCookieJar()) as client:
         answer = await client.get("/ui", ssl=tls, allow_redirects=False)
         assert (answer.status, answer.headers["Location"]) == (303, SIGN_IN)
@@ -235,7 +235,7 @@ async def test_a_browser_signs_in_with_a_token_and_out(listening):
             assert (sent or "<b>") not in await answer.text()
 
         # Providers name people as they like; only the cluster's own tokens have plain names.
-        provided = Signer(SECRET, CLUSTER).sign_again(replace(GRANT, name="auth0|5f7c8ec7"))
+        provided = Signer(SECRET, CLUSTER).sign_unvalidated(replace(GRANT, name="auth0|5f7c8ec7"))
         for given in (provided, f" {token()}\n"):
             sent = {"token": given}
             answer = await client.post(SIGN_IN, ssl=tls, data=sent, allow_redirects=False)
@@ -262,7 +262,9 @@ async def test_a_browser_signs_in_with_a_token_and_out(listening):
 async def test_a_form_that_does_not_arrive_gives_its_connection_back(listening, monkeypatch):
     """Or strangers could keep load balancers from asking whether the node is ready."""
     monkeypatch.setattr(pages, "FORM_WITHIN_S", 0.05)
-    reader, writer = await asyncio.open_connection("127.0.0.1", listening.port, ssl=to_nodes(OURS))
+    reader, writer = await asyncio.open_connection(
+        "127.0.0.1", listening.port, ssl=client_context(OURS)
+    )
     head = f"POST {SIGN_IN} HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n"
     writer.write(f"{head}Content-Type: application/x-www-form-urlencoded\r\n\r\ntoken=".encode())
     async with asyncio.timeout(60):
@@ -288,7 +290,7 @@ async def test_a_stream_of_events_ends_when_its_reader_is_no_operator_any_more(
     async with (
         asyncio.timeout(60),
         aiohttp.ClientSession(url) as client,
-        client.get("/admin/events", ssl=to_nodes(OURS), headers=headers) as answer,
+        client.get("/admin/events", ssl=client_context(OURS), headers=headers) as answer,
     ):
         assert await answer.content.readline() == b": live\n"
         listening.book.revoke("anna", NOW_S, 5)

@@ -3,7 +3,7 @@
 import pytest
 
 from docservice.redis.client import HANDSHAKE_BYTES_MAX
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope
 from kvnode.views.nodes import Quota
 from tests.redis.support import NIL, OK, PONG, bulk, serving, token
@@ -20,7 +20,7 @@ NEEDED = {
 
 @pytest.fixture
 def book():
-    return AccessBook()
+    return AccessRegistry()
 
 
 @pytest.fixture

@@ -199,7 +199,7 @@ async def test_commands_beyond_the_request_limit_are_rejected():
 async def test_a_draining_node_sends_clients_away_between_commands(served, wire):
     listener = served.http.listener
     assert await wire.call("PING") == PONG
-    listener.leave_while(lambda: True)
+    listener.shed_clients_while(lambda: True)
     served.http.let_pass(0)
     gate = await held_at_the_store(served, wire, ["SET", "k", "v"], ["GET", "k"])
     assert (listener.staying(5), listener.in_flight) == (["127.0.0.1"], 1)

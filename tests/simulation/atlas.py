@@ -183,7 +183,7 @@ class Spoken:
             if not (
                 state := changes.get(purge_key(partition)) or self._purge_state(machine, partition)
             )
-            or not decode_purge_state(state).untrusted
+            or not decode_purge_state(state).fenced
         ]
         return f"{machine} hears of its own region and believes {believed}" if believed else None
 

@@ -14,7 +14,7 @@ from docservice.session import Session, Tokens
 from kvnode.errors import StoreError
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import uuid8_of_key
-from kvnode.work import called_back
+from kvnode.work import await_callback
 from tests.simulation.checker.history import Kind, NoAnswer, Operation, Refused
 from tests.simulation.machine import SECRET
 
@@ -70,7 +70,7 @@ class Clients:
         new = NewDocument(content, ttl_s, key)
 
         async def call(documents, options, deadline_s, seen):
-            return await called_back(
+            return await await_callback(
                 partial(documents.create, new, options, deadline_s, seen, dict)
             )
 

@@ -14,7 +14,7 @@ from itertools import count, permutations
 
 import msgspec
 
-from kvnode.rpc.silence import FRAME_S, HEARTBEAT_S
+from kvnode.rpc.liveness import FRAME_S, HEARTBEAT_S
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import fallback_nodes
 from kvnode.topology.rings import rings_of

@@ -84,7 +84,7 @@ async def level(cluster):
     """Wait until the cluster has repaired itself without reads: all owners hold the same."""
 
     def missing():
-        undecided = untrusted(cluster) + hints(cluster) + stale(cluster) + unshipped(cluster)
+        undecided = fenced(cluster) + hints(cluster) + stale(cluster) + unshipped(cluster)
         return undecided + damage(cluster) + unlevel(cluster) or wrong_books(cluster)
 
     await cluster.until_none(missing, _LEVEL_S, _LOOK_S)
@@ -181,15 +181,15 @@ def differing(one, other):
     ]
 
 
-def untrusted(cluster):
+def fenced(cluster):
     """Nodes that are not sure that their disk is complete."""
     found = []
     for machine in cluster.alive():
         if machine.documents is not None:
-            untrusted = machine.serving.background.ledger.untrusted()
+            fenced = machine.serving.background.ledger.fenced()
             joining = len(machine.serving.checkin.joining)
-            if untrusted or joining:
-                found.append(f"{machine.name}: {len(untrusted)} untrusted, {joining} joining")
+            if fenced or joining:
+                found.append(f"{machine.name}: {len(fenced)} untrusted, {joining} joining")
     return found
 
 
@@ -253,7 +253,7 @@ def unshipped(cluster):
             continue
         outbox = machine.serving.replica.outbox
         for region in outbox.regions:
-            waiting, owed = outbox.waiting(region), len(outbox.owed(region))
+            waiting, owed = outbox.waiting(region), len(outbox.pending_repairs(region))
             if waiting or owed:
                 found.append(f"{machine.name}: {waiting} for {region}, {owed} comparisons owed")
     return found

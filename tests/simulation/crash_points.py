@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from kvnode.errors import KeyReused, StoreError
-from kvnode.rpc.silence import SILENCE_S
+from kvnode.rpc.liveness import SILENCE_S
 from kvnode.services.layout.phases import PhaseProgress
 from kvnode.services.removal.purge import Agreement
 from kvnode.topology.ids import partition_of
@@ -34,7 +34,7 @@ from kvnode.topology.settings import (
 )
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.cluster import DOCS, SimCluster, settings_of
-from tests.simulation.convergence import converge, ended, level, settle, untrusted
+from tests.simulation.convergence import converge, ended, fenced, level, settle
 from tests.simulation.histories import works
 from tests.simulation.run import simulate
 from tests.simulation.test_lifecycle import purged
@@ -243,9 +243,9 @@ async def rebuild_of_an_old_disk(cluster, crash):
 async def _rebuilt(cluster):
     machine = cluster.nodes["a3"]
     await cluster.until(
-        lambda: machine.documents is not None and not untrusted(cluster),
+        lambda: machine.documents is not None and not fenced(cluster),
         _WITHIN_S,
-        lambda: untrusted(cluster),
+        lambda: fenced(cluster),
     )
 
 
@@ -406,8 +406,8 @@ def _play(name, strike=None, step=0):
         await level(cluster)
         await (ended if operation.ends else converge)(cluster)
         await works(cluster)
-        untrusted = [one.name for one in cluster.nodes.values() if one.events("node.fenced")]
-        assert untrusted == [*operation.doubted], f"I22: the disks of {untrusted} are doubted"
+        fenced = [one.name for one in cluster.nodes.values() if one.events("node.fenced")]
+        assert fenced == [*operation.doubted], f"I22: the disks of {fenced} are doubted"
 
     simulate(scenario, 0, operation.settings)
     return crashes[0]

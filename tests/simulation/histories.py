@@ -10,7 +10,7 @@ from random import Random
 import msgspec
 
 from kvnode.node import DISK_INTERVAL_S
-from kvnode.rpc.silence import SILENCE_S
+from kvnode.rpc.liveness import SILENCE_S
 from kvnode.topology.settings import (
     AntiEntropySettings,
     GossipSettings,
@@ -24,7 +24,7 @@ from tests.simulation.checker.workload import MIX, SHORT_LIVES, EachRegion, Sess
 from tests.simulation.clocks import NOTICED_S, RETENTION_S, ClockFaults
 from tests.simulation.cluster import DOCS, REGION, settings_of
 from tests.simulation.conditions import conditions_of
-from tests.simulation.convergence import converge, delivered, ended, level, untrusted
+from tests.simulation.convergence import converge, delivered, ended, fenced, level
 from tests.simulation.flow import WINDOW_BYTES
 from tests.simulation.loop import TEST, Order
 from tests.simulation.nemesis import GentleNemesis, Nemesis, PhaseNemesis, RegionNemesis
@@ -382,7 +382,7 @@ async def recovered(cluster):
 
     await cluster.until(lambda: not half_open(), 2 * SILENCE_S, "connections are half open")
     await cluster.ready()
-    await cluster.until_none(lambda: untrusted(cluster), _REBUILT_S)
+    await cluster.until_none(lambda: fenced(cluster), _REBUILT_S)
     await cluster.until_none(lambda: _low(cluster), 2 * DISK_INTERVAL_S)
 
 

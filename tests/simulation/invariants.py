@@ -40,13 +40,13 @@ from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import decode_purge_state
 from kvnode.replica.outbox import CURSOR, ENTRY
 from kvnode.storage.keys import (
-    debt_key,
     document_id_of,
     hint_key,
     hint_target_of,
     incarnation_key,
     layout_key,
     own_incarnation_key,
+    pending_repair_key,
     purge_key,
     quarantine_key,
     record_key,
@@ -166,7 +166,7 @@ class DiskWatch:
                         self._record_changed(disk, document_id, before, value)
                 case b"h":
                     self._hint_changed(disk, key, before, changes)
-                case b"f" if value is not None and decode_purge_state(value).untrusted:
+                case b"f" if value is not None and decode_purge_state(value).fenced:
                     self.atlas.is_told(disk.name)
                     self.undoubted.pop(disk.name, None)
                 case b"w" if value is not None:
@@ -199,7 +199,7 @@ class DiskWatch:
                 self._handed_over(disk, document_id, old)
                 return
             if old is None or old.tombstone is not None:
-                if old and self._latest_ms and old.tombstone.delete_at_ms > self._latest_ms():
+                if old and self._latest_ms and old.tombstone.purge_at_ms > self._latest_ms():
                     what = f"{disk.name} removed {describe(old)} before its deadline"
                     self._violated("I30", what, document_id)
                 self._purged(disk, document_id)
@@ -244,7 +244,7 @@ class DiskWatch:
         if old is None:
             return
         what = f"{disk.name} gave up {describe(old)}"
-        if encoded is not None and decode_purge_state(encoded).untrusted:
+        if encoded is not None and decode_purge_state(encoded).fenced:
             if not self._is_with_an_owner(document_id, old):
                 self._violated("I23", f"{what}, and no owner has it", document_id)
             return
@@ -348,13 +348,13 @@ class DiskWatch:
             return False
         if owner in self._rings.by_region[self._rings.region_of[owner]].filling(partition):
             return True
-        untrusted = encoded is not None and decode_purge_state(encoded).untrusted
-        return untrusted or (held is not None and self.is_purged(disk, document_id, held))
+        fenced = encoded is not None and decode_purge_state(encoded).fenced
+        return fenced or (held is not None and self.is_purged(disk, document_id, held))
 
     def _promised_in(self, region, document_id, record):
         """Whether a region's owners have promised to purge a deletion."""
         partition = partition_of(document_id, self._rings.partitions)
-        bucket = record.tombstone.delete_at_ms // self._bucket_ms
+        bucket = record.tombstone.purge_at_ms // self._bucket_ms
         disks = [self._disks[owner] for owner in self._rings.owners_in(region, partition)]
         purges = [disk.values.get(purge_key(partition)) for disk in disks]
         return all(state and decode_purge_state(state).promised > bucket for state in purges)
@@ -365,7 +365,7 @@ class DiskWatch:
         if encoded is None or record.tombstone is None:
             return False
         return (
-            record.tombstone.delete_at_ms // self._bucket_ms
+            record.tombstone.purge_at_ms // self._bucket_ms
             < decode_purge_state(encoded).purged_up_to
         )
 
@@ -428,7 +428,7 @@ class DiskWatch:
         if disk.name not in ring.voters(partition):
             # The node that gains the partition is yet to hear of it, or is given everything.
             return
-        debt = debt_key(target, partition)
+        debt = pending_repair_key(target, partition)
         # What has expired by this clock is no longer compared, so a comparison owed for it may be
         # marked as done in this batch.
         over = old is not None and self._expired(disk, old)

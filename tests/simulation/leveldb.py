@@ -28,12 +28,12 @@ from random import Random
 from unittest.mock import patch
 
 from kvnode.__main__ import _open_engine
-from kvnode.errors import DatabaseDamaged
+from kvnode.errors import DatabaseCorrupt
 from kvnode.native import leveldb
 from kvnode.storage.database import create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
-from kvnode.storage.recovery.replacement import mark_damaged
+from kvnode.storage.recovery.replacement import mark_corrupt
 from tests.simulation import cluster
 from tests.simulation.disk import SimDisk
 from tests.simulation.machine import NodeMachine
@@ -167,7 +167,7 @@ class LevelDBDisk(SimDisk):
         files = files_of(self.directory)
         if self._synced is None:
             # Damage is found by the next start.
-            with suppress(DatabaseDamaged):
+            with suppress(DatabaseCorrupt):
                 open_database(self.directory).close()
             return interrupted(files, files_of(self.directory), chance)
         (log, size_bytes), self._synced = self._synced, None
@@ -261,7 +261,7 @@ class LevelDBMachine(NodeMachine):
     def _start_anew(self, reason):
         self.put_aside.append(reason)
         self.mounted.is_damaged = True
-        mark_damaged(self.mounted.directory, reason)
+        mark_corrupt(self.mounted.directory, reason)
         self.start()
 
 

@@ -22,9 +22,9 @@ from docservice.service import Service
 from kvnode.capacity.capacity import Capacity
 from kvnode.client import ClusterClient
 from kvnode.codec import decode
-from kvnode.errors import CannotStart, DamagedBlock
+from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.node import Node
-from kvnode.security.identity import EARLY_S, Subject, uri_of
+from kvnode.security.identity import BACKDATE_S, Subject, uri_of
 from kvnode.storage.identity import Identity, Replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY, record_key
 from kvnode.topology.ids import NodeId
@@ -123,20 +123,20 @@ class Papers:
     """Stands in for ``kvnode.security.certificates.Certificates``, and encrypts nothing.
 
     Args:
-        made_s: When the machine's file was made.
+        issued_at_s: When the machine's file was made.
     """
 
     contexts = None
 
-    def __init__(self, made_s):
-        self.made_s = made_s
+    def __init__(self, issued_at_s):
+        self.issued_at_s = issued_at_s
 
     def look(self):
         """Find that nothing has changed."""
 
     def shown_by(self, own, cluster_id):
         """What the other end of a connection sees."""
-        begins = datetime.fromtimestamp(self.made_s - EARLY_S, UTC)
+        begins = datetime.fromtimestamp(self.issued_at_s - BACKDATE_S, UTC)
         subject = uri_of(Subject("node", cluster_id, own.id))
         return {
             "subjectAltName": (("URI", subject), ("DNS", own.host)),
@@ -190,9 +190,9 @@ class NodeMachine(Machine):
         self.empty = {IDENTITY_KEY: self._identity}
         self.disk.replace(self.empty)
 
-    def secure(self, made_s):
+    def secure(self, issued_at_s):
         """Give it a file with certificates, which was made at that time."""
-        self.release, self.papers = "1.0", Papers(made_s)
+        self.release, self.papers = "1.0", Papers(issued_at_s)
         shown = self.papers.shown_by(self.own, self.settings.cluster_id)
         self.loop.network.certificates[self.name] = shown
 
@@ -216,7 +216,7 @@ class NodeMachine(Machine):
                 certificates=self.papers,
             )
             await node.start()
-        except DamagedBlock as error:
+        except CorruptBlock as error:
             self.exit()
             self._start_anew(str(error))
             return

@@ -142,7 +142,7 @@ def met_in_regions(cluster):
         met["shipped"] += sum(one.shipped_count for one in background.shipping.values())
         met["shipping postponed"] += _logged(machine, "shipping.postponed")
         met["outbox overflowed"] += _logged(machine, "outbox.overflowed")
-        met["region's debt paid"] += outbox.repaid_count
+        met["region's debt paid"] += outbox.completed_repair_count
         met["watermark known"] += any(map(machine.serving.watermarks.of, outbox.regions))
     return met
 

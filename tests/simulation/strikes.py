@@ -17,7 +17,7 @@ from kvnode.errors import Refused
 from kvnode.replica.cluster_state import is_gone
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of, record_key, region_state_key
 from tests.simulation.clients import PATIENCE_S, TIMEOUT_S
-from tests.simulation.convergence import untrusted
+from tests.simulation.convergence import fenced
 from tests.simulation.plan import Trouble
 from tests.simulation.processes import ProcessState
 
@@ -169,7 +169,7 @@ class Strikes(Trouble):
             )
             and not machine.serving.checkin.unanswered
             and all(machine.serving.transport.connected(peer) for peer in machine.serving.peers)
-            and not untrusted(self._cluster)
+            and not fenced(self._cluster)
         )
 
     async def _taken_down(self, name):

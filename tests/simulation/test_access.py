@@ -27,7 +27,7 @@ def encrypted(monkeypatch):
 def revoke(cluster, via, name):
     """Revoke all tokens of a name. Returns the time with which one of them was issued."""
     node = cluster.nodes[via].serving
-    issued_s = node.access.issue_s(name, node.clock.wall_ms() // 1000)
+    issued_s = node.access.next_issue_time_s(name, node.clock.wall_ms() // 1000)
     assert not node.access.is_revoked(name, issued_s)
     node.access_news.revoke(name)
     return issued_s
@@ -48,7 +48,7 @@ async def known(cluster, name, issued_s, *but):
         return [
             process
             for process, book in books(cluster).items()
-            if process not in but and not (book.is_heard and book.is_revoked(name, issued_s))
+            if process not in but and not (book.is_synced and book.is_revoked(name, issued_s))
         ]
 
     await cluster.until_none(unaware, SOON_S)
@@ -123,7 +123,7 @@ async def test_a_document_service_stays_ready_when_one_node_stops_responding(clu
     client._read_book = fail_on_a3
     while refreshed.count("a3") < 2:
         await asyncio.sleep(0.01)
-        assert client.access.is_heard
+        assert client.access.is_synced
 
 
 @simulated(seeds=2)

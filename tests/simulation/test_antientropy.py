@@ -17,7 +17,7 @@ from tests.simulation import sizes
 from tests.simulation.changes import strays
 from tests.simulation.cluster import settings_of
 from tests.simulation.conditions import Conditions
-from tests.simulation.convergence import hints, unlevel, unshipped, untrusted, wrong_books
+from tests.simulation.convergence import fenced, hints, unlevel, unshipped, wrong_books
 from tests.simulation.run import simulated
 from tests.simulation.test_ringchange import begin, changed
 
@@ -176,7 +176,7 @@ async def test_a_rebuild_alone_fills_an_empty_disk(cluster):
         await write_some(cluster, f"before it was wiped, {number}", *cluster.nodes)
         cluster.wipe(name)
         await cluster.restart(name)
-        await cluster.until_none(lambda: untrusted(cluster), _WITHIN_S)
+        await cluster.until_none(lambda: fenced(cluster), _WITHIN_S)
         await is_whole(cluster)
 
 

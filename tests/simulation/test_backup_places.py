@@ -154,7 +154,7 @@ def test_what_operators_have_said_comes_along():
             book, news = (
                 getattr(cluster.nodes["a2"].serving, x) for x in ("access", "access_news")
             )
-            issued_s = book.issue_s("ann#2", news.now_s)
+            issued_s = book.next_issue_time_s("ann#2", news.now_s)
             news.revoke("ann#2")
             news.set_quota("corp/ann", Quota(5, 6))
             cluster.kill("a1")
@@ -170,7 +170,7 @@ def test_what_operators_have_said_comes_along():
             assert news.take_over(access) == 0
             book = cluster.nodes["a3"].serving.access
             assert book.is_revoked("ann#2", said[0])
-            assert not book.is_revoked("ann#2", book.issue_s("ann#2", news.now_s))
+            assert not book.is_revoked("ann#2", book.next_issue_time_s("ann#2", news.now_s))
             assert book.quota("corp/ann") == Quota(5, 6)
 
         simulate(scenario, 0)

@@ -164,14 +164,14 @@ async def test_a_disk_that_is_not_trusted_is_believed_again_only_when_it_was_reb
     cluster.kill("a3")
     await asyncio.sleep(8.0)
     refused(lambda: node.layout_changes.replace("a2"), "too few other owners are up")
-    assert node.background.ledger.untrusted() == []
+    assert node.background.ledger.fenced() == []
     await cluster.restart("a3")
     await asyncio.sleep(8.0)
     job = node.layout_changes.replace("a2")
     assert node.layout_changes.replace("a2") is job
-    assert len(node.background.ledger.untrusted()) == job.total
+    assert len(node.background.ledger.fenced()) == job.total
     refused(lambda: node.jobs.cancel(job), "rebuilt")
     for one in created:
         assert (await cluster.read("a1", one.document_id, read=2)).create is not None
     await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job.done)
-    assert (job.done, node.background.ledger.untrusted()) == (job.total, [])
+    assert (job.done, node.background.ledger.fenced()) == (job.total, [])

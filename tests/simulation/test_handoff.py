@@ -9,7 +9,7 @@ import pytest
 from kvnode.errors import WriteTimeout
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import handoff
-from kvnode.storage.keys import DEBT_PREFIX, debt_of, record_key
+from kvnode.storage.keys import PENDING_REPAIR_PREFIX, parse_pending_repair_key, record_key
 from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import HintSettings
 from tests.simulation.cluster import settings_of
@@ -96,9 +96,13 @@ async def test_every_hint_older_than_the_window_is_dropped_and_owed(cluster):
     assert (book.dropped["expired"], book.held) == (len(old), len(young))
     assert not any(cluster.hints_of("a1", "a3", document_id) for document_id in old)
     assert cluster.nodes["a1"].events("hint.dropped")
-    rows = [key for key in cluster.nodes["a1"].disk.sorted_keys if key.startswith(DEBT_PREFIX)]
+    rows = [
+        key for key in cluster.nodes["a1"].disk.sorted_keys if key.startswith(PENDING_REPAIR_PREFIX)
+    ]
     partitions = {partition_of(document_id, cluster.ring.partitions) for document_id in old}
-    assert [*map(debt_of, rows)] == [("a3", partition) for partition in sorted(partitions)]
+    assert [*map(parse_pending_repair_key, rows)] == [
+        ("a3", partition) for partition in sorted(partitions)
+    ]
     await cluster.restart("a3")
     await cluster.until_none(lambda: hints(cluster), 10.0)
     assert book.delivered == len(young)
@@ -180,8 +184,8 @@ async def test_a_target_that_hangs_or_is_down_costs_as_little_as_possible():
     region.wire.fates = {A2: Fate.HANGS, A4: Fate.DOWN}
     for target in (A2, A4):
         await region.miss(target, 3, SHARES[target])
-    looked, behind = [], region.book.behind
-    region.book.behind = lambda target, *rest: looked.append(target) or behind(target, *rest)
+    looked, behind = [], region.book.page_after
+    region.book.page_after = lambda target, *rest: looked.append(target) or behind(target, *rest)
     await region.run(4.5)
     assert (region.wire.sent, sorted(looked)) == ([(A2, Op.MERGE)], [A2, A4])
 

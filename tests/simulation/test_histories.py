@@ -93,19 +93,19 @@ def test_the_regions_meet_operators_words():
 def test_the_lifetimes_meet_what_they_are_for(monkeypatch):
     """The histories must meet what makes documents end and what makes nodes doubt their disks."""
     met = Counter({"vetoed": 0, "debt paid by comparing": 0})
-    veto, repay = Purge._veto, Hints.repaid
+    veto, repay = Purge._veto, Hints.complete_repair
 
     def vetoed(*arguments):
         met["vetoed"] += 1
         veto(*arguments)
 
-    def repaid(self, debt):
+    def complete_repair(self, debt):
         paid = repay(self, debt)
         met["debt paid by comparing"] += paid
         return paid
 
     monkeypatch.setattr(Purge, "_veto", vetoed)
-    monkeypatch.setattr(Hints, "repaid", repaid)
+    monkeypatch.setattr(Hints, "complete_repair", complete_repair)
     for seed in (16, 20, 116):
         cluster = random_lifetimes(seed)
         of_any_history = met_in_history(cluster)

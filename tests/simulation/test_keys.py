@@ -11,8 +11,8 @@ import pytest
 
 from docservice.documents import Created
 from kvnode.errors import KeyReused, StoreError, Unavailable, WriteTimeout
+from kvnode.rpc.liveness import SILENCE_S
 from kvnode.rpc.operations import Op
-from kvnode.rpc.silence import SILENCE_S
 from kvnode.storage.keys import vote_key
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key

@@ -192,7 +192,7 @@ async def test_a_node_is_not_rebuilt_from_one_that_is_in_doubt_of_its_own_disk(c
         machine.start()
         await cluster.until(lambda: bool(machine.events("node.fenced")), 10.0, "not untrusted")
         await asyncio.sleep(5.0)
-        assert len(machine.serving.background.ledger.untrusted()) == partitions
+        assert len(machine.serving.background.ledger.fenced()) == partitions
     await rebuilt(cluster, "a1", (created.document_id,))
     assert machine.stored(created.document_id) is not None
 

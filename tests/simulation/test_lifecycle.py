@@ -11,10 +11,10 @@ from kvnode.errors import StoreError, Unavailable
 from kvnode.replica.hints import encode_hint
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost
+from kvnode.rpc.liveness import SILENCE_S
 from kvnode.rpc.merges import Merges
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Asker
-from kvnode.rpc.silence import SILENCE_S
+from kvnode.rpc.requests import Requester
 from kvnode.storage.keys import hint_key
 from kvnode.topology.ids import NodeId, partition_of, uuid7
 from kvnode.topology.settings import AntiEntropySettings, HintSettings, LifecycleSettings
@@ -105,16 +105,16 @@ async def test_a_purge_waits_for_a_node_that_returns_during_the_vote(cluster):
     await cluster.delete("a1", created.document_id, write=3)
     await cluster.lose("a3")
     voted = []
-    ask_all = Asker.ask_all
+    send_all = Requester.send_all
 
     async def until_it_returns(self, nodes, op, fields):
-        answers = await ask_all(self, nodes, op, fields)
+        answers = await send_all(self, nodes, op, fields)
         if op is Op.PROMISE and not any(isinstance(one, Lost) or one[0] for _, one in answers):
             voted.append("a3" in nodes)
         return answers
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Asker, "ask_all", until_it_returns)
+        patch.setattr(Requester, "send_all", until_it_returns)
         for machine in cluster.alive():
             purge = machine.serving.background.purge
             patch.setattr(purge, "_is_absent", lambda node: node == "a3" and not voted)
@@ -336,7 +336,7 @@ async def test_a_copy_that_is_pushed_while_its_document_is_purged_brings_nothing
 @simulated(_SETTINGS)
 async def test_a_copy_that_is_fetched_while_its_document_is_purged_brings_nothing_back(cluster):
     """Regression: what was requested before the purge was accepted after it."""
-    send = Asker.send
+    send = Requester.send
     first, second, third = _owners(cluster)
     document_id = await _created(cluster, without=(third,))
     await _deleted(cluster, document_id, without=(second, third))
@@ -347,7 +347,7 @@ async def test_a_copy_that_is_fetched_while_its_document_is_purged_brings_nothin
         return send(self, peer, op, *what)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Asker, "send", slowly)
+        patch.setattr(Requester, "send", slowly)
         await _purged_meanwhile(cluster, third, second, document_id)
 
 

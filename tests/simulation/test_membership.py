@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvnode.rpc.links import KNOCK_BACKOFF_MAX_S
-from kvnode.rpc.silence import ANSWER_S, PROBE_S
+from kvnode.rpc.links import DIAL_BACK_BACKOFF_MAX_S
+from kvnode.rpc.liveness import ANSWER_S, PROBE_S
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import DEAD_INTERVALS, Status
@@ -135,7 +135,7 @@ async def test_a_link_that_only_one_side_believes_in_is_made_anew(cluster):
     assert not connected(cluster, waits, dials)
     cluster.loop.network.heal_all()
     await cluster.until(
-        lambda: connected(cluster, waits, dials), 2 * KNOCK_BACKOFF_MAX_S, "no link"
+        lambda: connected(cluster, waits, dials), 2 * DIAL_BACK_BACKOFF_MAX_S, "no link"
     )
     assert not cluster.loop.network.half_open()
 

@@ -17,7 +17,7 @@ from kvnode.admin.metrics import Figures, node_figures
 from kvnode.admin.views import members, owners, regions, ring, status
 from kvnode.errors import Refused, Unavailable
 from kvnode.replica.quarantine import State
-from kvnode.rpc.connection import Answered
+from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.services.jobs import JobState
 from kvnode.store import WriteOptions
@@ -78,7 +78,7 @@ async def test_two_troubles_have_fields_of_their_own(cluster):
     node = cluster.nodes["a1"].serving
     assert (status(node).late, status(node).provider) == ("", "")
     why = "it does not answer"
-    node.certificates = SimpleNamespace(provider_trouble=lambda: why, ending=lambda _: [])
+    node.certificates = SimpleNamespace(provider_warning=lambda: why, ending=lambda _: [])
     node.background.budget.lag_s = 9.0
     shown = status(node)
     assert "9" in shown.late
@@ -239,7 +239,7 @@ async def test_no_counter_of_a_node_that_lives_ever_falls(cluster):
     await asyncio.sleep(1.0)
     (copy,) = quarantine.copies(b"", 1)
     if copy.state is State.ASKED:
-        quarantine.condemn(copy)
+        quarantine.mark_orphan(copy)
     for second in range(50):
         look()
         created = await cluster.create("a1", f"document {second}", write=2)
@@ -268,7 +268,7 @@ async def test_the_metrics_of_a_node_among_a_thousand_are_few(cluster):
     node.gossip.membership.review(node.rings.nodes_of("a"), node.clock.monotonic_s())
     for number, peer in enumerate(node.peers):
         node.replica.clock_guard.skews.observe(peer, 0, 1, number)
-        node.transport.answered[peer] = {op: Answered() for op in Op if op > Op.REFUSED}
+        node.transport.answered[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
     registry = CollectorRegistry()
     registry.register(Figures(partial(node_figures, node)))
     assert len(generate_latest(registry)) < 20_000

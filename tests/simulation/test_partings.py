@@ -118,7 +118,7 @@ async def test_a_lost_region_that_is_back_is_rebuilt_and_owed_everything(cluster
             await cluster.create(name, "refused")
     told = cluster.nodes["b1"].serving.watermarks.of("a")
     say(cluster, "a3", "b", gone=False)
-    owed = cluster.nodes["a3"].serving.replica.outbox.owed("b")
+    owed = cluster.nodes["a3"].serving.replica.outbox.pending_repairs("b")
     assert len(owed) == cluster.rings.partitions
     await returned(cluster, B)
     assert cluster.nodes["b1"].serving.replica.records.count == 9

@@ -12,7 +12,7 @@ import pytest
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.codec import HEADER_BYTES
 from kvnode.errors import StoreError, Unavailable
-from kvnode.rpc.silence import ANSWER_S
+from kvnode.rpc.liveness import ANSWER_S
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HintSettings

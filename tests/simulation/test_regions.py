@@ -122,7 +122,9 @@ async def test_an_outbox_that_overflows_owes_comparisons_and_pays_them(cluster):
     # The owed comparisons are on disk by then.
     cluster.power_off("a2")
     cluster.nodes["a2"].start()
-    assert any(cluster.nodes[name].serving.replica.outbox.owed("b") for name in A), "none is owed"
+    assert any(cluster.nodes[name].serving.replica.outbox.pending_repairs("b") for name in A), (
+        "none is owed"
+    )
     await cluster.heal()
     await level(cluster)
     assert cluster.nodes["b1"].serving.replica.records.count == 60
@@ -215,7 +217,7 @@ async def test_a_node_that_loses_its_disk_with_its_outbox_owes_all_of_it(cluster
     cluster.nodes["b1"].start()
     await cluster.until(lambda: bool(cluster.nodes["b1"].events("node.rebuilt")), 60, "fenced")
     outbox = cluster.nodes["b1"].serving.replica.outbox
-    assert len(outbox.owed("a")) == cluster.rings.partitions
+    assert len(outbox.pending_repairs("a")) == cluster.rings.partitions
     await cluster.heal()
     await level(cluster)
     for one in created:
@@ -374,11 +376,11 @@ async def test_a_body_whose_coordinator_slept_after_its_election_is_no_second_on
     await level(cluster)
 
 
-def distrust_all(cluster, name):
+def fence_all(cluster, name):
     """Distrust all partitions, as for an old copy of the disk."""
     replica = cluster.nodes[name].serving.replica
     for partition in range(cluster.ring.partitions):
-        replica.set_untrusted(partition, True)
+        replica.set_fenced(partition, True)
 
 
 @simulated(TWO, seeds=2)
@@ -389,7 +391,7 @@ async def test_untrusted_owners_elsewhere_neither_vouch_nor_acknowledge(cluster)
     with pytest.MonkeyPatch.context() as patch:
         for name in B[:2]:
             patch.setattr(cluster.nodes[name].serving.background.ledger, "_trust", len)
-            distrust_all(cluster, name)
+            fence_all(cluster, name)
         with pytest.raises(Unavailable, match=r"a [23] of 2, b [01] of 2"):
             await cluster.read("a1", there.document_id, read=2, sloppy=False, each_region=True)
         with pytest.raises(WriteTimeout, match=r"a [23] of 2, b [01] of 2"):

@@ -271,7 +271,7 @@ async def test_what_only_the_old_owner_has_is_not_left_with_it(cluster):
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
     moved = _of(documents, layout.gained_by(NodeId("a4")))
-    await cluster.until(lambda: not any(_untrusted(cluster)), 60, lambda: phases(cluster))
+    await cluster.until(lambda: not any(_fenced(cluster)), 60, lambda: phases(cluster))
     assert cluster.rings.layouts[REGION].phase is Phase.FILL
     old = next(node for node in layout.old[layout.gained_by(NodeId("a4"))[0]] if node == "a1")
     for name in _ALL:
@@ -344,11 +344,11 @@ def _owners(owners, document_id):
     return owners[partition_of(document_id, 16)]
 
 
-def _untrusted(cluster):
+def _fenced(cluster):
     newcomer = cluster.nodes["a4"].serving
     if newcomer.layouts.own.phase is Phase.STABLE:
         return [True]
-    return [newcomer.replica.untrusted[one] for one in newcomer.layouts.own.gained_by(NodeId("a4"))]
+    return [newcomer.replica.fenced[one] for one in newcomer.layouts.own.gained_by(NodeId("a4"))]
 
 
 async def begun(cluster, phase):

@@ -13,11 +13,11 @@ from kvnode.codec import encode
 from kvnode.record import Create, Record
 from kvnode.storage.identity import Replaced
 from kvnode.storage.keys import (
-    REGION_DEBT_PREFIX,
+    REGION_REPAIR_PREFIX,
     REPLACED_KEY,
     conflict_key,
-    debt_key,
     layout_key,
+    pending_repair_key,
     quarantine_key,
     region_state_key,
 )
@@ -51,10 +51,10 @@ async def rows_of_every_kind(cluster):
     return cluster.nodes["a1"].disk.values | {
         REPLACED_KEY: Replaced(1, "damaged", "damaged-1").encode(),
         conflict_key(0): ID + bytes(40),
-        debt_key(cluster.ring.owners[0][0], 1): bytes(8),
+        pending_repair_key(cluster.ring.owners[0][0], 1): bytes(8),
         layout_key("a"): layout.encoded,
         quarantine_key(ID): bytes(9) + encode(ID, record),
-        debt_key("b", 1, REGION_DEBT_PREFIX): bytes(8),
+        pending_repair_key("b", 1, REGION_REPAIR_PREFIX): bytes(8),
         region_state_key("b"): (2).to_bytes(8, "big"),
     }
 

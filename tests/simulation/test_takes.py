@@ -11,15 +11,15 @@ import pytest
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.errors import KeyDeleted, StoreError, Unavailable, WriteTimeout
 from kvnode.replica.reservations import TAKE_MAX_S
+from kvnode.rpc.liveness import SILENCE_S
 from kvnode.rpc.operations import Op
-from kvnode.rpc.silence import SILENCE_S
 from kvnode.storage.keys import record_key
 from kvnode.topology.layout import Phase
 from kvnode.topology.settings import AntiEntropySettings, HintSettings
 from tests.simulation.checker.history import NoAnswer
 from tests.simulation.clients import id_of_key
 from tests.simulation.cluster import DOCS, REGION, settings_of
-from tests.simulation.convergence import settle, untrusted
+from tests.simulation.convergence import fenced, settle
 from tests.simulation.run import simulated
 from tests.simulation.strikes import say
 from tests.simulation.test_lifecycle import ending, purged
@@ -194,7 +194,7 @@ async def test_a_replica_restored_from_an_owner_that_missed_a_take_has_no_vote(c
     await cluster.until(
         lambda: cluster.nodes["a1"].disk.values.get(record_key(taken)) == restored, 60, "no copy"
     )
-    await cluster.until_none(lambda: untrusted(cluster), 60.0)
+    await cluster.until_none(lambda: fenced(cluster), 60.0)
     await asyncio.sleep(3 * TAKE_MAX_S)
     cluster.kill("a1")
     await cluster.restart("a1")

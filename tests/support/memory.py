@@ -10,7 +10,7 @@ from bisect import bisect_left, insort
 from itertools import islice
 from math import inf
 
-from kvnode.errors import DamagedBlock
+from kvnode.errors import CorruptBlock
 from kvnode.ports import Salvage
 from kvnode.storage.commit import Engine
 
@@ -51,7 +51,7 @@ class MemoryEngine(Engine):
 
     def get(self, key):
         if key in self._disk.damaged:
-            raise DamagedBlock(f"the value of {key.hex()} is damaged")
+            raise CorruptBlock(f"the value of {key.hex()} is damaged")
         return self._disk.values.get(key)
 
     def salvage(self, start, stop, limit, bytes_max=inf):

@@ -13,7 +13,7 @@ from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Merges
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.services.repair.tree_reader import TreeReader
 from tests.simulation.loop import SimLoop
 from tests.support.memory import MemoryDisk, MemoryEngine
@@ -118,7 +118,7 @@ class Wire:
         self.outdated = set()
 
     def asker(self, clock):
-        return Asker(self, clock)
+        return Requester(self, clock)
 
     def merges(self):
         return Merges(self._loop, self)

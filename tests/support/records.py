@@ -19,7 +19,7 @@ creates = st.builds(
     checksum=st.sampled_from([bytes(CHECKSUM_BYTES), b"\xff" * CHECKSUM_BYTES]),
     fingerprint=st.sampled_from([bytes(FINGERPRINT_BYTES), b"\xff" * FINGERPRINT_BYTES]),
 )
-tombstones = st.builds(Tombstone, deleted_at_ms=_few_ms, delete_at_ms=_few_ms)
+tombstones = st.builds(Tombstone, deleted_at_ms=_few_ms, purge_at_ms=_few_ms)
 records = (
     st.builds(Record, create=creates)
     | st.builds(Record, tombstone=tombstones)
@@ -52,7 +52,7 @@ _any_creates = st.builds(
     checksum=st.binary(min_size=CHECKSUM_BYTES, max_size=CHECKSUM_BYTES),
     fingerprint=st.binary(min_size=FINGERPRINT_BYTES, max_size=FINGERPRINT_BYTES),
 )
-_any_tombstones = st.builds(Tombstone, deleted_at_ms=_any_ms, delete_at_ms=_any_ms)
+_any_tombstones = st.builds(Tombstone, deleted_at_ms=_any_ms, purge_at_ms=_any_ms)
 #: Records over the whole range of every field.
 any_records = (
     st.builds(Record, create=_any_creates)

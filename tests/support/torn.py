@@ -23,8 +23,8 @@ import msgspec
 from kvnode.storage.database import batch_of, create_database, open_database
 from kvnode.storage.identity import decode_identity, decode_replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
-from kvnode.storage.recovery.logcheck import find_break
-from kvnode.storage.recovery.replacement import mend_power_cut, replace_if_damaged
+from kvnode.storage.recovery.logcheck import find_broken_batch
+from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes
 
 #: The files that hold a database, by name.
 Files = dict[str, bytes]
@@ -45,8 +45,8 @@ _STEPS = 5
 
 def torn_at(log):
     """Where the torn last batch of a log begins; None if the log is whole or damaged."""
-    found = find_break(BytesIO(log))
-    return found.at if found is not None and not found.is_damage else None
+    found = find_broken_batch(BytesIO(log))
+    return found.at if found is not None and not found.is_corruption else None
 
 
 def end_of(log):
@@ -176,8 +176,8 @@ def found_at_start(files, identity):
     with memory_directory() as name:
         directory = Path(name)
         put_files(directory, files)
-        mend_power_cut(directory, synced=True)
-        replace_if_damaged(directory, identity, now_ms=0)
+        truncate_torn_writes(directory, synced=True)
+        replace_if_corrupt(directory, identity, now_ms=0)
         with closing(open_database(directory)) as database:
             found = rows_in(database)
     if REPLACED_KEY in found:

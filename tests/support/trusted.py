@@ -31,8 +31,10 @@ def _authority(cluster_id):
 @cache
 def credentials(name, kind="node", *, cluster_id=CLUSTER, age_days=0):
     """Credentials of that cluster that last for a day, and were made some days ago."""
-    made_s = time.time() - age_days * DAY_S
-    return authority(cluster_id).credentials(kind, cluster_id, name, HOSTS, now_s=made_s, days=1)
+    issued_at_s = time.time() - age_days * DAY_S
+    return authority(cluster_id).credentials(
+        kind, cluster_id, name, HOSTS, now_s=issued_at_s, days=1
+    )
 
 
 @cache

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.errors import DamagedBlock, Refused
+from kvnode.errors import CorruptBlock, Refused
 from kvnode.replica import access
-from kvnode.replica.access import NAME_BYTES_MAX, AccessBook
+from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Op
 from kvnode.security.identity import Place
-from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Scope
+from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
 from kvnode.services.access import AccessNews
 from kvnode.storage.keys import ACCESS_PREFIX
@@ -71,7 +71,7 @@ entries = st.lists(revocations | quotas | addresses | issues, max_size=8)
 
 
 def book_of(*told):
-    book = AccessBook()
+    book = AccessRegistry()
     for message in told:
         book.take(message, NOW_S)
     return book
@@ -82,7 +82,7 @@ def content(book):
 
 
 def test_a_book_knows_until_when_there_are_tokens_of_a_name(monkeypatch):
-    book, heard = AccessBook(), AccessBook()
+    book, heard = AccessRegistry(), AccessRegistry()
     told = []
     book.changed.append(lambda: told.append("changed"))
     long = Grant("shop", "t1", frozenset({Scope.CREATE}), NOW_S, NOW_S + 90 * DAY_S)
@@ -136,19 +136,19 @@ def test_what_an_operator_says_last_holds_whatever_the_clocks_say(told, said):
     for name, at_s, number in said:
         book.set_quota(name, Quota(number, 1), at_s)
         assert book.quota(name) == Quota(number, 1)
-        issued_s = book.issue_s(name, at_s)
+        issued_s = book.next_issue_time_s(name, at_s)
         assert not book.is_revoked(name, issued_s)
         book.revoke(name, at_s, SKEW_S)
         assert book.is_revoked(name, issued_s)
         assert book.is_revoked(name, at_s + SKEW_S)
-        assert not book.is_revoked(name, book.issue_s(name, at_s))
+        assert not book.is_revoked(name, book.next_issue_time_s(name, at_s))
         moved = Address(f"host{at_s % 3}", 1, 2, 3)
         book.set_address("a1", moved, at_s)
         assert book.addresses == {"a1": moved}
 
 
 def test_a_revocation_is_kept_until_the_last_of_its_tokens_has_expired():
-    book = AccessBook()
+    book = AccessRegistry()
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_address("a1", Address("a1.example", 1, 2, 3), NOW_S)
     for quota in (Quota(5), Quota()):
@@ -156,10 +156,10 @@ def test_a_revocation_is_kept_until_the_last_of_its_tokens_has_expired():
     book.set_quota("bounded", Quota(bytes_per_s=1), NOW_S)
     assert [*book.quotas] == ["bounded"]
     told, digest = book.page(), book.digest
-    book.forget(NOW_S + SKEW_S + TOKEN_LIFE_S - 1)
+    book.forget(NOW_S + SKEW_S + TOKEN_LIFETIME_MAX_S - 1)
     assert book.is_revoked("shop", NOW_S)
     assert book.digest != digest, "the lifted quota is forgotten"
-    late_s = NOW_S + SKEW_S + TOKEN_LIFE_S
+    late_s = NOW_S + SKEW_S + TOKEN_LIFETIME_MAX_S
     # A peer that has not forgotten them yet neither brings them back nor hides what is new.
     news = b"tnew", struct.pack(">Q", late_s)
     assert book.take([*told, news], late_s) == [news]
@@ -172,7 +172,7 @@ def test_operators_are_refused_when_the_book_is_full_and_peers_are_not(monkeypat
     monkeypatch.setattr(access, "REVOKED_MAX", 2)
     monkeypatch.setattr(access, "QUOTAS_MAX", 1)
     monkeypatch.setattr(access, "ADDRESSES_MAX", 1)
-    book = AccessBook()
+    book = AccessRegistry()
     book.revoke("a", NOW_S, SKEW_S)
     book.revoke("b", NOW_S, SKEW_S)
     with pytest.raises(Refused, match=r"2 revoked tokens, and no more than 2 .* 400 days"):
@@ -186,14 +186,14 @@ def test_operators_are_refused_when_the_book_is_full_and_peers_are_not(monkeypat
         book.set_address("a2", Address("10.0.0.2", 1, 2, 3), NOW_S)
     book.take([(b"tc", struct.pack(">Q", NOW_S))], NOW_S)
     assert book.is_revoked("c", NOW_S)
-    book.revoke("d", NOW_S + (TOKEN_LIFE_S + SKEW_S), SKEW_S)
+    book.revoke("d", NOW_S + (TOKEN_LIFETIME_MAX_S + SKEW_S), SKEW_S)
     assert list(book.revoked) == ["a", "d"]
 
 
 def test_a_name_that_is_too_long_is_refused():
     """By its bytes, for these are stored."""
     with pytest.raises(ValueError, match="at most 128 bytes"):
-        AccessBook().revoke("ä" * 64 + "x", NOW_S, SKEW_S)
+        AccessRegistry().revoke("ä" * 64 + "x", NOW_S, SKEW_S)
 
 
 def test_the_largest_entries_are_taken():
@@ -202,7 +202,7 @@ def test_the_largest_entries_are_taken():
         (b"na1", struct.pack(">QHHH", NOW_S, 1, 2, 3) + b"x" * 253),
         (b"t" + b"x" * NAME_BYTES_MAX, struct.pack(">Q", 1 << 40)),
     ]
-    assert AccessBook().take(told, NOW_S) == told
+    assert AccessRegistry().take(told, NOW_S) == told
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_the_largest_entries_are_taken():
 )
 def test_a_malformed_entry_is_refused_with_all_that_came_with_it(entry):
     """Such a peer has a bug. The connection ends, and nothing of the message is kept."""
-    book = AccessBook()
+    book = AccessRegistry()
     with pytest.raises((ValueError, TypeError)):
         book.take([(b"tgood", struct.pack(">Q", NOW_S)), entry], NOW_S)
     assert book.page() == []
@@ -238,7 +238,7 @@ def test_a_malformed_entry_is_refused_with_all_that_came_with_it(entry):
 def test_pages_have_every_entry_once(monkeypatch):
     """In the order of their keys, so that one can go on behind the last."""
     monkeypatch.setattr(access, "PAGE", 3)
-    book, found, after = AccessBook(), [], b""
+    book, found, after = AccessRegistry(), [], b""
     for number in range(7):
         book.revoke(f"token {number}", NOW_S, SKEW_S)
     while page := book.page(after):
@@ -251,20 +251,20 @@ def test_pages_have_every_entry_once(monkeypatch):
 def started(disk, now_s=NOW_S):
     """The book of a node that starts with this disk, and what makes its changes durable."""
     loop = HandCrankedLoop()
-    book = AccessBook(memory_engine(loop, disk))
+    book = AccessRegistry(memory_engine(loop, disk))
     book.restore(now_s)
     return book, loop.run_all
 
 
 def test_entries_of_a_later_release_are_left_alone():
     later = b"\xeeshop", b"something new"
-    book = AccessBook()
+    book = AccessRegistry()
     assert book.take([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page()
     assert [key for key, _ in book.page()] == [b"tshop"]
     disk = MemoryDisk()
     disk.apply({ACCESS_PREFIX + later[0]: later[1]})
     restored, commit = started(disk)
-    restored.forget(NOW_S + 2 * TOKEN_LIFE_S)
+    restored.forget(NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
     assert restored.page() == []
     assert disk.values == {ACCESS_PREFIX + later[0]: later[1]}
@@ -284,8 +284,8 @@ def test_a_book_survives_restarts_and_gives_back_what_it_forgets():
     restored, commit = started(disk)
     assert content(restored) == content(book)
     assert restored.backed_up_s == NOW_S - 5
-    assert restored.issue_s("shop", NOW_S) == NOW_S + SKEW_S + 1
-    _, commit = started(disk, NOW_S + 2 * TOKEN_LIFE_S)
+    assert restored.next_issue_time_s("shop", NOW_S) == NOW_S + SKEW_S + 1
+    _, commit = started(disk, NOW_S + 2 * TOKEN_LIFETIME_MAX_S)
     commit()
     assert list(disk.values) == [ACCESS_PREFIX + b"q"]
 
@@ -294,7 +294,7 @@ def test_a_damaged_row_is_reported_as_such():
     """The node then puts its database aside, as for any other damage."""
     disk = MemoryDisk()
     disk.apply({ACCESS_PREFIX + b"tshop": b"short"})
-    with pytest.raises(DamagedBlock, match="access book"):
+    with pytest.raises(CorruptBlock, match="access book"):
         started(disk)
 
 
@@ -314,7 +314,7 @@ class Nodes:
         self.links = []
         self.reviewed = set()
         self.under_way = deque()
-        self.books = {node: AccessBook() for node in names}
+        self.books = {node: AccessRegistry() for node in names}
         self.news = {
             node: AccessNews(
                 context_of(
@@ -322,7 +322,7 @@ class Nodes:
                     rings=rings_with({"a": [tuple(names)]}),
                     transport=SimpleNamespace(
                         tell=self._teller(node),
-                        review_names=partial(self.reviewed.add, node),
+                        reject_replaced_hosts=partial(self.reviewed.add, node),
                         is_secure=True,
                     ),
                     clock=HandCrankedLoop(),
@@ -374,7 +374,7 @@ def test_what_is_said_to_one_node_reaches_all(shape, monkeypatch):
         assert nodes.deliver() == 2 * 2 * len(nodes.links)
         assert len({book.digest for book in nodes.books.values()}) == 1
         assert f"token of {node}" in nodes.books[NODES[0]].revoked
-    restored = AccessBook()
+    restored = AccessRegistry()
     nodes.news[NODES[0]].take_over(restored.revoke("of a backup", 5, 1))
     nodes.deliver()
     assert "of a backup" in nodes.books[NODES[-1]].revoked
@@ -460,14 +460,14 @@ def test_a_host_that_was_replaced_is_told_where_its_node_is_now(monkeypatch):
 )
 def test_an_address_says_nothing_of_a_later_certificate(host, since_s, was_replaced):
     """The node may have been replaced once more."""
-    book, now = AccessBook(), Address("10.0.0.7", 1, 2, 3)
+    book, now = AccessRegistry(), Address("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)
     assert book.successor("a1", Place((host,), since_s)) == (now if was_replaced else None)
 
 
 def test_a_document_service_revokes_nothing():
     nodes = Nodes()
-    (entry,) = AccessBook().revoke("shop", 1, 0)
+    (entry,) = AccessRegistry().revoke("shop", 1, 0)
     hear = nodes.news[NODES[0]].handlers()[Op.ACCESS]
     with pytest.raises(ValueError, match="only asks"):
         hear(None, 0, 1.0, [f"{CLIENT_PREFIX}1", [entry], True])

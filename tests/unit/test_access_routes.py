@@ -15,7 +15,7 @@ from cluster.local import admin
 from kvnode.admin.actions import access_routes
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, Operations
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope, Signer, Verifier
 from kvnode.services.access import AccessNews
 from kvnode.services.jobs import Jobs
@@ -41,7 +41,7 @@ class StubNode:
         self.certificates = None
         self.rings = SimpleNamespace(region_of={NodeId("a1"): "a", NodeId("a2"): "a"})
         self.layout_changes = SimpleNamespace(staged=Staged(add=(member("a9"),)))
-        self.access = AccessBook()
+        self.access = AccessRegistry()
         self.access_news = AccessNews(
             context_of(transport=TRANSPORT, clock=self.clock), self.access
         )

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvnode.security.tokens import (
     CLOCK_SKEW_S,
     TOKEN_LENGTH_MAX,
-    TOKEN_LIFE_S,
+    TOKEN_LIFETIME_MAX_S,
     Grant,
     Reason,
     Rejected,
@@ -34,8 +34,8 @@ grants = st.builds(
     name=names,
     tenant=st.just("") | names,
     scopes=st.frozensets(st.sampled_from(Scope), min_size=1),
-    issued_s=st.integers(NOW_S - TOKEN_LIFE_S // 2, NOW_S),
-    expires_s=st.integers(NOW_S + 1, NOW_S + TOKEN_LIFE_S // 2),
+    issued_s=st.integers(NOW_S - TOKEN_LIFETIME_MAX_S // 2, NOW_S),
+    expires_s=st.integers(NOW_S + 1, NOW_S + TOKEN_LIFETIME_MAX_S // 2),
 )
 
 
@@ -116,7 +116,7 @@ def test_a_long_token_is_refused_before_it_is_parsed():
         Grant("a", "b/c", frozenset({Scope.READ}), 0, 1),
         Grant("a", "", frozenset(), 0, 1),
         Grant("a", "", frozenset({Scope.READ}), 1, 1),
-        Grant("a", "", frozenset({Scope.READ}), 0, TOKEN_LIFE_S + 1),
+        Grant("a", "", frozenset({Scope.READ}), 0, TOKEN_LIFETIME_MAX_S + 1),
     ],
 )
 def test_rejects_an_invalid_grant(grant):

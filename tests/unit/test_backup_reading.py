@@ -152,7 +152,7 @@ async def test_hints_for_others_are_told_though_the_first_target_got_its_own_mea
         await cluster.hint(A2, one, ALIVE)
     await cluster.hint(A3, DOCUMENTS[0], ALIVE)
     answer = await cluster.reading.ask(AskHinted(0))
-    for one, value in store.behind(A2, b"", 9):
+    for one, value in store.page_after(A2, b"", 9):
         assert store.release(A2, one, value, "delivered")
     await cluster.asked.replica.durable()
     then = await cluster.reading.ask(AskHinted(0, answer.target, answer.after))
@@ -184,7 +184,7 @@ async def test_a_document_is_absent_if_most_owners_say_so(silent, is_sure, absen
     if not is_sure:
         cluster.asked.join(DOCUMENTS[0], ALIVE)
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
-    cluster.asked.replica.untrusted[0] = not is_sure
+    cluster.asked.replica.fenced[0] = not is_sure
     asked = [DOCUMENTS[0], DOCUMENTS[-1]]
     answer = await cluster.reading.ask(AskRecords(asked))
     assert (answer.rows, answer.absent, answer.lost) == ([], asked[:absent], [])
@@ -199,7 +199,7 @@ async def test_what_a_node_has_counts_for_as_much_as_it_can_vouch_for(believes, 
     if hinted:
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
-    replica.untrusted[0], replica._owned = not believes, lambda _: owns
+    replica.fenced[0], replica._owned = not believes, lambda _: owns
     (tree,) = (await cluster.reading.ask(AskTrees([0], leaves=False))).trees
     has_some = owns or hinted
     assert (tree.serves, tree.doubted) == (believes and owns, has_some and not believes)

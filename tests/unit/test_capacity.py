@@ -11,8 +11,13 @@ from hypothesis import strategies as st
 from structlog.testing import LogCapture
 
 from cluster.config.topology import plan_cluster
-from kvnode.capacity.capacity import SPARE_BYTES, TOLD_S, Capacity, MemoryReservation, Scarce
-from kvnode.capacity.limits import MemoryWatch, connections_within, fitted, refusals_within
+from kvnode.capacity.capacity import SPARE_BYTES, TOLD_S, Capacity, MemoryReservation, Resource
+from kvnode.capacity.limits import (
+    MemoryMonitor,
+    connections_within,
+    fit_to_file_limit,
+    refusals_within,
+)
 from kvnode.errors import CannotStart
 from kvnode.topology.settings import HttpSettings
 from kvnode.views.findings import describe, found
@@ -40,7 +45,7 @@ def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
     now_s = [100.0]
     capacity = Capacity(HttpSettings(connections_max=7), lambda: now_s[0])
     assert capacity.troubles == {}
-    capacity.refuse(Scarce.CONNECTIONS)
+    capacity.refuse(Resource.CONNECTIONS)
     ((missing, why),) = capacity.troubles.items()
     assert why == "refused new clients lately: all 7 connections were in use"
     assert "connections_max" in describe(found(missing.value, "a1", why=why)).do
@@ -52,16 +57,16 @@ def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
 def test_little_memory_is_told_as_long_as_it_lasts():
     left = [SPARE_BYTES + MIB]
     capacity = Capacity(HttpSettings(), lambda: 0.0, lambda: left[0])
-    capacity.look()
+    capacity.measure_memory()
     assert capacity.take(MIB)
     left[0] = SPARE_BYTES - 1
-    capacity.look()
+    capacity.measure_memory()
     assert "only 63 MiB of memory are left" in capacity.trouble
     assert capacity.view().short_of == ["memory"]
     assert not capacity.take(MIB)
     assert capacity.take(1024)
     left[0] = SPARE_BYTES
-    capacity.look()
+    capacity.measure_memory()
     assert capacity.trouble == ""
 
 
@@ -84,7 +89,7 @@ def test_the_tightest_limit_counts(tmp_path, line, folder, limit, stat):
     (proc / "self").mkdir(parents=True)
     (proc / "meminfo").write_text(f"MemTotal: 9 kB\nMemAvailable:   {900 * 1024} kB\n")
     (proc / "self/cgroup").write_text(f"{line}\n")
-    assert MemoryWatch(proc, groups).left() == 900 * MIB
+    assert MemoryMonitor(proc, groups).left() == 900 * MIB
     for name in ("pod/node", "memory/pod/node"):
         if "elsewhere" not in line:
             (groups / name).mkdir(parents=True)
@@ -92,11 +97,11 @@ def test_the_tightest_limit_counts(tmp_path, line, folder, limit, stat):
     (groups / folder).mkdir(parents=True, exist_ok=True)
     (groups / folder / limit).write_text(f"{512 * MIB}\n")
     (groups / folder / "memory.stat").write_text(stat.format(500 * MIB))
-    assert MemoryWatch(proc, groups).left() == 12 * MIB
+    assert MemoryMonitor(proc, groups).left() == 12 * MIB
 
 
 def test_where_the_system_says_nothing_nothing_is_assumed(tmp_path):
-    assert MemoryWatch(tmp_path, tmp_path).left() is None
+    assert MemoryMonitor(tmp_path, tmp_path).left() is None
 
 
 PLAN = plan_cluster(cluster_id="0" * 32, nodes=3, regions=2, port_base=20_000, config=None)
@@ -117,7 +122,7 @@ def test_what_fits_is_served_and_the_limit_that_is_named_is_enough(limit, wanted
     log = structlog.wrap_logger(None, processors=[told])
     room = connections_within(limit, len(PLAN.node), tables=tables)
     try:
-        found = fitted(wanting(wanted), limit, log, tables=tables)
+        found = fit_to_file_limit(wanting(wanted), limit, log, tables=tables)
     except CannotStart as refusal:
         assert room < min(wanted, 16)
         said = str(refusal)
@@ -133,7 +138,7 @@ def test_what_fits_is_served_and_the_limit_that_is_named_is_enough(limit, wanted
     assert f"may open {limit} files" in said
     needed = int(said.rpartition("LimitNOFILE=")[2].split()[0])
     assert needed > limit
-    assert fitted(wanting(wanted), needed, log, tables=tables) == wanting(wanted)
+    assert fit_to_file_limit(wanting(wanted), needed, log, tables=tables) == wanting(wanted)
     assert connections_within(needed - 3, len(PLAN.node), tables=tables) < wanted
 
 
@@ -146,8 +151,8 @@ def test_the_usual_limits_fit_the_usual_settings():
 def test_the_soft_limit_is_raised_to_the_hard_one():
     """In a process of its own: nobody could lower it again for the other tests."""
     program = (
-        "import resource; from kvnode.capacity.limits import raise_limit;"
-        "resource.setrlimit(resource.RLIMIT_NOFILE, (100, 900)); print(raise_limit());"
+        "import resource; from kvnode.capacity.limits import raise_file_limit;"
+        "resource.setrlimit(resource.RLIMIT_NOFILE, (100, 900)); print(raise_file_limit());"
         "print(*resource.getrlimit(resource.RLIMIT_NOFILE))"
     )
     done = subprocess.run(

@@ -75,7 +75,7 @@ class Node:
     def connected(self, peer):
         return peer in self.up
 
-    stays_linked = connected
+    is_persistent = connected
 
     def request(self, peer, op, *rest):
         assert op is Op.CHECKIN
@@ -197,7 +197,7 @@ def test_an_incarnation_that_this_disk_does_not_know_makes_it_doubt_all_it_has(i
     node.checkin._send(A2)
     vouched, owed = [], []
     node.replica.incarnations.vouched_for = vouched.append
-    node.replica.outbox.owe_all = lambda: owed.append(1)
+    node.replica.outbox.schedule_full_repair = lambda: owed.append(1)
     others = [["a3", [4, b"the 4th."]]]
     later = Incarnation(7, b"the 7th.")
     node.incarnations.learn(later) if is_known else None
@@ -212,7 +212,7 @@ def test_an_incarnation_that_this_disk_does_not_know_makes_it_doubt_all_it_has(i
     assert (peer, fields[1]) == (A2, [OTHER, later])
     node.clock.run_all()
     assert node.replica.incarnations.told() == [(A3, Incarnation(4, b"the 4th."))]
-    assert node.replica.untrusted == ([False] * 4 if is_known else [True, True, True, False])
+    assert node.replica.fenced == ([False] * 4 if is_known else [True, True, True, False])
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
     assert node.incarnations.knows(OTHER)
@@ -232,7 +232,7 @@ def test_a_purge_that_this_node_never_promised_makes_it_distrust_what_it_owns():
         assert node.checkin.unanswered == [A2]
     node.checkin.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
-    assert node.replica.untrusted == [False, True, False, False]
+    assert node.replica.fenced == [False, True, False, False]
     assert node.replica.purges() == [[1, 5, 100]]
     ((event, fields),) = node.events
     assert (event, fields["partitions"]) == ("node.fenced", 1)

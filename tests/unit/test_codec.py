@@ -96,7 +96,7 @@ def test_the_create_with_the_smaller_time_and_then_checksum_wins(a, b):
 def test_the_tombstone_with_the_larger_delete_at_wins(a, b):
     """Rule 3: the row stays for as long as anybody was promised."""
     wins = merge(Record(tombstone=a), Record(tombstone=b)).tombstone
-    assert wins.delete_at_ms == max(a.delete_at_ms, b.delete_at_ms)
+    assert wins.purge_at_ms == max(a.purge_at_ms, b.purge_at_ms)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_a_record_comes_back_as_it_went(document_id, record):
     family = codec.EXPIRING if create.expires_at_ms else codec.LASTING
     ends_at_ms, deleted_at_ms = create.expires_at_ms, 0
     if tombstone is not None:
-        family, ends_at_ms = codec.DELETED, tombstone.delete_at_ms
+        family, ends_at_ms = codec.DELETED, tombstone.purge_at_ms
         deleted_at_ms = tombstone.deleted_at_ms
     lifetime = codec.Lifetime(family, ends_at_ms, create.created_at_ms, deleted_at_ms)
     assert codec.lifetime_of(encoded) == lifetime

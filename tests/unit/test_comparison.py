@@ -106,7 +106,7 @@ async def test_partitions_are_reported_that_differ_or_are_in_doubt():
     asked = rows()
     asked[1][3] ^= 1
     assert await _ask(owner, Op.COMPARE, 0, asked) == [[[*rows()[1], False]]]
-    replica.set_untrusted(3, True)
+    replica.set_fenced(3, True)
     replica.leased_until_s[0] = 0.0
     asked = rows()
     doubted = [[*rows()[0], True], [*rows()[3], True]]
@@ -119,7 +119,7 @@ async def test_partitions_are_reported_that_differ_or_are_in_doubt():
     answer = (await _ask(owner, Op.COMPARE, 0, asked[:3]))[0]
     assert [*rows()[2], False] in answer
     state = replica.lifecycle.purge_state(1)
-    assert (state.purged_up_to, state.newest_deleted_ms, state.untrusted) == (6, 77, True)
+    assert (state.purged_up_to, state.newest_deleted_ms, state.fenced) == (6, 77, True)
 
 
 async def test_digests_are_told_of_the_children_asked_for_and_of_buckets_that_count():

@@ -645,7 +645,7 @@ async def test_the_name_of_a_host_is_looked_up_for_each_call(unknown, monkeypatc
 
 async def test_strangers_who_say_nothing_keep_no_peer_out(monkeypatch):
     """Of those whom nobody knows yet the oldest goes: a peer is known within a moment."""
-    monkeypatch.setattr(transport_module, "STRANGERS_MAX", 3)
+    monkeypatch.setattr(transport_module, "UNAUTHENTICATED_MAX", 3)
     acceptor = Peer("a2")
     address = await acceptor.listen()
     strangers = [await asyncio.open_connection(*address) for _ in range(10)]

@@ -22,7 +22,7 @@ from cluster.config.topology import node_named, plan_cluster
 from kvnode.admin.events import EventRing
 from kvnode.console import pages, poller, sections
 from kvnode.console.poller import ASKED_MAX, STEP_S, STEPS_KEPT, Event, History, Poller, overview
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.layout import advanced, changed
@@ -225,7 +225,7 @@ async def listening():
         rings=RINGS,
         clock=SystemClock(),
         certificates=None,
-        access=AccessBook(),
+        access=AccessRegistry(),
     )
     traces = SimpleNamespace(listed=AsyncMock(return_value=TracesView("a1", [])))
     app = web.Application()
@@ -337,7 +337,7 @@ async def test_the_plots_are_full_when_a_page_is_opened():
 
 def test_poller_follows_membership_and_address_changes():
     """A console that is open meanwhile knows it from no file."""
-    rings, book = rings_of(SETTINGS).copy(), AccessBook()
+    rings, book = rings_of(SETTINGS).copy(), AccessRegistry()
     watch = Poller(SETTINGS, rings, SystemClock(), placed=book.placed)
     before = dict(watch._seen)
     book.set_address("a2", Address("fd00::9", 1, 2, 3), 1)

@@ -35,8 +35,8 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.record import Create, Record, SeenCreate, Tombstone, merge
+from kvnode.rpc.liveness import ANSWER_S
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.rpc.silence import ANSWER_S
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.store import (
     Counts,
@@ -51,7 +51,7 @@ from kvnode.system import SystemEntropy
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.ring import Move, Ring
 from kvnode.topology.settings import HintSettings
-from kvnode.work import all_of, called_back, start
+from kvnode.work import all_of, await_callback, start
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
 
@@ -1081,7 +1081,7 @@ async def test_items_are_batched_only_if_they_can_share_a_write(here, options, p
     begins = [
         partial(batch, write, *item, options, until_s) for item in zip("ab", ids, strict=True)
     ]
-    assert await all_of(map(called_back, begins)) == ["a", "b"]
+    assert await all_of(map(await_callback, begins)) == ["a", "b"]
     assert written == sizes
 
 

@@ -279,7 +279,7 @@ async def test_no_hint_goes_before_its_document_is_safe_and_all_go_in_the_end(
         return any(region.nodes[one].stored(document_id) for one in {*owners, ids[document_id]})
 
     def left():
-        behind = region.replica.hints.behind
+        behind = region.replica.hints.page_after
         return {one for node in NODES for one, _ in behind(node, b"", 1000)}
 
     for _ in range(60):
@@ -385,9 +385,9 @@ async def test_a_hint_is_here_if_this_owner_knows_all_that_it_says(held, hinted,
         region.nodes[A1].join(document_id, held)
     await region.replica.durable()
     assert region.handoff._is_here(document_id, hint) is is_here
-    region.replica.set_untrusted(1, True)
+    region.replica.set_fenced(1, True)
     assert not region.handoff._is_here(document_id, hint)
-    region.replica.set_untrusted(1, False)
+    region.replica.set_fenced(1, False)
     region.nodes[A1].disk.values[record_key(document_id)] = b"damaged"
     assert not region.handoff._is_here(document_id, hint)
     assert not region.handoff._is_here(DocumentId(bytes(16)), hint)

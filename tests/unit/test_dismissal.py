@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kvnode.errors import CannotStart
-from kvnode.replica.access import AccessBook
-from kvnode.rpc.refusals import CURRENT_S, TAKEN, TOLD_AGAIN_S, UNKNOWN, Refusals
+from kvnode.replica.access import AccessRegistry
+from kvnode.rpc.rejections import LOG_AGAIN_S, REJECTION_TTL_S, TAKEN, UNKNOWN, RecentRejections
 from kvnode.services.membership.dismissal import ALONE_S, TOLD_S, Dismissal
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
@@ -24,35 +24,35 @@ _LINES_S = 1.0
 
 @given(tries=st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["x", "y"])), max_size=200))
 def test_a_reason_is_told_when_it_is_new_and_then_once_a_minute(tries):
-    refusals, now_s = Refusals(), 0.0
+    refusals, now_s = RecentRejections(), 0.0
     told = []
     for after_s, reason in tries:
         now_s += after_s
         before_s, before = told[-1] if told else (-inf, "")
-        due = reason != before or now_s - before_s >= TOLD_AGAIN_S
+        due = reason != before or now_s - before_s >= LOG_AGAIN_S
         if refusals.note("a2", reason, now_s):
             told.append((now_s, reason))
         elif now_s - before_s > _LINES_S:
             assert not due
         assert refusals.current(now_s) == {"a2": reason}
     for (before_s, before), (then_s, then) in pairwise(told):
-        assert then != before or then_s - before_s >= TOLD_AGAIN_S
-    assert refusals.current(now_s + CURRENT_S + 1) == {}
+        assert then != before or then_s - before_s >= LOG_AGAIN_S
+    assert refusals.current(now_s + REJECTION_TTL_S + 1) == {}
 
 
 def test_whoever_knocks_under_ever_new_names_fills_neither_memory_nor_log():
     """A scanner, or a program that has the wrong port."""
-    refusals = Refusals()
+    refusals = RecentRejections()
     lines = sum(refusals.note(f"n{number}", "not a hello", number / 1000) for number in range(9999))
     assert lines <= 11
     assert len(refusals.current(0.0)) < 1000
 
 
 class Node:
-    def __init__(self, reason, *, linked=(), is_member=True, made_s=None):
+    def __init__(self, reason, *, linked=(), is_member=True, issued_at_s=None):
         self.linked = [*linked]
         self.refused = {"a2": reason} if reason else {}
-        self.book = AccessBook()
+        self.book = AccessRegistry()
         self.now_s = 0.0
         self.distrusted = 0
         self.allowed = True
@@ -66,14 +66,14 @@ class Node:
                 clock=SimpleNamespace(monotonic_s=lambda: self.now_s),
             ),
             self.book,
-            None if made_s is None else SimpleNamespace(made_s=made_s),
-            fence_all=self._distrust,
+            None if issued_at_s is None else SimpleNamespace(issued_at_s=issued_at_s),
+            fence_all=self._fence,
         )
 
     def _allow(self, allowed):
         self.allowed = allowed
 
-    def _distrust(self):
+    def _fence(self):
         self.distrusted += 1
 
     def look_at(self, now_s):
@@ -87,7 +87,7 @@ class Node:
 )
 def test_a_node_that_was_replaced_ends_soon_after_it_could_say_so(reason, linked, after_s):
     """What it hears meanwhile puts that off no further, unless it is back."""
-    node = Node(reason, linked=linked, made_s=5)
+    node = Node(reason, linked=linked, issued_at_s=5)
     there = Address("10.0.0.9", 1, 2, 3)
     for at in (there, replace(there, host="10.0.0.1"), there):
         node.book.set_address("a1", at, 10)
@@ -118,7 +118,7 @@ def test_a_node_goes_on_that_somebody_takes_or_that_is_refused_for_something_els
         Node(f"a1 {UNKNOWN}", linked=("a3",)),
         Node(f"a1 {UNKNOWN}", is_member=False),
         Node("cluster secret differs"),
-        Node("", made_s=5),
+        Node("", issued_at_s=5),
     ):
         node.book.revoke("shop", 10, 0)
         node.look_at(0.0)

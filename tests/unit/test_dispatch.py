@@ -14,7 +14,7 @@ from kvnode.codec import encode
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.errors import KeyReused, Overloaded, StoreError, Unavailable
 from kvnode.record import V1_CONTENT_BYTES_MAX, Create, Record, SeenCreate, Tombstone
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import INCARNATION_ID_BYTES
 from kvnode.replica.handlers import Inspection, ReplicaHandlers, from_wire
 from kvnode.replica.lifecycle import PurgeState
@@ -122,7 +122,7 @@ def _ignore(*_, **__):
 
 
 TRANSPORT = SimpleNamespace(
-    **dict.fromkeys(("tell", "review", "review_names", "connected", "doubt"), _ignore),
+    **dict.fromkeys(("tell", "review", "reject_replaced_hosts", "connected", "doubt"), _ignore),
     require_format=_ignore,
     is_secure=True,
 )
@@ -164,7 +164,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **checkin.handlers(),
             **Upgrade(context).handlers(),
             **region_links.handlers(),
-            **AccessNews(context, AccessBook(engine)).handlers(),
+            **AccessNews(context, AccessRegistry(engine)).handlers(),
             **layouts.handlers(),
             **WatermarkTree(
                 context,
@@ -510,7 +510,7 @@ def test_only_owners_with_the_same_purge_vouch_for_records():
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)
     replica = new_replica(engine, loop)
-    replica.set_purge_state(0, PurgeState(3, 3, untrusted=True))
+    replica.set_purge_state(0, PurgeState(3, 3, fenced=True))
     merge = ReplicaHandlers(replica).handlers()[Op.MERGE]
     for hint_for, sender_purged, expected in (
         (None, None, "fenced"),

@@ -100,7 +100,7 @@ class Node:
 
 async def test_the_hash_trees_keep_no_digest_of_an_erased_record():
     """A leaf with one record is a hash of that record's checksum."""
-    node, deleted = Node(), Tombstone(NOW_MS, ERASED.delete_at_ms)
+    node, deleted = Node(), Tombstone(NOW_MS, ERASED.purge_at_ms)
     records = Record(SECRET), Record(SECRET, deleted)
     digests = [digest_of(ID, encode(ID, record)).to_bytes(8, "big") for record in records]
     await node.merge(SECRET)
@@ -177,7 +177,7 @@ async def test_an_old_tombstone_does_not_erase_the_hint_of_the_next_document_of_
 
 async def test_a_jump_of_the_clock_does_not_end_a_recovery_window():
     node = Node(recovery_window_s=2 * DAY_S)
-    deleted = Tombstone(NOW_MS, ERASED.delete_at_ms)
+    deleted = Tombstone(NOW_MS, ERASED.purge_at_ms)
     await node.merge(SECRET, deleted)
     await node.hint(SECRET, deleted)
     node.jumped_s = 3 * DAY_S
@@ -232,7 +232,7 @@ async def test_erase_reaches_every_row_even_of_a_fenced_or_moved_partition(is_ow
         await node.merge(create)
     await node.hint(SECRET)
     node.replica.quarantine.hold(ID, encode(ID, Record(SECRET)))
-    node.replica.set_untrusted(0, True)
+    node.replica.set_fenced(0, True)
     await node.replica.durable()
     node.disk.values[record_key(ID)] += b"!" * is_corrupt
     node.is_owner = is_owner

@@ -224,7 +224,7 @@ async def test_what_an_untrusted_side_alone_has_is_off_its_disk_before_it_is_tru
     late, later = DocumentId(bytes(16)), DocumentId(b"\x01" * 16)
     two = Two({late: (ALONE, None), later: (new, None)})
     await two.here.replica.durable()
-    two.here.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7, untrusted=True))
+    two.here.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7, fenced=True))
     two.there.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=10**7))
     found = await two.compare()
     assert (found.outcomes.quarantined, found.outcomes.pushed) == (1, 0)
@@ -248,7 +248,7 @@ async def test_what_a_purge_or_a_doubt_overtakes_does_not_count(what):
         two.documents |= {DocumentId(bytes(15) + b"\x01"): (ALONE, None)}
         two.here.join(DocumentId(bytes(15) + b"\x01"), ALONE)
         page = two.there._handlers[Op.PAGE]
-        two.there._handlers[Op.PAGE] = lambda *one: (replica.set_untrusted(0, True), page(*one))
+        two.there._handlers[Op.PAGE] = lambda *one: (replica.set_fenced(0, True), page(*one))
         with pytest.raises(PeerLost, match="untrusted meanwhile"):
             await two.compare()
         assert two.there.stored(bytes(15) + b"\x01") is None
@@ -337,26 +337,26 @@ async def test_a_peer_that_answers_anything_is_lost_at_most(op, seed):
     assert refused == []
 
 
-@pytest.mark.parametrize("untrusted", [HERE, THERE])
-async def test_an_untrusted_side_only_receives(untrusted):
+@pytest.mark.parametrize("fenced", [HERE, THERE])
+async def test_an_untrusted_side_only_receives(fenced):
     """Its records may be deleted everywhere else, so nobody believes them."""
     documents = drawn(Random(2), 100)
     two = Two(documents)
-    doubted = two.here if untrusted is HERE else two.there
-    sound = two.there if untrusted is HERE else two.here
+    doubted = two.here if fenced is HERE else two.there
+    sound = two.there if fenced is HERE else two.here
     for partition in range(PARTITIONS):
-        doubted.replica.set_untrusted(partition, True)
+        doubted.replica.set_fenced(partition, True)
     found = await two.compare()
-    number = 1 if untrusted is HERE else 0
+    number = 1 if fenced is HERE else 0
     for document_id, records in documents.items():
         known = records[number]
         assert sound.stored(document_id) == known
         if known is not None:
             assert doubted.stored(document_id) == _join(*records)
-    assert found.untrusted_there == ([] if untrusted is HERE else [0, 1])
-    assert found.complete == ([0, 1] if untrusted is HERE else [])
+    assert found.fenced_on_peer == ([] if fenced is HERE else [0, 1])
+    assert found.complete == ([0, 1] if fenced is HERE else [])
     for partition in range(PARTITIONS):
-        sound.replica.set_untrusted(partition, True)
+        sound.replica.set_fenced(partition, True)
     two.wire.sent.clear()
     await two.compare()
     assert two.wire.sent == [(THERE, Op.COMPARE)], "neither has anything to believe"

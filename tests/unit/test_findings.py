@@ -13,7 +13,7 @@ from cluster.hosts.files import ClusterFiles, create
 from cluster.hosts.plan import plan, read_place
 from cluster.local.vardir import VarDirectory
 from kvnode.admin.health import PURGE_STUCK_S, _checked, findings
-from kvnode.capacity.capacity import Scarce
+from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import State
 from kvnode.security import listener
 from kvnode.security.authority import CREDENTIALS_DAYS
@@ -46,7 +46,7 @@ def node():
             commit_s=0.1,
             conflicts=[],
             quarantine=Fake(counts=dict.fromkeys(State, 0)),
-            hints=Fake(owed=list),
+            hints=Fake(pending_repairs=list),
             incarnations=Fake(copied_ms=0),
         ),
         background=Fake(
@@ -78,7 +78,7 @@ def test_healthy_node_has_no_findings():
         ({"replica.incarnations.copied_ms": 7}, "copy", "warning", {"at_ms": 7}),
         ({"replica.conflicts": [1, 2]}, "conflicts", "note", {"count": 2}),
         ({"background.budget.lag_s": 2.0}, "lag", "warning", {"lag_s": 2.0}),
-        ({"capacity.troubles": {Scarce.MEMORY: "x"}}, "memory", "warning", {"why": "x"}),
+        ({"capacity.troubles": {Resource.MEMORY: "x"}}, "memory", "warning", {"why": "x"}),
         ({"background.verify.contradicted_count": 1}, "removals", "critical", {"count": 1}),
         (
             {"background.scrub": Fake(corrupt_count=2, healed_count=1)},

@@ -88,16 +88,16 @@ async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
     replica, ledger = leaver.replica, leaver.ledger
     replica.quarantine.copies = None  # It is empty, and not looked through.
     ids = {one: [leaver.put(one, n) for n in range(5)] for one in range(PARTITIONS)}
-    untrusted = [random.choice(LOST), FOREIGN[0]]
+    fenced = [random.choice(LOST), FOREIGN[0]]
     # What is to be rebuilt here stays, and so does what nobody has doubted.
-    replica.set_untrusted(KEPT[1], True)
+    replica.set_fenced(KEPT[1], True)
     kept = [*ids[0], *ids[1], *ids[FOREIGN[1]]]
-    for one in untrusted:
-        replica.set_untrusted(one, True)
+    for one in fenced:
+        replica.set_fenced(one, True)
     await replica.durable()
-    damaged = ids[untrusted[0]][2]
+    damaged = ids[fenced[0]][2]
     leaver.owner.disk.values[record_key(damaged)] = b"damaged"
-    doubted = [one for partition in untrusted for one in ids[partition] if one != damaged]
+    doubted = [one for partition in fenced for one in ids[partition] if one != damaged]
     compared = set()
     dropped = set()
     for step in range(400):
@@ -107,7 +107,7 @@ async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
         for one in LOST:
             left = len(leaver.left(ids[one]))
             assert before[one] - left <= unit, "little at a time"
-            may_go = one in untrusted or {(one, node) for node in NEW[one]} <= compared
+            may_go = one in fenced or {(one, node) for node in NEW[one]} <= compared
             assert left == before[one] or (may_go and leaver.settled)
             dropped |= {one} if not left else set()
         assert all(leaver.is_elsewhere(one) for one in doubted if one not in leaver.left(doubted))
@@ -119,7 +119,7 @@ async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
         peer = random.choice(A[1:])
         comparison, wanted = ledger.begins(peer), ledger.wanted(peer)
         assert leaver.settled or not wanted
-        assert all(peer in NEW[one] and one not in untrusted for one in wanted)
+        assert all(peer in NEW[one] and one not in fenced for one in wanted)
         ended = wanted[: random.randrange(3)]
         ledger.ended(comparison, ended)
         compared |= {(one, peer) for one in ended}
@@ -127,7 +127,7 @@ async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
     assert leaver.transfer.progress() == (len(LOST), len(LOST))
     assert leaver.transfer.peers == [A3, A2, A4]
     assert leaver.left([one for some in ids.values() for one in some]) == kept
-    assert leaver.removed == Counter(dict.fromkeys([*LOST, untrusted[1]], 5))
+    assert leaver.removed == Counter(dict.fromkeys([*LOST, fenced[1]], 5))
     assert replica.hints.held == len(doubted), "what was compared is there already"
     assert leaver.events == ["partition.handed_over"] * len(LOST)
     assert await leaver.transfer.run_once() is Work.IDLE
@@ -146,7 +146,7 @@ async def test_stale_copies_go_to_those_who_decide_about_them(unit, monkeypatch)
     await leaver.replica.durable()
     decided = [one for one in quarantine.copies(b"", 99) if one.document_id in held[1:4]]
     for copy in decided:
-        quarantine.condemn(copy)
+        quarantine.mark_orphan(copy)
     await leaver.replica.durable()
     orphans = [one.document_id for one in decided]
     others = [one for n, one in enumerate(held) if n % 4 in {1, 2} and one not in orphans]
@@ -169,7 +169,7 @@ async def test_a_record_stays_until_some_owner_has_a_hint():
     """A hint that can't be read can't take it in; and what is damaged itself is no loss."""
     leaver, partition = Leaver(), FOREIGN[0]
     ids = [leaver.put(partition, number) for number in range(3)]
-    leaver.replica.set_untrusted(partition, True)
+    leaver.replica.set_fenced(partition, True)
     hold, values = leaver.replica.hints.hold, leaver.owner.disk.values
     for one, owners in zip(ids, ((A2, A3), (A2,), (A2,)), strict=True):
         for owner in owners:
@@ -199,7 +199,7 @@ async def test_a_node_that_leaves_the_region_first_hands_on_what_it_keeps_for_ot
     outbox = leaver.replica.outbox
     outbox.regions = tuple(outbox.cursors | {"b": outbox.cursors.get("b")})
     outbox.waiting = {"b": 3}.__getitem__
-    outbox.owed = {"b": [1, 2]}.__getitem__
+    outbox.pending_repairs = {"b": [1, 2]}.__getitem__
     assert leaver.transfer.held_back() == []
     leaver.rings.adopt(layout)
     leaver.transfer.review()
@@ -222,11 +222,11 @@ async def test_a_new_owner_is_done_once_it_was_rebuilt_and_then_compared():
     leaver.rings.adopt(layout)
     gained = [PartitionId(one) for one in LOST]
     for one in gained:
-        leaver.replica.set_untrusted(one, True)
+        leaver.replica.set_fenced(one, True)
     leaver.transfer.review()
     for number, one in enumerate(gained):
         assert (leaver.transfer.progress(), leaver.transfer.is_done()) == ((number, 4), False)
-        leaver.replica.set_untrusted(one, False)
+        leaver.replica.set_fenced(one, False)
     assert leaver.transfer.is_done()
     leaver.rings.adopt(msgspec.structs.replace(layout, phase=Phase.LEVEL))
     leaver.transfer.review()
@@ -240,10 +240,10 @@ async def test_a_new_owner_is_done_once_it_was_rebuilt_and_then_compared():
     await leaver.transfer.run_once()
     for number, one in enumerate(gained):
         assert (leaver.transfer.progress(), leaver.transfer.is_done()) == ((number, 4), False)
-        leaver.replica.set_untrusted(one, True)
+        leaver.replica.set_fenced(one, True)
         for peer in NEW[one]:
-            assert one in leaver.ledger.wanted(peer) or leaver.replica.untrusted[one]
-            leaver.replica.set_untrusted(one, False)
+            assert one in leaver.ledger.wanted(peer) or leaver.replica.fenced[one]
+            leaver.replica.set_fenced(one, False)
             leaver.ledger.ended(leaver.ledger.begins(peer), [one])
     assert leaver.transfer.is_done()
     document_id = leaver.put(gained[0], 1)
@@ -251,7 +251,7 @@ async def test_a_new_owner_is_done_once_it_was_rebuilt_and_then_compared():
     for _ in range(3):
         await leaver.transfer.run_once()
     assert leaver.left([document_id]), "it was taken over, and stays"
-    leaver.replica.set_untrusted(gained[0], True)
+    leaver.replica.set_fenced(gained[0], True)
     assert not leaver.transfer.is_done()
 
 

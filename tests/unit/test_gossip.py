@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from kvnode.clocks.guard import ClockGuard
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.rpc.connection import Lost
+from kvnode.rpc.liveness import ANSWER_S, HEARTBEAT_S, PROBE_S
 from kvnode.rpc.operations import Op
-from kvnode.rpc.silence import ANSWER_S, HEARTBEAT_S, PROBE_S
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.gossip import Gossip
 from kvnode.topology.ids import NodeId

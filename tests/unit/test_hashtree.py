@@ -67,7 +67,7 @@ QUESTIONS = [
     lambda forest: forest.root(0, 0, 0),
     lambda forest: forest.digest_of_span(Span(0, 2)),
     lambda forest: forest.pack_leaves(0, 2),
-    lambda forest: forest.unlike(0, array("Q", [0])),
+    lambda forest: forest.differing_leaves(0, array("Q", [0])),
     lambda forest: (forest.restore_leaf(0, 5), forest.pack_leaves(0, 1)),
     lambda forest: forest.take_changed(),
 ]
@@ -129,9 +129,9 @@ def test_a_forest_says_what_follows_from_its_records(told):
     assert digests_from_bytes(packed) == leaves[WIDTH - 1 : WIDTH + 1]
     assert digests_to_bytes(leaves[WIDTH - 1 : WIDTH + 1]) == packed
     others = array("Q", leaves[WIDTH - 1 : WIDTH + 2])
-    assert forest.unlike(WIDTH - 1, others) == []
+    assert forest.differing_leaves(WIDTH - 1, others) == []
     others[1] ^= 1
-    assert forest.unlike(WIDTH - 1, others) == [WIDTH]
+    assert forest.differing_leaves(WIDTH - 1, others) == [WIDTH]
     with pytest.raises(ValueError, match="whole number"):
         digests_from_bytes(packed[1:])
 

@@ -11,14 +11,14 @@ from kvnode.ports import Salvage
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.hints import Hints, decode_hint, encode_hint
 from kvnode.storage.keys import (
-    DEBT_PREFIX,
     HINT_PREFIX,
+    PENDING_REPAIR_PREFIX,
     RESIDUE_PREFIX,
-    debt_key,
-    debt_of,
     hint_key,
     hint_prefix,
     hint_tails,
+    parse_pending_repair_key,
+    pending_repair_key,
     prefix_stop,
 )
 from kvnode.topology.ids import DocumentId, NodeId
@@ -68,10 +68,14 @@ class Disk:
         return calls
 
     def debts(self):
-        return [debt_of(key) for key in self.disk.sorted_keys if key.startswith(DEBT_PREFIX)]
+        return [
+            parse_pending_repair_key(key)
+            for key in self.disk.sorted_keys
+            if key.startswith(PENDING_REPAIR_PREFIX)
+        ]
 
     def owed(self):
-        return [(debt.target, debt.partition) for debt in self.store.owed()]
+        return [(debt.target, debt.partition) for debt in self.store.pending_repairs()]
 
 
 def test_a_damaged_hint_that_is_written_to_again_is_lost_once():
@@ -81,7 +85,7 @@ def test_a_damaged_hint_that_is_written_to_again_is_lost_once():
     disk.disk.values[key] = disk.disk.values[key][:-1] + b"?"
     assert disk.hold(A2, document(0), DELETED) == [True]
     assert disk.owed() == [(A2, 0)]
-    ((_, value),) = disk.store.behind(A2, b"", 10)
+    ((_, value),) = disk.store.page_after(A2, b"", 10)
     assert disk.store.held_bytes == len(value)
     assert disk.store.dropped["corrupt"] == 1
 
@@ -94,7 +98,7 @@ def test_hints_are_read_in_turn_each_once_in_pages_of_any_size(tails, limit):
             disk.store.hold(target, document(tail), encode(document(tail), LIVE), lambda _: None)
     disk.loop.run_all()
     read = []
-    while page := disk.store.behind(A2, read[-1] if read else b"", limit):
+    while page := disk.store.page_after(A2, read[-1] if read else b"", limit):
         read += [document_id for document_id, _ in page]
         assert len(page) <= limit
     assert read == [document(tail) for tail in sorted(tails)]
@@ -105,7 +109,7 @@ def test_the_debt_for_a_lost_hint_is_in_the_batch_that_takes_it_away(loss):
     """Rule 3: a crash between the two would lose the hint and the knowledge of it."""
     disk = Disk()
     disk.hold(A2, document(0))
-    ((document_id, value),) = disk.store.behind(A2, b"", 10)
+    ((document_id, value),) = disk.store.page_after(A2, b"", 10)
     batches = []
     begin = disk.engine._begin
 
@@ -116,7 +120,7 @@ def test_the_debt_for_a_lost_hint_is_in_the_batch_that_takes_it_away(loss):
     disk.engine._begin = watched
     assert disk.store.release(A2, document_id, value, loss)
     disk.loop.run_all()
-    keys = [hint_key(A2, document_id), RESIDUE_PREFIX + HINT_PREFIX, debt_key(A2, 0)]
+    keys = [hint_key(A2, document_id), RESIDUE_PREFIX + HINT_PREFIX, pending_repair_key(A2, 0)]
     assert [list(batch) for batch in batches] == [keys]
     disk.restart()
     assert disk.owed() == [(A2, 0)]
@@ -130,7 +134,7 @@ def test_a_debt_outlasts_restarts_until_it_is_repaid():
     assert disk.debts() == disk.owed() == [(A2, 1), (A3, 0)]
     disk.restart()
     assert disk.owed() == [(A2, 1), (A3, 0)]
-    disk.store.repaid(disk.store.owed()[0])
+    disk.store.complete_repair(disk.store.pending_repairs()[0])
     disk.loop.run_all()
     assert disk.debts() == disk.owed() == [(A3, 0)]
 
@@ -139,24 +143,24 @@ def test_a_debt_that_grew_during_its_comparison_stays_on_disk():
     """Repaying the older one must not take away the row of the newer."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
-    (debt,) = disk.store.owed()
+    (debt,) = disk.store.pending_repairs()
     disk.hold(A2, document(1))
-    assert not disk.store.repaid(debt)
+    assert not disk.store.complete_repair(debt)
     disk.loop.run_all()
     assert disk.debts() == [(A2, 0)]
-    assert disk.store.repaid(disk.store.owed()[0])
+    assert disk.store.complete_repair(disk.store.pending_repairs()[0])
     disk.hold(A2, document(2))
-    assert not disk.store.repaid(debt), "it is another debt, though it looks like that"
+    assert not disk.store.complete_repair(debt), "it is another debt, though it looks like that"
 
 
 def test_a_delivered_hint_owes_nothing():
     """Its target has it, unless more was held in the meantime."""
     disk = Disk()
     disk.hold(A2, document(0))
-    ((document_id, before),) = disk.store.behind(A2, b"", 10)
+    ((document_id, before),) = disk.store.page_after(A2, b"", 10)
     disk.hold(A2, document_id, DELETED)
     assert not disk.store.release(A2, document_id, before, "delivered")
-    ((_, value),) = disk.store.behind(A2, b"", 10)
+    ((_, value),) = disk.store.page_after(A2, b"", 10)
     assert disk.store.release(A2, document_id, value, "delivered")
     assert not disk.store.release(A2, document_id, value, "delivered"), "it was gone already"
     disk.loop.run_all()
@@ -170,7 +174,7 @@ def test_hints_behind_an_unreadable_one_are_read_and_its_partition_is_owed_once(
         disk.hold(A2, document(tail))
     disk.disk.damaged.add(hint_key(A2, document(1)))
     for _ in range(3):
-        found = [document_id for document_id, _ in disk.store.behind(A2, b"", 10)]
+        found = [document_id for document_id, _ in disk.store.page_after(A2, b"", 10)]
         assert found == [document(0), document(40_000)]
     assert (disk.owed(), disk.store.dropped["corrupt"]) == ([(A2, 0)], 1)
     disk.loop.run_all()
@@ -179,7 +183,7 @@ def test_hints_behind_an_unreadable_one_are_read_and_its_partition_is_owed_once(
     assert (disk.owed(), book.dropped["corrupt"], book.held) == ([(A2, 0)], 1, 2)
     gap = hint_key(A2, document(0)), hint_key(A2, document(65_535))
     disk.engine.salvage = lambda *_: Salvage([], [gap])
-    assert disk.store.behind(A2, b"", 10) == []
+    assert disk.store.page_after(A2, b"", 10) == []
     assert disk.owed() == [(A2, 0), (A2, 1)], "a block may have hints of several partitions"
 
 
@@ -223,7 +227,7 @@ def test_what_is_counted_is_on_the_disk(happens):
         if step == "damage" and key in values:
             disk.disk.apply({key: values[key][:-1] + bytes([values[key][-1] ^ 1])})
         elif step in ("deliver", "expire"):
-            for document_id, value in disk.store.behind(target, b"", number):
+            for document_id, value in disk.store.page_after(target, b"", number):
                 fate = "delivered" if step == "deliver" else "expired"
                 gone = [disk.store.release(target, document_id, value, fate) for _ in "12"]
                 assert gone == [True, False]
@@ -267,16 +271,16 @@ def test_hints_are_looked_through_when_the_oldest_may_have_expired():
     # A sixteenth of the window later than it may be.
     ((_, told),) = store.targets()
     due_ms = told.oldest_ms + 10_626
-    assert [store.round_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
-    store.round_begins(A2, 50_000)
-    store.put_off(A2, 50_000)
-    assert [store.round_due(A2, at_ms) for at_ms in (50_625, 50_626)] == [False, True]
-    ((document_id, value),) = store.behind(A2, b"", 10)
+    assert [store.is_age_check_due(A2, at_ms) for at_ms in (due_ms - 1, due_ms)] == [False, True]
+    store.start_age_check(A2, 50_000)
+    store.postpone(A2, 50_000)
+    assert [store.is_age_check_due(A2, at_ms) for at_ms in (50_625, 50_626)] == [False, True]
+    ((document_id, value),) = store.page_after(A2, b"", 10)
     store.release(A2, document_id, value, "delivered")
-    assert not store.round_due(A2, 70_000), "there is none left"
+    assert not store.is_age_check_due(A2, 70_000), "there is none left"
     disk.loop.now_s = 69.0
     disk.hold(A2, document(1))
-    assert not store.round_due(A2, 70_000), "the old one is gone"
+    assert not store.is_age_check_due(A2, 70_000), "the old one is gone"
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))

@@ -12,7 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from kvnode.errors import DamagedBlock
+from kvnode.errors import CorruptBlock
 from kvnode.replica.cluster_state import (
     INCARNATION_ID_BYTES,
     Incarnation,
@@ -139,7 +139,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         remembered = Incarnations(there.engine).meet(NODE, fields[0], fields[1])
         there.loop.run_all()  # durable before it answers
         if not remembered:
-            if not self.replica.untrusted[0]:
+            if not self.replica.fenced[0]:
                 missing = self.seen[peer] - self.disk.writes()
                 assert not missing, f"{peer} believes a disk that lacks {missing}"
             self.seen[peer] = self.disk.writes()
@@ -168,12 +168,12 @@ class DisksThatAreLost(RuleBasedStateMachine):
         self.disk.engine.put(key, b"")
         self.disk.loop.run_all()
 
-    @precondition(lambda self: not self.checkin.joining and self.replica.untrusted[0])
+    @precondition(lambda self: not self.checkin.joining and self.replica.fenced[0])
     @rule()
     def is_rebuilt(self):
         for key in sorted(self.written):
             self.disk.engine.put(key, b"")
-        self.replica.set_untrusted(0, False)
+        self.replica.set_fenced(0, False)
         self.disk.loop.run_all()
 
     @rule()
@@ -214,7 +214,7 @@ def test_an_incarnation_is_read_from_a_message_if_a_disk_can_hold_it():
     for number in (-1, 1 << 64):
         with pytest.raises(ValueError, match="out of range"):
             incarnation_from_wire([number, b"the 1st."])
-    with pytest.raises(DamagedBlock):
+    with pytest.raises(CorruptBlock):
         decode_incarnations(b"")
 
 
@@ -251,7 +251,7 @@ def test_a_copied_disk_is_in_doubt_until_a_peer_remembers_what_was_before():
         disk.loop.run_all()
         disk.die()
         incarnations = Incarnations(disk.engine)
-        incarnations.find_place(place, now_ms, number)
+        incarnations.detect_copy(place, now_ms, number)
         incarnations.learn(known[number])
         disk.loop.run_all()
         return incarnations

@@ -54,7 +54,7 @@ async def test_what_a_node_keeps_for_others_or_has_set_aside_is_shown():
     assert (seen.owner, seen.record, seen.hints_for) == (False, None, ("a3",))
     assert seen.quarantined == "asked"
     (copy,) = replica.quarantine.copies(b"", 1)
-    replica.quarantine.condemn(copy)
+    replica.quarantine.mark_orphan(copy)
     await replica.durable()
     assert inspect(replica, ID, 0).quarantined == "orphan"
     assert inspect(replica, OTHER, 0).quarantined is None
@@ -65,7 +65,7 @@ async def test_what_is_not_believed_is_shown_with_the_reason():
     replica, disk = await replica_with(LIVE)
     replica.leased_until_s[0] = float("-inf")
     assert inspect(replica, ID, 0).doubt == "joining"
-    replica.set_untrusted(0, True)
+    replica.set_fenced(0, True)
     seen = inspect(replica, ID, 0)
     assert (seen.doubt, seen.record is not None) == ("fenced", True)
     disk.values[record_key(ID)] = disk.values[record_key(ID)][:-1] + b"?"

@@ -16,7 +16,7 @@ from kvnode.rpc.dispatch import OpenRequests
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, encode_frame
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import exchange
-from kvnode.storage.keys import HINT_PREFIX, readable_with
+from kvnode.storage.keys import HINT_PREFIX, salvage_prefix
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner, virtually
 from tests.support.peers import pair
@@ -165,8 +165,8 @@ async def test_large_hints_are_read_in_pages_and_all_delivered(monkeypatch):
     monkeypatch.setattr(test_delivery, "MISSED", large())
     region, target = test_delivery.Region(), test_delivery.A2
     missed, scans = await region.miss(target, 8), watch_scans(region.replica)
-    assert region.book.some_in(target, 0, b"", 100) == missed
-    assert len([*readable_with(region.replica._engine, HINT_PREFIX)]) == len(missed)
+    assert region.book.ids_in(target, 0, b"", 100) == missed
+    assert len([*salvage_prefix(region.replica._engine, HINT_PREFIX)]) == len(missed)
     await region.run(0.05)
     assert region.having(target, missed) == len(missed)
     assert max(scans) <= PAGE_BYTES_MAX

@@ -92,7 +92,7 @@ async def test_in_the_outbox_it_is_set_aside_and_the_others_are_shipped():
     await regions.replica.durable()
     assert [one for one, _ in batch.records] == [other]
     assert [copy.encoded for copy in regions.replica.quarantine.copies(b"", 9)] == [later(ID)]
-    assert regions.outbox.owed("b")
+    assert regions.outbox.pending_repairs("b")
 
 
 @virtually

@@ -26,7 +26,7 @@ def changes():
 
 def _written(ring, partition, write):
     """The smallest sets of nodes that acknowledge a write."""
-    required = write + ring.more_acks(partition)
+    required = write + ring.extra_acks(partition)
     return [frozenset(nodes) for nodes in combinations(ring.voters(partition), required)]
 
 
@@ -84,7 +84,7 @@ def test_a_step_moves_one_owner_of_a_partition_at_most(changes):
             assert set(readers) <= set(voters) <= set(ring.primaries(partition))
             is_moved = partition in ring.moves
             assert len(ring.primaries(partition)) == layout.copies + is_moved
-            assert len(voters) == layout.copies + ring.more_acks(partition)
+            assert len(voters) == layout.copies + ring.extra_acks(partition)
 
 
 def test_partitions_are_counted_by_who_is_down(changes):

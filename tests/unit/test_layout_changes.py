@@ -42,7 +42,7 @@ class Changes:
         self.begun = []
         self.impossible = ""
         self.planned_of = {}
-        self.untrusted = self.owed = 0
+        self.fenced = self.owed = 0
         self.now_s = 0.0
         self.waiting = []
         clock = SimpleNamespace(monotonic_s=lambda: self.now_s, wall_ms=lambda: 0)
@@ -52,7 +52,7 @@ class Changes:
                 A1,
                 own=newcomer("a1", host=host),
                 rings=self.rings,
-                replica=SimpleNamespace(outbox=SimpleNamespace(owe_all=self._owe)),
+                replica=SimpleNamespace(outbox=SimpleNamespace(schedule_full_repair=self._owe)),
                 transport=SimpleNamespace(connected=self.connected.__contains__),
                 is_up=self.up.__contains__,
                 jobs=self.jobs,
@@ -61,7 +61,7 @@ class Changes:
             ),
             self,
             SimpleNamespace(progress=lambda: (0, 1), held_back=list),
-            SimpleNamespace(distrust_all=self._distrust, untrusted=self._untrusted),
+            SimpleNamespace(fence_all=self._fence, fenced=self._fenced),
             lambda node: self.met.append(node.id),
         )
 
@@ -86,14 +86,14 @@ class Changes:
     def waits_for(self):
         return dict.fromkeys(self.waiting, "to settle")
 
-    def _distrust(self):
-        self.untrusted = 1
+    def _fence(self):
+        self.fenced = 1
 
     def _owe(self):
         self.owed += 1
 
-    def _untrusted(self):
-        return [0] * self.untrusted
+    def _fenced(self):
+        return [0] * self.fenced
 
     def stage(self, *nodes, **more):
         self.changes.stage(Staged(nodes, **more))
@@ -179,12 +179,12 @@ def test_a_node_is_rebuilt_only_while_others_can_give_all_back(copies, down, can
     changes.up -= down
     if can:
         job = changes.changes.replace("a1")
-        assert (changes.untrusted, changes.owed) == (1, 1), "other regions may lack what it wrote"
+        assert (changes.fenced, changes.owed) == (1, 1), "other regions may lack what it wrote"
         assert changes.changes.replace("a1") is job, "it is under way"
     else:
         with pytest.raises(Refused, match="of 1 partitions too few other owners are up"):
             changes.changes.replace("a1")
-        assert not changes.untrusted
+        assert not changes.fenced
 
 
 async def test_a_rebuilt_node_ends_its_job():
@@ -196,7 +196,7 @@ async def test_a_rebuilt_node_ends_its_job():
     assert (job.state, job.done, job.total) == (JobState.RUNNING, 0, 1)
     with pytest.raises(Refused, match="believed only when it was rebuilt"):
         changes.jobs.cancel(job)
-    changes.untrusted = 0
+    changes.fenced = 0
     await changes.changes.run_once()
     assert (job.state, job.done) == (JobState.DONE, 1)
     changes.now_s, ended_s = 99.0, job.ended_s

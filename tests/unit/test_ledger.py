@@ -46,13 +46,13 @@ def test_what_is_untrusted_here_is_neither_compared_early_nor_complete(replica):
     """It has nothing that the peer may lack."""
     ledger = ComparisonLedger(context_of(replica=replica, rings=TWO))
     ledger.want(P, A2)
-    replica.set_untrusted(P, True)
+    replica.set_fenced(P, True)
     assert ledger.wanted(A2) == []
     ledger.ended(ledger.begins(A2), [P])
     assert not ledger.is_complete(P, A2, 0)
     for peer in (B1, B2):
         ledger.ended(ledger.begins(peer), [P])
-    assert not replica.untrusted[P], "it was doubted before the first comparison"
+    assert not replica.fenced[P], "it was doubted before the first comparison"
     assert ledger.wanted(A2) == [P]
 
 
@@ -73,12 +73,14 @@ def test_nothing_is_compared_for_the_lost_hints_of_a_former_owner(replica):
     """It would refuse what it lacks, again and again."""
     ledger, former = ComparisonLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
     replica.hints.hold(former, DocumentId(bytes(16)), b"too large", lambda _: None)
-    assert [debt.target for debt in replica.hints.owed()] == [former]
+    assert [debt.target for debt in replica.hints.pending_repairs()] == [former]
     assert ledger.wanted(former) == []
     replica.hints.hold(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert ledger.wanted(A2) == [P]
     ledger.review()
-    assert [debt.target for debt in replica.hints.owed()] == [A2], "it would be owed for ever"
+    assert [debt.target for debt in replica.hints.pending_repairs()] == [A2], (
+        "it would be owed for ever"
+    )
     replica._owned = lambda _: False
     assert ledger.wanted(A2) == [], "nor if it is this node that has nothing to do with it now"
     ledger.review()
@@ -141,7 +143,7 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
     )
     ledger = ComparisonLedger(context)
     asked = {one: {} for one in range(8)}
-    untrusted = set()
+    fenced = set()
     tried = {A2: {}, A3: {}}
     unit = {A2: [], A3: []}
     raised_at, rebuilt = 0, 0
@@ -152,17 +154,17 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
         if partition in moved:
             asked[partition] = {}
         elif any(asked[partition].values()) and others <= asked[partition].keys():
-            untrusted.discard(partition)
+            fenced.discard(partition)
             asked[partition] = {}
-            rebuilt += not untrusted
+            rebuilt += not fenced
 
     for now_s in range(2000):
         deed, peer = random.random(), random.choice([A2, A3])
         if deed < 0.01:
             raised = random.sample(owned, random.randint(1, 5))
-            ledger.distrust(raised)
+            ledger.fence(raised)
             raised_at = ledger.now
-            untrusted |= {*raised}
+            fenced |= {*raised}
             asked |= {one: {} for one in raised}
         elif deed < 0.1:
             up ^= {peer}
@@ -175,7 +177,7 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
                     conclude(one)
             limit = random.choice([1, 2, 9])
             unit[peer] = ledger.next_from(peer, shared, limit, now_s / 4)
-            missing = [one for one in sorted(untrusted) if peer in owners[one]]
+            missing = [one for one in sorted(fenced) if peer in owners[one]]
             missing = [one for one in missing if not asked[one].get(peer)]
             ready = [one for one in missing if tried[peer].get(one, -9) + 1.0 <= now_s / 4]
             following = sorted(ready, key=lambda one: tried[peer].get(one, -9))[:limit]
@@ -193,11 +195,11 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
                 compared = random.random() < 0.7
                 comparison = Comparison(peer, number, {})
                 ledger.ended(comparison, [one] * compared, [one] * (not compared))
-                if one in untrusted and number > raised_at:
+                if one in fenced and number > raised_at:
                     asked[one][peer] = compared
                     conclude(one)
-        assert {one for one in range(8) if replica.untrusted[one]} == untrusted
-        assert ledger.untrusted() == sorted(untrusted)
+        assert {one for one in range(8) if replica.fenced[one]} == fenced
+        assert ledger.fenced() == sorted(fenced)
         assert events == ["node.rebuilt"] * rebuilt
     assert rebuilt > 3
 
@@ -206,14 +208,14 @@ def test_an_operator_may_trust_a_node_unless_its_region_is_gone(replica):
     ledger = ComparisonLedger(
         context_of(A1, replica=replica, rings=TWO, jobs=Jobs(HandCrankedLoop()))
     )
-    ledger.distrust_all()
+    ledger.fence_all()
     states, trusted = replica.region_states, []
     replica.incarnations.trust = lambda: trusted.append(1)
     states.take({states.own: 1})
     with pytest.raises(Refused, match="is gone; say first that it is back"):
         ledger.trust()
-    assert ledger.untrusted() == [P]
+    assert ledger.fenced() == [P]
     states.take({states.own: 2})
     job = ledger.trust()
     assert (job.state, job.done, job.total) == (JobState.DONE, 1, 1)
-    assert (ledger.untrusted(), trusted) == ([], [1])
+    assert (ledger.fenced(), trusted) == ([], [1])

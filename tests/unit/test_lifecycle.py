@@ -32,7 +32,7 @@ def _lifecycle():
 def _met(created_ms, tombstone):
     held = Record(Create(b"x", created_ms, 0, b"c" * 32, b"f" * 16))
     joined = merge(held, Record(tombstone=tombstone))
-    return held, joined, _lifecycle().met_alive(0, held, joined)
+    return held, joined, _lifecycle().resolve_late_tombstone(0, held, joined)
 
 
 @given(
@@ -71,20 +71,20 @@ def test_a_purge_only_grows_and_one_that_was_never_promised_is_doubted(
     assert decode_purge_state(state.encode()) == state
     promised = state.promise(bucket)
     assert promised == PurgeState(
-        state.purged_up_to, max(state.promised, bucket), state.newest_deleted_ms, state.untrusted
+        state.purged_up_to, max(state.promised, bucket), state.newest_deleted_ms, state.fenced
     )
     agreed = PurgeState(
         max(state.purged_up_to, bucket),
         max(state.promised, bucket),
         max(state.newest_deleted_ms, newest_deleted_ms),
-        state.untrusted,
+        state.fenced,
     )
     assert state.advance(bucket, newest_deleted_ms) == agreed
     met = state.meet(bucket, newest_deleted_ms)
     if bucket <= state.purged_up_to:
         assert met is state
     else:
-        assert met == replace(agreed, untrusted=state.untrusted or bucket > state.promised)
+        assert met == replace(agreed, fenced=state.fenced or bucket > state.promised)
 
 
 @given(

@@ -21,7 +21,7 @@ from hypothesis.stateful import (
 
 import kvnode.replica.replica
 from kvnode.codec import Family, decode, encode, lifetime_of
-from kvnode.errors import StaleCopy, Untrusted
+from kvnode.errors import Fenced, StaleCopy
 from kvnode.record import NEVER_MS, Create, Record, Tombstone, merge
 from kvnode.replica.hashtree import HashForest, LeafLog, Span, digest_of, tail_of
 from kvnode.replica.lifecycle import Lifecycle, PurgeState
@@ -87,8 +87,8 @@ class Owner:
         return {one: encoded for one, encoded in latest if encoded is not None}
 
     @property
-    def is_untrusted(self):
-        return self.replica.untrusted[0]
+    def is_fenced(self):
+        return self.replica.fenced[0]
 
     def learn_purge_of(self, other):
         state = other.replica.lifecycle.purge_state(0)
@@ -157,7 +157,7 @@ class Lives(RuleBasedStateMachine):
         some = [
             (document_id, record)
             for document_id, record in self.sent
-            if record.tombstone is None or now_ms < record.tombstone.delete_at_ms
+            if record.tombstone is None or now_ms < record.tombstone.purge_at_ms
         ]
         if some:
             self._arrive(*data.draw(st.sampled_from(some)), to)
@@ -170,7 +170,7 @@ class Lives(RuleBasedStateMachine):
 
     def _arrive(self, document_id, record, to):
         for one in to:
-            with contextlib.suppress(StaleCopy, Untrusted):
+            with contextlib.suppress(StaleCopy, Fenced):
                 self.owners[one].replica.merge_verified(document_id, encode(document_id, record))
 
     @rule(one=owners, other=owners)
@@ -278,17 +278,17 @@ class Lives(RuleBasedStateMachine):
                     self.owners[one].learn_purge_of(self.owners[other])
         self.away.clear()
 
-    @precondition(lambda self: any(owner.is_untrusted for owner in self.owners))
+    @precondition(lambda self: any(owner.is_fenced for owner in self.owners))
     @rule()
     def rebuild(self):
         """As ``kvnode.services.repair.ledger``: from those that are trusted."""
         for one in OWNERS:
-            sound = [other for other in OWNERS if not self.owners[other].is_untrusted]
+            sound = [other for other in OWNERS if not self.owners[other].is_fenced]
             sound = [other for other in sound if other not in self.away]
-            if self.owners[one].is_untrusted and one not in self.away and sound:
+            if self.owners[one].is_fenced and one not in self.away and sound:
                 for other in sound:
                     self.level(one, other)
-                self.owners[one].replica.set_untrusted(0, False)
+                self.owners[one].replica.set_fenced(0, False)
                 self.loop.run_all()
                 self.left_out.pop(one, None)
 
@@ -346,8 +346,8 @@ class Lives(RuleBasedStateMachine):
 
     @invariant()
     def who_was_asked_is_not_untrusted(self):
-        untrusted = [one for one, owner in enumerate(self.owners) if owner.is_untrusted]
-        assert all(one in self.left_out for one in untrusted), f"{untrusted}, not {self.left_out}"
+        fenced = [one for one, owner in enumerate(self.owners) if owner.is_fenced]
+        assert all(one in self.left_out for one in fenced), f"{fenced}, not {self.left_out}"
 
     def teardown(self):
         """Rebuilt, levelled and swept, all hold the same, at least what each had."""
@@ -364,7 +364,7 @@ class Lives(RuleBasedStateMachine):
                 self.sweep(one)
             self.loop.run_all()
         self.what_was_purged_does_not_come_back()
-        assert not any(owner.is_untrusted for owner in self.owners)
+        assert not any(owner.is_fenced for owner in self.owners)
         first, *others = [owner.durable() for owner in self.owners]
         for held in others:
             assert held == first
@@ -378,7 +378,7 @@ class Lives(RuleBasedStateMachine):
 
 def _exchange(here, there):
     """What the first of two owners does, when it compares all places of the partition."""
-    push, pull = not here.untrusted[0], not there.untrusted[0]
+    push, pull = not here.fenced[0], not there.fenced[0]
     if not (push or pull):
         return
     ours, theirs = TreeReader(here), TreeReader(there)
@@ -419,8 +419,8 @@ def _forgetful(self, bucket, newest_deleted_ms):
 
 
 def _undone(self, bucket, newest_deleted_ms):
-    untrusted = self.untrusted or bucket > self.promised
-    return PurgeState(bucket, self.promised, newest_deleted_ms, untrusted)
+    fenced = self.fenced or bucket > self.promised
+    return PurgeState(bucket, self.promised, newest_deleted_ms, fenced)
 
 
 _ADD, _ADMIT, _ADVANCE = Difference.add, Lifecycle.admit, PurgeState.advance

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.native import leveldb
-from kvnode.storage.recovery.logcheck import find_break, read_tables
+from kvnode.storage.recovery.logcheck import find_broken_batch, read_tables
 from tests.support.torn import PAGE_BYTES, SECTOR_BYTES, memory_directory, torn_at, write
 from tests.unit.test_parsers import log_of
 
@@ -20,8 +20,8 @@ def record(payload):
 
 
 def is_damaged(log):
-    found = find_break(BytesIO(log))
-    return found is not None and found.is_damage
+    found = find_broken_batch(BytesIO(log))
+    return found is not None and found.is_corruption
 
 
 payloads = st.lists(st.binary(max_size=300), min_size=1, max_size=20)
@@ -60,7 +60,7 @@ def test_what_leveldb_writes_is_read_as_it_reads_it(batches):
         database.close()
         directory = Path(path)
         for log in (*directory.glob("*.log"), *directory.glob("MANIFEST-*")):
-            assert find_break(BytesIO(log.read_bytes())) is None
+            assert find_broken_batch(BytesIO(log.read_bytes())) is None
         (manifest,) = directory.glob("MANIFEST-*")
         logs = [int(log.stem) for log in directory.glob("*.log")]
         tables = read_tables(manifest.read_bytes())
@@ -119,7 +119,7 @@ def test_a_torn_batch_is_cut_off_and_all_before_it_stay(sizes, seed):
         if torn[ends[-2] :].strip(b"\0"):
             assert torn_at(torn) == ends[-2]
             torn = torn[: ends[-2]]
-        assert find_break(BytesIO(torn)) is None
+        assert find_broken_batch(BytesIO(torn)) is None
         log.write_bytes(torn)
         assert opened(log) == b"%d" % (len(sizes) - 1)
 
@@ -209,14 +209,14 @@ def test_any_lost_sector_of_the_last_commit_is_a_torn_write(synced_bytes):
     log = synced + record(b"x" * 1500) + PREALLOCATED
     for sector in range(synced_bytes // SECTOR_BYTES, 4):
         torn = without_sector(log, sector, synced_bytes)
-        assert find_break(BytesIO(torn)) == (synced_bytes, False, True)
+        assert find_broken_batch(BytesIO(torn)) == (synced_bytes, False, True)
 
 
 def test_a_lost_sector_before_a_later_commit_is_corruption_unless_commits_are_not_synced():
     synced = log_ending_at(100)
     log = synced + record(b"x" * 1500) + record(b"later") + PREALLOCATED
     for sector in range(3):
-        assert find_break(BytesIO(without_sector(log, sector, 100))) == (100, True, True)
+        assert find_broken_batch(BytesIO(without_sector(log, sector, 100))) == (100, True, True)
 
 
 def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruption():
@@ -224,10 +224,14 @@ def test_every_flipped_bit_in_the_last_commit_of_a_preallocated_log_is_corruptio
     synced, last = log_ending_at(SECTOR_BYTES - 20), record(b"an acknowledged commit")
     for bit in range(8 * len(last)):
         flipped = (int.from_bytes(last) ^ 1 << bit).to_bytes(len(last))
-        assert find_break(BytesIO(synced + flipped + PREALLOCATED)) == (len(synced), True, False)
+        assert find_broken_batch(BytesIO(synced + flipped + PREALLOCATED)) == (
+            len(synced),
+            True,
+            False,
+        )
 
 
 @pytest.mark.parametrize("zeros", range(1, 9))
 def test_a_log_whose_preallocated_space_is_nearly_used_up_is_intact(zeros):
     """Otherwise the older of two logs would count as corrupt."""
-    assert find_break(BytesIO(record(b"one") + bytes(zeros))) is None
+    assert find_broken_batch(BytesIO(record(b"one") + bytes(zeros))) is None

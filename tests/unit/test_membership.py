@@ -295,7 +295,7 @@ def test_knowledge_follows_the_rules(seed, interval_s):
                 model.silent_s.pop(node, None)
                 model.doubted.pop(node, None)
             elif node in model.known:
-                membership.parted(node, now_s)
+                membership.disconnected(node, now_s)
                 model.silent_s[node] = now_s
         elif deed < 0.9:
             news = [_row(random, model.known) for _ in range(random.randint(1, 3))]
@@ -321,7 +321,7 @@ def test_knowledge_follows_the_rules(seed, interval_s):
         assert membership.up == {one.node for one in known if one.status is ALIVE}
         for node in NODES:
             assert membership.silent_s(node, now_s + 1) == model.silence_s(node, now_s + 1)
-        doubtful = membership.doubtful(now_s)
+        doubtful = membership.due_doubts(now_s)
         assert {doubt.node for doubt in doubtful} == model.asked_about(now_s)
         assert all(membership.newer_than([doubt]) == () for doubt in doubtful)
         assert membership.digest() == tuple(Version(*astuple(one)[:4]) for one in known)

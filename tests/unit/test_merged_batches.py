@@ -7,7 +7,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvnode.codec import Family, encode, lifetime_of, verify
-from kvnode.errors import DamagedBlock, DiskLow, StoreError
+from kvnode.errors import CorruptBlock, DiskLow, StoreError
 from kvnode.native import core
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica import hashtree, presence
@@ -51,7 +51,7 @@ damaged = st.lists(
 CONDITIONS = [
     lambda _: None,
     lambda replica: setattr(replica, "disk_low", True),
-    lambda replica: replica.set_untrusted(0, True),
+    lambda replica: replica.set_fenced(0, True),
     lambda replica: replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=1)),
 ]
 
@@ -217,7 +217,7 @@ def test_what_may_be_where_the_disk_can_not_be_read_is_never_said_to_be_absent(s
     for document_id in IDS:
         if document_id in damaged & stored:
             assert life.fetch(document_id) is FetchResult.UNKNOWN
-            with pytest.raises(DamagedBlock):
+            with pytest.raises(CorruptBlock):
                 life.join(document_id, LIVE)
         else:
             expected = FetchResult.FOUND if document_id in stored else FetchResult.ABSENT

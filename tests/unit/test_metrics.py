@@ -24,7 +24,7 @@ from kvnode.admin.metrics import (
 )
 from kvnode.errors import DiskLow, StoreError, WriteTimeout
 from kvnode.record import Create, Record, Tombstone
-from kvnode.rpc.connection import Answered
+from kvnode.rpc.connection import ResponseStats
 from kvnode.rpc.operations import Op
 from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import NodeId
@@ -127,7 +127,7 @@ def test_counts_of_requests_never_fall_when_peers_come():
     """A counter that falls is taken for one of a process that has restarted."""
     by_peer = {}
     for number, peer in enumerate(_peers(PEERS_MAX + 20), start=1):
-        one = Answered()
+        one = ResponseStats()
         one.count, one.total_s = 2, 0.5
         by_peer[peer] = {Op.READ: one}
         sums = answered(by_peer)

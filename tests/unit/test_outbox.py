@@ -79,10 +79,10 @@ class OutboxModel(RuleBasedStateMachine):
         """An operator says that a region is gone, or back, or both one after the other."""
         self.region_states.take({region: self.region_states.declared_of(region) + by})
         if self.region_states.is_gone(region):
-            self.outbox.leave_out(region)
+            self.outbox.remove_region(region)
         else:
-            self.outbox.take_back(region)
-            assert len(self.outbox.owed(region)) == PARTITIONS
+            self.outbox.readd_region(region)
+            assert len(self.outbox.pending_repairs(region)) == PARTITIONS
 
     @rule(region=regions, most=st.integers(1, 5))
     def acknowledge(self, region, most):
@@ -95,11 +95,11 @@ class OutboxModel(RuleBasedStateMachine):
     def pay(self, region):
         """Owners have compared a partition that is owed, since the last write was durable."""
         self.commit()
-        for debt in self.outbox.owed(region)[:1]:
+        for debt in self.outbox.pending_repairs(region)[:1]:
             for document_id in list(self.lacks[region]):
                 if partition_of(document_id, PARTITIONS) == debt.partition:
                     del self.lacks[region][document_id]
-            self.outbox.repaid(debt)
+            self.outbox.complete_repair(debt)
 
     @precondition(lambda self: self.outbox.overflowing)
     @rule()
@@ -110,7 +110,7 @@ class OutboxModel(RuleBasedStateMachine):
     @rule()
     def lose_the_log(self):
         self.commit()
-        self.outbox.lose_all()
+        self.outbox.abandon_log()
 
     @rule(by_ms=st.integers(-3000, 3000))
     def jump(self, by_ms):
@@ -125,11 +125,11 @@ class OutboxModel(RuleBasedStateMachine):
         if region not in self.outbox.regions:
             return
         watermark_ms = self.outbox.watermark_ms(region)
-        told_ms = self.outbox.tell(region)
+        told_ms = self.outbox.publish_watermark(region)
         assert told_ms == max(watermark_ms, self.told[region])
         self.commit()
         self.told[region] = told_ms
-        assert self.outbox.tell(region) == told_ms
+        assert self.outbox.publish_watermark(region) == told_ms
         assert self.engine.settled(), "it is written once"
 
     @invariant()
@@ -147,7 +147,7 @@ class OutboxModel(RuleBasedStateMachine):
             lacks = self.lacks[region]
             behind = self.outbox.read(self.outbox.cursors[region].sequence, 1 << 20)
             waiting = {entry.document_id for entry in behind}
-            owed = {debt.partition: debt.since_ms for debt in self.outbox.owed(region)}
+            owed = {debt.partition: debt.since_ms for debt in self.outbox.pending_repairs(region)}
             for document_id, time_ms in lacks.items():
                 partition = partition_of(document_id, PARTITIONS)
                 assert document_id in waiting or owed[partition] <= time_ms
@@ -182,7 +182,7 @@ def test_a_region_that_is_new_is_owed_everything():
     after = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
     after.restore(is_new=False)
 
-    assert (len(after.owed("b")), len(after.owed("c"))) == (0, PARTITIONS)
+    assert (len(after.pending_repairs("b")), len(after.pending_repairs("c"))) == (0, PARTITIONS)
     assert (after.waiting("b"), after.waiting("c"), after.watermark_ms("c")) == (1, 0, 0)
     others = Outbox(engine, residue_of(engine), wall, ["d"], PARTITIONS, BYTES_MAX)
     others.restore(is_new=False)
@@ -254,16 +254,19 @@ def test_what_was_dropped_and_repaid_is_counted():
     loop.run_all()
     outbox.acknowledge("c", outbox.read(0, 1)[0])
     outbox.drop(outbox.read(0, 1 << 20))
-    assert [debt.partition for debt in outbox.owed("b")] == [0, 1]
-    assert [debt.partition for debt in outbox.owed("c")] == [1]
-    assert (outbox.dropped_count, outbox.repaid_count) == (3, 0)
+    assert [debt.partition for debt in outbox.pending_repairs("b")] == [0, 1]
+    assert [debt.partition for debt in outbox.pending_repairs("c")] == [1]
+    assert (outbox.dropped_count, outbox.completed_repair_count) == (3, 0)
     assert (outbox.waiting("b"), outbox.waiting("c")) == (0, 0)
-    first, second = outbox.owed("b")
-    outbox.owe("b", 0, first.since_ms)
-    outbox.repaid(first)
-    outbox.repaid(second)
-    outbox.repaid(second)
-    assert (outbox.repaid_count, [debt.partition for debt in outbox.owed("b")]) == (1, [0])
+    first, second = outbox.pending_repairs("b")
+    outbox.schedule_repair("b", 0, first.since_ms)
+    outbox.complete_repair(first)
+    outbox.complete_repair(second)
+    outbox.complete_repair(second)
+    assert (
+        outbox.completed_repair_count,
+        [debt.partition for debt in outbox.pending_repairs("b")],
+    ) == (1, [0])
 
 
 def test_no_write_is_older_than_what_was_told_before_a_restart():
@@ -273,7 +276,7 @@ def test_no_write_is_older_than_what_was_told_before_a_restart():
     for is_new in (True, False):
         outbox = Outbox(engine, residue_of(engine), wall, REGIONS, PARTITIONS, BYTES_MAX)
         outbox.restore(is_new=is_new)
-        told_ms = outbox.tell("b")
+        told_ms = outbox.publish_watermark("b")
         loop.run_all()
         wall.now_ms -= 500
     outbox.append(bytes(16), None)
@@ -288,5 +291,5 @@ def test_a_debt_for_a_late_write_hides_no_earlier_one():
     outbox.restore(is_new=True)
     outbox.append(bytes(16), None)
     first_ms, wall.now_ms = wall.now_ms, wall.now_ms + 5
-    outbox.owe("b", 1, wall.now_ms)
+    outbox.schedule_repair("b", 1, wall.now_ms)
     assert outbox.watermark_ms("b") == first_ms

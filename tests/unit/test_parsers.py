@@ -24,13 +24,13 @@ from docservice.http.headers import consistency_in
 from docservice.http.server.messages import RequestRefused
 from docservice.session import InvalidToken, Session, Tokens, gone, shown
 from kvnode.codec import decode, encode
-from kvnode.errors import CannotStart, CorruptRecord, DamagedBlock, UnsupportedFormat
+from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.batches import PLAIN, RECORDS_MAX, ZLIB, pairs_of, unpack
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
 from kvnode.rpc.handshake import PROTOCOL_VERSION, Handshake
 from kvnode.storage.identity import Identity, Replaced, decode_identity, decode_replaced
-from kvnode.storage.recovery.logcheck import find_break, read_tables
+from kvnode.storage.recovery.logcheck import find_broken_batch, read_tables
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.layout import decode_layout
 from tests.support.mutations import EDGES, changed
@@ -181,13 +181,13 @@ PARSERS = {
         read_rows, (InvalidToken,), [TOKENS.read(one.decode()).rows for one in sessions()[:4]]
     ),
     "identity": Parser(decode_identity, (CannotStart,), [Identity(CLUSTER_ID, "a1", 64).encode()]),
-    "replaced": Parser(decode_replaced, (DamagedBlock,), [Replaced(1, "why", "where").encode()]),
+    "replaced": Parser(decode_replaced, (CorruptBlock,), [Replaced(1, "why", "where").encode()]),
     "layout": Parser(
         lambda encoded: decode_layout(encoded).ring(),
         (ValueError,),
         [layout.encoded for layout in RINGS.layouts.values()],
     ),
-    "log": Parser(lambda log: find_break(BytesIO(log)), (), [log_of(BATCHES)]),
+    "log": Parser(lambda log: find_broken_batch(BytesIO(log)), (), [log_of(BATCHES)]),
     "list of tables": Parser(read_tables, (ValueError, LookupError), [log_of(MANIFEST)]),
     "change of the tables": Parser(
         lambda change: read_tables(log_of([change])), (ValueError, LookupError), MANIFEST

@@ -99,7 +99,7 @@ def test_plans_of_one_group_have_the_same_targets(region, sloppy):
     seen = {}
     for partition in range(PARTITIONS):
         plan = region.placement.write_plan(PartitionId(partition), sloppy=sloppy)
-        shared = set(plan.targets), set(plan.uncovered), plan.more_acks, plan.filling
+        shared = set(plan.targets), set(plan.uncovered), plan.extra_acks, plan.filling
         assert seen.setdefault(plan.group, shared) == shared
 
 

@@ -18,9 +18,17 @@ from structlog.testing import LogCapture
 
 from docservice.http import providerkeys
 from docservice.http.providerkeys import KEYS_BYTES_MAX, fetched, identity_provider
-from kvnode.replica.access import NAME_BYTES_MAX, AccessBook
+from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.security.provider import IdentityProvider, UnusableKeys
-from kvnode.security.tokens import TOKEN_LIFE_S, Grant, Reason, Rejected, Scope, Unchecked, Verifier
+from kvnode.security.tokens import (
+    TOKEN_LIFETIME_MAX_S,
+    Grant,
+    Reason,
+    Rejected,
+    Scope,
+    Unverifiable,
+    Verifier,
+)
 from kvnode.topology.settings import AuthSettings
 from tests.support.names import NAMES
 
@@ -105,7 +113,7 @@ def test_accepts_each_key_type(algorithm):
         ({"tenant": 7}, Reason.MALFORMED),
         ({"tenant": "a b"}, Reason.MALFORMED),
         ({"exp": NOW_S}, Reason.EXPIRED),
-        ({"iat": NOW_S - TOKEN_LIFE_S}, Reason.EXPIRED),
+        ({"iat": NOW_S - TOKEN_LIFETIME_MAX_S}, Reason.EXPIRED),
         ({"nbf": NOW_S + 100}, Reason.NOT_YET_VALID),
     ],
 )
@@ -126,7 +134,7 @@ def test_fetches_a_new_key_and_drops_the_old_one():
     before, after = ec.generate_private_key(ec.SECP256R1()), KEYS["ES256"]
     checked, provider = verifier(published(old=before))
     heard = []
-    provider.misses_key = lambda: heard.append("missing")
+    provider.on_unknown_key = lambda: heard.append("missing")
     checked.changed.append(lambda: heard.append("changed"))
     with pytest.raises(Rejected, match="unknown key"):
         checked.verify(token(kid="new"), NOW_S)
@@ -165,7 +173,7 @@ def test_unknown_key_is_retryable_while_the_provider_is_down():
     new = IdentityProvider(SETTINGS)
     assert "its tokens cannot be verified" in new.warning
     for one, text in ((checked, token("RS256")), (Verifier(SECRET, CLUSTER_ID, new), token())):
-        with pytest.raises(Unchecked, match="keys are unavailable"):
+        with pytest.raises(Unverifiable, match="keys are unavailable"):
             one.verify(text, NOW_S)
     provider.use(keys)
     assert not provider.warning
@@ -189,7 +197,7 @@ def test_a_scope_is_a_whole_word(words):
 @pytest.mark.parametrize("name", [*NAMES, "ä" * (NAME_BYTES_MAX // 2)])
 def test_every_accepted_subject_can_be_revoked(name):
     """Regression: a name was measured in characters here, and in bytes where it is revoked."""
-    book = AccessBook()
+    book = AccessRegistry()
     book.revoke(VERIFIER.verify(token(sub=name), NOW_S).name, NOW_S, 0)
     assert book.is_revoked(name, NOW_S)
     for other in (name + "ä" * (NAME_BYTES_MAX // 2), name + "\ud800"):
@@ -240,7 +248,7 @@ async def test_keys_are_fetched_again_when_one_is_missed(log, logged, monkeypatc
         provider.changed.append(lambda: changes.append(asked.qsize()))
         for _ in range(4):
             await asked.get()
-            provider.misses_key()
+            provider.on_unknown_key()
         await asked.get()
     assert len(changes) == 1
     assert [line["event"] for line in logged.entries] == [

@@ -13,7 +13,7 @@ from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.services.removal import purge
 from kvnode.services.removal.purge import Agreement, Purge
 from kvnode.services.service import Work
@@ -94,7 +94,7 @@ class Net:
                 A1,
                 replica=self.first.replica,
                 rings=self.first.rings,
-                asker=Asker(self, self.first.clock),
+                asker=Requester(self, self.first.clock),
                 is_up=self.up.__contains__,
                 is_absent=self.away.__contains__,
                 clock=self.first.clock,
@@ -150,7 +150,7 @@ async def test_all_owners_reach_the_purges_that_all_have_promised():
     for name, node in net.nodes.items():
         reached = [DUE, DUE, 0, 0] if name != A4 else [0] * 4
         assert node.purges() == reached, name
-        assert not any(node.replica.untrusted)
+        assert not any(node.replica.fenced)
         newest_ms = [node.replica.lifecycle.purge_state(one).newest_deleted_ms for one in (0, 1)]
         assert newest_ms == ([DELETED_MS + 2, DELETED_MS - 8] if name != A4 else [0, 0])
     assert (net.why(), net.events) == ({}, [("purge.agreed", 2)])
@@ -199,15 +199,15 @@ def _moving(node, phase=Phase.RETIRE):
 
 def _late(net, behind_ms):
     node = net.nodes[A2]
-    node.replica.outbox.owe("b", 3, DELETED_MS + 2 + SKEW_MS + behind_ms)
+    node.replica.outbox.schedule_repair("b", 3, DELETED_MS + 2 + SKEW_MS + behind_ms)
 
 
 REFUSALS = {
     "an owner is untrusted": (
-        lambda net: net.nodes[A2].replica.set_untrusted(0, True),
+        lambda net: net.nodes[A2].replica.set_fenced(0, True),
         (A2, "fenced"),
     ),
-    "this one is untrusted": (lambda net: net.first.replica.set_untrusted(0, True), (A1, "fenced")),
+    "this one is untrusted": (lambda net: net.first.replica.set_fenced(0, True), (A1, "fenced")),
     "purged further": (
         lambda net: net.nodes[B2].replica.set_purge_state(0, PurgeState(7, 7)),
         (B2, "floor"),
@@ -223,7 +223,7 @@ REFUSALS = {
     "one is absent": (lambda net: net.away.add(A3), None),
     "two are absent": (lambda net: net.away.update({A2, A3}), (A1, "minority")),
     "two are absent, and this one is untrusted": (
-        lambda net: (net.away.update({A2, A3}), net.first.replica.set_untrusted(0, True)),
+        lambda net: (net.away.update({A2, A3}), net.first.replica.set_fenced(0, True)),
         (A1, "fenced"),
     ),
     "it has not heard from itself": (lambda net: net.away.update({A1, A3}), None),
@@ -347,7 +347,7 @@ async def test_a_region_that_was_given_up_has_no_say():
     await net.fill()
     net.silent |= {B1, B2, B3}
     net.first.replica.region_states.take({"b": 1})
-    net.first.replica.outbox.leave_out("b")
+    net.first.replica.outbox.remove_region("b")
     await net.one_pass()
     assert net.first.purges() == [DUE, DUE, 0, 0]
     assert {node for node, _ in net.asked} == {A2, A3, A4}

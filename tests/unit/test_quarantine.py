@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from kvnode.errors import DamagedBlock
+from kvnode.errors import CorruptBlock
 from kvnode.record import Create
 from kvnode.replica import quarantine as module
 from kvnode.replica.conflicts import Conflicts
 from kvnode.replica.quarantine import HeldCopy, Quarantine, State
-from kvnode.storage.keys import CONFLICT_PREFIX, all_with, quarantine_key
+from kvnode.storage.keys import CONFLICT_PREFIX, quarantine_key, scan_prefix
 from kvnode.topology.ids import DocumentId, uuid7
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.memory import MemoryDisk
@@ -37,7 +37,7 @@ def test_copies_are_kept_until_they_are_decided(seed, monkeypatch):
         # Whoever decides may have read the copy before somebody else has decided.
         copy = random.choice(seen[-20:]) if seen else None
         if deed == 0 and copy is not None:
-            quarantine.condemn(copy)
+            quarantine.mark_orphan(copy)
             if copy.document_id in held:
                 held[copy.document_id] = replace(copy, state=State.ORPHAN)
         elif deed == 1 and copy is not None:
@@ -73,7 +73,7 @@ def test_a_state_that_does_not_exist_is_damage():
     engine = memory_engine(loop, disk)
     quarantine = Quarantine(engine, residue_of(engine), loop)
     disk.apply({quarantine_key(IDS[0]): bytes(8) + b"\2"})
-    with pytest.raises(DamagedBlock, match="state 2"):
+    with pytest.raises(CorruptBlock, match="state 2"):
         quarantine.restore()
 
 
@@ -110,12 +110,12 @@ def test_the_newest_pairs_are_kept_once_each(taken):
             loop, engine, conflicts = start()
             continue
         pair = (bytes(KEYED[which]), lost)
-        met = conflicts.meet(KEYED[which], body(0), body(lost))
+        met = conflicts.record(KEYED[which], body(0), body(lost))
         loop.run_all()
         assert (met is None) == (pair in model)
         model = model if pair in model else [*model, pair][-ROWS_MAX:]
 
         held = [(one.document_id, one.lost_created_at_ms) for one in conflicts.newest(9)]
         assert held == model[::-1]
-        assert len(conflicts) == len(list(all_with(engine, CONFLICT_PREFIX))) == len(model)
+        assert len(conflicts) == len(list(scan_prefix(engine, CONFLICT_PREFIX))) == len(model)
         assert conflicts.newest(1) == conflicts.newest(9)[:1]

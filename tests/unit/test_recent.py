@@ -5,7 +5,7 @@ from copy import deepcopy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.recent import Recent
+from kvnode.recent import RecentCache
 
 BYTES_MAX = 20
 KEYS = [b"a", b"b", b"c", b"d", b"e"]
@@ -19,7 +19,7 @@ steps = st.lists(
 
 @given(steps)
 def test_a_value_is_the_last_one_or_forgotten_and_memory_is_bounded(steps):
-    recent = Recent(BYTES_MAX)
+    recent = RecentCache(BYTES_MAX)
     model = {}
     sizes = {}
     for number, (action, key, size) in enumerate(steps):
@@ -36,7 +36,7 @@ def test_a_value_is_the_last_one_or_forgotten_and_memory_is_bounded(steps):
 
 def test_what_is_used_stays_whatever_else_comes():
     """A document that everybody reads is not pushed out by others that are read once."""
-    recent = Recent(BYTES_MAX)
+    recent = RecentCache(BYTES_MAX)
     recent.keep(b"popular", "x", 1)
     for number in range(100):
         recent.keep(b"%d" % number, "y", 1)

@@ -26,8 +26,8 @@ class Links:
         self.states = RegionStates(engine, "a", ["b", "c"])
         self.done = []
         outbox = SimpleNamespace(
-            leave_out=lambda region: self.done.append(("gone", region)),
-            take_back=lambda region: self.done.append(("back", region)),
+            remove_region=lambda region: self.done.append(("gone", region)),
+            readd_region=lambda region: self.done.append(("back", region)),
         )
         transport = SimpleNamespace(
             review=lambda: self.done.append(("review",)),

@@ -122,7 +122,7 @@ async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_
     for step in range(2000):
         node, deed = random.choice(A), random.random()
         if deed < 0.01:
-            regions.outbox.owe(random.choice("bc"), random.randrange(PARTITIONS), step)
+            regions.outbox.schedule_repair(random.choice("bc"), random.randrange(PARTITIONS), step)
             regions.outbox.append(bytes(16), None)
         elif deed < 0.015:
             regions.restart(random.choice([A2, A3]))
@@ -141,7 +141,7 @@ async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_
                 for partition in range(PARTITIONS):
                     ended[incarnation, node, comparison.peer, partition] = began_at
         else:
-            due = {region: regions.outbox.owed(region) for region in "bc"}
+            due = {region: regions.outbox.pending_repairs(region) for region in "bc"}
             left = []
             for debt in [*due["b"], *due["c"]]:
                 unpaid = False
@@ -162,17 +162,20 @@ async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_
                         )
                 left += [debt] * unpaid
             assert await regions.service.run_once() is Work.IDLE
-            assert [*regions.outbox.owed("b"), *regions.outbox.owed("c")] == left
+            assert [
+                *regions.outbox.pending_repairs("b"),
+                *regions.outbox.pending_repairs("c"),
+            ] == left
             paid += len(due["b"]) + len(due["c"]) - len(left)
             assert len(regions.service._since) <= 3 * len(left), "what is over is forgotten"
-    assert paid == regions.outbox.repaid_count > 3
+    assert paid == regions.outbox.completed_repair_count > 3
 
 
 @virtually
 async def test_an_owner_that_answers_about_other_partitions_is_asked_again():
     """An error would end the node."""
     regions = Regions()
-    regions.outbox.owe("c", 1, 5)
+    regions.outbox.schedule_repair("c", 1, 5)
     answers = [[b"boot", 7, []], [b"boot", 7, [True, True]]]
 
     def send(*_):
@@ -183,13 +186,13 @@ async def test_an_owner_that_answers_about_other_partitions_is_asked_again():
     regions.service._asker.send = send
     while answers:
         assert await regions.service.run_once() is Work.IDLE
-    assert len(regions.outbox.owed("c")) == 1
+    assert len(regions.outbox.pending_repairs("c")) == 1
 
 
 @virtually
 async def test_owners_may_change_while_they_are_asked():
     regions = Regions()
-    regions.outbox.owe("c", 1, 5)
+    regions.outbox.schedule_repair("c", 1, 5)
     await regions.service.run_once()
     for node in (A2, A3):
         regions.ledgers[node].ended(regions.ledgers[node].begins(C1), [1])
@@ -204,7 +207,7 @@ async def test_owners_may_change_while_they_are_asked():
 
     regions.service._asker.send = change
     await regions.service.run_once()
-    assert regions.outbox.owed("c") == []
+    assert regions.outbox.pending_repairs("c") == []
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -241,7 +244,7 @@ async def test_the_oldest_writes_are_dropped_until_the_log_fits(seed, monkeypatc
         assert all(written[one] is None or one in taken for one in gone)
         owed = {one[-2] >> 6 for one in gone}
         for region in "bc":
-            assert {debt.partition for debt in regions.outbox.owed(region)} == owed
+            assert {debt.partition for debt in regions.outbox.pending_repairs(region)} == owed
             assert regions.outbox.waiting(region) == 60 - dropped
     for owner, document_id, encoded in regions.entrusted:
         assert owner in OWNERS["a"][document_id[-2] >> 6]

@@ -13,7 +13,7 @@ from kvnode.codec import Family, decode, encode, header_of, lifetime_of
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.write import Write
-from kvnode.errors import CannotStart, CorruptRecord, NotOwner, Overloaded, StoreError, Untrusted
+from kvnode.errors import CannotStart, CorruptRecord, Fenced, NotOwner, Overloaded, StoreError
 from kvnode.record import Create, Record, Tombstone, merge
 from kvnode.replica.handlers import ReplicaHandlers
 from kvnode.replica.hints import decode_hint
@@ -26,10 +26,10 @@ from kvnode.storage.keys import (
     RECORD_PREFIX,
     RECORDS_KEY,
     Bucket,
-    debt_key,
     document_id_of,
     ending_key,
     hint_key,
+    pending_repair_key,
     prefix_stop,
     record_key,
     vote_key,
@@ -113,7 +113,7 @@ class Life:
         return found[0] if found is not None else None
 
     def owed(self):
-        return [(debt.target, debt.partition) for debt in self.replica.hints.owed()]
+        return [(debt.target, debt.partition) for debt in self.replica.hints.pending_repairs()]
 
     def hint(self, target, document_id):
         """(held_at_ms, record) on the disk."""
@@ -175,7 +175,7 @@ class ReplicaLife(RuleBasedStateMachine):
     @rule(node=st.sampled_from([A2, A3]))
     def deliver(self, node):
         """Hand a target's durable hints over, as handoff does."""
-        for document_id, value in self.life.replica.hints.behind(node, b"", 10):
+        for document_id, value in self.life.replica.hints.page_after(node, b"", 10):
             self.delivered[node, document_id] = self.known_for(node, document_id)
             self.life.replica.hints.release(node, document_id, value, "delivered")
 
@@ -341,7 +341,7 @@ def test_a_replica_whose_disk_is_behind_refuses_and_keeps_only_what_it_owes(life
         life.vote(ID, BODIES[0])
     assert life.hold(A2, ID, LIVE) == [False]
     life.loop.run_all()
-    assert list(life.disk.values) == [b"much", debt_key(A2, 0)]
+    assert list(life.disk.values) == [b"much", pending_repair_key(A2, 0)]
 
 
 @given(st.none() | records, st.none() | records, st.none() | records, st.sampled_from(IDS))
@@ -430,7 +430,7 @@ def test_a_replica_that_may_have_forgotten_something_neither_answers_nor_votes(l
     life.merge(ID, LIVE)
     life.loop.run_all()
     if doubt == "fenced":
-        life.replica.set_untrusted(0, True)
+        life.replica.set_fenced(0, True)
     elif doubt == "without a lease":
         life.replica.leased_until_s[0] = life.loop.now_s
     elif doubt == "no owner":
@@ -441,7 +441,7 @@ def test_a_replica_that_may_have_forgotten_something_neither_answers_nor_votes(l
     assert life.replica.fetch(ID, None)[0] is (FetchResult.FOUND if sure else FetchResult.UNKNOWN)
     encoded = encode(ID, DELETED)
     if doubt == "fenced":
-        with pytest.raises(Untrusted):
+        with pytest.raises(Fenced):
             life.replica.merge_verified(ID, encoded)
         life.replica.merge_verified(ID, encoded, vouched=True)
     elif doubt == "no owner":
@@ -452,7 +452,7 @@ def test_a_replica_that_may_have_forgotten_something_neither_answers_nor_votes(l
     if sure:
         life.vote(ID, BODIES[0])
     else:
-        with pytest.raises(NotOwner if doubt == "no owner" else Untrusted):
+        with pytest.raises(NotOwner if doubt == "no owner" else Fenced):
             life.vote(ID, BODIES[0])
 
 

@@ -57,17 +57,18 @@ def known_to(replica):
     return records_of(replica) | {
         "hints": {one: (held.count, held.size_bytes) for one, held in book.targets()},
         "hint bytes": (book.held, book.held_bytes),
-        "debts": {(debt.target, debt.partition) for debt in book.owed()},
+        "debts": {(debt.target, debt.partition) for debt in book.pending_repairs()},
         "quarantine": replica.quarantine.counts,
         "conflicts": replica.conflicts.newest(1000),
         # While no region takes part, nothing refers to the numbers.
         "outbox": outbox.regions and (outbox.last, outbox.regions),
         "waiting": [(outbox.waiting(one), outbox.waiting_bytes(one)) for one in outbox.regions],
         "owed": [
-            sorted((debt.partition, debt.since_ms) for debt in outbox.owed(one)) for one in REGIONS
+            sorted((debt.partition, debt.since_ms) for debt in outbox.pending_repairs(one))
+            for one in REGIONS
         ],
         "purges": replica.purges(),
-        "fenced": replica.untrusted,
+        "fenced": replica.fenced,
         "gone": replica.region_states.gone,
     }
 
@@ -83,8 +84,16 @@ class Deeds:
         self.deeds = [
             *[self.join] * 8,
             *[self.hold] * 3,
-            *(self.release, self.quarantine, self.decide, self.forget, self.distrust, self.purge),
-            *(self.log, self.log, self.ship, self.overflow, self.owe, self.repay, self.say),
+            *(self.release, self.quarantine, self.decide, self.forget, self.fence, self.purge),
+            *(
+                self.log,
+                self.log,
+                self.ship,
+                self.overflow,
+                self.schedule_repair,
+                self.repay,
+                self.say,
+            ),
         ]
 
     def record(self):
@@ -109,7 +118,7 @@ class Deeds:
     def release(self):
         target = self.random.choice(TARGETS)
         fate = self.random.choice(["delivered", "expired", "corrupt"])
-        for document_id, value in self.replica.hints.behind(target, b"", 2):
+        for document_id, value in self.replica.hints.page_after(target, b"", 2):
             assert self.replica.hints.release(target, document_id, value, fate)
 
     def quarantine(self):
@@ -118,13 +127,13 @@ class Deeds:
     def decide(self):
         quarantine = self.replica.quarantine
         for copy in quarantine.copies(b"", 1):
-            self.random.choice([quarantine.condemn, quarantine.release])(copy)
+            self.random.choice([quarantine.mark_orphan, quarantine.release])(copy)
 
     def forget(self):
         self.replica.records.forget(self.random.sample(self.ids, 2))
 
-    def distrust(self):
-        self.replica.set_untrusted(self.random.randrange(PARTITIONS), self.random.random() < 0.3)
+    def fence(self):
+        self.replica.set_fenced(self.random.randrange(PARTITIONS), self.random.random() < 0.3)
 
     def purge(self):
         self.replica.learn_purge(self.random.randrange(PARTITIONS), self.random.randrange(9), 1)
@@ -143,21 +152,21 @@ class Deeds:
         if entries := self.replica.outbox.oldest(100):
             self.replica.outbox.drop(entries)
 
-    def owe(self):
+    def schedule_repair(self):
         partition, since_ms = self.random.randrange(PARTITIONS), self.random.randrange(99)
-        self.replica.outbox.owe(self.random.choice(REGIONS), partition, since_ms)
+        self.replica.outbox.schedule_repair(self.random.choice(REGIONS), partition, since_ms)
 
     def repay(self):
-        for debt in self.replica.outbox.owed(self.random.choice(REGIONS))[:2]:
-            self.replica.outbox.repaid(debt)
+        for debt in self.replica.outbox.pending_repairs(self.random.choice(REGIONS))[:2]:
+            self.replica.outbox.complete_repair(debt)
 
     def say(self):
         states, region = self.replica.region_states, self.random.choice(REGIONS)
         states.take({region: states.declared_of(region) + 1})
         if states.is_gone(region):
-            self.replica.outbox.leave_out(region)
+            self.replica.outbox.remove_region(region)
         else:
-            self.replica.outbox.take_back(region)
+            self.replica.outbox.readd_region(region)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -182,7 +191,7 @@ async def test_a_restart_changes_nothing_that_is_known(seed):
             hinted = [
                 document_id
                 for target in TARGETS
-                for document_id, _ in replica.hints.behind(target, b"", 1000)
+                for document_id, _ in replica.hints.page_after(target, b"", 1000)
                 if partition_of(document_id, PARTITIONS) == partition
             ]
             assert replica.hints.holds_in(partition) == bool(hinted)
@@ -224,9 +233,11 @@ async def test_a_log_whose_end_can_not_be_read_owes_everything():
     disk.damaged.add(outbox_key(1))
     for look in (lambda log: log.watermark_ms("b"), lambda log: log.read(0, 1)):
         look(log := started(deepcopy(disk), clock).outbox)
-        assert len(log.owed("b")) == PARTITIONS, "nor which one was the first"
+        assert len(log.pending_repairs("b")) == PARTITIONS, "nor which one was the first"
     disk.damaged = {outbox_key(replica.outbox.last)}
     again = started(disk, clock)
     for region in REGIONS:
-        assert [debt.partition for debt in again.outbox.owed(region)] == [*range(PARTITIONS)]
+        assert [debt.partition for debt in again.outbox.pending_repairs(region)] == [
+            *range(PARTITIONS)
+        ]
         assert again.outbox.waiting(region) == 0

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.rpc import links
 from kvnode.rpc.connection import Lost, settle
-from kvnode.rpc.links import WAKE_S, Resting
+from kvnode.rpc.links import WAKE_S, IdlePeers
 from kvnode.rpc.operations import Op
 from kvnode.rpc.transport import Transport
 from kvnode.topology.ids import NodeId
@@ -138,7 +138,7 @@ def test_no_request_is_lost_however_often_a_link_rests(seed, monkeypatch):
 
 
 def test_requests_would_be_lost_if_links_were_closed_while_one_is_open(monkeypatch):
-    monkeypatch.setattr(Resting, "_may_close", lambda self, node, _: not self.stays_linked(node))
+    monkeypatch.setattr(IdlePeers, "_may_close", lambda self, node, _: not self.is_persistent(node))
     with pytest.raises(AssertionError, match="Lost"):
         ask_all_the_time(1, monkeypatch)
 

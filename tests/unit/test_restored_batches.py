@@ -112,7 +112,7 @@ async def test_a_document_has_arrived_once_a_majority_in_each_region_has_it(down
         assert found == Restored(missed=2, reason=why)
     else:
         assert found == Restored(restored=1, deletions=1)
-    assert {one.target for one in cluster.replica.hints.owed()} == {*down}
+    assert {one.target for one in cluster.replica.hints.pending_repairs()} == {*down}
     assert [cluster.wire.sent.count((node, Op.MERGE)) for node in down] == [1] * len(down)
 
 
@@ -135,7 +135,7 @@ async def test_a_region_that_was_given_up_is_not_waited_for(after_s):
 async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing():
     """It may have lost deletions, so the documents go to another owner."""
     cluster = Cluster()
-    cluster.replica.set_untrusted(0, True)
+    cluster.replica.set_fenced(0, True)
     why = "a1 is no owner of them, or not sure of its disk yet"
     assert await cluster.take(ALIVE, GONE) == Restored(missed=2, reason=why)
     cluster.replica.serves = [True, False].__getitem__
@@ -154,9 +154,9 @@ async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing
 async def test_what_is_known_is_missed_if_this_owner_is_untrusted_meanwhile(trusted_again_s, why):
     cluster = Cluster()
     cluster.owners[A1].join(DOCUMENT, ALIVE)
-    distrust = partial(cluster.replica.set_untrusted, 0)
-    cluster.replica.admit = lambda: distrust(True)
-    asyncio.get_running_loop().call_later(trusted_again_s, distrust, False)
+    fence = partial(cluster.replica.set_fenced, 0)
+    cluster.replica.admit = lambda: fence(True)
+    asyncio.get_running_loop().call_later(trusted_again_s, fence, False)
     found = await cluster.take(ALIVE, ALIVE)
     assert (found.restored, found.missed, why in found.reason) == (1, 1, True)
 

@@ -218,7 +218,7 @@ async def test_a_repair_gets_on_however_small_its_budget_is():
 async def test_what_somebody_waits_for_comes_before_its_turn():
     """A peer that can't compare it yet is asked now and then."""
     region = Region()
-    region.nodes[A2].replica.set_untrusted(5, True)
+    region.nodes[A2].replica.set_fenced(5, True)
     for peer in (A2, A3):
         region.ledger.want(5, peer)
     await region.run(5.0)
@@ -226,7 +226,7 @@ async def test_what_somebody_waits_for_comes_before_its_turn():
     asked = [node for node, op in region.wire.sent if op is Op.COMPARE]
     assert 5 <= asked.count(A2) <= 10
     assert asked.count(A3) == 1
-    region.nodes[A2].replica.set_untrusted(5, False)
+    region.nodes[A2].replica.set_fenced(5, False)
     await region.run(1.0)
     assert region.ledger.is_complete(5, A2, 0)
 
@@ -246,14 +246,14 @@ async def test_an_untrusted_partition_is_rebuilt_first_from_all_peers():
     """If two owners are untrusted, it is enough that each has asked the other one."""
     region = Region()
     await region.fill(3)
-    region.ledger.distrust([PartitionId(one) for one in (7, 30)])
+    region.ledger.fence([PartitionId(one) for one in (7, 30)])
     await region.run(2.0)
-    assert region.ledger.untrusted() == []
+    assert region.ledger.fenced() == []
     assert region.service.totals.compared == 4
-    region.nodes[A2].replica.set_untrusted(7, True)
-    region.ledger.distrust([PartitionId(7)])
+    region.nodes[A2].replica.set_fenced(7, True)
+    region.ledger.fence([PartitionId(7)])
     await region.run(3.0)
-    assert region.ledger.untrusted() == []
+    assert region.ledger.fenced() == []
 
 
 @virtually
@@ -314,7 +314,7 @@ async def test_a_round_in_which_a_partition_still_differs_is_not_complete():
     region = Region()
     ids = await region.fill(3)
     await region.service.run_once()
-    region.nodes[A2].replica.set_untrusted(0, True)
+    region.nodes[A2].replica.set_fenced(0, True)
     job = region.service.repair_now()
     await region.service.run_once()
     assert [*region.service.rounds[A2].left] == [*range(16, PARTITIONS), 0], "it is the last now"
@@ -328,7 +328,7 @@ async def test_a_round_in_which_a_partition_still_differs_is_not_complete():
     assert all(region.nodes[A2].stored(one) for one in ids), "it was repaired all the same"
     repaired = [event for event, _ in region.events]
     assert repaired == ["replica.repaired"] * 2
-    region.nodes[A2].replica.set_untrusted(0, False)
+    region.nodes[A2].replica.set_fenced(0, False)
     began_ms = region.clock.wall_ms()
     await region.run(1.5 * INTERVAL_S)
     assert region.service.rounds[A2].complete_ms > began_ms

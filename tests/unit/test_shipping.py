@@ -249,7 +249,7 @@ async def test_without_writes_the_service_sleeps_until_there_is_one():
         if gone:
             await regions.write(1)
             regions.up.clear()
-            regions.outbox.leave_out("b")
+            regions.outbox.remove_region("b")
         asleep = [await regions.shipping.run_once() for _ in range(2)]
         await asyncio.sleep(100.0)
         assert not any(one.done() for one in asleep if isinstance(one, asyncio.Future))
@@ -283,7 +283,7 @@ async def test_a_write_that_can_not_be_read_is_owed_and_one_that_is_gone_is_not(
     await regions.shipping.run_once()
     assert regions.arrived == [written[0], written[2], written[4]]
     assert regions.outbox.waiting("b") == 0
-    owed = [debt.partition for debt in regions.outbox.owed("b")]
+    owed = [debt.partition for debt in regions.outbox.pending_repairs("b")]
     assert owed == [partition_of(damaged, PARTITIONS)]
 
 

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from kvnode.rpc.connection import Connection, Lost
 from kvnode.rpc.frames import FrameDecoder, encode_frame
 from kvnode.rpc.handshake import FEATURES
+from kvnode.rpc.liveness import ANSWER_S, FRAME_S, HEARTBEAT_S, PROBE_S, SILENCE_S
 from kvnode.rpc.operations import Op
-from kvnode.rpc.silence import ANSWER_S, FRAME_S, HEARTBEAT_S, PROBE_S, SILENCE_S
 from kvnode.rpc.timers import COALESCING_S, Coalescing, DeadlineSweep
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.peers import handshake_of
@@ -192,7 +192,7 @@ class End:
         if self.answers:
             connection.reply(message[1], message[3:], 0)
 
-    def fell_silent(self, connection):
+    def on_unresponsive(self, connection):
         self.silent_at_s.append(self.loop.now_s)
 
     def closed(self, connection, reason):

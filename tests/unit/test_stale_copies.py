@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvnode.clocks.guard import ClockGuard
 from kvnode.codec import Family, Lifetime, decode, encode
-from kvnode.errors import CorruptRecord, StaleCopy, Untrusted
+from kvnode.errors import CorruptRecord, Fenced, StaleCopy
 from kvnode.record import Create, Record, Tombstone
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
 from kvnode.replica.quarantine import State
@@ -243,7 +243,7 @@ def test_what_is_put_aside_is_judged_as_it_is_by_then(told_first):
     replica.merge_verified(_ID, live, vouched=True)
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
     replica.set_purge_state(
-        0, PurgeState(purged_up_to=bucket, newest_deleted_ms=_DELETED_MS, untrusted=True)
+        0, PurgeState(purged_up_to=bucket, newest_deleted_ms=_DELETED_MS, fenced=True)
     )
     if told_first:
         delete_at_ms = (bucket + 1) * replica.lifecycle.bucket_ms
@@ -263,7 +263,7 @@ def test_only_below_a_purge_the_live_copy_of_an_owner_renews_a_deletion(bucket, 
     live = encode(_ID, Record(Create(b"x", 1, 0, b"c" * 32)))
     replica.merge_verified(_ID, live, vouched=True)
     found = decode(_ID, replica.records.latest(_ID))
-    assert (found.tombstone.delete_at_ms > bucket) == is_purged
+    assert (found.tombstone.purge_at_ms > bucket) == is_purged
 
 
 def test_a_damaged_record_is_not_judged():
@@ -276,7 +276,7 @@ def test_a_damaged_record_is_not_judged():
 
 
 LATE = Lost(StaleCopy.code, "its owners are asked", sent=False)
-UNTRUSTED = Lost(Untrusted.code, "it is being rebuilt", sent=False)
+UNTRUSTED = Lost(Fenced.code, "it is being rebuilt", sent=False)
 
 
 class Recipients:

@@ -70,9 +70,9 @@ class Disk:
         self.events.append(event)
         self.told[event] = fields.get("documents")
 
-    async def purge(self, *, untrusted=False):
+    async def purge(self, *, fenced=False):
         for partition in range(PARTITIONS):
-            self.replica.set_purge_state(partition, PurgeState(PURGED, PURGED, 2, untrusted))
+            self.replica.set_purge_state(partition, PurgeState(PURGED, PURGED, 2, fenced))
         await self.replica.durable()
 
     async def all_units(self):
@@ -133,7 +133,7 @@ async def test_a_record_whose_commit_takes_longer_than_its_life_is_removed_all_t
 async def test_an_untrusted_owner_keeps_its_deletions():
     """It may be the only one to know of them."""
     disk = Disk(0)
-    await disk.purge(untrusted=True)
+    await disk.purge(fenced=True)
     await disk.all_units()
     assert disk.held(disk.over[Family.DELETED]) == len(disk.over[Family.DELETED])
     assert disk.held(disk.over[Family.EXPIRING]) == 0

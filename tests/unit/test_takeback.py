@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvnode.codec import decode, encode, lifetime_of
 from kvnode.record import Create, Record, Tombstone, merge
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.replica.hashtree import HashForest
 from kvnode.replica.hints import decode_hint
@@ -74,7 +74,7 @@ async def taken_back(before, since, check):
     assert decode_identity(new.get(IDENTITY_KEY)).incarnation == 9
     assert replica.incarnations.knows(Incarnation(9, bytes(8)))
     replica.outbox.restore(is_new=False)
-    assert [debt.partition for debt in replica.outbox.owed("b")] == [0]
+    assert [debt.partition for debt in replica.outbox.pending_repairs("b")] == [0]
     check(replica)
 
 
@@ -116,7 +116,7 @@ PURGED = PurgeState(9, 9, 60_000)
         (PurgeState(), PURGED, False),
         (PurgeState(), replace(PURGED, newest_deleted_ms=40_000), True),
         (PurgeState(0, 9, 0), PURGED, True),
-        (replace(PURGED, untrusted=True), PURGED, False),
+        (replace(PURGED, fenced=True), PURGED, False),
     ],
     ids=["purged", "later", "promised", "untrusted"],
 )
@@ -134,28 +134,28 @@ def test_owners_are_asked_about_what_may_have_been_purged_since(before, since, *
 
 
 @pytest.mark.parametrize(("deleted_at_ms", "is_deleted"), [(60_000, True), (1000, False)])
-@pytest.mark.parametrize("untrusted", [False, True])
+@pytest.mark.parametrize("fenced", [False, True])
 def test_a_deletion_that_the_others_have_forgotten_reaches_them(
-    deleted_at_ms, *, is_deleted, untrusted
+    deleted_at_ms, *, is_deleted, fenced
 ):
     """Their copies would come back; but a later document under the same key stays."""
     deletion = {DOCUMENT: Record(None, Tombstone(deleted_at_ms, 90_000))}
 
     def new(replica):
-        if not untrusted:
+        if not fenced:
             has(replica)
-        replica.set_purge_state(0, PurgeState(9, 9, 0, untrusted))
+        replica.set_purge_state(0, PurgeState(9, 9, 0, fenced))
 
     def check(replica):
         found = replica.get(DOCUMENT)
-        assert (found[0].tombstone is not None) == (is_deleted or untrusted)
-        assert replica.untrusted[0] == untrusted, "until it was compared, nothing is removed"
+        assert (found[0].tombstone is not None) == (is_deleted or fenced)
+        assert replica.fenced[0] == fenced, "until it was compared, nothing is removed"
 
     taken_back(partial(holding, deletion), new, check)
 
 
-def _distrust(replica):
-    replica.set_untrusted(0, True)
+def _fence(replica):
+    replica.set_fenced(0, True)
 
 
 def _begin_empty(replica):
@@ -163,12 +163,12 @@ def _begin_empty(replica):
 
 
 def _give_up(region, replica):
-    _distrust(replica)
+    _fence(replica)
     replica.region_states.take({region: 2})
 
 
 def _change_owners(member, replica):
-    _distrust(replica)
+    _fence(replica)
     owners = ((member.node_id,),)
     replica.put_layout(Layout("a", 2, Phase.STABLE, 1, (A1, A2), owners, owners, owners))
 
@@ -176,10 +176,10 @@ def _change_owners(member, replica):
 @pytest.mark.parametrize(
     ("before", "since", "is_trusted"),
     [
-        (has, _distrust, True),
-        (_distrust, _distrust, False),
-        (_distrust, has, True),
-        (_distrust, _begin_empty, False),
+        (has, _fence, True),
+        (_fence, _fence, False),
+        (_fence, has, True),
+        (_fence, _begin_empty, False),
         (has, _begin_empty, True),
         (has, partial(_give_up, "a"), False),
         (has, partial(_give_up, "b"), True),
@@ -194,7 +194,7 @@ def test_a_partition_is_trusted_again_that_was_not_because_it_was_empty(
     """Otherwise all nodes would wait for one another."""
 
     def check(replica):
-        assert replica.untrusted[0] != is_trusted
+        assert replica.fenced[0] != is_trusted
 
     taken_back(before, since, check)
 
@@ -203,7 +203,7 @@ def test_votes_hints_and_what_operators_said_come_along():
     def told(vote, name, replica):
         engine = replica._engine
         engine.put(vote_key(DOCUMENT), vote)
-        book = AccessBook(engine)
+        book = AccessRegistry(engine)
         book.revoke(name, 5, 0)
         book.revoke("both", 5 if vote == b"old" else 7, 0)
         replica.hints.hold(TARGET, vote.ljust(16), encode(vote.ljust(16), CREATED), print)
@@ -211,7 +211,7 @@ def test_votes_hints_and_what_operators_said_come_along():
         replica.hints.hold(TARGET, DOCUMENT, encode(DOCUMENT, record), print)
 
     def check(replica):
-        engine, book = replica._engine, AccessBook(replica._engine)
+        engine, book = replica._engine, AccessRegistry(replica._engine)
         assert engine.get(vote_key(DOCUMENT)) == b"old"
         book.restore(0)
         assert book.revoked == {"before": 5, "since": 5, "both": 7}

@@ -92,14 +92,14 @@ def span(trace, number=0, *, parent=0, document="", **rest):
 def test_about_as_many_are_traced_as_the_ratio_says(ratio, requests):
     """Over many requests; and nothing is drawn for one that is not traced."""
     tracer, _, draws = new_tracer(sample_ratio=ratio)
-    taken = sum(tracer.is_next() for _ in range(requests))
+    taken = sum(tracer.should_sample() for _ in range(requests))
     assert draws.count == taken
     assert requests * ratio * 0.6 - 1 <= taken <= requests * ratio * 1.5 + 1
 
 
 def test_operators_and_clients_bound_what_is_traced():
     never, _, draws = new_tracer(sample_ratio=0)
-    assert (any(never.is_next() for _ in range(3000)), draws.count) == (False, 0)
+    assert (any(never.should_sample() for _ in range(3000)), draws.count) == (False, 0)
     tracer, clocks, _ = new_tracer(per_s_max=3)
     assert [tracer.admits() for _ in range(5)] == [True, True, True, False, False]
     clocks.advance(1.0)
@@ -135,7 +135,7 @@ _spans = st.lists(st.tuples(st.integers(1, 12), st.booleans()), max_size=120)
 @given(_spans)
 def test_a_store_never_holds_more_than_it_may_and_forgets_the_oldest_first(added):
     """Whatever is added: both shelves and each trace are bounded, and nothing is there twice."""
-    with patch.multiple(tracing, SHELF_SPANS_MAX=7, TRACE_SPANS_MAX=3):
+    with patch.multiple(tracing, BUFFER_SPANS_MAX=7, TRACE_SPANS_MAX=3):
         store = TraceStore()
         for number, (trace, keep) in enumerate(added):
             store.add(span(trace, number), keep=keep)
@@ -148,7 +148,7 @@ def test_a_store_never_holds_more_than_it_may_and_forgets_the_oldest_first(added
 
 def test_traces_that_failed_or_were_slow_are_remembered_longer(monkeypatch):
     """They are what somebody will ask for; the others push out each other only."""
-    monkeypatch.setattr(tracing, "SHELF_SPANS_MAX", 5)
+    monkeypatch.setattr(tracing, "BUFFER_SPANS_MAX", 5)
     tracer, clocks, _ = new_tracer(slow_ms=100)
     slow, failed = tracer.begin("slow", "server"), tracer.begin("failed", "server")
     clocks.advance(0.1)
@@ -164,12 +164,12 @@ def test_traces_that_failed_or_were_slow_are_remembered_longer(monkeypatch):
 
 
 class OtherNodes:
-    """An ``Asker`` that asks tracers; a node without one does not answer."""
+    """An ``Requester`` that asks tracers; a node without one does not answer."""
 
     def __init__(self, **tracers):
         self.tracers = tracers
 
-    async def ask_all(self, nodes, op, fields):
+    async def send_all(self, nodes, op, fields):
         assert op is Op.TRACES
         return [(node, self._answer(node, fields)) for node in nodes]
 

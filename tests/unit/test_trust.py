@@ -22,8 +22,8 @@ from kvnode.security.authority import (
     new_authority,
     subject_in,
 )
-from kvnode.security.contexts import NodeContexts, to_nodes
-from kvnode.security.identity import Subject, shown_since_s, subject_of
+from kvnode.security.contexts import NodeContexts, client_context
+from kvnode.security.identity import Subject, peer_issued_at_s, subject_of
 from tests.support.trusted import CLUSTER, DAY_S, authority, contexts, credentials
 
 OURS, A1 = authority().certificate, credentials("a1")
@@ -55,7 +55,7 @@ def test_certificate_has_its_subject_and_expiry():
     assert subject_in(signs.certificate) is None
     begins = x509.load_pem_x509_certificate(node.certificate.encode()).not_valid_before_utc
     peer = {"notBefore": f"{begins:%b %d %H:%M:%S %Y} GMT"}
-    assert shown_since_s(peer) == now_s, "a revocation counts for those from before"
+    assert peer_issued_at_s(peer) == now_s, "a revocation counts for those from before"
     assert expires_s(node.certificate) == now_s + CREDENTIALS_DAYS * DAY_S
     assert expires_s(signs.certificate) == now_s + AUTHORITY_DAYS * DAY_S
 
@@ -81,17 +81,17 @@ def test_each_side_sees_who_the_other_one_is():
         (credentials("root", "operator"), Subject("operator", CLUSTER, "root")),
         (None, None),
     ):
-        accepted, _ = shake(contexts("a1").operations, to_nodes(OURS, own))
+        accepted, _ = shake(contexts("a1").operations, client_context(OURS, own))
         assert subject_of(accepted.getpeercert()) == subject
 
 
 def test_expired_certificate_can_be_renewed():
     listener = NodeContexts(OURS, credentials("a1", age_days=9)).operations
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
-        shake(listener, to_nodes(OURS))
-    shake(listener, to_nodes(OURS, even_expired=True))
+        shake(listener, client_context(OURS))
+    shake(listener, client_context(OURS, allow_expired=True))
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake(listener, to_nodes(authority("1" * 32).certificate, even_expired=True))
+        shake(listener, client_context(authority("1" * 32).certificate, allow_expired=True))
 
 
 @pytest.mark.parametrize(

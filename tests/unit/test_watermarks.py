@@ -77,7 +77,7 @@ class Cluster:
         async def durable():
             self.undurable.discard(node)
 
-        outbox = SimpleNamespace(regions=tuple(rings.other_regions(node)), tell=tell)
+        outbox = SimpleNamespace(regions=tuple(rings.other_regions(node)), publish_watermark=tell)
         clock = SimpleNamespace(
             monotonic_s=lambda: self.now_s,
             wall_ms=lambda: int(1000 * self.now_s) + 50 * (node[0] == "b"),
@@ -312,8 +312,8 @@ def test_nodes_of_the_own_region_and_strangers_have_no_say():
         with pytest.raises(ValueError, match=name):
             watermarks.take(NodeId(name), 5)
     assert watermarks.regions == ["b"]
-    watermarks.hear_region(RegionWatermark("a", 9, 9, 9, NodeId("a1")))
-    assert watermarks.told_regions() == ()
+    watermarks.update_region(RegionWatermark("a", 9, 9, 9, NodeId("a1")))
+    assert watermarks.region_watermarks() == ()
 
 
 def test_new_members_begin_where_their_region_is():
@@ -338,7 +338,7 @@ def test_a_clock_that_was_ahead_for_a_moment_does_not_hold_a_region_back_for_eve
     watermarks = Watermarks(RINGS, NodeId("a1"))
     epoch = RINGS.layouts["b"].epoch
     for said_ms, until_ms in ((1 << 48, 50), (100, 70), (101, 60)):
-        watermarks.hear_region(RegionWatermark("b", epoch, said_ms, until_ms, B[0]))
+        watermarks.update_region(RegionWatermark("b", epoch, said_ms, until_ms, B[0]))
     assert watermarks.of("b") == 70
 
 

@@ -185,8 +185,8 @@ class Connection(Flow):
         if self._phase is _IDLE:
             if waited_s > http.idle_timeout_s:
                 self._hang_up()
-            elif shared.sends_away and waited_s > IDLE_S:
-                self.make_way()
+            elif shared.closes_after_response and waited_s > IDLE_S:
+                self.evict()
         elif self._phase is _HEADER:
             if waited_s > http.header_timeout_s:
                 self._refuse(RequestRefused("request-timeout"))
@@ -210,7 +210,7 @@ class Connection(Flow):
         is_idle = self._phase is _IDLE and not self._messages and not self._closing
         return self._since_s if is_idle else None
 
-    def make_way(self) -> None:
+    def evict(self) -> None:
         """Answer that the connection is closed because it was idle, and close it."""
         self._closing = True
         self._refusal = RequestRefused("request-timeout", MADE_WAY)
@@ -272,8 +272,8 @@ class Connection(Flow):
         self.request = request
         shared = self._shared
         outcome: Outcome[Response]
-        if shared.sends_away:
-            shared.send_away(self.address())
+        if shared.closes_after_response:
+            shared.note_lingering(self.address())
             end = b""
         elif is_queued or request.should_close or request.version != "1.1":
             end = b""
@@ -325,7 +325,7 @@ class Connection(Flow):
         body = request.body
         last = (
             request.should_close
-            or shared.sends_away
+            or shared.closes_after_response
             or not (isinstance(body, bytes) or body.is_complete)
             or (self._closing and not self._messages and self._refusal is None)
         )

@@ -29,7 +29,7 @@ def line_of(document_id: bytes, encoded: bytes) -> Line:
         return Line(
             text,
             deleted_at_ms=tombstone.deleted_at_ms,
-            delete_at_ms=tombstone.delete_at_ms,
+            delete_at_ms=tombstone.purge_at_ms,
             erased=tombstone.erased,
         )
     try:
@@ -45,7 +45,7 @@ def line_of(document_id: bytes, encoded: bytes) -> Line:
         "" if create.fingerprint == _NO_FINGERPRINT else create.fingerprint.hex(),
         "" if is_sha256 else create.checksum.hex(),
         tombstone.deleted_at_ms if tombstone else None,
-        tombstone.delete_at_ms if tombstone else 0,
+        tombstone.purge_at_ms if tombstone else 0,
         attributes=create.attributes,
     )
     return line.in_base64(create.content) if content is None else line

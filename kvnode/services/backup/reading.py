@@ -161,7 +161,7 @@ class Reading(NodePart):
         for target in sorted(one for one, _ in store.targets() if one >= question.target):
             # The hints that were told last may have been delivered since.
             behind = after if target == question.target else b""
-            ids = store.some_in(target, partition, behind, left)
+            ids = store.ids_in(target, partition, behind, left)
             rows += [row for one in ids if (row := self._added_by_hints(partition, one))]
             left -= len(ids)
             if left <= 0:

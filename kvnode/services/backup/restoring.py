@@ -163,7 +163,7 @@ class Restoring(NodePart):
         reason = ""
         for one in taken:
             for owner in one.missing:
-                self._replica.hints.owe(owner, one.partition)
+                self._replica.hints.schedule_repair(owner, one.partition)
             region = self._short_of_owners(one)
             counts["missed" if region else one.outcome] += 1
             if region and not reason:

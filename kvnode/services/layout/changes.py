@@ -126,8 +126,8 @@ class LayoutChanges(NodePart):
                 f"of {len(short)} partitions too few other owners are up to answer for {name} and "
                 "give all back: bring them up first"
             )
-        self._ledger.distrust_all()
-        self._replica.outbox.owe_all()
+        self._ledger.fence_all()
+        self._replica.outbox.schedule_full_repair()
         self._log.warning("node.fenced", reason="an operator does not trust its disk")
         self._rebuilding = self._jobs.begin("replace", len(owned), _NOT_BELIEVED)
         return self._rebuilding
@@ -191,7 +191,7 @@ class LayoutChanges(NodePart):
         if self._change is not None and self._change.state is JobState.RUNNING:
             self._follow(self._change)
         if self._rebuilding is not None and self._rebuilding.state is JobState.RUNNING:
-            self._rebuilding.done = self._rebuilding.total - len(self._ledger.untrusted())
+            self._rebuilding.done = self._rebuilding.total - len(self._ledger.fenced())
             if self._rebuilding.done >= self._rebuilding.total:
                 self._jobs.end(self._rebuilding)
         return Work.IDLE

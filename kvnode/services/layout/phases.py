@@ -31,7 +31,7 @@ from typing import Final
 import msgspec
 
 from kvnode.errors import Refused
-from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
+from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import BACKGROUND_TIMEOUT_S, NodePart, ServiceContext
 from kvnode.services.service import Work
@@ -199,7 +199,7 @@ class Layouts(NodePart):
     def _tell_some(self) -> None:
         """Tell neighbours and some others what this node knows; see rule 6."""
         transport, own = self._transport, self.own
-        peers = transport.staying_peers() if own.is_stable else transport.connected_peers()
+        peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
         # These may be hundreds, and a node at rest does little else, so there is no call for each.
         known, region, nothing = self._known, self._region, dict[str, int]()
         unaware = [one for one in peers if known.get(one, nothing).get(region, 0) < own.epoch]
@@ -258,7 +258,7 @@ class Layouts(NodePart):
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.LAYOUT: self._answer}
 
-    def _answer(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _answer(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, *told = fields
         if not self._accepts_from(peer):
             connection.fail(request_id, "parted", "an operator's word keeps regions apart")

@@ -82,12 +82,12 @@ class Transfer(NodePart):
 
     def progress(self) -> tuple[int, int]:
         """How many of this node's partitions the phase has finished, and how many there are."""
-        layout, untrusted = self._layout, self._replica.untrusted
+        layout, fenced = self._layout, self._replica.fenced
         gained = layout.gained_by(self._node)
         if layout.phase is Phase.FILL:
-            return sum(not untrusted[one] for one in gained), len(gained)
+            return sum(not fenced[one] for one in gained), len(gained)
         if layout.phase is Phase.LEVEL:
-            compared = [one for one in gained if not untrusted[one] and not self._missing(one)]
+            compared = [one for one in gained if not fenced[one] and not self._missing(one)]
             return len(compared), len(gained)
         return len(self._dropped), len(self._moved)
 
@@ -105,7 +105,7 @@ class Transfer(NodePart):
                 "hints": self._replica.hints.held,
                 "writes for other regions": sum(map(outbox.waiting, outbox.regions)),
                 "comparisons for other regions": sum(
-                    len(outbox.owed(region)) for region in outbox.regions
+                    len(outbox.pending_repairs(region)) for region in outbox.regions
                 ),
             }
         return [f"{count} {what}" for what, count in waiting.items() if count]
@@ -161,10 +161,10 @@ class Transfer(NodePart):
         if self._layout.phase is not Phase.RETIRE or self._settled_at is None:
             return Work.IDLE
         for partition in self._moved:
-            untrusted = self._replica.untrusted[partition]
-            if partition not in self._dropped and (untrusted or not self._missing(partition)):
+            fenced = self._replica.fenced[partition]
+            if partition not in self._dropped and (fenced or not self._missing(partition)):
                 epoch = self._layout.epoch
-                work = await self._give_some(partition, entrusted=untrusted)
+                work = await self._give_some(partition, entrusted=fenced)
                 if work is Work.OVER and epoch == self._layout.epoch:
                     self._dropped[partition] = None
                     self._log.info("partition.handed_over", partition=partition)
@@ -176,7 +176,7 @@ class Transfer(NodePart):
         return [
             partition
             for partition in map(PartitionId, range(self._layout.partitions))
-            if replica.untrusted[partition]
+            if replica.fenced[partition]
             and not replica.owns(partition)
             and partition not in self._moved
             and replica.records.some_of(partition, 1)

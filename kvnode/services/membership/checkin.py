@@ -45,7 +45,7 @@ from math import inf
 from typing import Final
 
 from kvnode.replica.cluster_state import Incarnation, incarnation_from_wire
-from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
+from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.service import Work
@@ -125,7 +125,7 @@ class CheckIn(NodePart):
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.CHECKIN: self._meet}
 
-    def _meet(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _meet(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, incarnation, known = fields
         remembered = self._replica.incarnations.meet(
             NodeId(peer),
@@ -152,7 +152,7 @@ class CheckIn(NodePart):
 
     def is_confirmed(self, peer: NodeId) -> bool:
         """Whether a peer has confirmed this incarnation, and can be told something unwoken."""
-        return self._transport.stays_linked(peer) and self._has_answered(peer)
+        return self._transport.is_persistent(peer) and self._has_answered(peer)
 
     def _has_answered(self, peer: NodeId) -> bool:
         return peer in self._answered_s and peer not in self._unanswered
@@ -234,16 +234,16 @@ class CheckIn(NodePart):
 
     def _learn_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
         """Take in how far a peer is purged; see rule 3."""
-        untrusted_before = sum(self._replica.untrusted)
+        fenced_before = sum(self._replica.fenced)
         for partition, bucket, newest_deleted_ms in purges:
             if self._replica.owns(partition):
                 self._replica.learn_purge(partition, bucket, newest_deleted_ms)
-        if untrusted := sum(self._replica.untrusted) - untrusted_before:
+        if fenced := sum(self._replica.fenced) - fenced_before:
             self._log.warning(
                 "node.fenced",
                 peer=peer,
                 reason="a peer has purged without this node",
-                partitions=untrusted,
+                partitions=fenced,
             )
 
     def _disown(self, peer: NodeId, unknown: Sequence[Incarnation]) -> None:
@@ -258,8 +258,8 @@ class CheckIn(NodePart):
         )
         self._raise_incarnation(self._incarnation.number)
         for partition in self._others:
-            self._replica.set_untrusted(partition, True)
-        self._replica.outbox.owe_all()
+            self._replica.set_fenced(partition, True)
+        self._replica.outbox.schedule_full_repair()
 
 
 def lease_end_s(answered_s: Iterable[float | None], lease_s: float) -> float:

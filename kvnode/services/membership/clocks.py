@@ -57,8 +57,8 @@ class ClockWatch(NodePart):
             guard.stand_alone()
         guard.check()
         if guard.is_wrong:
-            self._probe(islice(self._linked(guard.opponents), _PROBES_MAX))
-        elif guard.wants_voucher:
+            self._probe(islice(self._linked(guard.disagreeing_peers), _PROBES_MAX))
+        elif guard.needs_confirmation:
             self._probe(islice(self._linked(guard.by_age()), 1))
         self._log_jump()
         if self._clock.monotonic_s() >= self._stored_s + self._checkpoint_s:
@@ -116,7 +116,7 @@ class ClockWatch(NodePart):
         if self._guard.is_wrong:
             self._log.error("clock.distrusted", reason=self._guard.trouble)
             # The peers may have jumped as well, and then this node need not stop serving.
-            self._probe(self._linked(self._guard.opponents))
+            self._probe(self._linked(self._guard.disagreeing_peers))
         else:
             self._log.info("clock.trusted")
 

@@ -20,8 +20,8 @@ from math import inf
 from typing import Final
 
 from kvnode.errors import CannotStart
-from kvnode.replica.access import AccessBook
-from kvnode.rpc.refusals import is_about_name
+from kvnode.replica.access import AccessRegistry
+from kvnode.rpc.rejections import is_name_rejection
 from kvnode.security.certificates import Certificates
 from kvnode.security.identity import Place
 from kvnode.services.context import NodePart, ServiceContext
@@ -37,7 +37,7 @@ class Dismissal(NodePart):
     def __init__(
         self,
         context: ServiceContext,
-        book: AccessBook,
+        book: AccessRegistry,
         certificates: Certificates | None,
         *,
         fence_all: Callable[[], None],
@@ -57,7 +57,7 @@ class Dismissal(NodePart):
         own = self._context.own
         if self._certificates is None:
             return
-        at = self._book.successor(own.id, Place((own.host,), self._certificates.made_s))
+        at = self._book.successor(own.id, Place((own.host,), self._certificates.issued_at_s))
         self._set(
             f"{own.id} was replaced and is at {at.host} now, not here: keep it off on this host "
             f"(`systemctl disable --now stele`), or bring it back here by "
@@ -90,7 +90,7 @@ class Dismissal(NodePart):
         is_member = self._node in self._rings.layouts[self._region].ids
         if not is_member or self._transport.linked_peers():
             return ""
-        return next(filter(is_about_name, self._transport.refused.values()), "")
+        return next(filter(is_name_rejection, self._transport.refused.values()), "")
 
     def _set(self, reason: str) -> None:
         before, self.reason = self.reason, reason

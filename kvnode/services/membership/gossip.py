@@ -10,7 +10,7 @@ Rules
    do they exchange what they know.
 2. What must be known soon is passed on by each node that hears it to its neighbours, once.
 3. That is so for doubts. Whoever hears one doubts its own link to that node too
-   (``kvnode.rpc.silence``). So a node that hangs is given up everywhere at about the same time.
+   (``kvnode.rpc.liveness``). So a node that hangs is given up everywhere at about the same time.
 4. When a neighbour falls silent, it may be this node that was cut off. So it doubts its links to
    the whole region of that neighbour. In a large cluster few nodes watch another region, so they
    have all others of their own region do the same.
@@ -29,7 +29,7 @@ from functools import partial
 import msgspec
 
 from kvnode.clocks.skew import PROBE
-from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
+from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ObserveClock, ServiceContext
 from kvnode.services.membership.neighbours import Neighbours, ignore
@@ -81,7 +81,7 @@ class Gossip(NodePart):
         if membership.own().ring_epoch != epoch:
             membership.beat(epoch)
         self._report(membership.judge(now_s))
-        self._ask_about(membership.doubtful(now_s))
+        self._ask_about(membership.due_doubts(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
         for node in choose_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
             self._ask(node, Op.SUMMARY, [membership.summary()], 16, self._compared)
@@ -101,7 +101,7 @@ class Gossip(NodePart):
             self._tell(peer, self.membership.greeting(peer))
 
     def peer_parted(self, peer: NodeId) -> None:
-        self.membership.parted(peer, self._clock.monotonic_s())
+        self.membership.disconnected(peer, self._clock.monotonic_s())
         self.neighbours.peer_changed(peer)
 
     def peer_silent(self, peer: NodeId) -> None:
@@ -119,7 +119,7 @@ class Gossip(NodePart):
             answered = partial(self._on_answer, "a neighbour", self.receive)
             self.neighbours.spread(Op.DOUBT, fields, size_bytes, answered, far=True)
 
-    def _doubt(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _doubt(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         """Answer doubts with what is known better, and heed the others; see rule 3."""
         (raw,) = fields
         membership = self.membership
@@ -144,14 +144,14 @@ class Gossip(NodePart):
             **self.neighbours.handlers(),
         }
 
-    def _gossip(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _gossip(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (digest,) = fields
         news = self.membership.news_for(msgspec.convert(digest, Digest))
         own = self.membership.digest()
         answer = [to_wire(news), to_wire(own), self._clock.wall_ms()]
         connection.reply(request_id, answer, 64 * (len(news) + len(own)))
 
-    def _news(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _news(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (news,) = fields
         self.receive(news)
         connection.reply(request_id, [], 0)
@@ -170,7 +170,7 @@ class Gossip(NodePart):
     def _tell(self, node: NodeId, news: Sequence[Member]) -> None:
         self._ask(node, Op.NEWS, [to_wire(news)], 64 * len(news), lambda *_: None)
 
-    def _compare(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _compare(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (summary,) = fields
         if not isinstance(summary, bytes):
             raise TypeError("a summary is bytes")

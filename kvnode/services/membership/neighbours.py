@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.rpc.connection import Answers, Handler, Lost, OnOutcome, Outcome
+from kvnode.rpc.connection import Handler, Lost, OnOutcome, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.topology.ids import NodeId
@@ -135,13 +135,13 @@ class Neighbours(NodePart):
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.FOLLOW: self._answer, Op.SEEN: self._hear, Op.SILENT: self._hear_silence}
 
-    def _answer(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _answer(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (asker,) = fields
         self._followers[NodeId(asker)] = None
         seen = self._sees()
         connection.reply(request_id, [seen], 16 * len(seen))
 
-    def _hear(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         teller, seen = fields
         if teller not in self._rings.region_of:
             raise ValueError("only a node tells what it sees")
@@ -173,7 +173,9 @@ class Neighbours(NodePart):
         region_of = self._rings.region_of
         self._transport.doubt([one for one in region_of if region_of[one] == region])
 
-    def _hear_silence(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _hear_silence(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         region, token = fields
         if region not in self._rings.by_region or not isinstance(token, bytes):
             raise ValueError("not a region that is silent")

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvnode.errors import Refused
-from kvnode.rpc.connection import Answers, Handler, Lost
+from kvnode.rpc.connection import Handler, Lost, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
@@ -42,7 +42,7 @@ class Upgrade(NodePart):
         if self._format.number > OLDEST_FORMAT:
             self._transport.tell(Op.FORMAT, [self._format.number], self._deadline_s(), only=peer)
 
-    def _hear(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, number = fields
         if not (isinstance(number, int) and OLDEST_FORMAT <= number <= NEWEST_FORMAT):
             raise ValueError("not a format that this release supports")
@@ -73,7 +73,7 @@ class Upgrade(NodePart):
         await self._link(members)
         supported = self._transport.formats()
         able = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
-        replies = await self._asker.ask_all(able, Op.FORMAT, [self._format.number])
+        replies = await self._asker.send_all(able, Op.FORMAT, [self._format.number])
         used: dict[str, int] = {self._node: self._format.number}
         used |= {node: reply[0] for node, reply in replies if not isinstance(reply, Lost)}
 

@@ -29,7 +29,7 @@ from typing import Final
 
 from kvnode.errors import Refused
 from kvnode.replica.cluster_state import REVISION_MAX, is_gone
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.topology.ids import NodeId
@@ -55,7 +55,7 @@ class RegionLinks(NodePart):
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.STANDING: self._hear}
 
-    def _hear(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, rows = fields
         told: dict[str, int] = {}
         for region, declared in rows:
@@ -119,9 +119,9 @@ class RegionLinks(NodePart):
             elif region not in self._rings.by_region:
                 continue
             elif self._region_states.is_gone(region):
-                self._outbox.leave_out(region)
+                self._outbox.remove_region(region)
             else:
-                self._outbox.take_back(region)
+                self._outbox.readd_region(region)
             state = self._region_states.declared_of(region)
             event = "region.gone" if is_gone(state) else "region.back"
             self._log.warning(event, region=region, word=state, source=source or "an operator")

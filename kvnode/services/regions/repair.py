@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from kvnode.replica.outbox import OwedRegionComparison
+from kvnode.replica.outbox import PendingRegionRepair
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import ServiceContext
@@ -38,16 +38,18 @@ class RegionRepair(OutboxReader):
         self._outbox.trim()
         if self._outbox.overflowing and await self._shed():
             return Work.BUSY
-        if any(map(self._outbox.owed, self._outbox.regions)):
+        if any(map(self._outbox.pending_repairs, self._outbox.regions)):
             # A comparison counts only for writes that were durable when it began.
             await self._replica.durable()
         for region in self._outbox.regions:
-            debts = self._outbox.owed(region)
+            debts = self._outbox.pending_repairs(region)
             for first in range(0, len(debts), _ASKED_MAX):
                 await self._pay(region, debts[first : first + _ASKED_MAX])
         # A debt also gets another number when more is owed.
         owed = {
-            debt.number for region in self._outbox.regions for debt in self._outbox.owed(region)
+            debt.number
+            for region in self._outbox.regions
+            for debt in self._outbox.pending_repairs(region)
         }
         self._since = {one: since for one, since in self._since.items() if one[0] in owed}
         return Work.IDLE
@@ -80,9 +82,9 @@ class RegionRepair(OutboxReader):
         owners = self._rings.owners_in(self._region, partition)
         return next((one for one in owners if self._transport.connected(one)), owners[0])
 
-    async def _pay(self, region: str, debts: Sequence[OwedRegionComparison]) -> None:
+    async def _pay(self, region: str, debts: Sequence[PendingRegionRepair]) -> None:
         unpaid: dict[int, None] = {}
-        asked: dict[NodeId, list[OwedRegionComparison]] = {}
+        asked: dict[NodeId, list[PendingRegionRepair]] = {}
         for debt in debts:
             for owner in self._rings.owners_in(self._region, debt.partition):
                 asked.setdefault(owner, []).append(debt)
@@ -99,9 +101,9 @@ class RegionRepair(OutboxReader):
             self._take(owner, of, answer, unpaid)
         for debt in debts:
             if debt.number not in unpaid:
-                self._outbox.repaid(debt)
+                self._outbox.complete_repair(debt)
 
-    def _rows(self, owner: NodeId, debts: Sequence[OwedRegionComparison]) -> Fields:
+    def _rows(self, owner: NodeId, debts: Sequence[PendingRegionRepair]) -> Fields:
         """What one owner is asked: each partition, and the number that it has told before."""
         told = self._since
         return [[debt.partition, told.get((debt.number, owner), (b"", None))[1]] for debt in debts]
@@ -109,7 +111,7 @@ class RegionRepair(OutboxReader):
     def _take(
         self,
         owner: NodeId,
-        debts: Sequence[OwedRegionComparison],
+        debts: Sequence[PendingRegionRepair],
         answer: Outcome,
         unpaid: dict[int, None],
     ) -> None:

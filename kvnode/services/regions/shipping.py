@@ -171,7 +171,7 @@ class Shipping(OutboxReader):
             if entry.record is not None:
                 self._set_aside(entry.document_id, entry.record)
         if not has_expired:
-            self._outbox.owe(self._target_region, partition, entry.coordinated_ms)
+            self._outbox.schedule_repair(self._target_region, partition, entry.coordinated_ms)
         return None
 
     def _send(self, target: NodeId, batch: _Batch) -> "asyncio.Future[Outcome] | None":

@@ -27,7 +27,7 @@ import msgspec
 
 from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
-from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
+from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ObserveClock, ServiceContext
 from kvnode.services.service import Work
@@ -109,13 +109,15 @@ class WatermarkTree(NodePart):
         # See rule 1. Without neighbours nobody has confirmed anything.
         if 0 < len(neighbours) == len(self._confirmed_by(neighbours)):
             regions, node = self._outbox.regions, self._node
-            own = tuple(Least(region, self._outbox.tell(region), node) for region in regions)
+            own = tuple(
+                Least(region, self._outbox.publish_watermark(region), node) for region in regions
+            )
             await self._replica.durable()
         report = self._joined(own)
         region_of, peers = self._rings.region_of, self._transport.connected_peers()
         top = above(self._node, [one for one in peers if region_of[one] == self._region])
         if top is not None:
-            known = self._watermarks.told_regions()
+            known = self._watermarks.region_watermarks()
             self._send(top, report, [one for one in known if one not in self._heard_above])
             return Work.IDLE
         for peer in self._neighbours():
@@ -126,7 +128,7 @@ class WatermarkTree(NodePart):
 
     async def _tell_each(self) -> None:
         watermarks = {
-            peer: self._outbox.tell(region)
+            peer: self._outbox.publish_watermark(region)
             for region in self._outbox.regions
             for peer in self._confirmed_by(self._rings.nodes_of(region))
         }
@@ -197,12 +199,12 @@ class WatermarkTree(NodePart):
 
     def _take(self, regions: Sequence[RegionWatermark]) -> None:
         for told in regions:
-            self._watermarks.hear_region(told)
+            self._watermarks.update_region(told)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.REPORT: self._hear}
 
-    def _hear(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, *rest = fields
         report, regions = msgspec.convert(rest, _Told)
         self._take(regions)
@@ -210,7 +212,7 @@ class WatermarkTree(NodePart):
         # A report from another region numbers other members, and would cover for missing ones here.
         if is_near and report is not None:
             self._below[NodeId(peer)] = (self._clock.monotonic_s(), report)
-        known = self._watermarks.told_regions() if is_near else ()
+        known = self._watermarks.region_watermarks() if is_near else ()
         answer = msgspec.to_builtins([self._clock.wall_ms(), known])
         connection.reply(request_id, answer, _REPORT_BYTES)
 

@@ -39,7 +39,7 @@ import msgspec
 from kvnode.codec import DELETED
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_bucket, check_partition, check_time
-from kvnode.rpc.connection import Answers, Handler, Lost, Outcome
+from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.service import Work
@@ -103,7 +103,7 @@ class Agreement:
         """Why this node, an owner, can't agree; None if it can and must then promise at once."""
         partition = proposal.partition
         state = self._lifecycle.purge_state(partition)
-        if state.untrusted:
+        if state.fenced:
             return "fenced"
         if state.purged_up_to != proposal.after:
             return "floor"
@@ -214,7 +214,7 @@ class Purge(NodePart):
         spoken = self._region_states.changes
         aware = dict.fromkeys(filter(self._knows_region_states, others))
         fields = [*msgspec.structs.astuple(proposal), layouts]
-        answers = await self._asker.ask_all(others, Op.PROMISE, fields)
+        answers = await self._asker.send_all(others, Op.PROMISE, fields)
         refused = self._refusal(proposal.partition, answers, aware)
         if refused is not None:
             self._veto(proposal, *refused)
@@ -231,7 +231,7 @@ class Purge(NodePart):
         await self._replica.durable()
         fields = [proposal.partition, proposal.bucket, proposal.newest_deleted_ms]
         # A node that misses this message learns of the purge from a comparison.
-        await self._asker.ask_all(others, Op.PURGED, fields)
+        await self._asker.send_all(others, Op.PURGED, fields)
         self._agreed += 1
 
     def _refusal(
@@ -278,7 +278,7 @@ class Purge(NodePart):
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.PROMISE: self._promise, Op.PURGED: self._purged}
 
-    def _promise(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _promise(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         *proposed, layouts = fields
         proposal = Proposal(*proposed)
         check_partition(proposal.partition, self._rings.partitions)
@@ -295,7 +295,7 @@ class Purge(NodePart):
         self._replica.require_space()
         self._replica.when_durable(promised, patient=False)
 
-    def _purged(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _purged(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         partition, bucket, newest_deleted_ms = fields
         check_partition(partition, self._rings.partitions)
         if self._replica.owns(partition):

@@ -22,7 +22,7 @@ from kvnode.errors import Overloaded, StoreError
 from kvnode.record import Tombstone
 from kvnode.replica.copies import pages_of_copies
 from kvnode.rpc.batches import check_id
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.integrity import is_sound
@@ -65,7 +65,7 @@ class EraseRequests(NodePart):
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.ERASE: self._erase}
 
-    def _erase(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _erase(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         document_id, encoded = fields
         check_id(document_id)
         if not isinstance(encoded, bytes):

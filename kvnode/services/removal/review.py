@@ -64,7 +64,7 @@ class CopyReview(NodePart):
 
     def _start_round(self) -> None:
         self._started_s = self._clock.monotonic_s()
-        self._started_ms = self._lifecycle.surely_past_ms()
+        self._started_ms = self._lifecycle.safe_past_ms()
         self._is_complete = self._started_ms > 0
         # Operators get some time to look at a new conflict.
         met_before_ms = self._started_ms - 2 * CHECK_SHARE * self._within_s * 1000
@@ -100,12 +100,12 @@ class CopyReview(NodePart):
         """Drop a copy's content if the copy itself shows that it has ended."""
         lifecycle, tombstone = self._lifecycle, record.tombstone
         ends_ms = lifecycle.content_ends_ms(record)
-        if ends_ms is None or ends_ms > lifecycle.surely_past_ms():
+        if ends_ms is None or ends_ms > lifecycle.safe_past_ms():
             return False
         if tombstone is None and ends_ms // lifecycle.bucket_ms < lifecycle.first_kept():
             self._drop(copy, None, ends_ms)
         elif tombstone is not None and self._replica.format.allows_v2:
-            erased = Tombstone(tombstone.deleted_at_ms, tombstone.delete_at_ms, erased=True)
+            erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
             self._drop(copy, erased, ends_ms)
         else:
             return False
@@ -113,7 +113,7 @@ class CopyReview(NodePart):
 
     def _drop_if_erased(self, copy: Copy, record: Record, tombstone: Tombstone) -> bool:
         assert record.create is not None
-        if not tombstone.erased or tombstone.delete_at_ms <= record.create.created_at_ms:
+        if not tombstone.erased or tombstone.purge_at_ms <= record.create.created_at_ms:
             return False
         self._drop(copy, tombstone, self._lifecycle.erased_ms(record.create, tombstone))
         return True

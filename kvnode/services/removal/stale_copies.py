@@ -56,4 +56,4 @@ class StaleCopies(NodePart):
         if known:
             self._replica.quarantine.release(copy)
         elif outcomes and all(map(is_absent, outcomes)):
-            self._replica.quarantine.condemn(copy)
+            self._replica.quarantine.mark_orphan(copy)

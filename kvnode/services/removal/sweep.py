@@ -98,7 +98,7 @@ class Sweep(NodePart):
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
         first_deleted = min(state.purged_up_to, lifecycle.first_compared_expiring())
-        return {EXPIRING: first_kept, DELETED: 0 if state.untrusted else first_deleted}
+        return {EXPIRING: first_kept, DELETED: 0 if state.fenced else first_deleted}
 
     def _due(self, partition: int, firsts: dict[Family, int]) -> list[Bucket]:
         forest = self._replica.records.forest
@@ -120,7 +120,7 @@ class Sweep(NodePart):
                 expiring=firsts[EXPIRING],
                 deleted=firsts[DELETED],
             )
-            self.remember(bucket.family, document_id, self._replica.lifecycle.surely_past_ms())
+            self.remember(bucket.family, document_id, self._replica.lifecycle.safe_past_ms())
         corrected = not found and records.correct_bucket(bucket, 0)
         # Its digest counted records that are damaged or not there.
         if corrected:

@@ -67,7 +67,7 @@ class RecoveryWindow(NodePart):
 
     def _one_round(self) -> Iterator[None]:
         """Do a round, and yield after each unit of work."""
-        started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.surely_past_ms()
+        started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.safe_past_ms()
         erased_before, seen = self.erased_count, 0
         for partition in range(self._rings.partitions):
             digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
@@ -102,7 +102,7 @@ class RecoveryWindow(NodePart):
         """Erase a bucket's ended content. After each unit, yield when the rest of it first ends."""
         records, after = self._replica.records, b""
         while page := records.in_bucket(bucket, after, _UNIT_RECORDS):
-            past_ms, earliest_ms, size_bytes = self._lifecycle.surely_past_ms(), inf, 0
+            past_ms, earliest_ms, size_bytes = self._lifecycle.safe_past_ms(), inf, 0
             for after, _ in page:
                 try:
                     stored = records.latest(after)
@@ -124,7 +124,7 @@ class RecoveryWindow(NodePart):
             return inf
         if ends_ms > past_ms:
             return ends_ms
-        erased = Tombstone(tombstone.deleted_at_ms, tombstone.delete_at_ms, erased=True)
+        erased = Tombstone(tombstone.deleted_at_ms, tombstone.purge_at_ms, erased=True)
         self._replica.erase_stored(document_id, erased)
         self.erased_count += 1
         return inf

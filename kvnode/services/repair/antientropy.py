@@ -199,7 +199,7 @@ class AntiEntropy(NodePart):
             round_.backoff.fail(self._clock.monotonic_s())
             self._log.info("antientropy.postponed", peer=peer, reason=str(lost))
         self._add(peer, exchange.outcomes)
-        self._ledger.ended(comparison, exchange.complete, exchange.untrusted_there)
+        self._ledger.ended(comparison, exchange.complete, exchange.fenced_on_peer)
         return exchange
 
     def _add(self, peer: NodeId, outcomes: Outcomes) -> None:

@@ -135,7 +135,7 @@ class Exchange(NodePart):
         self._kind = kind
         self.outcomes = Outcomes()
         self.complete: list[int] = []
-        self.untrusted_there: list[int] = []
+        self.fenced_on_peer: list[int] = []
         #: What both sides were purged up to when the last repair began; None before the first one.
         self._purged_up_to: int | None = None
         #: Partitions that were not compared to the end because the allowance was used up.
@@ -157,7 +157,7 @@ class Exchange(NodePart):
             for row in answer:
                 partition, equal = self._meet(row, first_expiring)
                 whole = equal or await self._repair(partition, first_expiring)
-                if not whole or partition in self.untrusted_there:
+                if not whole or partition in self.fenced_on_peer:
                     del complete[partition]
             self.outcomes.compared += len(complete)
             self.complete = list(complete)
@@ -166,20 +166,20 @@ class Exchange(NodePart):
 
     def _meet(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
         """Take in a partition that the peer reported. Returns whether both sides are equal now."""
-        partition, bucket, newest_deleted_ms, root, peer_untrusted = row
+        partition, bucket, newest_deleted_ms, root, peer_fenced = row
         check_partition(partition, self._reader.partitions)
-        if peer_untrusted:
-            self.untrusted_there.append(partition)
+        if peer_fenced:
+            self.fenced_on_peer.append(partition)
         self._replica.learn_purge(partition, bucket, newest_deleted_ms)
         same_purge = bucket == self._replica.lifecycle.purge_state(partition).purged_up_to
         return partition, same_purge and root == self._reader.root(partition, first_expiring)
 
     async def _repair(self, partition: int, first_expiring: int) -> bool:
         """Repair one partition. Returns whether that was done to the end with nothing lost."""
-        push = not self._replica.untrusted[partition]
+        push = not self._replica.fenced[partition]
         # A node that no longer owns the partition still gives its records away
         # (``kvnode.services.layout.transfer``).
-        pull = partition not in self.untrusted_there and self._replica.owns(partition)
+        pull = partition not in self.fenced_on_peer and self._replica.owns(partition)
         if not (push or pull):
             return False
         if self._purged_up_to is not None and self._is_used_up():
@@ -264,7 +264,7 @@ class Exchange(NodePart):
         """
         whole = True
         for batch in _batches(found.push):
-            if self._replica.untrusted[partition]:
+            if self._replica.fenced[partition]:
                 raise PeerLost("this side was untrusted meanwhile")
             whole &= await self._push(batch, pull=pull)
         for document_id in found.aside:

@@ -153,7 +153,7 @@ class Handoff(NodePart):
         # A round that has begun is finished although its target went down, so that the age of the
         # oldest hint is known.
         confirmed_ms = self._replica.clock_guard.confirmed_ms()
-        is_due = lane.review or lane.after or self._hints.round_due(target, confirmed_ms)
+        is_due = lane.review or lane.after or self._hints.is_age_check_due(target, confirmed_ms)
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
 
@@ -163,11 +163,11 @@ class Handoff(NodePart):
         confirmed_ms = self._replica.clock_guard.confirmed_ms()
         if not lane.after:
             lane.review = False
-            hints.round_begins(target, now_ms)
+            hints.start_age_check(target, now_ms)
         batch: list[_Sent] = []
         dropped: Counter[Fate] = Counter()
         kept = 0
-        found = hints.behind(target, lane.after, BATCH_HINTS)
+        found = hints.page_after(target, lane.after, BATCH_HINTS)
         for document_id, value in found:
             if size_bytes <= 0:
                 break
@@ -184,7 +184,7 @@ class Handoff(NodePart):
                 dropped[fate] += hints.release(target, document_id, value, fate)
                 continue
             if is_old:
-                hints.put_off(target, confirmed_ms)
+                hints.postpone(target, confirmed_ms)
             else:
                 hints.seen(target, held_at_ms)
             receiver = self._receiver(None if is_old or is_moved else target, partition)

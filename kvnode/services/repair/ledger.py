@@ -28,9 +28,9 @@ from typing import Any, Final
 import msgspec
 
 from kvnode.errors import Refused
-from kvnode.replica.hints import OwedComparison
+from kvnode.replica.hints import PendingRepair
 from kvnode.rpc.batches import check_partition
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.services.jobs import Job
@@ -44,7 +44,7 @@ class Comparison(msgspec.Struct, frozen=True):
     peer: NodeId
     number: int
     #: By partition, what was owed to the peer for lost hints when it began.
-    owed: dict[int, OwedComparison]
+    owed: dict[int, PendingRepair]
 
 
 class ComparisonLedger(NodePart):
@@ -57,7 +57,7 @@ class ComparisonLedger(NodePart):
         #: By peer, the partitions whose comparison somebody waits for.
         self._wanted: dict[NodeId, dict[int, None]] = {}
         #: The number of the latest comparison when partitions were last distrusted.
-        self._distrusted_at = 0
+        self._fenced_at = 0
         #: For each untrusted partition, the co-owners that were asked since it is.
         #: The value is whether the comparison was complete; it is not when the co-owner is
         #: untrusted too.
@@ -76,11 +76,11 @@ class ComparisonLedger(NodePart):
         """Forget all comparisons, because owners may have changed; see rule 3."""
         self._complete.clear()
         self._wanted.clear()
-        for debt in self._replica.hints.owed():
+        for debt in self._replica.hints.pending_repairs():
             if not self._is_between_owners(debt):
-                self._replica.hints.repaid(debt)
+                self._replica.hints.complete_repair(debt)
 
-    def _is_between_owners(self, debt: OwedComparison) -> bool:
+    def _is_between_owners(self, debt: PendingRepair) -> bool:
         owners = self._rings.owners(debt.partition)
         return self._replica.owns(debt.partition) and debt.target in owners
 
@@ -88,7 +88,7 @@ class ComparisonLedger(NodePart):
         return {Op.COMPARED_SINCE: self._compared_since}
 
     def _compared_since(
-        self, connection: Answers, request_id: int, _: float, fields: Fields
+        self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         region, rows = fields
         # With each incarnation the numbers begin anew.
@@ -118,8 +118,8 @@ class ComparisonLedger(NodePart):
 
     @property
     def wants_any(self) -> bool:
-        untrusted = any(self._replica.untrusted)
-        return bool(untrusted or self._replica.hints.owed() or any(self._wanted.values()))
+        fenced = any(self._replica.fenced)
+        return bool(fenced or self._replica.hints.pending_repairs() or any(self._wanted.values()))
 
     def next_from(
         self, peer: NodeId, shared: Container[int], limit: int, now_s: float
@@ -130,7 +130,7 @@ class ComparisonLedger(NodePart):
             self._conclude(partition)
         missing = [
             partition
-            for partition in self.untrusted()
+            for partition in self.fenced()
             if partition in shared and not self._asked.get(partition, {}).get(peer, False)
         ] or self.wanted(peer)
         # The peer may be untrusted there too or stop answering, or clients write there.
@@ -147,15 +147,15 @@ class ComparisonLedger(NodePart):
     def wanted(self, peer: NodeId) -> list[PartitionId]:
         """Partitions to compare with a peer before their turn, ascending."""
         # An untrusted copy is rebuilt first; see rule 2.
-        untrusted = self._replica.untrusted
+        fenced = self._replica.fenced
         found = {*self._owed(peer), *self._wanted.get(peer, ())}
-        return [PartitionId(one) for one in sorted(found) if not untrusted[one]]
+        return [PartitionId(one) for one in sorted(found) if not fenced[one]]
 
-    def _owed(self, peer: NodeId) -> dict[int, OwedComparison]:
+    def _owed(self, peer: NodeId) -> dict[int, PendingRepair]:
         """What is owed to a peer for lost hints, by partition, as far as both are owners there."""
         return {
             debt.partition: debt
-            for debt in self._replica.hints.owed()
+            for debt in self._replica.hints.pending_repairs()
             if debt.target == peer and self._is_between_owners(debt)
         }
 
@@ -164,34 +164,34 @@ class ComparisonLedger(NodePart):
         return Comparison(peer, self.now, self._owed(peer))
 
     def ended(
-        self, comparison: Comparison, complete: Sequence[int], untrusted_there: Sequence[int] = ()
+        self, comparison: Comparison, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
     ) -> None:
         """Note which partitions are equal on both sides, and which the peer does not believe."""
         peer = comparison.peer
-        for partition in (*untrusted_there, *complete):
-            if self._replica.untrusted[partition]:
-                if comparison.number > self._distrusted_at:
+        for partition in (*fenced_on_peer, *complete):
+            if self._replica.fenced[partition]:
+                if comparison.number > self._fenced_at:
                     self._asked.setdefault(partition, {})[peer] = partition in complete
                     self._conclude(partition)
             elif partition in complete:
                 self._complete[partition, peer] = comparison.number
                 self._wanted.get(peer, {}).pop(partition, None)
                 if partition in comparison.owed:
-                    self._replica.hints.repaid(comparison.owed[partition])
+                    self._replica.hints.complete_repair(comparison.owed[partition])
 
-    def untrusted(self) -> list[PartitionId]:
+    def fenced(self) -> list[PartitionId]:
         owned = self._rings.partitions_of(self._node)
-        return [partition for partition in owned if self._replica.untrusted[partition]]
+        return [partition for partition in owned if self._replica.fenced[partition]]
 
-    def distrust_all(self) -> None:
-        self.distrust(self._rings.partitions_of(self._node))
+    def fence_all(self) -> None:
+        self.fence(self._rings.partitions_of(self._node))
 
-    def distrust(self, partitions: Iterable[PartitionId]) -> None:
+    def fence(self, partitions: Iterable[PartitionId]) -> None:
         """Distrust some partitions. Comparisons that have begun before don't count."""
         for partition in partitions:
-            self._replica.set_untrusted(partition, True)
+            self._replica.set_fenced(partition, True)
             self._asked.pop(partition, None)
-        self._distrusted_at = self.now
+        self._fenced_at = self.now
 
     def _conclude(self, partition: int) -> None:
         """Trust a partition if rule 5 allows it by now."""
@@ -204,7 +204,7 @@ class ComparisonLedger(NodePart):
         others = [owner for owner in owners if owner != self._node and self._is_up(owner)]
         if any(sources.values()) and all(owner in sources for owner in others):
             self._trust(partition)
-            if not self.untrusted():
+            if not self.fenced():
                 self._log.info("node.rebuilt")
 
     def trust(self) -> Job:
@@ -213,16 +213,16 @@ class ComparisonLedger(NodePart):
             raise Refused(
                 f"region {self._replica.region_states.own} is gone; say first that it is back"
             )
-        untrusted = self.untrusted()
-        job = self._jobs.begin("trust", len(untrusted), lambda: None)
-        for partition in untrusted:
+        fenced = self.fenced()
+        job = self._jobs.begin("trust", len(fenced), lambda: None)
+        for partition in fenced:
             self._trust(partition)
-        job.done = len(untrusted)
+        job.done = len(fenced)
         self._jobs.end(job)
         self._replica.incarnations.trust()
-        self._log.warning("node.trusted", partitions=len(untrusted))
+        self._log.warning("node.trusted", partitions=len(fenced))
         return job
 
     def _trust(self, partition: int) -> None:
         self._asked.pop(partition, None)
-        self._replica.set_untrusted(partition, False)
+        self._replica.set_fenced(partition, False)

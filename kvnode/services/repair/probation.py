@@ -38,7 +38,7 @@ class ProbationReview(NodePart):
             if not replica.owns(partition):
                 # If it returns to this node, it is untrusted and starts another probation.
                 replica.probation.end(partition)
-            elif not replica.untrusted[partition] and now_s >= since_s + WAIT_S:
+            elif not replica.fenced[partition] and now_s >= since_s + WAIT_S:
                 known = self._waiting.get(partition)
                 after = known[1] if known is not None and known[0] == since_s else self._ledger.now
                 waiting[partition] = since_s, after

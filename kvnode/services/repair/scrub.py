@@ -153,7 +153,7 @@ class Scrub(NodePart):
                 continue
             if lifetime_of(encoded).family is LASTING:
                 digests[tail_of(document_id) - first] ^= digest_of(document_id, encoded)
-        for tail in self._replica.records.forest.unlike(first, digests):
+        for tail in self._replica.records.forest.differing_leaves(first, digests):
             if tail not in unsure and self._replica.records.correct_leaf(
                 tail, digests[tail - first]
             ):

@@ -19,7 +19,7 @@ from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import Span, digest_of, digests_to_bytes
 from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
-from kvnode.rpc.connection import Answers, Handler
+from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
 from kvnode.services.integrity import is_sound
 from kvnode.storage.keys import LEAVES, Bucket, record_key
@@ -53,7 +53,7 @@ class TreeReader:
             Op.PAGE: self._page,
         }
 
-    def _compare(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _compare(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         """Answer a peer with those of its partitions that differ here or are in doubt.
 
         A partition is in doubt when it is untrusted here or has no lease. What this node holds of
@@ -77,14 +77,14 @@ class TreeReader:
         self._replica.require_space()
         self._replica.when_durable(compared, patient=True)
 
-    def _tree(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _tree(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (spans,) = fields
         if len(spans) > SPANS_MAX:
             raise ValueError("too many spans")
         packed = self.children([span_from_wire(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
-    def _buckets(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _buckets(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         partition, first_expiring = fields
         check_partition(partition, self.partitions)
         check_bucket(first_expiring)
@@ -92,7 +92,7 @@ class TreeReader:
         rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
         connection.reply(request_id, [rows], 24 * len(rows))
 
-    def _page(self, connection: Answers, request_id: int, _: float, fields: Fields) -> None:
+    def _page(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         place, after = fields
         if after:
             check_id(after)

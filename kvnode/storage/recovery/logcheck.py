@@ -59,12 +59,12 @@ class Break(NamedTuple):
     #: Where the broken batch begins.
     at: int
     #: Whether the batch is damaged (rule 2); otherwise it is torn.
-    is_damage: bool
+    is_corruption: bool
     #: Whether the batch is broken because a part of it never reached the disk, and is zeros.
-    lacks_sector: bool
+    has_missing_sector: bool
 
 
-def find_break(log: BinaryIO) -> Break | None:
+def find_broken_batch(log: BinaryIO) -> Break | None:
     """Return where a log stops being whole; None if it is whole. Reads a block at a time."""
     offset, begun = 0, None
     earlier = latest = b""
@@ -84,7 +84,7 @@ def find_break(log: BinaryIO) -> Break | None:
                     return None
                 at = offset + place if begun is None else begun
                 if _has_other_length(block, place) or _has_flipped_bit(block, place):
-                    return Break(at, is_damage=True, lacks_sector=False)
+                    return Break(at, is_corruption=True, has_missing_sector=False)
                 is_followed = _goes_on(block, place, log, _next_number(earlier, latest), at)
                 return Break(at, is_followed, _lacks_sector(block, place))
             if begun is None:
@@ -96,7 +96,9 @@ def find_break(log: BinaryIO) -> Break | None:
         if begun is None and size_bytes < _BLOCK_BYTES and any(block[place:]):
             begun = offset + place
         offset += size_bytes
-    return Break(begun, is_damage=False, lacks_sector=False) if begun is not None else None
+    return (
+        Break(begun, is_corruption=False, has_missing_sector=False) if begun is not None else None
+    )
 
 
 def _is_room(rest: bytes, log: BinaryIO) -> bool:
@@ -263,7 +265,7 @@ def changes_in(log: bytes) -> Changes | None:
 
 def _payloads(log: bytes) -> Iterator[bytes]:
     """Yield the batches of a log, joined from their records, up to the first broken one."""
-    found = find_break(io.BytesIO(log))
+    found = find_broken_batch(io.BytesIO(log))
     end = found.at if found is not None else len(log)
     whole = b""
     for first in range(0, end, _BLOCK_BYTES):

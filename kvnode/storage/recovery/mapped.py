@@ -22,7 +22,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from kvnode.storage.recovery.powercut import named_tables
+from kvnode.storage.recovery.powercut import manifest_tables
 
 #: The file to which the fault handler writes. It is empty as long as there was no fault.
 FAULT_NAME: Final = "FAULT"
@@ -52,7 +52,7 @@ def last_fault(directory: Path) -> str:
 
 def unreadable_table(directory: Path) -> str | None:
     """Say which table is damaged and how; None if all are whole. Raises OSError if it may pass."""
-    for table in named_tables(directory):
+    for table in manifest_tables(directory):
         if is_unreadable(table):
             return f"{table.name} can't be read: {os.strerror(errno.EIO)}"
         with table.open("rb") as opened:

@@ -30,7 +30,13 @@ from io import BytesIO
 from pathlib import Path
 from typing import NamedTuple
 
-from kvnode.storage.recovery.logcheck import Break, Tables, changes_in, find_break, read_tables
+from kvnode.storage.recovery.logcheck import (
+    Break,
+    Tables,
+    changes_in,
+    find_broken_batch,
+    read_tables,
+)
 
 
 class Cut(NamedTuple):
@@ -43,7 +49,7 @@ class Cut(NamedTuple):
 
 
 class Found(NamedTuple):
-    """What ``look`` found in the files of a database."""
+    """What ``inspect_files`` found in the files of a database."""
 
     #: Why the database must not be opened, in words; None if no damage was found.
     damage: str | None
@@ -52,7 +58,7 @@ class Found(NamedTuple):
     cuts: Sequence[Cut] = ()
 
 
-def look(directory: Path, *, synced: bool = True) -> Found:
+def inspect_files(directory: Path, *, synced: bool = True) -> Found:
     """Check the files of a database that no process has open. Raises OSError.
 
     Args:
@@ -63,11 +69,11 @@ def look(directory: Path, *, synced: bool = True) -> Found:
         return Found("its CURRENT file names no list of tables")
     content = manifest.read_bytes()
     cuts = []
-    if broken := find_break(BytesIO(content)):
+    if broken := find_broken_batch(BytesIO(content)):
         cuts.append(Cut(manifest, broken.at, len(content)))
     tables = read_tables(content[: broken.at] if broken else content)
     damaged = f"{manifest.name} is damaged at byte {broken.at if broken else 0}"
-    if tables is None or tables.log_number is None or (broken and broken.is_damage):
+    if tables is None or tables.log_number is None or (broken and broken.is_corruption):
         return Found(damaged)
     missing = _missing(directory, tables)
     if missing is not None:
@@ -75,7 +81,7 @@ def look(directory: Path, *, synced: bool = True) -> Found:
     logs = _logs(directory, tables.log_number)
     for place, log in enumerate(logs):
         with log.open("rb") as opened:
-            broken = find_break(opened)
+            broken = find_broken_batch(opened)
         if broken is None and (synced or _is_followed(log, logs[place + 1 :])):
             continue
         if broken and not _is_unfinished(broken, is_last=log == logs[-1], synced=synced):
@@ -89,9 +95,9 @@ def look(directory: Path, *, synced: bool = True) -> Found:
     return Found(None, cuts)
 
 
-def mend(directory: Path, *, synced: bool) -> Sequence[Cut]:
-    """Cut off what ``look`` finds unfinished, and return what that was. Raises OSError."""
-    cuts = look(directory, synced=synced).cuts
+def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Cut]:
+    """Cut off what ``inspect_files`` finds unfinished, and return what that was. Raises OSError."""
+    cuts = inspect_files(directory, synced=synced).cuts
     for cut in cuts:
         with cut.file.open("r+b") as opened:
             opened.truncate(cut.at)
@@ -99,7 +105,7 @@ def mend(directory: Path, *, synced: bool) -> Sequence[Cut]:
     return cuts
 
 
-def named_tables(directory: Path) -> Sequence[Path]:
+def manifest_tables(directory: Path) -> Sequence[Path]:
     """Return the tables that belong to a database, as far as its list of tables is whole.
 
     Others may lie beside them, which were being written when the process ended. Raises OSError.
@@ -116,8 +122,8 @@ def named_tables(directory: Path) -> Sequence[Path]:
 
 def _is_unfinished(broken: Break, *, is_last: bool, synced: bool) -> bool:
     if synced:
-        return is_last and not broken.is_damage
-    return broken.lacks_sector or not broken.is_damage
+        return is_last and not broken.is_corruption
+    return broken.has_missing_sector or not broken.is_corruption
 
 
 def _is_followed(log: Path, later: Sequence[Path]) -> bool:

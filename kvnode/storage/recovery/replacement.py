@@ -20,13 +20,13 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Final
 
-from kvnode.errors import CannotStart, DatabaseDamaged
+from kvnode.errors import CannotStart, DatabaseCorrupt
 from kvnode.storage.database import check_key, create_database, locked
-from kvnode.storage.disk import BALLAST_NAME, OF_THE_DISK, sync_directory, write_synced
+from kvnode.storage.disk import BALLAST_NAME, FILESYSTEM_ENTRIES, sync_directory, write_synced
 from kvnode.storage.identity import Identity, Replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
 from kvnode.storage.recovery.mapped import FAULT_NAME
-from kvnode.storage.recovery.powercut import Cut, mend
+from kvnode.storage.recovery.powercut import Cut, truncate_torn
 
 #: The mark: a file that says why the database beside it must not be opened again.
 MARK_NAME: Final = "DAMAGED"
@@ -40,7 +40,7 @@ TAKING_NAME: Final = "taking-back"
 _STAY: Final = ("LOCK", MARK_NAME, BALLAST_NAME, FAULT_NAME)
 
 
-def replace_if_damaged(directory: Path, identity: Identity, now_ms: int) -> Replaced | None:
+def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Replaced | None:
     """Put a node's database aside if it is damaged, and make a new one.
 
     Returns the note in the new database; None if the old one is whole. Raises CannotStart if the
@@ -59,25 +59,25 @@ def replace_if_damaged(directory: Path, identity: Identity, now_ms: int) -> Repl
         raise CannotStart(msg) from error
 
 
-def mend_power_cut(directory: Path, *, synced: bool) -> Sequence[Cut]:
+def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Cut]:
     """Cut off what a power cut left unfinished. Raises CannotStart."""
     if not (directory / "CURRENT").exists() or (directory / MARK_NAME).exists():
         return ()
     try:
         with locked(directory):
-            return mend(directory, synced=synced)
+            return truncate_torn(directory, synced=synced)
     except OSError as error:
         msg = f"cannot check the database in {directory} for unfinished writes: {error}"
         raise CannotStart(msg) from error
 
 
-def mark_damaged(directory: Path, reason: str) -> None:
+def mark_corrupt(directory: Path, reason: str) -> None:
     """Mark the database as damaged, so that the next start puts it aside. Raises OSError."""
     write_synced(directory / MARK_NAME, reason)
     sync_directory(directory)
 
 
-def has_put_aside(directory: Path) -> bool:
+def has_set_aside(directory: Path) -> bool:
     """Return whether a database was put aside in this directory, and not taken back since."""
     return any(not (aside / TAKEN_NAME).exists() for aside in directory.glob(f"{ASIDE_PREFIX}*"))
 
@@ -88,14 +88,14 @@ def _damage(directory: Path) -> str | None:
         return mark.read_text(encoding="utf-8", errors="replace")
     try:
         check_key(directory, IDENTITY_KEY)
-    except DatabaseDamaged as error:
+    except DatabaseCorrupt as error:
         return str(error)
     return None
 
 
 def _replace(directory: Path, identity: Identity, now_ms: int, reason: str) -> Replaced:
     with locked(directory):
-        mark_damaged(directory, reason)
+        mark_corrupt(directory, reason)
         aside = new_aside(directory, now_ms)
         aside.mkdir()
         for path in database_files(directory):
@@ -118,6 +118,6 @@ def new_aside(directory: Path, now_ms: int) -> Path:
 
 def database_files(directory: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
-        stays = path.name in _STAY or path.name in OF_THE_DISK
+        stays = path.name in _STAY or path.name in FILESYSTEM_ENTRIES
         if not stays and not path.name.startswith((ASIDE_PREFIX, TAKING_NAME)):
             yield path

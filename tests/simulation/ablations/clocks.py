@@ -92,7 +92,7 @@ def future_purge_marks_kept(_):
 def tombstones_swept_before_their_deadline(self, partition, first_kept):
     """Whatever is below the purge mark is removed."""
     state = self._replica.lifecycle.purge_state(partition)
-    return {EXPIRING: first_kept, DELETED: 0 if state.untrusted else state.purged_up_to}
+    return {EXPIRING: first_kept, DELETED: 0 if state.fenced else state.purged_up_to}
 
 
 @instead(Lifecycle, "admit", r"== \[\]", _DEADLINE)

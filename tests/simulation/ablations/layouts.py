@@ -28,7 +28,7 @@ _ELECTED = test_moving.test_no_body_wins_by_the_vote_of_who_was_not_asked_before
 _OLD = test_ringchange.test_an_old_copy_of_a_disk_counts_by_no_layout_of_the_past
 
 
-@instead(Ring, "more_acks", "I3", first_failing(_KNOWN))
+@instead(Ring, "extra_acks", "I3", first_failing(_KNOWN))
 def no_acknowledgement_more(self, partition):
     """W of N + 1 holders are enough while an owner changes."""
     return 0
@@ -92,7 +92,7 @@ def hints_for_former_owners_dropped(self, document_id, record):
     return True
 
 
-@instead(ComparisonLedger, "distrust", "believes that there is nothing", first_failing(_EMPTY))
+@instead(ComparisonLedger, "fence", "believes that there is nothing", first_failing(_EMPTY))
 def newcomers_not_untrusted(self, original, partitions):
     """A new owner answers for partitions of which it has nothing yet."""
     gained = self._rings.layouts[self._rings.region_of[self._node]].gained_by(self._node)

@@ -8,7 +8,7 @@ from kvnode.codec import Family
 from kvnode.replica.cluster_state import Incarnations
 from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
 from kvnode.replica.replica import Replica
-from kvnode.rpc.requests import Asker
+from kvnode.rpc.requests import Requester
 from kvnode.services.membership import checkin
 from kvnode.services.membership.checkin import CheckIn
 from kvnode.services.removal.purge import Agreement, Purge
@@ -46,7 +46,7 @@ _DAMAGED = test_antientropy.test_what_was_deleted_while_it_was_damaged_is_purged
 def purged_without_proof(patch):
     """Owners promise a purge without looking at their records, and no other node is asked."""
     patch.setattr(Agreement, "own_veto", lambda self, proposal: None)
-    patch.setattr(Asker, "ask_all", _answer_yes)
+    patch.setattr(Requester, "send_all", _answer_yes)
 
 
 @instead(Replica, "purges", "I6: ", played(random_lifetimes, 3))

@@ -10,7 +10,7 @@ from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.idempotency import hold_election
 from kvnode.coordinator.regions import EachRegion, OtherRegions, _Share
 from kvnode.coordinator.write import Write
-from kvnode.replica.access import AccessBook
+from kvnode.replica.access import AccessRegistry
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
 from kvnode.rpc.handshake import Handshake
@@ -62,7 +62,7 @@ async def answered_before_a_majority_has_it(self, pairs, deadline_s):
     return [], 0
 
 
-@instead(Outbox, "owe", "I20|still|none is owed", first_failing(_OVERFLOWS))
+@instead(Outbox, "schedule_repair", "I20|still|none is owed", first_failing(_OVERFLOWS))
 def dropped_in_silence(self, region, partition, since_ms):
     """Entries that a full outbox drops are not compared later."""
 
@@ -79,7 +79,7 @@ def watermark_without_the_log(self, region):
     return self._now_ms()
 
 
-@instead(Outbox, "owe_all", "I20|assert", first_failing(_LOST))
+@instead(Outbox, "schedule_full_repair", "I20|assert", first_failing(_LOST))
 def lost_logs_not_owed(self):
     """A node that has lost its disk tells the others that it has nothing left to send."""
 
@@ -219,6 +219,6 @@ async def hints_of_a_former_host_forgotten(self, original, within_s, dismissed_b
 @ablation("former-.* goes on", played(random_returns, 0, ["b"]))
 def former_hosts_taken_for_their_successors(patch):
     """Nobody compares where a node is with where it was, or one process with another."""
-    patch.setattr(AccessBook, "successor", lambda self, node, place: None)
+    patch.setattr(AccessRegistry, "successor", lambda self, node, place: None)
     unsaid = property(lambda self: b"", lambda self, process: None)
     patch.setattr(Handshake, "peer_process", unsaid, raising=False)

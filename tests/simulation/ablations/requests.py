@@ -63,7 +63,7 @@ def acknowledged_before_it_is_durable(self, done, *, patient=False):
     self._loop.call_soon(done)
 
 
-@instead(replacement, "mend", "a power cut costs", played(random_history, 4))
+@instead(replacement, "truncate_torn", "a power cut costs", played(random_history, 4))
 def torn_writes_taken_for_damage(*_, **__):
     """The unfinished write of a power cut stays in the log, so the database is put aside."""
     return []
@@ -91,7 +91,7 @@ def newer_hint_dropped_with_the_one_that_was_delivered(
 
 @instead(
     Hints,
-    "owe",
+    "schedule_repair",
     "nowhere that it is lost",
     partial(test_handoff.test_every_hint_older_than_the_window_is_dropped_and_owed, 0),
 )
@@ -116,9 +116,9 @@ def overdue_hints_dropped_unasked(self, document_id, record):
 )
 def refused_hints_sent_again_and_again(patch):
     """Each batch begins with the first hint that is held, even if its target has refused it."""
-    original = Hints.behind
+    original = Hints.page_after
     patch.setattr(
-        Hints, "behind", lambda self, target, _, limit: original(self, target, b"", limit)
+        Hints, "page_after", lambda self, target, _, limit: original(self, target, b"", limit)
     )
 
 

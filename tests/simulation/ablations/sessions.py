@@ -9,7 +9,7 @@ from kvnode.coordinator import regions
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import OtherRegions
 from kvnode.record import SeenCreate, region_tag
-from kvnode.rpc.requests import ask_in_turn
+from kvnode.rpc.requests import request_in_turn
 from kvnode.topology.rings import Rings
 from tests.simulation import test_sessions
 from tests.simulation.ablations import ablation, first_failing, instead, played, without_comparing
@@ -116,18 +116,18 @@ def other_region_not_told_what_was_seen(patch):
 
 @instead(
     regions,
-    "ask_in_turn",
+    "request_in_turn",
     "not found, though it can be reached",
     partial(test_sessions.test_a_node_that_hangs_in_the_other_region_is_passed_over, 0),
 )
 async def one_node_of_the_other_region_asked(transport, clock, nodes, *rest):
     """Only the first owner in the other region is asked, even if it does not answer."""
-    return await ask_in_turn(transport, clock, islice(nodes, 1), *rest)
+    return await request_in_turn(transport, clock, islice(nodes, 1), *rest)
 
 
 @instead(
     regions,
-    "share_until_s",
+    "attempt_deadline_s",
     "not found, though it can be reached",
     partial(test_sessions.test_a_node_that_hangs_in_this_region_leaves_time_to_ask_the_other, 0),
 )

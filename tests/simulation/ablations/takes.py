@@ -126,7 +126,7 @@ def reservations_not_released(self):
 
 @instead(
     client,
-    "ask_in_turn",
+    "request_in_turn",
     "'deleted' == 'unknown'",
     _played(test_takes.test_a_service_that_lost_the_winning_response_does_not_report_deleted),
 )

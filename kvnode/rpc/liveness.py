@@ -43,7 +43,7 @@ _STOOD_STILL_S: Final = 0.5
 _LOOK_S_MIN: Final = 0.01
 
 
-class Silence:
+class LivenessMonitor:
     """Watches one connection. Either way to do that is a subclass.
 
     Args:
@@ -77,7 +77,7 @@ class Silence:
             untold: Whether others must be told if the peer does not answer at once.
         """
 
-    def frame_goes_on(self) -> None:
+    def on_partial_frame(self) -> None:
         """A part of a frame has arrived, but not its first one."""
 
     def stop(self) -> None:
@@ -99,7 +99,7 @@ class Silence:
         return False
 
 
-class Heartbeats(Silence):
+class HeartbeatMonitor(LivenessMonitor):
     """Rule 1. Such a link needs no watching and no doubts, for each look checks everything."""
 
     def _look(self) -> None:
@@ -112,7 +112,7 @@ class Heartbeats(Silence):
         # A coalesced timer may be a moment early, and another one would cost more than that.
         early_s = 0.0 if self._coalescing is None else _LOOK_S_MIN
         if now_s + early_s >= self._before(line.wrote_s + HEARTBEAT_S):
-            line.show_life()
+            line.send_heartbeat()
         self._plan()
 
     def _plan(self) -> None:
@@ -123,7 +123,7 @@ class Heartbeats(Silence):
         self._timer = self._loop.call_later(max(due_s - now_s, _LOOK_S_MIN), self._look)
 
 
-class Quiet(Silence):
+class ProbeMonitor(LivenessMonitor):
     """Rules 2 to 4."""
 
     _watched = False
@@ -151,7 +151,7 @@ class Quiet(Silence):
             self._line.ask()
             self._plan()
 
-    def frame_goes_on(self) -> None:
+    def on_partial_frame(self) -> None:
         """Have the end of the frame checked, for this link may have no other timer."""
         if self._timer is None:
             self._plan()
@@ -171,13 +171,13 @@ class Quiet(Silence):
                 self._doubted_s = None
             elif self._untold and now_s >= self._tell_s() - _LOOK_S_MIN:
                 self._untold = False
-                line.fell_silent()
+                line.on_unresponsive()
             elif now_s >= self._end_s() - _LOOK_S_MIN:
                 line.abort(f"no sign of life for {PROBE_S:g} s")
                 return
         elif self._watched and now_s >= self._ask_due_s() - _LOOK_S_MIN:
             if self._asked_s >= self._silent_from_s():
-                line.fell_silent()
+                line.on_unresponsive()
                 self.doubt()
             else:
                 self._asked_s = now_s

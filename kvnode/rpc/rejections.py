@@ -15,14 +15,14 @@ TAKEN: Final = "is connected already, by another process of that name"
 REPLACED: Final = "now, and the host that it was on is refused"
 
 #: How long a reason holds. A peer dials and is refused again in less time.
-CURRENT_S: Final = 10.0
+REJECTION_TTL_S: Final = 10.0
 #: The same reason is logged once in this time.
-TOLD_AGAIN_S: Final = 60.0
+LOG_AGAIN_S: Final = 60.0
 #: How many names are remembered. A stranger may claim any name.
 _PEERS_MAX: Final = 256
 
 
-def is_about_name(reason: str) -> bool:
+def is_name_rejection(reason: str) -> bool:
     """Return whether a peer refuses a node because its name is another one's, or nobody's."""
     return reason.endswith((UNKNOWN, TAKEN, REPLACED))
 
@@ -43,7 +43,7 @@ class _Refused(NamedTuple):
     told_s: float = -inf
 
 
-class Refusals:
+class RecentRejections:
     def __init__(self) -> None:
         self._peers: dict[str, _Refused] = {}
         self._lines = Sampler(per_s=1)
@@ -56,7 +56,7 @@ class Refusals:
                 if neither is known.
         """
         before = self._peers.pop(peer, _Refused())
-        is_news = reason != before.told or now_s - before.told_s >= TOLD_AGAIN_S
+        is_news = reason != before.told or now_s - before.told_s >= LOG_AGAIN_S
         is_told = is_news and self._lines.admit(now_s) is not None
         told, told_s = (reason, now_s) if is_told else (before.told, before.told_s)
         self._peers[peer] = _Refused(reason, now_s, told, told_s)
@@ -70,4 +70,4 @@ class Refusals:
 
     def current(self, now_s: float) -> dict[str, str]:
         known = self._peers.items()
-        return {peer: one.reason for peer, one in known if now_s - one.noted_s < CURRENT_S}
+        return {peer: one.reason for peer, one in known if now_s - one.noted_s < REJECTION_TTL_S}

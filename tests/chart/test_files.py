@@ -94,6 +94,15 @@ def test_a_lost_secret_is_not_replaced_by_a_new_identity():
             check_can_create(PROD, stamps, running=running, stamp=stamp)
 
 
+def test_certificate_names_are_unknown_after_something_else_has_changed_the_files(files):
+    """Regression: during a rollback, chart 0.1.0 renewed the certificates with fewer names."""
+    state = State(names=["docs.prod.svc.cluster.local"], rights={"shop": ["/read"]})
+    data = Cluster(files, state).to_secret()
+    assert Cluster.from_secret(data).state == state
+    data["docs-1.stele"] += "\n"
+    assert Cluster.from_secret(data).state == replace(state, names=[])
+
+
 def test_pods_do_not_get_the_key_of_the_authority(files):
     key = tomllib.loads(files["ca.key"])["key"].splitlines()[1]
     published = Cluster(files, State()).for_pods(PROD)

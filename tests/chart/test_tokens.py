@@ -34,6 +34,14 @@ def test_a_missing_or_revoked_token_is_replaced(token):
     assert changes_for(READ, READ, token, revoked_s=NOW_S - 5, now_s=NOW_S) == [Change.ISSUE]
 
 
+def test_a_wider_token_is_revoked_even_if_its_rights_were_never_recorded():
+    """Regression: during a rollback, chart 0.1.0 issues tokens without updating the record."""
+    token = Token(WIDE, NOW_S - 5)
+    changes = changes_for(READ, READ, token, revoked_s=0, now_s=NOW_S)
+    assert changes == [Change.REVOKE, Change.ISSUE]
+    assert changes_for(READ, READ, token, revoked_s=NOW_S, now_s=NOW_S) == [Change.ISSUE]
+
+
 def test_only_a_token_of_this_cluster_counts():
     cluster_id = "ab" * 16
     grant = Grant("shop", "other", frozenset({Scope.READ}), NOW_S, NOW_S + 60)

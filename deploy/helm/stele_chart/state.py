@@ -1,5 +1,6 @@
 """The cluster's files and the controller's state, which are stored together in one Secret."""
 
+import hashlib
 import json
 import tomllib
 from collections.abc import Mapping
@@ -18,6 +19,7 @@ IDENTITY_FILES: Final = ("ca.key", OPERATOR_FILE)
 OWNER_FILE: Final = "owner"
 ACCEPTED_FILE: Final = "accepted-keys.json"
 _STATE_FILE: Final = "state.json"
+_CHECKSUM_KEY: Final = "files_sha256"
 _SUFFIX: Final = ".stele"
 
 
@@ -52,10 +54,16 @@ class Cluster:
         stored = json.loads(data.get(_STATE_FILE, "{}"))
         # Ignore unknown fields, which a later chart version may have written before a rollback.
         state = State(**{f.name: stored[f.name] for f in fields(State) if f.name in stored})
-        return cls({name: text for name, text in data.items() if name != _STATE_FILE}, state)
+        files = {name: text for name, text in data.items() if name != _STATE_FILE}
+        # During a rollback, chart 0.1.0 renews the certificates with its own host names and leaves
+        # the state as it is. Forgetting the names makes the controller renew them again.
+        if stored.get(_CHECKSUM_KEY) != _checksum(files):
+            state = replace(state, names=[])
+        return cls(files, state)
 
     def to_secret(self) -> dict[str, str]:
-        return {**self.files, _STATE_FILE: json.dumps(asdict(self.state))}
+        stored = asdict(self.state) | {_CHECKSUM_KEY: _checksum(self.files)}
+        return {**self.files, _STATE_FILE: json.dumps(stored)}
 
     @cached_property
     def operator(self) -> Tables:
@@ -107,6 +115,10 @@ class Cluster:
         accepted yet, and would outlive a rollback.
         """
         return Cluster(_with_settings(files, self.operator), self.state)
+
+
+def _checksum(files: Mapping[str, str]) -> str:
+    return hashlib.sha256(json.dumps(sorted(files.items())).encode()).hexdigest()
 
 
 def _with_settings(files: Mapping[str, str], source: Tables) -> dict[str, str]:

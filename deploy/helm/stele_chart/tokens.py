@@ -71,7 +71,9 @@ def changes_for(
         token: The token in its Secret.
         revoked_s: Tokens issued at or before this time have been revoked.
     """
-    if not granted <= wanted:
+    # Chart 0.1.0 issues tokens during a rollback without recording their rights.
+    in_use = token.rights if token is not None and token.issued_s > revoked_s else frozenset()
+    if not (granted | in_use) <= wanted:
         return [Change.REVOKE, Change.ISSUE] if wanted else [Change.REVOKE]
     is_current = (
         token is not None

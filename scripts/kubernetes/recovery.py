@@ -127,6 +127,8 @@ def _forget_region(survivor: Release) -> None:
     survivor.stele("region", "gone", "us", "--yes")
     survivor.deploy(regions={"eu": survivor.values["regions"]["eu"]})
     survivor.wait_until_healthy()
+    survivor.restart(f"{NAME}-1")
+    survivor.wait_until_healthy()
 
 
 def regions(setup: Setup) -> bool:

@@ -46,7 +46,7 @@ from docservice.events import DocumentEvents, Origin
 from docservice.session import Session, SessionEntry, gone, shown
 from docservice.tenants import TenantStore
 from kvnode import native
-from kvnode.admin.metrics import Calls
+from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.errors import KeyDeleted, ReadTimeout, StoreError, Unavailable
 from kvnode.ports import Clock, Entropy
 from kvnode.record import (
@@ -194,7 +194,7 @@ class DocumentService:
         entropy: Entropy,
         region: str,
         secret: bytes = b"",
-        counts: Calls | None = None,
+        counts: CoordinatorMetrics | None = None,
         own: OwnDisk | None = None,
         events: DocumentEvents | None = None,
     ) -> None:

@@ -1,6 +1,6 @@
 """``Process`` has the listeners of a node or a document service, and all that these need."""
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from importlib.metadata import version
@@ -9,6 +9,7 @@ from typing import Final
 
 from aiohttp import web
 from prometheus_client import CollectorRegistry
+from prometheus_client.core import Metric
 
 from docservice.authentication import Authenticator
 from docservice.http.providerkeys import identity_provider
@@ -19,7 +20,9 @@ from docservice.redis.serving import serve_redis
 from docservice.service import Service
 from kvnode.admin.health import Check
 from kvnode.admin.listener import AdminListener, Operations, Route
-from kvnode.admin.metrics import Calls, Figures, HttpMetrics, Value, process_figures
+from kvnode.admin.metrics.families import MetricCollector, counter
+from kvnode.admin.metrics.process import process_metrics
+from kvnode.admin.metrics.requests import CoordinatorMetrics, HttpMetrics
 from kvnode.admin.operators import Operators
 from kvnode.admin.otlp import exporting
 from kvnode.admin.traces import TraceViews
@@ -102,7 +105,7 @@ class Process:
         jobs: Jobs | None = None,
         pages: Callable[[Operators | None], Callable[[web.Application], None]] | None = None,
         directory: Path | None = None,
-        counts: Calls | None = None,
+        counts: CoordinatorMetrics | None = None,
         own: OwnDisk | None = None,
     ) -> AsyncIterator[Listener]:
         """Serve documents and operators until the block is left, and then finish open requests.
@@ -122,7 +125,7 @@ class Process:
             identity_provider(settings.auth, home, self.log, directory) as provider,
         ):
             common = self.events, self.capacity, tracer, exporter, certificates
-            self.registry.register(Figures(partial(process_figures, *common)))
+            self.registry.register(MetricCollector(partial(process_metrics, *common)))
             authenticator = operators = None
             if certificates is not None:
                 if provider is not None:
@@ -142,7 +145,7 @@ class Process:
                 counts=counts,
                 own=own,
             )
-            self.registry.register(Figures(partial(access_figures, service)))
+            self.registry.register(MetricCollector(partial(access_metrics, service)))
             data = await serve_documents(
                 service,
                 settings.http,
@@ -205,14 +208,32 @@ class Process:
         )
 
 
-def access_figures(service: Service) -> Mapping[str, Value]:
-    """Who was refused documents in a secure cluster, and what each tenant uses."""
+def access_metrics(service: Service) -> Iterator[Metric]:
+    """Yield a secure cluster's metrics of rejected tokens, and of each tenant's usage."""
     if service.authenticator is None or service.quotas is None:
-        return {}
+        return
+    yield counter(
+        "stele_unauthorized_requests",
+        "Requests without a valid token, or without the required scope.",
+        service.authenticator.refused,
+        by="reason",
+    )
     usage = service.quotas.usage.items()
-    return {
-        "stele_unauthorized_requests": service.authenticator.refused,
-        "stele_tenant_requests": {tenant: one.request_count for tenant, one in usage},
-        "stele_tenant_bytes": {tenant: one.byte_count for tenant, one in usage},
-        "stele_tenant_throttled": {tenant: one.refused_count for tenant, one in usage},
-    }
+    yield counter(
+        "stele_tenant_requests",
+        "Requests, counting each operation of a bulk request.",
+        {tenant: used.request_count for tenant, used in usage},
+        by="tenant",
+    )
+    yield counter(
+        "stele_tenant_bytes",
+        "Bytes in request and response bodies.",
+        {tenant: used.byte_count for tenant, used in usage},
+        by="tenant",
+    )
+    yield counter(
+        "stele_tenant_throttled",
+        "Requests rejected for exceeding the tenant's quota.",
+        {tenant: used.refused_count for tenant, used in usage},
+        by="tenant",
+    )

@@ -19,7 +19,7 @@ from docservice.documents import DocumentService
 from docservice.events import DocumentEvents
 from docservice.quotas import Account, Quotas
 from docservice.session import Tokens
-from kvnode.admin.metrics import Calls
+from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.log import Log
 from kvnode.ports import Clock, Entropy
 from kvnode.recent import RecentCache
@@ -60,7 +60,7 @@ class Service:
         entropy: Entropy,
         log: Log,
         authenticator: Authenticator | None = None,
-        counts: Calls | None = None,
+        counts: CoordinatorMetrics | None = None,
         own: OwnDisk | None = None,
     ) -> None:
         self.region = region

@@ -23,7 +23,7 @@ from docservice.authentication import Authenticator
 from docservice.client import arguments
 from docservice.http.serving import serve_documents
 from docservice.service import Service
-from kvnode.admin.metrics import HttpMetrics
+from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode, lifetime_of
 from kvnode.errors import StoreError

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Coroutine, Sequence
 from itertools import zip_longest
 from typing import Any, TypeVar
 
-from kvnode.admin.metrics import Calls, Count
+from kvnode.admin.metrics.requests import CoordinatorMetrics, DurationHistogram
 from kvnode.errors import StoreError, Unavailable
 from kvnode.ports import Clock
 from kvnode.record import Record
@@ -42,7 +42,7 @@ class TenantStore:
         self,
         store: DocumentStore,
         clock: Clock,
-        counts: Calls | None = None,
+        counts: CoordinatorMetrics | None = None,
         tenant: str = "",
         mask: int = 0,
     ) -> None:
@@ -119,7 +119,7 @@ class TenantStore:
         if self._counts is not None:
             _add(self._count_of(name, options), self._now_s() - begun_s, result)
 
-    def _count_of(self, name: str, options: _Options) -> Count:
+    def _count_of(self, name: str, options: _Options) -> DurationHistogram:
         counts = self._counts
         assert counts is not None
         if options is None or options.each_region:
@@ -162,7 +162,7 @@ class TenantStore:
         return span
 
 
-def _add(count: Count, seconds: float, result: object) -> None:
+def _add(count: DurationHistogram, seconds: float, result: object) -> None:
     if isinstance(result, StoreError):
         count.add_failure(seconds, result.code)
     else:

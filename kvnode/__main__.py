@@ -18,10 +18,12 @@ from cluster.errors import UsageError
 from cluster.local.vardir import VarDirectory
 from docservice.process import Process
 from kvnode.admin.actions import routes
+from kvnode.admin.console.pages import Console
 from kvnode.admin.health import check
-from kvnode.admin.metrics import Calls, Figures, node_figures
+from kvnode.admin.metrics.families import MetricCollector
+from kvnode.admin.metrics.node import node_metrics
+from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
-from kvnode.console.pages import Console
 from kvnode.errors import CannotStart, CorruptBlock
 from kvnode.log import Log
 from kvnode.node import Node
@@ -221,8 +223,8 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         await _start(node, arguments.directory, program.log)
         asker = Requester(node.transport, node.clock, ASK_WITHIN_S)
         traces = TraceViews(node.tracer, asker, node.all_peers)
-        calls = Calls(node.coordinator.copies)
-        process.registry.register(Figures(partial(node_figures, node)))
+        calls = CoordinatorMetrics(node.coordinator.copies)
+        process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)
         typing = (
             RemoteTyping("stele", "DIR", settings.node) if settings.secure else VarDirectory(home)

@@ -29,9 +29,9 @@ from cluster.local.admin import Answers, Unreachable, order
 from cluster.local.launch import answers, named
 from cluster.local.startup import wait_elsewhere
 from cluster.local.survey import standstill
-from kvnode.doctor import LAYOUT_STUCK_S
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import WEIGHT_MAX, ClusterSettings, NodeSettings
+from kvnode.views.doctor import LAYOUT_STUCK_S
 from kvnode.views.formatting import duration, listed
 from kvnode.views.layout import (
     LayoutView,

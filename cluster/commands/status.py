@@ -35,10 +35,10 @@ from cluster.local import admin, balancer, survey
 from cluster.local.admin import MANY, Answers, Unreachable
 from cluster.local.survey import ClusterState, doubted, unnamed
 from cluster.local.vardir import VarDirectory
-from kvnode.doctor import settings_findings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views import tables
 from kvnode.views.cluster import EDGE, EdgeView, NodeState, NodeView, region_pairs
+from kvnode.views.doctor import settings_findings
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, grouped
 from kvnode.views.formatting import duration, listed, size

@@ -34,9 +34,9 @@ from cluster.local.admin import (
 )
 from cluster.local.processes import OutOfReach
 from cluster.local.vardir import VarDirectory, has_database, shown_path
-from kvnode.doctor import APART_S, Owners, diagnose
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.cluster import EDGE, EdgeView, NodeState, NodeView, answered, gone_regions
+from kvnode.views.doctor import APART_S, Owners, diagnose
 from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
 

@@ -30,7 +30,7 @@ from docservice.http.server.messages import Exchange, Headers, Outcome, Request,
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
-from kvnode.admin.metrics import HttpMetrics
+from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import HttpSettings
 from kvnode.tracing import Tracer

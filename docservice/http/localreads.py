@@ -25,7 +25,7 @@ from docservice.http.server.messages import Request, RequestRefused
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
-from kvnode.admin.metrics import HttpMetrics
+from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.errors import StoreError
 
 

@@ -13,7 +13,7 @@ from docservice.http.replies import ReplyWriter
 from docservice.http.server.connection import Connection
 from docservice.http.server.listener import Listener
 from docservice.service import Service
-from kvnode.admin.metrics import HttpMetrics
+from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.log import Log
 from kvnode.security.listener import NEEDS_TLS

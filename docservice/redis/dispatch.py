@@ -23,7 +23,7 @@ from docservice.redis.keyspace import KeyCommands, Outcome
 from docservice.redis.metrics import OTHER, RedisMetrics
 from docservice.redis.parser import ARGUMENTS_MAX
 from docservice.service import Caller, Service
-from kvnode.admin.metrics import Count
+from kvnode.admin.metrics.requests import DurationHistogram
 from kvnode.log import Log
 from kvnode.ports import Clock
 from kvnode.security.tokens import Scope
@@ -41,7 +41,7 @@ class ClientCommand(msgspec.Struct, frozen=True):
     name: str
     #: The valid numbers of arguments, including the name.
     arity: range
-    count: Count
+    count: DurationHistogram
     run: Callable[[Client, list[bytes]], bytes]
 
 
@@ -50,7 +50,7 @@ class KeyCommand(msgspec.Struct, frozen=True):
 
     name: str
     arity: range
-    count: Count
+    count: DurationHistogram
     run: Callable[[Client, DocumentService, list[bytes]], Outcome]
     scopes: tuple[Scope, ...]
     takes_keys: bool

@@ -1,9 +1,13 @@
 """Counts the commands and connections of the Redis port."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator
 from typing import Final
 
-from kvnode.admin.metrics import REQUEST_BOUNDS_S, Count, Figures, Value, summed
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+from kvnode.admin.metrics.families import counter, gauge, histogram
+from kvnode.admin.metrics.requests import REQUEST_BOUNDS_S, DurationHistogram, merge_histograms
 from kvnode.views.rates import Traffic
 
 #: Labels input that is not a supported command.
@@ -25,17 +29,20 @@ _SERVER_ERRORS: Final = frozenset(
 )
 
 
-class RedisMetrics(Figures):
+class RedisMetrics(Collector):
     def __init__(self) -> None:
-        super().__init__(self._figures)
         self.connection_count = 0
-        self._counts: dict[str, Count] = {}
+        self._counts: dict[str, DurationHistogram] = {}
         #: The counts of the commands on keys, by the field of ``Traffic`` that they add to.
-        self._by_kind: dict[str, list[Count]] = {"creates": [], "reads": [], "deletes": []}
+        self._by_kind: dict[str, list[DurationHistogram]] = {
+            "creates": [],
+            "reads": [],
+            "deletes": [],
+        }
 
-    def count_of(self, command: str, kind: str = "") -> Count:
+    def count_of(self, command: str, kind: str = "") -> DurationHistogram:
         """Create the count of a command. ``kind`` is creates, reads, deletes, or empty."""
-        count = self._counts[command] = Count(REQUEST_BOUNDS_S)
+        count = self._counts[command] = DurationHistogram(REQUEST_BOUNDS_S)
         if kind:
             self._by_kind[kind].append(count)
         return count
@@ -55,19 +62,31 @@ class RedisMetrics(Figures):
             reads=other.reads + totals["reads"],
             deletes=other.deletes + totals["deletes"],
             errors=other.errors + errors,
-            buckets={bound: other.buckets.get(bound, 0) + n for bound, n in summed(counts)[0]},
+            buckets={
+                bound: other.buckets.get(bound, 0) + n for bound, n in merge_histograms(counts)[0]
+            },
         )
 
-    def _figures(self) -> Mapping[str, Value]:
+    def collect(self) -> Iterator[Metric]:
         used = {command: count for command, count in self._counts.items() if any(count.counts)}
-        return {
-            "stele_redis_connections": self.connection_count,
-            "stele_redis_commands": {
+        yield gauge(
+            "stele_redis_connections",
+            "Client connections to the Redis port.",
+            self.connection_count,
+        )
+        yield counter(
+            "stele_redis_commands",
+            "Redis commands, by their error code or ok.",
+            {
                 (command, outcome): times
                 for command, count in used.items()
                 for outcome, times in count.outcomes.items()
             },
-            "stele_redis_command_duration_seconds": {
-                command: summed([count]) for command, count in used.items()
-            },
-        }
+            by=("command", "outcome"),
+        )
+        yield histogram(
+            "stele_redis_command_duration_seconds",
+            "Time from the start of a Redis command to its reply.",
+            {command: merge_histograms([count]) for command, count in used.items()},
+            by="command",
+        )

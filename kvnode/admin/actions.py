@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
-from kvnode.admin import views
+from kvnode.admin import reports
 from kvnode.admin.erasure import erase
 from kvnode.admin.listener import Answer, Route, decoded
 from kvnode.codec import decode
@@ -67,19 +67,19 @@ def routes(node: "Node", in_file: ClusterSettings) -> Sequence[Route]:
         return Route("GET", path, partial(view, node), takes_brief=brief)
 
     return [
-        see("status", views.status, brief=True),
-        see("members", views.members, brief=True),
-        see("layout", views.layout, brief=True),
-        see("ring", views.ring),
-        see("regions", views.regions),
-        see("hints", views.hints),
-        see("lifecycle", views.lifecycle),
-        see("quarantine", views.quarantine),
-        see("conflicts", views.conflicts),
-        see("backup", views.backup),
+        see("status", reports.status, brief=True),
+        see("members", reports.members, brief=True),
+        see("layout", reports.layout, brief=True),
+        see("ring", reports.ring),
+        see("regions", reports.regions),
+        see("hints", reports.hints),
+        see("lifecycle", reports.lifecycle),
+        see("quarantine", reports.quarantine),
+        see("conflicts", reports.conflicts),
+        see("backup", reports.backup),
         Route("GET", "settings", lambda: {"tables": in_file.tables}),
-        Route("GET", "owners/{document_id}", partial(views.owners, node, "")),
-        Route("GET", "tenants/{tenant}/owners/{document_id}", partial(views.owners, node)),
+        Route("GET", "owners/{document_id}", partial(reports.owners, node, "")),
+        Route("GET", "tenants/{tenant}/owners/{document_id}", partial(reports.owners, node)),
         Route("POST", "recover/{document_id}", partial(recover, node, ""), bytes, True),
         Route(
             "POST", "tenants/{tenant}/recover/{document_id}", partial(recover, node), bytes, True
@@ -135,7 +135,7 @@ async def speak_of_region(node: "Node", region: str, *, gone: bool) -> RegionsVi
     """
     node.region_links.say(region, gone=gone)
     await node.replica.durable()
-    return views.regions(node)
+    return reports.regions(node)
 
 
 # Documents that were deleted by mistake

@@ -1,7 +1,8 @@
 """The health checks of a node, one for each thing that can go wrong.
 
 Readiness checks produce a text for ``/readyz``. The other checks produce findings
-(``kvnode.views.findings``), except where only ``kvnode.doctor`` can tell which node is at fault.
+(``kvnode.views.findings``), except where only ``kvnode.views.doctor`` can tell which node is at
+fault.
 """
 
 from collections.abc import Iterator, Sequence
@@ -10,11 +11,11 @@ from typing import Final, Unpack
 
 import msgspec
 
-from kvnode.doctor import APART_S, LAYOUT_STUCK_S
 from kvnode.node import CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import State
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import Code
+from kvnode.views.doctor import APART_S, LAYOUT_STUCK_S
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import DrainState

@@ -96,7 +96,7 @@ class Route(NamedTuple):
     body: Any = None
     #: Whether ``run`` also gets the operator's name, which is empty without authentication.
     takes_operator: bool = False
-    #: Whether the route accepts ``?brief`` (``kvnode.admin.views``).
+    #: Whether the route accepts ``?brief`` (``kvnode.admin.reports``).
     takes_brief: bool = False
 
 
@@ -112,7 +112,7 @@ class Operations(msgspec.Struct):
     jobs: Jobs
     events: EventRing
     traces: TraceViews
-    #: Adds the pages of ``kvnode.console``.
+    #: Adds the pages of ``kvnode.admin.console``.
     add_pages: Callable[[web.Application], None] | None = None
     #: Decides who is served, and has what TLS needs; both or none.
     operators: Operators | None = None

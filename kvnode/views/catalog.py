@@ -163,6 +163,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom="is shutting down, and serves requests until it exits",
             advice=lambda v: f"start it again with `stele start {v['nodes']}`",
             cause="The node received SIGTERM.",
+            degrades=True,
         ),
         "outside": FindingType(
             Severity.NOTE,
@@ -190,6 +191,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "The load balancer's health checks do not reach the nodes, or have not caught up "
                 "yet."
             ),
+            degrades=False,
         ),
     },
     "Problems that a node detects itself": {
@@ -204,6 +206,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom=lambda v: f"has a slow disk: each write takes {number(v['commit_s'], '.1f')} s",
             advice="check the disk's health, and what else uses the disk",
             cause="fsync is slow because the disk is failing or busy.",
+            degrades=False,
         ),
         "lag": FindingType(
             Severity.WARNING,
@@ -333,6 +336,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             ),
             advice="check the disk's health",
             cause="Records failed their checksum, and were fetched again from other replicas.",
+            degrades=False,
         ),
         "damage-left": FindingType(
             Severity.CRITICAL,
@@ -368,6 +372,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "/admin/quarantine on the node's operations port lists them"
             ),
             cause="Copies arrived after their documents may have been deleted and purged.",
+            degrades=False,
         ),
         "quarantine": FindingType(
             Severity.NOTE,
@@ -398,6 +403,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             ),
             advice=lambda v: f"check that these nodes are up, then run `stele repair {v['nodes']}`",
             cause="Anti-entropy rounds keep failing, or are too slow for the amount of data.",
+            degrades=False,
         ),
         "purge": FindingType(
             Severity.WARNING,
@@ -458,6 +464,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 f"disable the old host with `ssh {text(v['host'])} systemctl disable --now stele`"
             ),
             cause="A host that was replaced has started again.",
+            degrades=False,
         ),
         "links": FindingType(
             Severity.WARNING,
@@ -758,6 +765,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "the only copy of some documents"
             ),
             cause="An older release mistook an unfinished write for corruption.",
+            degrades=False,
         ),
         "aside": FindingType(
             Severity.NOTE,

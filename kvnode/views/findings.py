@@ -1,8 +1,8 @@
 """Findings: problems and notices as data, and their conversion into messages for people.
 
-Nodes report findings about themselves, ``kvnode.doctor`` adds those that show only across nodes,
-and commands add what they see on their own machine. A finding stays data until it is displayed, so
-programs can rely on its code and values while the wording in ``kvnode.views.catalog`` changes.
+Nodes report findings about themselves, ``kvnode.views.doctor`` adds the problems that involve
+several nodes, and commands add the problems of their own machine. A finding stays data until it is
+displayed, so programs can rely on its code and values while the wording changes.
 """
 
 from collections.abc import Iterable, Sequence
@@ -31,6 +31,14 @@ class Finding(msgspec.Struct, frozen=True):
     nodes: list[str]
     #: See ``kvnode.views.templates.Values``.
     values: dict[str, Any] = {}
+
+    @property
+    def degrades_cluster(self) -> bool:
+        """Whether this finding makes the cluster's state "degraded" instead of "ok"."""
+        entry = CATALOG.get(self.code)
+        if self.severity is Severity.CRITICAL or entry is None or entry.degrades is None:
+            return self.severity is not Severity.NOTE
+        return entry.degrades
 
 
 class Message(NamedTuple):

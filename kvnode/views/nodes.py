@@ -403,7 +403,7 @@ class LogLine(msgspec.Struct, frozen=True):
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
-    """What one node answered during one step of its history (``kvnode.console.poller``)."""
+    """What one node answered during one step of its history (``kvnode.admin.console.history``)."""
 
     #: The wall time at which the step ended, in steps.
     number: int

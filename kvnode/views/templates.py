@@ -93,6 +93,9 @@ class FindingType(NamedTuple):
     advice_by_kind: Mapping[str, Template] = {}
     #: Whether the symptom is about all of its nodes together rather than about each.
     is_collective: bool = False
+    #: Whether the finding makes the cluster's state "degraded". By default warnings do and notes do
+    #: not. Critical findings always do.
+    degrades: bool | None = None
 
 
 def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:

@@ -14,8 +14,8 @@ from prometheus_client import CollectorRegistry
 from docservice import quotas
 from docservice.http.bodies import CreatedDocument
 from docservice.http.credentials import Proxies
-from docservice.process import access_figures
-from kvnode.admin.metrics import Figures
+from docservice.process import access_metrics
+from kvnode.admin.metrics.families import MetricCollector
 from kvnode.capacity import tokenchecks
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import (
@@ -193,7 +193,7 @@ async def test_the_metrics_name_a_bounded_number_of_tenants(secure, monkeypatch)
         await secure.call("GET", TARGET, **bearer(tenant=tenant))
     await secure.call("GET", TARGET)
     registry = CollectorRegistry()
-    registry.register(Figures(partial(access_figures, secure.service)))
+    registry.register(MetricCollector(partial(access_metrics, secure.service)))
 
     def count(name, **labels):
         return registry.get_sample_value(name, labels)

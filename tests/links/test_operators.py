@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from kvnode.admin import listener
+from kvnode.admin.console import pages
+from kvnode.admin.console.pages import SIGN_OUT, SignIn
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, Operations, Route
 from kvnode.admin.operators import COOKIE, SESSION_S, SIGN_IN, Operators
 from kvnode.admin.traces import TraceViews
 from kvnode.capacity import tokenchecks
-from kvnode.console import pages
-from kvnode.console.pages import SIGN_OUT, SignIn
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import name_of_operator

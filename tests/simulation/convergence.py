@@ -5,7 +5,7 @@ import contextlib
 from itertools import islice
 
 from docservice.documents import DocumentDeleted, DocumentNotFound
-from kvnode.admin.views import status
+from kvnode.admin.reports import status
 from kvnode.codec import lifetime_of
 from kvnode.errors import Unavailable
 from kvnode.replica.hashtree import HashForest

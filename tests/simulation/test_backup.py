@@ -17,7 +17,7 @@ from cluster.backup.nodes import Silent
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, Directory
 from cluster.backup.taking import take
-from kvnode.admin.views import backup
+from kvnode.admin.reports import backup
 from kvnode.codec import decode, encode
 from kvnode.errors import StoreError
 from kvnode.record import merge

@@ -10,7 +10,7 @@ import pytest
 from kvnode.admin import health
 from kvnode.admin.health import Weight, check, troubles
 from kvnode.admin.listener import decoded
-from kvnode.admin.views import layout as layout_view
+from kvnode.admin.reports import layout as layout_view
 from kvnode.errors import Malformed, Refused
 from kvnode.services.jobs import JobState
 from kvnode.views.layout import CommitRequest, Staged

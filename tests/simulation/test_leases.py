@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from docservice.documents import DocumentNotFound, Found
-from kvnode.admin.views import status
+from kvnode.admin.reports import status
 from kvnode.errors import StoreError
 from kvnode.rpc.operations import FetchResult
 from kvnode.storage.identity import Replaced

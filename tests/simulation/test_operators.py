@@ -13,8 +13,9 @@ from docservice.creation import NewDocument
 from docservice.session import Session
 from kvnode.admin.actions import recover
 from kvnode.admin.health import Weight, check, troubles
-from kvnode.admin.metrics import Figures, node_figures
-from kvnode.admin.views import members, owners, regions, ring, status
+from kvnode.admin.metrics.families import MetricCollector
+from kvnode.admin.metrics.node import node_metrics
+from kvnode.admin.reports import members, owners, regions, ring, status
 from kvnode.errors import Refused, Unavailable
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import ResponseStats
@@ -207,7 +208,7 @@ def counters(node):
     """All counters that a node exports, by name and labels."""
     return {
         (sample.name, tuple(sample.labels.items())): sample.value
-        for family in Figures(partial(node_figures, node)).collect()
+        for family in MetricCollector(partial(node_metrics, node)).collect()
         if family.type == "counter"
         for sample in family.samples
     }
@@ -270,7 +271,7 @@ async def test_the_metrics_of_a_node_among_a_thousand_are_few(cluster):
         node.replica.clock_guard.skews.observe(peer, 0, 1, number)
         node.transport.answered[peer] = {op: ResponseStats() for op in Op if op > Op.REFUSED}
     registry = CollectorRegistry()
-    registry.register(Figures(partial(node_figures, node)))
+    registry.register(MetricCollector(partial(node_metrics, node)))
     assert len(generate_latest(registry)) < 20_000
     await asyncio.sleep(0)
 

@@ -11,7 +11,7 @@ import contextlib
 import pytest
 
 from docservice.documents import DocumentDeleted, DocumentNotFound, SessionUnreachable
-from kvnode.admin.metrics import node_figures
+from kvnode.admin.metrics.node import node_metrics
 from kvnode.errors import Refused, StoreError, Unavailable
 from kvnode.storage.keys import region_state_key
 from kvnode.topology.ids import DocumentId, NodeId
@@ -91,8 +91,9 @@ async def test_a_region_that_is_gone_holds_up_nothing(cluster):
     await cluster.until(lambda: not logged(cluster), 5, "something is logged for nobody")
     assert not vetoes(cluster)
     for name in A:
-        told = node_figures(cluster.nodes[name].serving)
-        assert told["stele_region_gone"] == {"a": False, "b": True}
+        metrics = {metric.name: metric for metric in node_metrics(cluster.nodes[name].serving)}
+        samples = metrics["stele_region_gone"].samples
+        assert {sample.labels["region"]: sample.value for sample in samples} == {"a": 0, "b": 1}
 
 
 @simulated(COMPARED, seeds=2)

@@ -24,15 +24,16 @@ from rich.console import Console
 from cluster.commands import status, tables
 from cluster.local.vardir import VarDirectory
 from kvnode.admin import health
+from kvnode.admin.console.overview import build_overview
+from kvnode.admin.console.pages import snapshot
+from kvnode.admin.console.sections import render_sections
 from kvnode.admin.events import EventRing
-from kvnode.admin.metrics import Figures, node_figures
-from kvnode.console.pages import snapshot
-from kvnode.console.poller import Seen, overview
-from kvnode.console.sections import sections
-from kvnode.topology.ids import NodeId
+from kvnode.admin.metrics.families import MetricCollector
+from kvnode.admin.metrics.node import node_metrics
 from kvnode.topology.settings import LifecycleSettings
 from kvnode.views.findings import describe, found, grouped
 from kvnode.views.nodes import Snapshot
+from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
 from tests.prometheus.deployed import DIRECTORY, alerts
 from tests.simulation.cluster import SimCluster, settings_of
@@ -142,24 +143,25 @@ class Look(NamedTuple):
 
 def look(cluster):
     """Ask every node for everything, and render it for every place."""
-    seen = {}
+    poller = Poller([machine.own for machine in cluster.nodes.values()])
     metrics = {}
     for name, machine in cluster.nodes.items():
-        one = seen[NodeId(name)] = Seen(machine.own, trouble=found("down", name))
+        polled = poller.nodes[name]
+        polled.clear(found("down", name))
         if machine.process.running:
             node = machine.serving
             said = snapshot(node, Traffic(), EventRing("b00t"), None)
-            one.snapshot = msgspec.json.decode(msgspec.json.encode(said), type=Snapshot)
-            one.trouble = None
+            polled.record(msgspec.json.decode(msgspec.json.encode(said), type=Snapshot), 0.0)
             registry = CollectorRegistry()
-            registry.register(Figures(partial(node_figures, node)))
+            registry.register(MetricCollector(partial(node_metrics, node)))
             metrics[name] = {
                 (sample.name, tuple(sample.labels.items())): sample.value
                 for family in registry.collect()
                 for sample in family.samples
             }
-    shown = overview(cluster.settings, cluster.rings, seen, 0.0)
-    page = sections(SimpleNamespace(overview=shown, points=[], now_s=0.0, events=[]))
+    shown = build_overview(cluster.settings, cluster.rings, poller, 0.0)
+    history = SimpleNamespace(points=[])
+    page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
     views = [one.view for region in shown.regions.values() for one in region]
     at_once = status.Look(views, None, shown.findings)
     said = {one.code: describe(one, VAR).what for one in grouped(shown.findings)}

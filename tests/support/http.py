@@ -21,7 +21,7 @@ from docservice.http.server.listener import Listener
 from docservice.http.serving import serve_documents
 from docservice.service import Service
 from kvnode import native
-from kvnode.admin.metrics import Calls
+from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.capacity.capacity import Capacity
 from kvnode.codec import encode
 from kvnode.security.tokens import Grant, Scope, Signer, Verifier
@@ -264,7 +264,7 @@ class Served:
     service: Service
     own: "OwnDisk | None"
     #: Calls to the store, as metrics have them.
-    calls: Calls
+    calls: CoordinatorMetrics
 
     @cached_property
     def port(self):
@@ -377,7 +377,7 @@ async def serving(
         # On a busy machine any request may be slow, and leave a span that nobody expects.
         trace = msgspec.structs.replace(trace or TraceSettings(), slow_ms=NEVER_SLOW_MS)
     clock, entropy, metrics = StoppedWallClock(), entropy or SystemEntropy(), CountedRequests()
-    calls = Calls(store.copies)
+    calls = CoordinatorMetrics(store.copies)
     tracer = Tracer("a1", trace, clock, entropy)
     logged = LogCapture()
     capacity = Capacity(settings.http, clock.monotonic_s)

@@ -26,7 +26,6 @@ PACKAGES = ("kvnode", "docservice", "cluster")
 LAYERS = """
     kvnode.errors kvnode.log kvnode.topology
     kvnode.security kvnode.views
-    kvnode.doctor
     kvnode
     kvnode.rpc
     kvnode.storage
@@ -35,7 +34,7 @@ LAYERS = """
     kvnode.services
     kvnode.node
     kvnode.admin
-    kvnode.console
+    kvnode.admin.console
     kvnode.client kvnode.process
     docservice
     cluster cluster.edge
@@ -59,7 +58,7 @@ ADAPTERS = """
 """
 #: Decisions: values in, values out. They wait for nothing and open nothing.
 PURE = """
-    kvnode.record kvnode.codec kvnode.topology kvnode.views kvnode.doctor kvnode.tracing
+    kvnode.record kvnode.codec kvnode.topology kvnode.views kvnode.tracing
     kvnode.security.identity kvnode.security.tokens kvnode.capacity.capacity kvnode.rpc.frames
     kvnode.storage.rows kvnode.storage.keys kvnode.replica.hashtree kvnode.replica.lifecycle
     kvnode.replica.hints kvnode.replica.outbox kvnode.replica.quarantine kvnode.replica.records

@@ -19,9 +19,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.config.topology import node_named, plan_cluster
+from kvnode.admin.console import pages, plots, sections
+from kvnode.admin.console.history import STEP_S, STEPS_KEPT, NodeHistory
+from kvnode.admin.console.monitor import ClusterMonitor, Event
+from kvnode.admin.console.overview import build_overview
 from kvnode.admin.events import EventRing
-from kvnode.console import pages, poller, sections
-from kvnode.console.poller import ASKED_MAX, STEP_S, STEPS_KEPT, Event, History, Poller, overview
 from kvnode.replica.access import AccessRegistry
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId, format_document_id
@@ -31,6 +33,7 @@ from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
 from kvnode.views.findings import found
 from kvnode.views.nodes import Address
+from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
 from kvnode.views.rates import Traffic
 from kvnode.views.traces import SpanView, TracesView, TraceView
 from tests.support.rings import member
@@ -59,13 +62,13 @@ def snapshot_of(status):
 
 def look(views):
     """What the console shows when nodes say this; one without a status is not heard."""
-    seen = {
-        name: poller.Seen(
-            view.node, snapshot_of(view.status) if view.status else None, view.trouble
-        )
-        for name, view in views.items()
-    }
-    return overview(SETTINGS, RINGS, seen, 0.0)
+    poller = Poller(SETTINGS.node)
+    for name, view in views.items():
+        if view.status:
+            poller.nodes[name].record(snapshot_of(view.status), 0.0)
+        else:
+            poller.nodes[name].clear(view.trouble)
+    return build_overview(SETTINGS, RINGS, poller, 0.0)
 
 
 SNAPSHOT = snapshot_of(sound()["a1"].status)
@@ -95,16 +98,19 @@ class Page(HTMLParser):
 def test_each_node_has_its_state_and_the_reason():
     """In the same words as on the command line; the others are not blamed for it."""
     well = look(sound())
-    assert ([one.state for one in well.regions["a"]], well.findings) == ([NodeState.READY] * 3, [])
-    assert sections.spoken(well) in sections.verdict(well)
+    assert ([one.view.state for one in well.regions["a"]], well.findings) == (
+        [NodeState.READY] * 3,
+        [],
+    )
+    assert sections.render_screen_reader_status(well) in sections.render_headline(well)
     views = sound()
     silent(views, "a2")
     says(views, "a1", warnings=["is low on disk"])
     says(views, "a3", ready=False, reasons=["draining"])
     shown = look(views)
-    states = [one.state for one in shown.regions["a"]]
+    states = [one.view.state for one in shown.regions["a"]]
     assert states == [NodeState.READY, NodeState.SILENT, NodeState.NOT_READY]
-    tiles = sections.nodes(shown)
+    tiles = sections.render_nodes(shown)
     assert re.findall(r'class="node ([\w -]+)" data-node="(\w+)"', tiles) == [
         ("ready warned", "a1"),
         ("silent", "a2"),
@@ -118,7 +124,7 @@ def test_counts_partitions_by_their_live_replicas():
     views = sound()
     for name, unled, unserved in zip(list(views), (0, 256, 256), (0, 0, 256), strict=True):
         silent(views, name, code="down")
-        shown = Page(sections.partitions(look(views))).text
+        shown = Page(sections.render_partitions(look(views))).text
         counts = f"under-replicated256without a quorum{unled}unavailable{unserved}"
         assert f"256 with 3 copies each{counts}" in shown
 
@@ -138,8 +144,8 @@ def test_escapes_untrusted_text(name, node, fields):
     texts = [name, node, *(f"{key}={value}" for key, value in fields.items())]
     event = Event("2026-01-01T00:00:00.000000Z", node, name, name, fields)
     for html in (
-        sections.event_row(event),
-        sections.findings([found("provider", node, why=" ".join(texts))]),
+        sections.render_event(event),
+        sections.render_findings([found("provider", node, why=" ".join(texts))]),
     ):
         page = Page(html)
         assert page.tags <= TAGS
@@ -151,10 +157,10 @@ def test_escapes_untrusted_text(name, node, fields):
 def test_no_curve_leaves_its_plot(values, least):
     """Whatever was measured, the top of the scale is above it, and not ten times as high."""
     curves = {"p50": [(float(at), value) for at, value in enumerate(values)]}
-    top = sections.top_of(curves, least)
+    top = plots.axis_top(curves, least)
     highest = max([value for value in values if value is not None] + [least])
     assert highest * 0.999 <= top <= 5 * highest
-    svg = sections.draw(curves, now_s=30.0, span_s=60.0, top=top)
+    svg = plots.render_svg(curves, now_s=30.0, span_s=60.0, top=top)
     path = svg.split('class="line p50" d="')[1].split('"')[0]
     drawn = path.replace("h.1", "").replace("M", " M").replace("L", " L").split(" ")
     heights = [float(one) for one in drawn if one and one[0] not in "ML"]
@@ -162,7 +168,7 @@ def test_no_curve_leaves_its_plot(values, least):
     assert len(heights) == sum(value is not None for value in values)
     # It is interrupted where nothing was measured.
     gap = {"lag": [(10, 0.5), (20, 0.5), (70, 0.5), (80, 0.5)]}
-    svg = sections.draw(gap, now_s=100.0, span_s=100.0, top=1.0)
+    svg = plots.render_svg(gap, now_s=100.0, span_s=100.0, top=1.0)
     assert svg.split('class="line lag"')[1].count("M") == 2
 
 
@@ -182,7 +188,7 @@ def test_inspection_shows_replicas_and_events():
     peer = {"peer": "<a1>"}
     part = SpanView("02", "01", "rpc.merge", "client", "a2", 5_100, 700, "timeout", peer)
     trace = TraceView("ab" * 16, span.name, "a2", 5_000, 900, None, 2, ["a2"], [ID], [part, span])
-    text = Page(sections.inspected(held, [trace], [event, other])).text
+    text = Page(sections.render_inspection(held, [trace], [event, other])).text
     assert "created, 5 B1970-01-01 00:00:00" in text
     assert "1970-01-01 00:01:001970-01-01 00:02:00" in text
     assert "document.created" in text
@@ -199,18 +205,18 @@ def test_screen_reader_text_changes_only_with_the_findings():
         views = sound()
         says(views, "a1", findings=[found("purge", "a3", kind="hints", for_s=for_s)])
         shown.append(look(views))
-    assert [sections.spoken(one) for one in shown] == ["warning: a3"] * 2
-    assert sections.verdict(shown[0]) != sections.verdict(shown[1])
+    assert [sections.render_screen_reader_status(one) for one in shown] == ["warning: a3"] * 2
+    assert sections.render_headline(shown[0]) != sections.render_headline(shown[1])
     shown[0].findings.append(found("conflicts", "a2", count=1))
-    assert "1 more" not in sections.verdict(shown[0])
+    assert "1 more" not in sections.render_headline(shown[0])
     shown[0].findings.insert(0, found("down", "a2"))
-    assert Page(sections.verdict(shown[0])).text == "a2 is down; 1 more"
-    assert sections.spoken(shown[0]) == "critical: a2; warning: a3"
+    assert Page(sections.render_headline(shown[0])).text == "a2 is down; 1 more"
+    assert sections.render_screen_reader_status(shown[0]) == "critical: a2; warning: a3"
     views = sound()
     changing(views)
     assert (
         "All 3 nodes are healthy; region a is rebalancing, with 85 of 85 replicas"
-        in sections.verdict(look(views))
+        in sections.render_headline(look(views))
     )
 
 
@@ -232,8 +238,8 @@ async def listening():
     pages.Console(node, Traffic, EventRing("b00t"), traces).add_routes(app)
     held = AsyncMock(return_value=nodes.OwnersView(ID, 1, [], []))
     with (
-        patch.object(pages.views, "owners", held),
-        patch.object(pages.views, "regions", lambda _: nodes.RegionsView()),
+        patch.object(pages.reports, "owners", held),
+        patch.object(pages.reports, "regions", lambda _: nodes.RegionsView()),
         patch.object(pages, "snapshot", lambda *_, **__: {}),
     ):
         async with TestClient(TestServer(app)) as client:
@@ -294,26 +300,26 @@ async def test_only_what_has_changed_is_sent_again():
 
 async def test_history_is_limited_to_an_hour():
     """One that was held up tells of a longer step, and seems no busier for it."""
-    history, late = History(), History()
+    history, late = NodeHistory(), NodeHistory()
     for number in range(2 * STEPS_KEPT + 1):
         asked = 50.0 * (number + 1)
         counted = Traffic(asked, reads=asked, buckets={"0.01": asked, "+Inf": asked})
-        history.take(number * STEP_S * 1000, number * float(STEP_S), counted, {"b": 0.5})
-    steps = history.after(0)
+        history.end_step(number * STEP_S * 1000, number * float(STEP_S), counted, {"b": 0.5})
+    steps = history.steps_after(0)
     assert [one.number for one in steps] == list(range(STEPS_KEPT + 1, 2 * STEPS_KEPT + 1))
     assert {one.traffic.requests for one in steps} == {50.0}
     assert STEPS_KEPT * STEP_S == 3600
     assert len(msgspec.json.encode(steps)) < 100_000
-    late.take(0, 0.0, Traffic(), {})
+    late.end_step(0, 0.0, Traffic(), {})
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
     counted = Traffic(100, reads=100, buckets={"0.1": 100, "+Inf": 100})
-    late.take(now * STEP_S * 1000, 20.0, counted, {"b": 2.0})
-    watch = Poller(SETTINGS, RINGS, SystemClock())
-    told = [late.after(0)[0], nodes.Step(now, *msgspec.structs.astuple(steps[0])[1:])]
-    for seen, one in zip(watch._seen.values(), told, strict=False):
-        watch._hear(seen, replace(SNAPSHOT, steps=[one]))
-    await watch._remember()
-    (point,) = watch.points
+    late.end_step(now * STEP_S * 1000, 20.0, counted, {"b": 2.0})
+    watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
+    told = [late.steps_after(0)[0], nodes.Step(now, *msgspec.structs.astuple(steps[0])[1:])]
+    for seen, one in zip(watch._poller.nodes.values(), told, strict=False):
+        watch._record(seen, replace(SNAPSHOT, steps=[one]))
+    await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
+    (point,) = watch.history.points
     assert point.rates.reads_per_s == pytest.approx(10.0)
     assert point.lag_s == 0.5, "what one node of a region knows, the region has"
 
@@ -322,15 +328,15 @@ async def test_the_plots_are_full_when_a_page_is_opened():
     """Nobody had looked: they began empty, and were of no use to whoever was woken by an alert."""
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
     steps = [step(now - ago) for ago in range(STEPS_KEPT - 1, 0, -1)]
-    watch = Poller(SETTINGS, RINGS, SystemClock())
-    assert sections.sections(watch) == {}, "rather than a cluster of dead nodes"
-    for seen in watch._seen.values():
-        watch._hear(seen, replace(SNAPSHOT, steps=steps))
-    watch._take()
-    await watch._remember()
-    assert len(watch.points) == STEPS_KEPT
-    assert {point.rates.reads_per_s for point in watch.points[:-1] if point.rates} == {21.0}
-    shown = sections.sections(watch)["throughput"]
+    watch = ClusterMonitor(SETTINGS, RINGS, SystemClock())
+    assert sections.render_sections(watch) == {}, "rather than a cluster of dead nodes"
+    for seen in watch._poller.nodes.values():
+        watch._record(seen, replace(SNAPSHOT, steps=steps))
+    watch._update_overview()
+    await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
+    assert len(watch.history.points) == STEPS_KEPT
+    assert {point.rates.reads_per_s for point in watch.history.points[:-1] if point.rates} == {21.0}
+    shown = sections.render_sections(watch)["throughput"]
     assert "60 min ago" in shown
     assert shown.split('class="line reads" d="')[1].count("L") > STEPS_KEPT - 5
 
@@ -338,19 +344,19 @@ async def test_the_plots_are_full_when_a_page_is_opened():
 def test_poller_follows_membership_and_address_changes():
     """A console that is open meanwhile knows it from no file."""
     rings, book = rings_of(SETTINGS).copy(), AccessRegistry()
-    watch = Poller(SETTINGS, rings, SystemClock(), placed=book.placed)
-    before = dict(watch._seen)
+    watch = ClusterMonitor(SETTINGS, rings, SystemClock(), locate=book.placed)
+    before = dict(watch._poller.nodes)
     book.set_address("a2", Address("fd00::9", 1, 2, 3), 1)
-    watch._take()
-    assert watch._seen[NodeId("a2")].origin == "http://[fd00::9]:3"
-    assert watch._seen[NodeId("a1")] is before[NodeId("a1")]
+    watch._update_overview()
+    assert watch.overview.regions["a"][1].origin == "http://[fd00::9]:3"
+    assert watch._poller.nodes["a1"] is before["a1"]
     joins = member("a4", zone="z1", number=9)
     layout, asked = changed(rings.layouts["a"], add=[joins], remove=[NodeId("a2")]), []
     while layout is not None:
         rings.adopt(layout)
-        watch._take()
-        asked.append(list(watch._seen))
-        assert [one.node.id for one in watch.overview.regions["a"]] == asked[-1]
+        watch._update_overview()
+        asked.append(list(watch._poller.nodes))
+        assert [one.view.node.id for one in watch.overview.regions["a"]] == asked[-1]
         layout = advanced(layout, layout.ids)
     assert (asked[0], asked[-1]) == (["a1", "a2", "a3", "a4"], ["a1", "a3", "a4"])
 
@@ -359,11 +365,13 @@ async def test_invalid_address_or_response_affects_only_that_node(
     monkeypatch,
 ):
     """Regression: either ended the polling of all nodes, and open pages stood still."""
-    watch = Poller(SETTINGS, RINGS, SystemClock(), placed=lambda node: replace(node, host="a..b"))
-    seen = watch._seen[NodeId("a1")]
+    watch = ClusterMonitor(
+        SETTINGS, RINGS, SystemClock(), locate=lambda node: replace(node, host="a..b")
+    )
+    seen = watch._poller.nodes["a1"]
     async with aiohttp.ClientSession() as client:
-        await watch._ask(client, seen)
-        assert (seen.trouble.code, seen.trouble.nodes) == ("silent", ["a1"])
+        await watch._poll(client, seen)
+        assert (seen.failure.code, seen.failure.nodes) == ("silent", ["a1"])
         for line, is_sound in (("{}", True), ("[]", False), ("cut sh", False)):
             said = msgspec.json.encode(replace(SNAPSHOT, events=[nodes.LogLine("b00t-1", line)]))
 
@@ -372,8 +380,8 @@ async def test_invalid_address_or_response_affects_only_that_node(
                 yield SimpleNamespace(read=AsyncMock(return_value=said))
 
             monkeypatch.setattr(client, "get", get)
-            await watch._ask(client, seen)
-            assert (seen.trouble is None) == is_sound
+            await watch._poll(client, seen)
+            assert (seen.failure is None) == is_sound
 
 
 MANY = plan_cluster(cluster_id="ab" * 16, nodes=150, regions=2, port_base=8000, config=None)
@@ -381,7 +389,7 @@ MANY = plan_cluster(cluster_id="ab" * 16, nodes=150, regions=2, port_base=8000, 
 
 def crowd():
     """The poller of a node among three hundred, of which none was asked yet."""
-    return Poller(MANY, rings_of(MANY), SystemClock())
+    return ClusterMonitor(MANY, rings_of(MANY), SystemClock())
 
 
 def test_large_cluster_is_polled_in_rotation():
@@ -389,14 +397,13 @@ def test_large_cluster_is_polled_in_rotation():
     watch, asked = crowd(), Counter()
     doubts = replace(SNAPSHOT.status, members=[nodes.MemberView("b7", "dead", zone="z1")])
     for second in range(1, 13):
-        chosen = watch._next()
-        assert len(chosen) == ASKED_MAX
+        chosen = watch._poller.rotate(float(second))
+        assert len(chosen) == LARGE_CLUSTER_NODES
         for one in chosen:
-            one.asked_s = float(second)
             if one.node.id != "b7":
-                watch._hear(one, replace(SNAPSHOT, status=doubts))
+                watch._record(one, replace(SNAPSHOT, status=doubts))
         asked.update(one.node.id for one in chosen)
-        watch._take()
+        watch._update_overview()
     assert asked.keys() == {node.id for node in MANY.node}
     assert asked["b7"] >= 11
     assert max(count for name, count in asked.items() if name != "b7") <= 2
@@ -405,24 +412,28 @@ def test_large_cluster_is_polled_in_rotation():
 def test_large_cluster_has_tiles_only_for_unhealthy_nodes():
     """The others have their names, and a page may go on at some of them."""
     watch = crowd()
-    watch._seen[NodeId("a7")].trouble = found("down", "a7")
-    watch._take()
-    shown = sections.nodes(watch.overview)
+    watch._poller.nodes["a7"].failure = found("down", "a7")
+    watch._update_overview()
+    shown = sections.render_nodes(watch.overview)
     assert re.findall(r'data-node="(\w+)"', shown) == ["a7"]
     assert "a7</a> down" in shown
     assert len(re.findall(r"<a ", shown)) == len(MANY.node) + 1
-    assert len(re.findall(r"data-refuge", shown)) == len(watch.origins) == ASKED_MAX
-    assert sections.verdict(watch.overview).endswith("a7 is down")
-    assert sum(map(len, sections.sections(watch).values())) < 60_000
+    assert (
+        len(re.findall(r"data-failover", shown))
+        == len(watch.failover_origins)
+        == LARGE_CLUSTER_NODES
+    )
+    assert sections.render_headline(watch.overview).endswith("a7 is down")
+    assert sum(map(len, sections.render_sections(watch).values())) < 60_000
 
 
 async def test_rates_are_extrapolated_to_the_whole_cluster():
     """Though only some have told theirs."""
     watch = crowd()
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
-    for one in watch._next():
-        watch._hear(one, replace(SNAPSHOT, steps=[step(now - 1)]))
-    await watch._remember()
-    (point,) = watch.points
+    for one in watch._poller.rotate(1.0):
+        watch._record(one, replace(SNAPSHOT, steps=[step(now - 1)]))
+    await watch.history.update_points(watch.now_s, len(watch._poller.nodes))
+    (point,) = watch.history.points
     assert point.rates.reads_per_s == pytest.approx(7.0 * len(MANY.node))
     assert point.rates.p99_s == pytest.approx(0.099)

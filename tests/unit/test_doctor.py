@@ -9,10 +9,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.config.topology import plan_cluster
-from kvnode.doctor import diagnose, settings_findings
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
 from kvnode.views.cluster import NodeState, NodeView, answered
+from kvnode.views.doctor import diagnose, settings_findings
 from kvnode.views.findings import Severity, describe, found
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
 from kvnode.views.nodes import DrainState, HintsKept, MemberView, RegionSeen

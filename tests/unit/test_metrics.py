@@ -10,17 +10,13 @@ from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 
 from docservice.tenants import TenantStore
-from kvnode.admin.metrics import (
-    ALL,
+from kvnode.admin.metrics.node import ALL, OTHERS, PEERS_MAX, rpc_durations, top_peers
+from kvnode.admin.metrics.requests import (
     BOUNDS_S,
-    OTHERS,
-    PEERS_MAX,
-    Calls,
-    Count,
+    CoordinatorMetrics,
+    DurationHistogram,
     HttpMetrics,
-    answered,
-    few,
-    summed,
+    merge_histograms,
 )
 from kvnode.errors import DiskLow, StoreError, WriteTimeout
 from kvnode.record import Create, Record, Tombstone
@@ -40,12 +36,12 @@ GONE = Record(tombstone=Tombstone(7, 10**12))
 @given(st.lists(st.floats(0, 10)), st.lists(st.floats(0, 10)))
 def test_a_histogram_counts_each_duration_in_every_bucket_that_holds_it(some, others):
     """As Prometheus reads it, over all levels together."""
-    count, other = Count(), Count()
+    count, other = DurationHistogram(), DurationHistogram()
     for span_s in some:
         count.add(span_s)
     for span_s in others:
         other.add_failure(span_s, "write-timeout")
-    buckets, total_s = summed([count, other])
+    buckets, total_s = merge_histograms([count, other])
     assert buckets == [
         (str(bound) if bound < inf else "+Inf", sum(span_s <= bound for span_s in some + others))
         for bound in [*BOUNDS_S, inf]
@@ -57,7 +53,7 @@ def test_a_histogram_counts_each_duration_in_every_bucket_that_holds_it(some, ot
 @pytest.mark.parametrize("copies", range(1, 10))
 def test_every_quorum_has_one_name(copies):
     """A closed set: no client can make a series of its own."""
-    calls = Calls(copies)
+    calls = CoordinatorMetrics(copies)
     counts = [calls.own_region["read"][quorum] for quorum in range(1, copies + 1)]
     names = {id(count): name for name, count in calls.counts["read"].items()}
     levels = [names[id(count)] for count in counts]
@@ -74,7 +70,7 @@ def test_every_quorum_has_one_name(copies):
 )
 async def test_each_call_is_counted_once_by_its_outcome(failure, outcome):
     """A create counts as many times as it has documents."""
-    calls, memory = Calls(3), MemoryStore(partition=3)
+    calls, memory = CoordinatorMetrics(3), MemoryStore(partition=3)
     memory.failure = failure
     store = TenantStore(memory, StoppedWallClock(), calls)
     assert store.mint_partition() == 3
@@ -111,7 +107,7 @@ def _peers(count):
 def test_nothing_is_lost_in_the_sum_and_the_largest_have_names(counts):
     """Hints for example: `stele top` and the dashboard add them up."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
-    shown = few(values, sum)
+    shown = top_peers(values, sum)
     assert sum(shown.values()) == sum(counts)
     if len(counts) <= PEERS_MAX:
         assert shown == values
@@ -130,7 +126,7 @@ def test_counts_of_requests_never_fall_when_peers_come():
         one = ResponseStats()
         one.count, one.total_s = 2, 0.5
         by_peer[peer] = {Op.READ: one}
-        sums = answered(by_peer)
+        sums = rpc_durations(by_peer)
         assert sum(count for count, _ in sums.values()) == 2 * number
         assert {peer for _, peer in sums} == (set(by_peer) if number <= PEERS_MAX else {ALL})
 

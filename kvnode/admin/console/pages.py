@@ -19,36 +19,36 @@ from collections.abc import AsyncIterator, Callable
 from heapq import nlargest
 from html import escape
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import aiohttp
 import msgspec
 from aiohttp import web
 
-from kvnode.admin import views
+from kvnode.admin import reports
+from kvnode.admin.console.history import STEP_S, NodeHistory
+from kvnode.admin.console.monitor import ClusterMonitor
+from kvnode.admin.console.overview import Overview
+from kvnode.admin.console.sections import render_inspection, render_sections
 from kvnode.admin.events import STALLED_S, EventRing, Streams
 from kvnode.admin.listener import OPERATOR
 from kvnode.admin.operators import COOKIE, SIGN_IN, NotAdmitted, Operators
 from kvnode.admin.traces import TraceViews, summary
-from kvnode.console.poller import STEP_S, History, Overview, Poller
-from kvnode.console.sections import inspected, sections
+from kvnode.node import Node
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import host_and_port
 from kvnode.views.nodes import EVENTS_MAX
 from kvnode.views.pasting import CommandStyle
+from kvnode.views.poller import SNAPSHOT_PATH
 from kvnode.views.rates import Traffic
-
-if TYPE_CHECKING:
-    from kvnode.node import Node
 
 READERS_MAX: Final = 16
 #: This many digits of a cluster's id are enough to tell clusters apart.
 _CLUSTER_DIGITS: Final = 8
 #: How much earlier than planned a timer may fire, measured on the wall clock.
-_EARLY_S: Final = 0.5
-#: Matches the number of a step.
-_STEP: Final = re.compile(r"[0-9]{1,15}")
-#: For a request to the data listener, whose own deadline is shorter.
+_TIMER_EARLY_S: Final = 0.5
+_STEP_NUMBER: Final = re.compile(r"[0-9]{1,15}")
+#: The timeout of a request to the node's HTTP API, whose own deadline is shorter.
 _DOCUMENT_TIMEOUT_S: Final = 15.0
 #: JSON writes a control character as six bytes, which is more than base64 needs.
 _JSON_BYTES_PER_BYTE: Final = 6
@@ -68,9 +68,9 @@ _HEADERS: Final = {
     "Cache-Control": "no-store",
 }
 _POLICY_WITH_FORMS: Final = _POLICY.replace("form-action 'none'", "form-action 'self'")
-_WITH_FORMS: Final = {**_HEADERS, "Content-Security-Policy": _POLICY_WITH_FORMS}
+_HEADERS_WITH_FORMS: Final = {**_HEADERS, "Content-Security-Policy": _POLICY_WITH_FORMS}
 SIGN_OUT: Final = "/ui/sign-out"
-#: How long a form may take to arrive. Anybody may send one, and the listener has few connections.
+#: The deadline for receiving the sign-in form. Anyone can post it, and connections are limited.
 FORM_WITHIN_S = 3.0
 _SIGN_OUT_FORM: Final = f'<form method="post" action="{SIGN_OUT}"><button>Sign out</button></form>'
 #: Only secure clusters have tenants.
@@ -79,7 +79,7 @@ _TENANT_FIELD: Final = (
     '<span class="aside">that owns the documents</span></label>'
     '<input id="tenant" autocomplete="off" spellcheck="false"></div></div>'
 )
-_FILES: Final = {
+_STATIC_FILES: Final = {
     "style.css": "text/css",
     "script.js": "text/javascript",
     "icon.svg": "image/svg+xml",
@@ -93,17 +93,19 @@ class SignIn:
 
     def __init__(self, operators: Operators, node: str) -> None:
         self._operators = operators
-        page = files("kvnode.console").joinpath("signin.html").read_text(encoding="utf-8")
+        page = files("kvnode.admin.console").joinpath("signin.html").read_text(encoding="utf-8")
         self._page = page.replace("<!-- node -->", escape(node))
 
     def add_routes(self, app: web.Application) -> None:
-        app.router.add_get(SIGN_IN, self._show)
+        app.router.add_get(SIGN_IN, self._show_form)
         app.router.add_post(SIGN_IN, self._sign_in)
         app.router.add_post(SIGN_OUT, self._sign_out)
 
-    async def _show(self, _: web.Request, refusal: str = "", status: int = 200) -> web.Response:
-        text = self._page.replace("<!-- refusal -->", escape(refusal))
-        return web.Response(text=text, status=status, content_type="text/html", headers=_WITH_FORMS)
+    async def _show_form(self, _: web.Request, error: str = "", status: int = 200) -> web.Response:
+        text = self._page.replace("<!-- refusal -->", escape(error))
+        return web.Response(
+            text=text, status=status, content_type="text/html", headers=_HEADERS_WITH_FORMS
+        )
 
     async def _sign_in(self, request: web.Request) -> web.Response:
         try:
@@ -113,19 +115,19 @@ class SignIn:
             raise web.HTTPRequestTimeout(text="The sign-in form timed out. Try again.\n") from None
         token = str(form.get("token", "")).strip()
         try:
-            session, lasts_s = self._operators.begin_session(token, request.remote or "")
+            session, lifetime_s = self._operators.begin_session(token, request.remote or "")
         except NotAdmitted as error:
-            return await self._show(request, str(error), error.status)
-        answer = web.HTTPSeeOther("/ui")
-        answer.set_cookie(
-            COOKIE, session, max_age=lasts_s, secure=True, httponly=True, samesite="Strict"
+            return await self._show_form(request, str(error), error.status)
+        response = web.HTTPSeeOther("/ui")
+        response.set_cookie(
+            COOKIE, session, max_age=lifetime_s, secure=True, httponly=True, samesite="Strict"
         )
-        raise answer
+        raise response
 
     async def _sign_out(self, _: web.Request) -> web.Response:
-        answer = web.HTTPSeeOther(SIGN_IN)
-        answer.del_cookie(COOKIE, secure=True, httponly=True, samesite="Strict")
-        raise answer
+        response = web.HTTPSeeOther(SIGN_IN)
+        response.del_cookie(COOKIE, secure=True, httponly=True, samesite="Strict")
+        raise response
 
 
 class Console:
@@ -133,79 +135,83 @@ class Console:
 
     def __init__(
         self,
-        node: "Node",
+        node: Node,
         traffic: Callable[[], Traffic],
         events: EventRing,
         traces: TraceViews,
-        typing: CommandStyle | None = None,
+        style: CommandStyle | None = None,
         operators: Operators | None = None,
     ) -> None:
         self._node = node
         self._traffic = traffic
         self._events = events
         self._traces = traces
-        self._typing = typing
+        self._style = style
         self._operators = operators
-        self._cluster = node.settings.cluster_id[:_CLUSTER_DIGITS]
-        self._history = History()
+        self._short_cluster_id = node.settings.cluster_id[:_CLUSTER_DIGITS]
+        self._history = NodeHistory()
         contexts = node.certificates.contexts if node.certificates else None
-        self._poller = Poller(node.settings, node.rings, node.clock, contexts, node.access.placed)
-        #: The latest overview, and the sections that show it. All readers get the same.
-        self._built: tuple[Overview | None, dict[str, str]] = None, {}
-        here = files("kvnode.console")
-        self._page = here.joinpath("page.html").read_text(encoding="utf-8")
-        self._files = {name: here.joinpath(name).read_text(encoding="utf-8") for name in _FILES}
+        self._monitor = ClusterMonitor(
+            node.settings, node.rings, node.clock, contexts, node.access.placed
+        )
+        #: The latest overview, and its rendered sections. All open pages share them.
+        self._rendered: tuple[Overview | None, dict[str, str]] = None, {}
+        package = files("kvnode.admin.console")
+        self._page = package.joinpath("page.html").read_text(encoding="utf-8")
+        self._files = {
+            name: package.joinpath(name).read_text(encoding="utf-8") for name in _STATIC_FILES
+        }
 
     def add_routes(self, app: web.Application) -> None:
-        async def remember(_: web.Application) -> AsyncIterator[None]:
-            remembering = asyncio.create_task(self._remember(), name="console history")
+        async def keep_history(_: web.Application) -> AsyncIterator[None]:
+            task = asyncio.create_task(self._record_history(), name="console history")
             yield
-            remembering.cancel()
-            await asyncio.gather(remembering, return_exceptions=True)
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
-        app.cleanup_ctx.append(remember)
-        app.on_shutdown.append(self._poller.stop)
+        app.cleanup_ctx.append(keep_history)
+        app.on_shutdown.append(self._monitor.stop)
         router = app.router
         router.add_get("/", self._redirect)
-        router.add_get("/ui", self._show)
-        router.add_get("/ui/live", Streams(self._feed, READERS_MAX, _HEADERS).serve)
-        router.add_get("/ui/glance", self._send_snapshot)
+        router.add_get("/ui", self._show_page)
+        router.add_get("/ui/live", Streams(self._stream_updates, READERS_MAX, _HEADERS).serve)
+        router.add_get(SNAPSHOT_PATH, self._send_snapshot)
         router.add_get("/ui/inspect/{id}", self._inspect)
-        router.add_post("/ui/documents", self._document)
-        router.add_get("/ui/documents/{id}", self._document)
-        router.add_delete("/ui/documents/{id}", self._document)
+        router.add_post("/ui/documents", self._proxy_document_request)
+        router.add_get("/ui/documents/{id}", self._proxy_document_request)
+        router.add_delete("/ui/documents/{id}", self._proxy_document_request)
         if self._operators is not None:
             SignIn(self._operators, self._node.own.id).add_routes(app)
-        router.add_get("/ui/{file}", self._file)
+        router.add_get("/ui/{file}", self._send_file)
 
-    async def _remember(self) -> None:
-        """Record a step whenever one ends; see ``History``."""
+    async def _record_history(self) -> None:
+        """Record a history step every STEP_S; see ``kvnode.admin.console.history``."""
         while True:
             wall_ms, now_s = self._node.clock.wall_ms(), self._node.clock.monotonic_s()
-            seen = views.regions(self._node).regions
-            lags = {region: its.lag_s for region, its in seen.items() if its.lag_s is not None}
-            self._history.take(wall_ms, now_s, self._traffic(), lags)
+            regions = reports.regions(self._node).regions
+            lags = {name: view.lag_s for name, view in regions.items() if view.lag_s is not None}
+            self._history.end_step(wall_ms, now_s, self._traffic(), lags)
             left_s = STEP_S - wall_ms / 1000 % STEP_S
             # The timer's clock may be faster than the wall clock. If it fired a little early, the
             # step counts as over, and the next sleep covers the rest of it too.
-            await asyncio.sleep(left_s if left_s > _EARLY_S else left_s + STEP_S)
+            await asyncio.sleep(left_s if left_s > _TIMER_EARLY_S else left_s + STEP_S)
 
     async def _redirect(self, _: web.Request) -> web.Response:
         raise web.HTTPFound("/ui")
 
-    async def _show(self, request: web.Request) -> web.Response:
-        if request.query.get("cluster", self._cluster) != self._cluster:
+    async def _show_page(self, request: web.Request) -> web.Response:
+        if request.query.get("cluster", self._short_cluster_id) != self._short_cluster_id:
             raise web.HTTPConflict(
                 text=(
                     f"Node {self._node.own.id} belongs to a different cluster than the page that "
                     "linked here. Open /ui to see this node's cluster.\n"
                 )
             )
-        async with self._poller.reading():
-            if self._poller.overview is None:
-                await self._poller.tick()
+        async with self._monitor.subscribed():
+            if self._monitor.overview is None:
+                await self._monitor.next_round()
         page = self._page.replace("<!-- node -->", self._node.own.id)
-        page = page.replace("<!-- cluster -->", self._cluster)
+        page = page.replace("<!-- cluster -->", self._short_cluster_id)
         bytes_max = self._node.settings.documents.content_bytes_max
         page = page.replace("<!-- bytes-max -->", str(bytes_max))
         page = page.replace("<!-- limit -->", f"{bytes_max:,}")
@@ -215,55 +221,57 @@ class Console:
         page = page.replace("<!-- session -->", _SIGN_OUT_FORM if has_session else "")
         page = page.replace("<!-- tenant -->", _TENANT_FIELD if self._operators else "")
         policy = _POLICY_WITH_FORMS if has_session else _POLICY
-        policy = " ".join([policy, *self._poller.origins])
+        policy = " ".join([policy, *self._monitor.failover_origins])
         headers = {**_HEADERS, "Content-Security-Policy": policy}
         return web.Response(text=page, content_type="text/html", headers=headers)
 
-    async def _file(self, request: web.Request) -> web.Response:
+    async def _send_file(self, request: web.Request) -> web.Response:
         name = request.match_info["file"]
         if name not in self._files:
             raise web.HTTPNotFound(text="Not found. The console is at /ui.\n")
-        return web.Response(text=self._files[name], content_type=_FILES[name], headers=_HEADERS)
+        return web.Response(
+            text=self._files[name], content_type=_STATIC_FILES[name], headers=_HEADERS
+        )
 
     async def _send_snapshot(self, request: web.Request) -> web.Response:
         after, brief = request.query.get("after"), "brief" in request.query
-        told = snapshot(self._node, self._traffic(), self._events, after, brief=brief)
-        if found := _STEP.fullmatch(request.query.get("step", "")):
-            told["steps"] = self._history.after(int(found[0]))
-        body = msgspec.json.encode(told)
+        fields = snapshot(self._node, self._traffic(), self._events, after, brief=brief)
+        if match := _STEP_NUMBER.fullmatch(request.query.get("step", "")):
+            fields["steps"] = self._history.steps_after(int(match[0]))
+        body = msgspec.json.encode(fields)
         return web.Response(body=body, content_type="application/json", headers=_HEADERS)
 
     def _sections(self) -> dict[str, str]:
-        overview = self._poller.overview
-        if self._built[0] is not overview:
-            self._built = overview, sections(self._poller, self._typing)
-        return self._built[1]
+        overview = self._monitor.overview
+        if self._rendered[0] is not overview:
+            self._rendered = overview, render_sections(self._monitor, self._style)
+        return self._rendered[1]
 
-    async def _feed(self, _: web.Request, response: web.StreamResponse) -> None:
+    async def _stream_updates(self, _: web.Request, response: web.StreamResponse) -> None:
         """Send changes until the reader disconnects or stalls, or this process stops."""
         sent: dict[str, str] = {}
-        async with self._poller.reading():
-            while not self._poller.stopped:
-                now = self._sections()
-                changed = {name: html for name, html in now.items() if sent.get(name) != html}
-                sent = now
+        async with self._monitor.subscribed():
+            while not self._monitor.stopped:
+                current = self._sections()
+                changed = {name: html for name, html in current.items() if sent.get(name) != html}
+                sent = current
                 async with asyncio.timeout(STALLED_S):
                     await response.write(f"data: {json.dumps(changed)}\n\n".encode())
-                await self._poller.tick()
+                await self._monitor.next_round()
 
     async def _inspect(self, request: web.Request) -> web.Response:
         document_id = parse_document_id(request.match_info["id"])
         if document_id is None:
             raise web.HTTPBadRequest(text="Invalid document id. Enter a UUID with hyphens.")
-        async with self._poller.reading():
-            # After a tick all events up to now are known.
-            await self._poller.tick()
-        held = await views.owners(self._node, request.query.get("tenant", ""), document_id)
-        found = await self._traces.listed({"document": format_document_id(document_id)})
-        html = inspected(held, found.traces[::-1], self._poller.events)
+        async with self._monitor.subscribed():
+            # The next round of polling fetches all events up to now.
+            await self._monitor.next_round()
+        replicas = await reports.owners(self._node, request.query.get("tenant", ""), document_id)
+        traces = await self._traces.listed({"document": format_document_id(document_id)})
+        html = render_inspection(replicas, traces.traces[::-1], self._monitor.events)
         return web.Response(text=html, content_type="text/html", headers=_HEADERS)
 
-    async def _document(self, request: web.Request) -> web.Response:
+    async def _proxy_document_request(self, request: web.Request) -> web.Response:
         path = request.path.removeprefix("/ui")
         own, certificates = self._node.own, self._node.certificates
         url = f"http{'s' if certificates else ''}://{host_and_port(own.host, own.http_port)}{path}"
@@ -276,7 +284,7 @@ class Console:
             except ValueError as error:
                 raise web.HTTPBadRequest(text=f"{error}\n") from error
             headers["Authorization"] = f"Bearer {token}"
-        # The data listener may have a certificate that only clients know how to verify.
+        # The HTTP API may have a certificate from a CA that this node does not know, so pin it.
         tls = aiohttp.Fingerprint(certificates.fingerprint) if certificates else True
         timeout = aiohttp.ClientTimeout(total=_DOCUMENT_TIMEOUT_S)
         content_bytes_max = self._node.settings.documents.content_bytes_max
@@ -287,11 +295,11 @@ class Console:
                 aiohttp.ClientSession(timeout=timeout) as client,
                 client.request(
                     request.method, url, data=body or None, headers=headers, ssl=tls
-                ) as answer,
+                ) as response,
             ):
                 return web.Response(
-                    status=answer.status,
-                    body=await answer.read(),
+                    status=response.status,
+                    body=await response.read(),
                     headers={**_HEADERS, "Content-Type": "application/json"},
                 )
         except (aiohttp.ClientError, TimeoutError) as error:
@@ -301,26 +309,26 @@ class Console:
 
 
 def snapshot(
-    node: "Node", traffic: Traffic, events: EventRing, after: str | None, *, brief: bool = False
+    node: Node, traffic: Traffic, events: EventRing, after: str | None, *, brief: bool = False
 ) -> dict[str, Any]:
     """Build the response to ``/ui/glance``, with the events after the event id ``after``.
 
-    It has more fields than ``Snapshot``, because consoles of older releases need them.
+    It has more fields than ``Snapshot``, because the consoles of older releases need them.
     """
-    # The newest and the slowest by the span that ended last, which usually spans the whole request.
-    known, (position, _) = node.tracer.store.traces(), events.resume(after)
-    chosen = nlargest(_TRACES_MAX, known, key=lambda spans: spans[-1].started_us)
-    chosen += nlargest(_TRACES_MAX, known, key=lambda spans: spans[-1].duration_us)
+    # Traces are ranked by the span that ended last, which usually covers the whole request.
+    stored, (position, _) = node.tracer.store.traces(), events.resume(after)
+    chosen = nlargest(_TRACES_MAX, stored, key=lambda spans: spans[-1].started_us)
+    chosen += nlargest(_TRACES_MAX, stored, key=lambda spans: spans[-1].duration_us)
     return {
-        "status": views.status(node, brief=brief),
-        "hints": views.hints(node),
-        "lifecycle": views.lifecycle(node),
-        "quarantine": views.quarantine(node),
-        "members": views.members(node, brief=brief),
-        "conflicts": views.conflicts(node),
+        "status": reports.status(node, brief=brief),
+        "hints": reports.hints(node),
+        "lifecycle": reports.lifecycle(node),
+        "quarantine": reports.quarantine(node),
+        "members": reports.members(node, brief=brief),
+        "conflicts": reports.conflicts(node),
         "traffic": traffic,
         "joining": len(node.checkin.joining),
-        "traces": [summary(its) for its in {spans[0].trace_id: spans for spans in chosen}.values()],
+        "traces": list(map(summary, {spans[0].trace_id: spans for spans in chosen}.values())),
         "events": [
             {"id": events.id_of(event), "line": event.line}
             for event in events.after(position, EVENTS_MAX)

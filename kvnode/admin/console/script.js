@@ -1,4 +1,4 @@
-// Shows what the server sends, and sends requests for documents. The server has escaped all HTML.
+// Applies the server's live updates, and sends document requests. The server escapes all HTML.
 "use strict";
 
 const element = (id) => document.getElementById(id);
@@ -6,52 +6,52 @@ const element = (id) => document.getElementById(id);
 // The server sends each section that has changed, and the page replaces it.
 
 const feed = element("feed");
-let heardMs = Date.now();
+let lastUpdateMs = Date.now();
 
-function tellFeed(text, isLost) {
+function showFeedStatus(text, isLost) {
   feed.textContent = text;
   feed.classList.toggle("lost", isLost);
   document.body.classList.toggle("stale", isLost);
 }
 
-function follow() {
+function subscribe() {
   const source = new EventSource("/ui/live");
   source.onmessage = (message) => {
     for (const [id, html] of Object.entries(JSON.parse(message.data))) {
       const section = element(id);
-      // If a link in the section had the focus, the new link gets it back.
+      // Restore the focus if it was on a link in the replaced section.
       const focused = section.contains(document.activeElement) && document.activeElement.href;
       section.innerHTML = html;
       if (focused) {
         [...section.querySelectorAll("a")].find((link) => link.href === focused)?.focus();
       }
     }
-    heardMs = Date.now();
-    tellFeed(`updated ${new Date().toTimeString().slice(0, 8)} from ${feed.dataset.by}`, false);
+    lastUpdateMs = Date.now();
+    showFeedStatus(`updated ${new Date().toTimeString().slice(0, 8)} from ${feed.dataset.by}`, false);
   };
   source.onerror = async () => {
     if (!feed.classList.contains("lost")) {
-      tellFeed(`disconnected: ${feed.dataset.by} does not respond; retrying`, true);
+      showFeedStatus(`disconnected: ${feed.dataset.by} does not respond; retrying`, true);
     }
     if (source.readyState !== EventSource.CLOSED) return;
-    const answer = await fetch("/ui/glance", { method: "HEAD" }).catch(() => null);
-    // The session has ended, and this path leads to the sign-in page.
-    if (answer?.status === 401) location.assign("/ui");
-    else setTimeout(follow, 2000);
+    const response = await fetch("/ui/glance", { method: "HEAD" }).catch(() => null);
+    // The session has expired, so /ui redirects to the sign-in page.
+    if (response?.status === 401) location.assign("/ui");
+    else setTimeout(subscribe, 2000);
   };
 }
 
-// If the node of this page stops answering, the browser moves on to the console of another node.
-// That is another origin, so this page can't read its answers, only see whether there is one.
+// Failover: if this page's node stops responding, the browser switches to another node's console.
+// That is a different origin, so this page can detect a response from it but cannot read it.
 
-const LOST_MS = 5000;
-const ANSWERS_WITHIN_MS = 1500;
-let lookedMs = Date.now();
-let isLooking = false;
+const FAILOVER_AFTER_MS = 5000;
+const PROBE_TIMEOUT_MS = 1500;
+let lastCheckMs = Date.now();
+let isFailingOver = false;
 
-async function answers(link) {
+async function isResponding(link) {
   try {
-    const signal = AbortSignal.timeout(ANSWERS_WITHIN_MS);
+    const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS);
     await fetch(new URL("/livez", link.href), { mode: "no-cors", signal });
     return true;
   } catch {
@@ -59,31 +59,31 @@ async function answers(link) {
   }
 }
 
-async function goOnElsewhere() {
+async function failOver() {
   const links = [...document.querySelectorAll("#nodes .node a")];
-  // In a large cluster the page may connect to some nodes only.
+  // In a large cluster, the Content-Security-Policy allows connections to only some nodes.
   const others = links.filter(
-    (link) => "refuge" in link.dataset && link.textContent !== feed.dataset.by,
+    (link) => "failover" in link.dataset && link.textContent !== feed.dataset.by,
   );
   const own = links.find((link) => link.textContent === feed.dataset.by);
-  const found = await Promise.all(others.map(answers));
-  const next = others.find((_, at) => found[at]);
-  if (Date.now() - heardMs < LOST_MS) return;
+  const responding = await Promise.all(others.map(isResponding));
+  const next = others.find((_, index) => responding[index]);
+  if (Date.now() - lastUpdateMs < FAILOVER_AFTER_MS) return;
   if (!next) {
-    tellFeed("disconnected: no node responds; retrying", true);
+    showFeedStatus("disconnected: no node responds; retrying", true);
     return;
   }
-  const there = new URL(next.href);
-  there.searchParams.set("cluster", document.documentElement.dataset.cluster);
-  // The page stays if somebody has typed something, which would be lost. It also stays if its port is
-  // not the node's: then it came through a tunnel, and the links may lead to other machines.
-  const isTyped = ["content", "file", "document"].some((id) => element(id).value);
-  if (!isTyped && own?.port === location.port) {
-    location.assign(there);
-  } else if (feed.querySelector("a")?.href !== there.href) {
-    tellFeed(`disconnected: ${feed.dataset.by} does not respond; `, true);
+  const target = new URL(next.href);
+  target.searchParams.set("cluster", document.documentElement.dataset.cluster);
+  // Only offer a link if switching would lose form input, or if the page's port is not the node's.
+  // In that case the page came through a tunnel, and the links may lead to unrelated machines.
+  const hasInput = ["content", "file", "document"].some((id) => element(id).value);
+  if (!hasInput && own?.port === location.port) {
+    location.assign(target);
+  } else if (feed.querySelector("a")?.href !== target.href) {
+    showFeedStatus(`disconnected: ${feed.dataset.by} does not respond; `, true);
     const link = document.createElement("a");
-    link.href = there;
+    link.href = target;
     link.textContent = `switch to ${next.textContent}`;
     feed.append(link);
   }
@@ -91,18 +91,18 @@ async function goOnElsewhere() {
 
 setInterval(async () => {
   const nowMs = Date.now();
-  // If this timer is late, the page itself was suspended, and the node may well be up.
-  if (nowMs - lookedMs > LOST_MS / 2) heardMs = nowMs;
-  lookedMs = nowMs;
-  if (nowMs - heardMs < LOST_MS || isLooking) return;
-  isLooking = true;
-  await goOnElsewhere();
-  isLooking = false;
+  // A late timer means that the page was suspended, so the missing updates prove nothing.
+  if (nowMs - lastCheckMs > FAILOVER_AFTER_MS / 2) lastUpdateMs = nowMs;
+  lastCheckMs = nowMs;
+  if (nowMs - lastUpdateMs < FAILOVER_AFTER_MS || isFailingOver) return;
+  isFailingOver = true;
+  await failOver();
+  isFailingOver = false;
 }, 1000);
 
-// Requests for documents.
+// Document requests.
 
-function say(text, failed = false) {
+function showStatus(text, failed = false) {
   element("answer").textContent = text;
   element("answer").classList.toggle("failed", failed);
 }
@@ -113,53 +113,53 @@ function reveal(id, shown) {
   if (shown) element(id).scrollIntoView({ block: "nearest" });
 }
 
-function show(body) {
+function showBody(body) {
   element("body").textContent = body;
   reveal("body", body);
 }
 
-let calls = 0;
+let requestCount = 0;
 
-// What is shown belongs to the latest click. The answer to an earlier one never comes back from here,
-// though the request is carried out.
-async function call(method, path, body) {
-  const number = ++calls;
-  const answer = await send(method, path, body);
-  return number === calls ? answer : new Promise(() => {});
+// Only the latest click may update the page. An earlier request still takes effect, but its promise
+// never resolves.
+async function sendLatest(method, path, body) {
+  const number = ++requestCount;
+  const response = await send(method, path, body);
+  return number === requestCount ? response : new Promise(() => {});
 }
 
 async function send(method, path, body) {
-  show("");
+  showBody("");
   element("inspected").hidden = true;
   element("download").hidden = true;
-  say("…");
+  showStatus("…");
   try {
     const tenant = element("tenant")?.value;
-    const whose = tenant ? `?tenant=${encodeURIComponent(tenant)}` : "";
-    const answer = await fetch(path + whose, {
+    const query = tenant ? `?tenant=${encodeURIComponent(tenant)}` : "";
+    const response = await fetch(path + query, {
       method,
       headers: { "Content-Type": "application/json" },
       body: body && JSON.stringify(body),
     });
-    return { ok: answer.ok, status: answer.status, text: await answer.text() };
+    return { ok: response.ok, status: response.status, text: await response.text() };
   } catch {
     return { ok: false, status: 0, text: "" };
   }
 }
 
-function tell(done, answer) {
-  if (answer.ok) return say(done);
+function showResult(successText, response) {
+  if (response.ok) return showStatus(successText);
   let problem = {};
   try {
-    problem = JSON.parse(answer.text);
+    problem = JSON.parse(response.text);
   } catch {
-    problem = { detail: answer.text };
+    problem = { detail: response.text };
   }
   const outcome = problem.outcome === "unknown" ? " The outcome is unknown." : "";
-  const words = answer.status
-    ? `${answer.status} ${problem.title ?? ""}: ${problem.detail ?? ""}${outcome}`
+  const message = response.status
+    ? `${response.status} ${problem.title ?? ""}: ${problem.detail ?? ""}${outcome}`
     : "This node does not respond. The outcome is unknown.";
-  say(words, true);
+  showStatus(message, true);
 }
 
 function toBase64(bytes) {
@@ -187,7 +187,7 @@ async function create(event) {
   const limit = Number(element("content").dataset.bytesMax);
   if (size > limit) {
     const problem = `The content has ${bytesLabel(size)}, and the limit is ${bytesLabel(limit)}.`;
-    return say(`${problem} To raise it, set documents.content_bytes_max.`, true);
+    return showStatus(`${problem} To raise it, set documents.content_bytes_max.`, true);
   }
   const ttl = element("ttl").valueAsNumber;
   const body = { content: element("content").value };
@@ -195,21 +195,21 @@ async function create(event) {
     try {
       body.content = toBase64(new Uint8Array(await file.arrayBuffer()));
     } catch {
-      return say(`Cannot read ${file.name}. Choose the file again.`, true);
+      return showStatus(`Cannot read ${file.name}. Choose the file again.`, true);
     }
     body.encoding = "base64";
   }
   const mediaType = element("media-type").value.trim();
   if (mediaType) body.attributes = { media_type: mediaType };
   if (!Number.isNaN(ttl)) body.ttl_seconds = ttl;
-  const answer = await call("POST", "/ui/documents", body);
-  if (answer.ok) element("document").value = JSON.parse(answer.text).id;
-  if (answer.ok && file) {
+  const response = await sendLatest("POST", "/ui/documents", body);
+  if (response.ok) element("document").value = JSON.parse(response.text).id;
+  if (response.ok && file) {
     // Browsers offer no obvious way to clear a file input, and it disables the text field.
     element("file").value = "";
     chooseFile();
   }
-  tell("Created.", answer);
+  showResult("Created.", response);
 }
 
 const BASE64_SHOWN_MAX = 256;
@@ -227,30 +227,30 @@ function showDocument(stored) {
   const type = stored.attributes?.media_type ?? (isBinary ? "binary data" : "text");
   link.textContent = `Download ${bytesLabel(blob.size)} of ${type}`;
   link.hidden = false;
-  const isCut = isBinary && stored.content.length > BASE64_SHOWN_MAX;
-  const content = isCut ? `${stored.content.slice(0, BASE64_SHOWN_MAX)}…` : stored.content;
-  show(JSON.stringify({ ...stored, content }, null, 2));
+  const isTruncated = isBinary && stored.content.length > BASE64_SHOWN_MAX;
+  const content = isTruncated ? `${stored.content.slice(0, BASE64_SHOWN_MAX)}…` : stored.content;
+  showBody(JSON.stringify({ ...stored, content }, null, 2));
 }
 
 const actions = {
   async read(id) {
-    const answer = await call("GET", `/ui/documents/${id}`);
-    if (answer.ok) showDocument(JSON.parse(answer.text));
-    tell("Read.", answer);
+    const response = await sendLatest("GET", `/ui/documents/${id}`);
+    if (response.ok) showDocument(JSON.parse(response.text));
+    showResult("Read.", response);
   },
   async delete(id) {
     if (!confirm("Delete this document? This cannot be undone.")) return;
-    tell("Deleted (or it never existed).", await call("DELETE", `/ui/documents/${id}`));
+    showResult("Deleted (or it never existed).", await sendLatest("DELETE", `/ui/documents/${id}`));
   },
   async inspect(id) {
-    const answer = await call("GET", `/ui/inspect/${id}`);
-    if (answer.ok) element("inspected").innerHTML = answer.text;
-    reveal("inspected", answer.ok);
-    tell("Queried all nodes.", answer);
+    const response = await sendLatest("GET", `/ui/inspect/${id}`);
+    if (response.ok) element("inspected").innerHTML = response.text;
+    reveal("inspected", response.ok);
+    showResult("Queried all nodes.", response);
   },
 };
 
-// The page is light or dark as the system prefers, until the user chooses.
+// The theme follows the system's preference until the user chooses one.
 
 function toggleTheme() {
   const root = document.documentElement;
@@ -259,8 +259,8 @@ function toggleTheme() {
   localStorage.setItem("stele-theme", root.dataset.theme);
 }
 
-const chosen = localStorage.getItem("stele-theme");
-if (chosen) document.documentElement.dataset.theme = chosen;
+const savedTheme = localStorage.getItem("stele-theme");
+if (savedTheme) document.documentElement.dataset.theme = savedTheme;
 element("theme").addEventListener("click", toggleTheme);
 element("file").addEventListener("change", chooseFile);
 element("create").addEventListener("submit", create);
@@ -269,4 +269,4 @@ element("look").addEventListener("submit", (event) => {
   actions[event.submitter?.value ?? "inspect"](element("document").value);
 });
 if (location.search) history.replaceState(null, "", location.pathname);
-follow();
+subscribe();

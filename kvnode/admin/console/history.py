@@ -1,0 +1,119 @@
+"""The last hour of traffic and replication lag, for the console's plots.
+
+Rules
+-----
+1. Each node records its own history in steps of STEP_S, even while no page is open, so a newly
+   opened page has full plots.
+2. Steps end at multiples of STEP_S on the wall clock, so the same step covers about the same time
+   on all nodes. A node that was delayed reports a longer step, so its rates are not inflated.
+3. In a large cluster only some nodes report, and their rates are extrapolated to all nodes.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.nodes import Step
+from kvnode.views.poller import LARGE_CLUSTER_NODES
+from kvnode.views.rates import Rates, Traffic, together
+
+STEP_S: Final = 10
+STEPS_KEPT: Final = 360
+
+
+class Point(NamedTuple):
+    """One point in time on the console's plots."""
+
+    at_s: float
+    #: The rates of the whole cluster, or None before any node has responded twice.
+    rates: Rates | None
+    #: The largest replication lag between any two regions.
+    lag_s: float | None
+
+
+def cluster_point(
+    at_s: float, parts: Sequence[tuple[Traffic, float]], lags_s: Iterable[float], node_count: int
+) -> Point:
+    """Build a plot point from the traffic and the interval length that some nodes reported."""
+    rates = None
+    if parts:
+        share = len(parts) / node_count if node_count > LARGE_CLUSTER_NODES else 1.0
+        mean_interval_s = sum(interval_s for _, interval_s in parts) / len(parts)
+        rates = together(traffic for traffic, _ in parts).over(mean_interval_s * share)
+    return Point(at_s, rates, max(lags_s, default=None))
+
+
+class NodeHistory:
+    """One node's traffic and replication lag over the last hour."""
+
+    def __init__(self) -> None:
+        self._steps: deque[Step] = deque(maxlen=STEPS_KEPT)
+        self._previous: tuple[float, Traffic] | None = None
+
+    def end_step(
+        self, wall_ms: int, now_s: float, traffic: Traffic, lag_s: Mapping[str, float]
+    ) -> None:
+        """Record the step that ends now. ``traffic`` counts all requests since the node started."""
+        if self._previous is not None:
+            previous_s, previous_traffic = self._previous
+            number, in_step = round(wall_ms / 1000 / STEP_S), traffic.since(previous_traffic)
+            self._steps.append(Step(number, now_s - previous_s, in_step, dict(lag_s)))
+        self._previous = now_s, traffic
+
+    def steps_after(self, number: int) -> list[Step]:
+        """Return the recorded steps with a higher number, oldest first."""
+        return [step for step in self._steps if step.number > number]
+
+
+class ClusterHistory:
+    """Combines the history steps of all nodes into plot points."""
+
+    def __init__(self) -> None:
+        #: By step number and node id: the node's region, and the step that it reported.
+        self._steps: dict[int, dict[str, tuple[str, Step]]] = {}
+        self._step_points: dict[int, Point] = {}
+        #: One point per round of polling, to cover the time since the last complete step.
+        self._live_points: deque[Point] = deque(maxlen=2 * STEP_S)
+
+    @property
+    def points(self) -> list[Point]:
+        """One point for each complete step, followed by one for each later round of polling."""
+        complete_s = max(self._step_points, default=0) * STEP_S
+        later = (point for point in self._live_points if point.at_s > complete_s)
+        return [*self._step_points.values(), *later]
+
+    def add_steps(self, node: NodeSettings, steps: Iterable[Step]) -> None:
+        """Store the steps that a node reported. The next ``update_points`` plots them."""
+        for step in steps:
+            self._steps.setdefault(step.number, {})[node.id] = node.region, step
+            self._step_points.pop(step.number, None)
+
+    def add_live_point(self, point: Point) -> None:
+        """Store the point of the latest round of polling."""
+        self._live_points.append(point)
+
+    async def update_points(self, wall_s: float, node_count: int) -> None:
+        """Compute the points of newly reported steps, and drop steps older than an hour.
+
+        The first call processes a whole hour, so it yields to the event loop after each step.
+        """
+        oldest = round(wall_s / STEP_S) - STEPS_KEPT
+        self._steps = {
+            number: by_node for number, by_node in sorted(self._steps.items()) if number > oldest
+        }
+        points: dict[int, Point] = {}
+        for number, by_node in self._steps.items():
+            if number in self._step_points:
+                points[number] = self._step_points[number]
+                continue
+            await asyncio.sleep(0)
+            # Each node's watermark holds for its whole region, so the smallest lag counts.
+            lags_s: dict[tuple[str, str], float] = {}
+            for region, step in by_node.values():
+                for source, lag_s in step.lag_s.items():
+                    lags_s[source, region] = min(lag_s, lags_s.get((source, region), lag_s))
+            parts = [(step.traffic, step.elapsed_s) for _, step in by_node.values()]
+            points[number] = cluster_point(number * STEP_S, parts, lags_s.values(), node_count)
+        self._step_points = points

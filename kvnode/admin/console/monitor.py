@@ -1,0 +1,201 @@
+"""Runs the poller (``kvnode.views.poller``) on a node, as long as a console page is open.
+
+Rules
+-----
+1. Nodes, including this one, are polled concurrently, at most once per second and with a timeout
+   below that. A large cluster is polled in rotation. Polling stops LINGER_S after the last page was
+   closed.
+2. Combining the responses of many nodes takes noticeable CPU time. The pause between rounds grows
+   with that time, to leave the CPU to clients, but never so much that a page fails over.
+3. Memory is limited to the last EVENTS_KEPT events and one hour of history.
+4. Subscribers have no queue. Each round wakes all of them, and they read the newest state.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+import msgspec
+
+from kvnode.admin.console.history import ClusterHistory, cluster_point
+from kvnode.admin.console.overview import Overview, build_overview, console_origin
+from kvnode.ports import Clock
+from kvnode.security.contexts import NodeContexts
+from kvnode.topology.rings import Rings
+from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views.catalog import Code
+from kvnode.views.findings import found
+from kvnode.views.nodes import LogLine, Snapshot
+from kvnode.views.poller import PolledNode, Poller
+
+INTERVAL_S: Final = 1.0
+TIMEOUT_S: Final = 0.8
+LINGER_S: Final = 15.0
+EVENTS_KEPT: Final = 2_000
+#: The pause after a round is this multiple of the time that it took to combine the responses.
+_PAUSE_FACTOR: Final = 20
+_PAUSE_MAX_S: Final = 2.0
+
+
+class Event(NamedTuple):
+    """A parsed log event of some node."""
+
+    timestamp: str
+    node: str
+    level: str
+    name: str
+    fields: dict[str, Any]
+
+
+class ClusterMonitor:
+    """Keeps the cluster's overview, history and events current while it has subscribers.
+
+    Args:
+        contexts: This node's TLS contexts, which authenticate it to its peers; None without TLS.
+        locate: Returns a node's settings with its current address.
+    """
+
+    def __init__(
+        self,
+        settings: ClusterSettings,
+        rings: Rings,
+        clock: Clock,
+        contexts: NodeContexts | None = None,
+        locate: Callable[[NodeSettings], NodeSettings] = lambda node: node,
+    ) -> None:
+        self._locate = locate
+        self._contexts = contexts
+        self._settings = settings
+        self._rings = rings
+        self._clock = clock
+        self._poller = Poller(self._members())
+        self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
+        self._subscriber_count = 0
+        self._unsubscribed_s = 0.0
+        self._task: asyncio.Task[None] | None = None
+        self._round_done = asyncio.Event()
+        #: Whether the process is shutting down.
+        self.stopped = False
+        self.history = ClusterHistory()
+        self.overview: Overview | None = None
+
+    @property
+    def events(self) -> list[Event]:
+        """The latest events of all nodes, oldest first."""
+        return sorted(self._events, key=lambda event: event.timestamp)
+
+    @property
+    def failover_origins(self) -> list[str]:
+        """The origins to which a page may fail over, for its Content-Security-Policy.
+
+        Consoles at IPv6 addresses are left out, because such a policy cannot name them.
+        """
+        sampled = (polled.node for polled in self._poller.nodes.values() if polled.is_sampled)
+        tls = self._contexts is not None
+        return [console_origin(node, tls=tls) for node in sampled if ":" not in node.host]
+
+    @property
+    def now_s(self) -> float:
+        """The current time on the wall clock, which the plots use."""
+        return self._clock.wall_ms() / 1000
+
+    @asynccontextmanager
+    async def subscribed(self) -> AsyncIterator[None]:
+        """Keep polling while the context is open, and start polling if it has stopped."""
+        self._subscriber_count += 1
+        if self._task is None or self._task.done():
+            self.overview = None
+            self._task = asyncio.get_running_loop().create_task(self._run(), name="console")
+        try:
+            yield
+        finally:
+            self._subscriber_count -= 1
+            self._unsubscribed_s = self._clock.monotonic_s()
+
+    async def next_round(self) -> None:
+        """Wait until the next round of polling is complete, or the process shuts down."""
+        await self._round_done.wait()
+
+    async def stop(self, _: object) -> None:
+        """Stop polling, and wake all subscribers."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        self.stopped = True
+        self._wake_subscribers()
+
+    def _wake_subscribers(self) -> None:
+        round_done, self._round_done = self._round_done, asyncio.Event()
+        round_done.set()
+
+    def _members(self) -> list[NodeSettings]:
+        """Return the members of all regions. The cluster file overrides addresses in layouts."""
+        in_file = {node.id: node for node in self._settings.node}
+        members = [member for layout in self._rings.layouts.values() for member in layout.members]
+        return [self._locate(in_file.get(member.id, member)) for member in members]
+
+    async def _run(self) -> None:
+        monotonic_s = self._clock.monotonic_s
+        # Snapshots from before the pause are stale, and would give rates over the whole pause.
+        for polled in self._poller.nodes.values():
+            polled.clear()
+        timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
+        async with aiohttp.ClientSession(timeout=timeout) as client:
+            while self._subscriber_count or monotonic_s() < self._unsubscribed_s + LINGER_S:
+                started_s = monotonic_s()
+                chosen = self._poller.rotate(started_s)
+                await asyncio.gather(*(self._poll(client, polled) for polled in chosen))
+                polled_s = monotonic_s()
+                self._update_overview()
+                work_s = monotonic_s() - polled_s
+                await self.history.update_points(self.now_s, len(self._poller.nodes))
+                self._wake_subscribers()
+                left_s = INTERVAL_S - (monotonic_s() - started_s)
+                await asyncio.sleep(max(left_s, min(_PAUSE_MAX_S, _PAUSE_FACTOR * work_s)))
+
+    async def _poll(self, client: aiohttp.ClientSession, polled: PolledNode) -> None:
+        code: Code = "silent"
+        why = f"timed out after {TIMEOUT_S:g} s"
+        origin = console_origin(polled.node, tls=self._contexts is not None)
+        url = origin + self._poller.request_path(polled, with_history=True)
+        try:
+            tls = self._contexts.dial_nodes if self._contexts else True
+            async with client.get(url, ssl=tls) as response:
+                self._record(polled, msgspec.json.decode(await response.read(), type=Snapshot))
+                return
+        except aiohttp.ClientConnectorError:
+            code = "down"
+        except TimeoutError:
+            pass
+        except (aiohttp.ClientError, ValueError) as error:
+            # The response or the node's address may be invalid.
+            why = str(error)
+        polled.clear(found(code, polled.node.id, why=why))
+
+    def _record(self, polled: PolledNode, snapshot: Snapshot) -> None:
+        """Store a node's snapshot. Raises ValueError, storing nothing, if an event is malformed."""
+        self._events += [_parse_event(line, polled.node.id) for line in snapshot.events]
+        polled.record(snapshot, self._clock.monotonic_s())
+        self.history.add_steps(polled.node, snapshot.steps)
+
+    def _update_overview(self) -> None:
+        """Rebuild the overview after a round of polling, and add a point to the plots."""
+        poller, now_s, tls = self._poller, self._clock.monotonic_s(), self._contexts is not None
+        poller.set_nodes(self._members())
+        self.overview = build_overview(self._settings, self._rings, poller, now_s, tls=tls)
+        parts = [
+            (polled.interval_traffic, polled.interval_s)
+            for polled in poller.nodes.values()
+            if polled.interval_traffic is not None
+        ]
+        lags_s = [pair.lag_s for pair in self.overview.pairs if pair.lag_s is not None]
+        self.history.add_live_point(cluster_point(self.now_s, parts, lags_s, len(poller.nodes)))
+
+
+def _parse_event(line: LogLine, default_node: str) -> Event:
+    fields = msgspec.json.decode(line.line, type=dict[str, Any])
+    timestamp, level, name = (str(fields.pop(key, "")) for key in ("timestamp", "level", "event"))
+    return Event(timestamp, str(fields.pop("node", default_node)), level, name, fields)

@@ -1,0 +1,94 @@
+"""Renders the console's plots of throughput, errors, latency and replication lag.
+
+A plot is an SVG without text, which the browser stretches to the page; the labels are HTML around
+it. Its x unit is one second, and its y unit is one percent of the axis.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from kvnode.admin.console.history import STEP_S, Point
+from kvnode.views.rates import Rates
+
+MISSING_VALUE: Final = "—"
+_HEIGHT: Final = 100
+#: A curve is interrupted where nothing was measured for longer than this.
+_GAP_S: Final = 2.5 * STEP_S
+#: The time ranges that a plot can cover. The shortest one that shows all values is used, so that
+#: the few values of a new cluster fill the plot.
+_SPANS_S: Final = (180, 600, 1800, 3600)
+#: Pairs of time and value, oldest first. A value is None where nothing was measured.
+Curve = Sequence[tuple[float, float | None]]
+
+
+def render_plots(points: Sequence[Point], now_s: float, *, shows_lag: bool) -> dict[str, str]:
+    """Render all plots, by the id of the element that each one fills."""
+
+    def curve(value: Callable[[Rates], float | None]) -> Curve:
+        return [(point.at_s, value(point.rates) if point.rates else None) for point in points]
+
+    throughput = {
+        "creates": curve(lambda rates: rates.creates_per_s),
+        "reads": curve(lambda rates: rates.reads_per_s),
+        "deletes": curve(lambda rates: rates.deletes_per_s),
+    }
+    errors = curve(lambda rates: 100 * rates.errors_per_s / (rates.requests_per_s or 1))
+    latency = {
+        "p50": curve(lambda rates: rates.p50_s and 1000 * rates.p50_s),
+        "p99": curve(lambda rates: rates.p99_s and 1000 * rates.p99_s),
+    }
+    lag = {"lag": [(point.at_s, point.lag_s) for point in points]}
+    return {
+        "throughput": _plot("Requests per second", throughput, now_s, 10, ",.0f"),
+        "errors": _plot("Error rate", {"errors": errors}, now_s, 1, ".1f", " %"),
+        "latency": _plot("Latency", latency, now_s, 1, ".1f", " ms"),
+        "lag": _plot("Replication lag", lag, now_s, 1, ".1f", " s") if shows_lag else "",
+    }
+
+
+def _plot(
+    title: str, curves: Mapping[str, Curve], now_s: float, top_min: float, spec: str, unit: str = ""
+) -> str:
+    top = axis_top(curves, top_min)
+    latest = "".join(
+        f'<span class="{name}"><b>{MISSING_VALUE if value is None else f"{value:{spec}}"}</b>'
+        f"{'' if value is None else unit} {name if len(curves) > 1 else ''}</span>"
+        for name, curve in curves.items()
+        for value in [curve[-1][1] if curve else None]
+    )
+    age_s = max((now_s - at_s for curve in curves.values() for at_s, _ in curve[:1]), default=0.0)
+    span_s = next((span_s for span_s in _SPANS_S if span_s >= age_s), _SPANS_S[-1])
+    svg = render_svg(curves, now_s=now_s, span_s=span_s, top=top)
+    return (
+        f'<figcaption><span class="title">{title}</span><span class="values">{latest}</span>'
+        f'</figcaption><div class="plot"><span class="top">{top:g}{unit}</span>{svg}</div>'
+        f'<p class="axis"><span>{span_s // 60} min ago</span><span>now</span></p>'
+    )
+
+
+def axis_top(curves: Mapping[str, Curve], top_min: float) -> float:
+    """Return the top of a y axis that fits all curves: 1, 2 or 5 times a power of ten."""
+    values = [value for curve in curves.values() for _, value in curve if value is not None]
+    highest = max([*values, top_min])
+    power = 10.0 ** math.floor(math.log10(highest))
+    return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= highest * 0.999)
+
+
+def render_svg(curves: Mapping[str, Curve], *, now_s: float, span_s: float, top: float) -> str:
+    """Render the last ``span_s`` seconds of some curves, on a y axis from 0 to ``top``."""
+    paths = [f'<path class="grid" d="M0 {y}H{span_s:g}"/>' for y in (0, _HEIGHT // 2, _HEIGHT)]
+    for name, curve in curves.items():
+        path, previous_s = "", -math.inf
+        for at_s, value in curve:
+            x = span_s - (now_s - at_s)
+            if value is not None and x >= 0:
+                # The first point after a gap is drawn as a dot, because a line needs two points.
+                pen, dot = ("L", "") if at_s - previous_s <= _GAP_S else ("M", "h.1")
+                path += f"{pen}{x:.1f} {_HEIGHT * (1 - min(value / top, 1)):.1f}{dot}"
+                previous_s = at_s
+        paths.append(f'<path class="line {name}" d="{path}"/>')
+    return (
+        f'<svg viewBox="0 -2 {span_s:g} {_HEIGHT + 4}" preserveAspectRatio="none" '
+        f'aria-hidden="true">{"".join(paths)}</svg>'
+    )

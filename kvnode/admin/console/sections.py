@@ -1,0 +1,313 @@
+"""Renders the HTML of each section of the console page, and escapes all text from nodes.
+
+The page replaces a section when its HTML has changed. It can then restore the focus to a link but
+to no other control, so sections contain no other controls.
+"""
+
+import math
+from collections.abc import Iterable, Sequence
+from heapq import nlargest
+from html import escape
+from itertools import compress, groupby
+from operator import itemgetter
+from typing import Final
+
+from kvnode.admin.console.monitor import ClusterMonitor, Event
+from kvnode.admin.console.overview import NodeSummary, Overview
+from kvnode.admin.console.plots import MISSING_VALUE, render_plots
+from kvnode.views import tables
+from kvnode.views.cluster import NodeState
+from kvnode.views.findings import Finding, describe, grouped
+from kvnode.views.formatting import duration, size
+from kvnode.views.nodes import OwnersView
+from kvnode.views.pasting import CommandStyle
+from kvnode.views.poller import LARGE_CLUSTER_NODES
+from kvnode.views.tables import ROWS_MAX, Table
+from kvnode.views.traces import TracesView, TraceView, together
+
+#: Marks an empty cell, which narrow screens hide.
+_EMPTY_CELL_CLASS: Final = ' class="none"'
+EVENTS_SHOWN: Final = 25
+TRACES_SHOWN: Final = 6
+#: These events are not listed, because they would crowd out all others.
+_DOCUMENT_EVENTS: Final = ("document.created", "document.deleted", "document.replicated")
+
+
+def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) -> dict[str, str]:
+    """Render all sections of the page, by the id of the element that each one fills."""
+    overview = monitor.overview
+    if overview is None:
+        return {}
+    hints = tables.hints({name: snapshot.hints for name, snapshot in overview.snapshots.items()})
+    return {
+        "verdict": render_headline(overview),
+        "spoken": render_screen_reader_status(overview),
+        "findings": render_findings(overview.findings, style),
+        "nodes": render_nodes(overview),
+        **render_plots(monitor.history.points, monitor.now_s, shows_lag=bool(overview.pairs)),
+        "partitions": render_partitions(overview),
+        "regions": _table(tables.regions(overview.pairs), "The cluster has only one region."),
+        "hints": _table(hints, "No hints are pending."),
+        "comparisons": render_antientropy(overview),
+        "lifecycle": render_lifecycle(overview),
+        "traces": render_traces(overview),
+        "events": render_events(monitor.events),
+    }
+
+
+def render_headline(overview: Overview) -> str:
+    """Render the worst finding in one sentence, without its advice."""
+    problems = grouped(overview.problems)
+    if not problems:
+        return f'<span class="dot well"></span>{_all_healthy(overview)}'
+    more = f"; {len(problems) - 1} more" if len(problems) > 1 else ""
+    severity = problems[0].severity.value
+    return f'<span class="dot {severity}"></span>{escape(describe(problems[0]).found)}{more}'
+
+
+def render_screen_reader_status(overview: Overview) -> str:
+    """Render the severity and subject of each problem, for screen readers.
+
+    They read this text aloud whenever it changes, so a problem's running counts are omitted.
+    """
+    problems = grouped(overview.problems)
+    texts = (f"{finding.severity.value}: {describe(finding).about}" for finding in problems)
+    return escape("; ".join(texts)) or _all_healthy(overview)
+
+
+def _all_healthy(overview: Overview) -> str:
+    changes = [describe(finding).found for finding in overview.findings if finding.code == "layout"]
+    node_count = sum(map(len, overview.regions.values()))
+    return escape("; ".join([f"All {node_count} nodes are healthy", *changes]))
+
+
+def render_findings(findings: Sequence[Finding], style: CommandStyle | None = None) -> str:
+    """Render each finding with its severity, symptom and advice."""
+    rows = (
+        f'<li class="{finding.severity.value}"><span class="badge">{finding.severity.value}</span>'
+        f"<p><strong>{escape(message.about)}</strong> {escape(message.what)}."
+        f' <span class="do">{_with_code(message.do[:1].upper() + message.do[1:])}.</span></p></li>'
+        for finding in grouped(findings)
+        for message in [describe(finding, style)]
+    )
+    return f'<ul class="findings">{"".join(rows)}</ul>' if findings else ""
+
+
+def render_nodes(overview: Overview) -> str:
+    """Render a tile for each node, region by region.
+
+    In a large cluster only some unhealthy nodes get a tile, and all nodes are listed by zone.
+    """
+    is_large, html = sum(map(len, overview.regions.values())) > LARGE_CLUSTER_NODES, ""
+    for region, nodes in overview.regions.items():
+        ready = sum(node.view.state is NodeState.READY for node in nodes)
+        tally = f'<span class="aside">{ready} of {len(nodes)} ready</span>'
+        html += f'<section class="region"><h3>Region {escape(region)} {tally}</h3>'
+        unhealthy = [
+            node for node in nodes if node.problem or node.view.state is not NodeState.READY
+        ]
+        if tiled := unhealthy[:ROWS_MAX] if is_large else nodes:
+            html += f'<ul class="tiles">{"".join(map(_tile, tiled))}</ul>'
+        if is_large:
+            html += '<ul class="crowd">'
+            for zone in dict.fromkeys(node.view.node.zone for node in nodes):
+                items = [_compact_item(node) for node in nodes if node.view.node.zone == zone]
+                html += f'<li class="zone">{escape(zone)}</li>{"".join(items)}'
+            html += "</ul>"
+        html += "</section>"
+    return html
+
+
+def _compact_item(summary: NodeSummary) -> str:
+    state = "" if summary.view.state is NodeState.READY else f" {summary.view.state.value}"
+    return f'<li class="node {_state_classes(summary)}">{_console_link(summary)}{state}</li>'
+
+
+def _state_classes(summary: NodeSummary) -> str:
+    """Return the CSS classes for a node's state."""
+    warned = " warned" if summary.view.state is NodeState.READY and summary.problem else ""
+    return summary.view.state.value.replace(" ", "-") + warned
+
+
+def _console_link(summary: NodeSummary) -> str:
+    failover = " data-failover" if summary.is_failover_target else ""
+    return f'<a href="{escape(summary.origin)}/ui"{failover}>{escape(summary.view.node.id)}</a>'
+
+
+def _tile(summary: NodeSummary) -> str:
+    node, snapshot, rates = summary.view.node, summary.snapshot, summary.rates
+    facts = [("zone", node.zone)]
+    if snapshot is not None:
+        layout = snapshot.status.layout
+        for member in layout.own.members if layout else ():
+            if member.id == node.id and member.joining:
+                facts.append(("joining with", f"{member.at_end} partitions"))
+            elif member.id == node.id and member.leaving:
+                facts.append(("leaving with", f"{member.now} partitions"))
+        p99_s = rates.p99_s if rates else None
+        facts += [
+            ("documents", f"{snapshot.status.documents_estimate or 0:,}"),
+            ("requests/s", f"{rates.requests_per_s:,.0f}" if rates else MISSING_VALUE),
+            ("p99", MISSING_VALUE if p99_s is None else f"{p99_s * 1000:.1f} ms"),
+            ("disk free", size(snapshot.status.storage.disk_free_bytes)),
+            ("uptime", duration(snapshot.lifecycle.up_s)),
+        ]
+    problem = f'<p class="why">{escape(summary.problem)}</p>' if summary.problem else ""
+    return (
+        f'<li class="node {_state_classes(summary)}" data-node="{escape(node.id)}">'
+        f'<h4>{_console_link(summary)}<span class="state"><span class="dot"></span>'
+        f"{summary.view.state.value}</span></h4>{problem}{_definition_list(facts)}</li>"
+    )
+
+
+def render_partitions(overview: Overview) -> str:
+    """Render each region's partitions as a strip, coloured by how many replicas are up."""
+    copies, html = overview.copies, ""
+    for region, replicas_up in overview.replicas_up.items():
+        strip, start = "", 0
+        for up, run in groupby(replicas_up):
+            length = len(list(run))
+            kind = "whole" if up == copies else "short" if up > copies // 2 else "minority"
+            strip += f'<rect class="{kind}" x="{start}" width="{length}" height="1"/>'
+            start += length
+        html += (
+            f'<h3>Region {escape(region)}</h3><svg class="strip" viewBox="0 0 {start} 1" '
+            f'preserveAspectRatio="none" aria-hidden="true">{strip}</svg>'
+        )
+        html += _definition_list(
+            [
+                ("partitions", f"{len(replicas_up)} with {copies} copies each"),
+                ("under-replicated", f"{sum(up < copies for up in replicas_up)}"),
+                ("without a quorum", f"{sum(up <= copies // 2 for up in replicas_up)}"),
+                ("unavailable", f"{replicas_up.count(0)}"),
+            ]
+        )
+    return html
+
+
+def render_antientropy(overview: Overview) -> str:
+    """Render, for each node, the peer with which its last anti-entropy repair is the oldest."""
+    rows = []
+    for name, snapshot in overview.snapshots.items():
+        repairs = snapshot.lifecycle.comparisons
+        ages_s = [(repair.last_complete_s or math.inf, peer) for peer, repair in repairs.items()]
+        if ages_s:
+            age_s, peer = max(ages_s, key=itemgetter(0))
+            when = "not yet" if age_s == math.inf else f"{duration(age_s)} ago"
+            left = sum(repair.partitions_left for repair in repairs.values())
+            rows.append((age_s, (name, peer, when, f"{left:,}" if left else "")))
+    head = ("node", "oldest repair with", "finished", "partitions left")
+    return _table(tables.most(head, rows))
+
+
+def render_lifecycle(overview: Overview) -> str:
+    """Render the totals of deletion and expiry, and the nodes that block purges."""
+    views = [snapshot.lifecycle for snapshot in overview.snapshots.values()]
+    totals = {
+        "tombstones": sum(view.tombstones for view in views),
+        "purged": sum(view.purged for view in views),
+        "expired": sum(view.expired for view in views),
+        "purges verified": sum(view.verified for view in views),
+        "quarantined": sum(snapshot.quarantine.orphans for snapshot in overview.snapshots.values()),
+    }
+    blocked_s: dict[tuple[str, str], list[float]] = {}
+    for veto in (veto for view in views for veto in view.vetoes):
+        blocked_s.setdefault((veto.node, veto.reason), []).append(veto.for_s)
+    rows = [
+        (max(times_s), (node, reason, f"{len(times_s):,}", duration(max(times_s))))
+        for (node, reason), times_s in blocked_s.items()
+    ]
+    blockers = tables.most(("blocked by", "reason", "partitions", "for"), rows)
+    facts = ((name, f"{total:,}") for name, total in totals.items())
+    return _definition_list(facts) + _table(blockers, "No purge is blocked.")
+
+
+def render_inspection(
+    document: OwnersView, traces: Sequence[TraceView], events: Sequence[Event]
+) -> str:
+    """Render a document's replicas, its traces, and the events that mention it."""
+    ids = {document.id, document.stored_id}
+    stored_id = f" Its stored id is {document.stored_id}." if document.stored_id else ""
+    mentions = [event for event in events if not ids.isdisjoint(map(str, event.fields.values()))]
+    return (
+        f"<h4><code>{escape(document.id)}</code></h4>"
+        f"<p>Partition {document.partition}; times are UTC.{escape(stored_id)}</p>"
+        + _table(tables.replicas(document))
+        + "".join(
+            f'<h4>{escape(trace.name)} <span class="aside">trace {escape(trace.trace_id)}</span>'
+            f"</h4>{_table(tables.spans(trace))}"
+            for trace in traces
+        )
+        + _event_list(mentions)
+    )
+
+
+def render_traces(overview: Overview) -> str:
+    """Render the latest and the slowest traces of client requests."""
+    parts = (TracesView(name, snapshot.traces) for name, snapshot in overview.snapshots.items())
+    traces = [trace for trace in together(parts) if not trace.name.startswith("rpc.")]
+    newest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.started_us)
+    slowest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.duration_us)
+    return "".join(
+        f"<h3>{title}</h3>{_table(tables.traces(shown))}"
+        for title, shown in (("Latest", newest), ("Slowest", slowest))
+        if shown
+    ) or _placeholder("No traces yet. Only a sample of requests is traced.")
+
+
+def render_events(events: Iterable[Event]) -> str:
+    """Render the latest events, newest first, without the events about single documents."""
+    shown = [event for event in events if event.name not in _DOCUMENT_EVENTS][-EVENTS_SHOWN:]
+    return _event_list(shown[::-1]) or _placeholder("No events yet.")
+
+
+def _event_list(events: Sequence[Event]) -> str:
+    return f'<ol class="events">{"".join(map(render_event, events))}</ol>' if events else ""
+
+
+def render_event(event: Event) -> str:
+    """Render one log event as a list item."""
+    fields = " ".join(f"{name}={value}" for name, value in event.fields.items())
+    return (
+        f'<li class="{escape(event.level)}"><time>{escape(event.timestamp[11:23])}</time> '
+        f"<b>{escape(event.node)}</b> <code>{escape(event.name)}</code> "
+        f"<span>{escape(fields)}</span></li>"
+    )
+
+
+def _with_code(text: str) -> str:
+    """Escape a text, and turn the parts between backquotes into ``<code>`` elements."""
+    parts = enumerate(escape(text).split("`"))
+    return "".join(f"<code>{part}</code>" if index % 2 else part for index, part in parts)
+
+
+def _definition_list(facts: Iterable[tuple[str, str]]) -> str:
+    rows = (f"<div><dt>{escape(name)}</dt><dd>{escape(value)}</dd></div>" for name, value in facts)
+    return f"<dl>{''.join(rows)}</dl>"
+
+
+def _placeholder(text: str) -> str:
+    return f'<p class="none">{text}</p>'
+
+
+def _table(table: Table, if_empty: str = "") -> str:
+    """Render a table without its empty columns, or the text ``if_empty`` if it has no rows.
+
+    Each cell also names its column, because narrow screens stack the cells.
+    """
+    if if_empty and not table.rows:
+        return _placeholder(if_empty)
+    used = [any(column) for column in zip(*table.rows, strict=True)] or [True] * len(table.head)
+    head = "".join(f'<th scope="col">{escape(name)}</th>' for name in compress(table.head, used))
+    body = "".join(
+        "<tr>"
+        + "".join(
+            f'<td{"" if cell else _EMPTY_CELL_CLASS} data-label="{escape(name)}">'
+            f"{escape(cell or MISSING_VALUE)}</td>"
+            for name, cell in compress(zip(table.head, row, strict=True), used)
+        )
+        + "</tr>"
+        for row in table.rows
+    )
+    more = _placeholder(f"and {table.more:,} more") if table.more else ""
+    return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{more}"

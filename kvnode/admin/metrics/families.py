@@ -1,0 +1,95 @@
+"""Typed constructors for Prometheus metric families.
+
+``by`` names a metric's labels. The overloads let mypy check that the keys of the values match them:
+no label takes a number, one label a mapping by string, and several labels a mapping by tuple.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar, overload
+
+from prometheus_client import core
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+_Label = TypeVar("_Label", bound=str)
+_Value = TypeVar("_Value")
+_Two = tuple[str, str]
+_Three = tuple[str, str, str]
+
+
+class Buckets(NamedTuple):
+    """The value of one histogram series."""
+
+    #: Each upper bound, formatted for Prometheus, with the number of observations up to it.
+    cumulative: Sequence[tuple[str, float]]
+    total_s: float
+
+
+class MetricCollector(Collector):
+    """A Prometheus collector that calls a function on each scrape."""
+
+    def __init__(self, read: Callable[[], Iterable[Metric]]) -> None:
+        self._read = read
+
+    def collect(self) -> Iterable[Metric]:
+        return self._read()
+
+
+@overload
+def gauge(name: str, help_text: str, value: float) -> Metric: ...
+@overload
+def gauge(name: str, help_text: str, value: Mapping[_Label, float], *, by: str) -> Metric: ...
+@overload
+def gauge(name: str, help_text: str, value: Mapping[_Two, float], *, by: _Two) -> Metric: ...
+def gauge(
+    name: str, help_text: str, value: float | Mapping[Any, float], *, by: str | Sequence[str] = ()
+) -> Metric:
+    """Build a gauge, which is a value that can rise and fall."""
+    family = core.GaugeMetricFamily(name, help_text, labels=_as_tuple(by))
+    for labels, number in _series(value if isinstance(value, Mapping) else {(): value}):
+        family.add_metric(labels, number)
+    return family
+
+
+@overload
+def counter(name: str, help_text: str, value: float) -> Metric: ...
+@overload
+def counter(name: str, help_text: str, value: Mapping[_Label, float], *, by: str) -> Metric: ...
+@overload
+def counter(name: str, help_text: str, value: Mapping[_Two, float], *, by: _Two) -> Metric: ...
+@overload
+def counter(name: str, help_text: str, value: Mapping[_Three, float], *, by: _Three) -> Metric: ...
+def counter(
+    name: str, help_text: str, value: float | Mapping[Any, float], *, by: str | Sequence[str] = ()
+) -> Metric:
+    """Build a counter, which only grows. The exported name gets the suffix ``_total``."""
+    family = core.CounterMetricFamily(name, help_text, labels=_as_tuple(by))
+    for labels, number in _series(value if isinstance(value, Mapping) else {(): value}):
+        family.add_metric(labels, number)
+    return family
+
+
+def summary(
+    name: str, help_text: str, value: Mapping[_Two, tuple[int, float]], *, by: _Two
+) -> Metric:
+    """Build a summary without quantiles, from the count and the sum of each series."""
+    family = core.SummaryMetricFamily(name, help_text, labels=by)
+    for labels, (count, total) in _series(value):
+        family.add_metric(labels, count, total)
+    return family
+
+
+def histogram(name: str, help_text: str, value: Mapping[_Label, Buckets], *, by: str) -> Metric:
+    """Build a histogram with one label."""
+    family = core.HistogramMetricFamily(name, help_text, labels=(by,))
+    for labels, buckets in _series(value):
+        family.add_metric(labels, buckets.cumulative, buckets.total_s)
+    return family
+
+
+def _series(values: Mapping[Any, _Value]) -> Iterator[tuple[tuple[str, ...], _Value]]:
+    return ((_as_tuple(labels), value) for labels, value in values.items())
+
+
+def _as_tuple(labels: str | Sequence[str]) -> tuple[str, ...]:
+    return (labels,) if isinstance(labels, str) else tuple(labels)

@@ -1,0 +1,82 @@
+"""The metrics that nodes and document services share: connections, memory, events and traces."""
+
+from collections.abc import Iterator
+
+from prometheus_client.core import Metric
+
+from kvnode.admin.events import EventRing
+from kvnode.admin.metrics.families import counter, gauge
+from kvnode.admin.otlp import OtlpExporter
+from kvnode.capacity.capacity import Capacity
+from kvnode.security.certificates import Certificates
+from kvnode.tracing import Tracer
+
+
+def process_metrics(
+    events: EventRing,
+    capacity: Capacity,
+    tracer: Tracer,
+    exporter: OtlpExporter | None,
+    certificates: Certificates | None,
+) -> Iterator[Metric]:
+    """Yield the metrics of a node or document service that do not concern stored data."""
+    yield counter("stele_events", "Log events since the process started.", events.newest)
+    yield counter(
+        "stele_event_readers_dropped",
+        "Readers of /admin/events that were disconnected for being too slow.",
+        events.dropped_readers,
+    )
+    yield from _capacity_metrics(capacity)
+    if certificates is not None:
+        yield gauge(
+            "stele_certificate_expires_timestamp_seconds",
+            "Unix time at which each certificate of this process expires.",
+            certificates.expiry_times_s,
+            by="certificate",
+        )
+    yield counter("stele_trace_spans", "Trace spans recorded.", tracer.span_count)
+    yield gauge("stele_trace_spans_held", "Trace spans in memory.", len(tracer.store))
+    if exporter is not None:
+        yield from _exporter_metrics(exporter)
+
+
+def _capacity_metrics(capacity: Capacity) -> Iterator[Metric]:
+    view = capacity.view()
+    yield gauge("stele_http_connections", "Open client connections.", view.connections)
+    yield gauge("stele_http_connections_max", "Limit on client connections.", view.connections_max)
+    yield gauge("stele_held_bytes", "Memory used for requests and responses.", view.held_bytes)
+    yield gauge(
+        "stele_held_bytes_max", "Memory limit for requests and responses.", view.held_bytes_max
+    )
+    if view.memory_left_bytes is not None:
+        yield gauge(
+            "stele_memory_left_bytes",
+            "Free memory on the machine, or within the process's memory limit.",
+            view.memory_left_bytes,
+        )
+    yield counter(
+        "stele_connections_made_room",
+        "Idle connections that were closed to admit new ones.",
+        view.made_room,
+    )
+    yield counter(
+        "stele_refused",
+        "Connections and requests that were rejected, by the exhausted resource.",
+        view.refused,
+        by="missing",
+    )
+
+
+def _exporter_metrics(exporter: OtlpExporter) -> Iterator[Metric]:
+    yield counter(
+        "stele_trace_spans_exported",
+        "Spans that the OpenTelemetry collector accepted.",
+        exporter.sent_count,
+    )
+    yield gauge("stele_trace_spans_waiting", "Spans queued for export.", len(exporter.queue))
+    yield counter(
+        "stele_trace_spans_dropped",
+        "Spans that were dropped because the queue was full or the collector failed.",
+        {"queue": exporter.overflow_count, "collector": exporter.lost_count},
+        by="reason",
+    )

@@ -1,0 +1,215 @@
+"""Counts and durations of HTTP requests and coordinator calls. These run on the request path."""
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterator, Sequence
+from itertools import accumulate
+from math import inf
+from typing import Final
+
+from prometheus_client import CollectorRegistry
+from prometheus_client.core import HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvnode.admin.metrics.families import Buckets, counter, histogram
+from kvnode.ports import Clock
+from kvnode.views.rates import Traffic
+
+#: The upper bounds of histogram buckets, in seconds.
+BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+REQUEST_BOUNDS_S: Final = (*BOUNDS_S, 10.0)
+_HTTP_DURATION: Final = "http_server_request_duration_seconds"
+_PENDING_MAX: Final = 256
+_EACH_QUORUM: Final = "each_quorum"
+_DOCUMENT_ROUTE_PREFIXES: Final = ("/documents", "/objects")
+#: These statuses count as errors of the node: it was overloaded, or it failed.
+_ERROR_STATUS_PREFIXES: Final = ("429", "5")
+
+
+class DurationHistogram:
+    """Durations and outcomes of requests of one kind, such as reads at one consistency level."""
+
+    __slots__ = ("_counts", "_failures", "_pending_s", "_total_s", "bounds_s")
+
+    def __init__(self, bounds_s: tuple[float, ...] = BOUNDS_S) -> None:
+        self.bounds_s = bounds_s
+        self._counts = [0] * (len(bounds_s) + 1)
+        self._total_s = 0.0
+        self._failures: dict[str, int] = {}
+        #: Durations that are not in the buckets yet. Bucketing them in batches is much cheaper.
+        self._pending_s: list[float] = []
+
+    def add(self, duration_s: float) -> None:
+        """Record the duration of a completed request."""
+        self._pending_s.append(duration_s)
+        if len(self._pending_s) > _PENDING_MAX:
+            self._flush()
+
+    def add_all(self, durations_s: Sequence[float]) -> None:
+        """Record the durations of several completed requests."""
+        self._pending_s += durations_s
+        if len(self._pending_s) > _PENDING_MAX:
+            self._flush()
+
+    def add_failure(self, duration_s: float, code: str) -> None:
+        """Record the duration and the error code of a failed request."""
+        self._failures[code] = self._failures.get(code, 0) + 1
+        self.add(duration_s)
+
+    @property
+    def counts(self) -> list[int]:
+        """The number of requests in each bucket. The last bucket has no upper bound."""
+        self._flush()
+        return self._counts
+
+    @property
+    def total_s(self) -> float:
+        """The sum of all recorded durations."""
+        self._flush()
+        return self._total_s
+
+    @property
+    def outcomes(self) -> dict[str, int]:
+        """The number of requests by error code. Successful requests are under ``ok``."""
+        return {"ok": sum(self.counts) - sum(self._failures.values()), **self._failures}
+
+    def _flush(self) -> None:
+        ordered, below = sorted(self._pending_s), 0
+        if not ordered:
+            return
+        self._pending_s.clear()
+        self._total_s += sum(ordered)
+        for index, bound_s in enumerate((*self.bounds_s, inf)):
+            up_to = bisect_right(ordered, bound_s, below)
+            self._counts[index] += up_to - below
+            below = up_to
+
+
+def merge_histograms(parts: Collection[DurationHistogram]) -> Buckets:
+    """Add up histograms that have the same bounds, and return their cumulative buckets."""
+    counts = [float(sum(bucket)) for bucket in zip(*(part.counts for part in parts), strict=True)]
+    bounds = [*map(str, next(iter(parts)).bounds_s), "+Inf"]
+    cumulative = list(zip(bounds, accumulate(counts), strict=True))
+    return Buckets(cumulative, sum(part.total_s for part in parts))
+
+
+class HttpMetrics(Collector):
+    """Counts and times HTTP requests by method, route and status."""
+
+    def __init__(self, registry: CollectorRegistry, clock: Clock) -> None:
+        self._wall_ms = clock.wall_ms
+        #: By method, route and status: the histogram, and the time at which it was created.
+        self._series: dict[tuple[str, str, int], tuple[DurationHistogram, int]] = {}
+        self._native_count = 0
+        registry.register(self)
+
+    def observe(
+        self, method: str, route: str, status: int, seconds: float, native: bool = False
+    ) -> None:
+        """Count a request. ``method`` and ``route`` must be from a small fixed set."""
+        labels = method, route, status
+        (self._series.get(labels) or self._new_series(labels))[0].add(seconds)
+        self._native_count += native
+
+    def observe_native(
+        self, method: str, route: str, status: int, durations_s: Sequence[float]
+    ) -> None:
+        """Count several requests that the native core has served."""
+        labels = method, route, status
+        (self._series.get(labels) or self._new_series(labels))[0].add_all(durations_s)
+        self._native_count += len(durations_s)
+
+    def _new_series(self, labels: tuple[str, str, int]) -> tuple[DurationHistogram, int]:
+        series = self._series[labels] = DurationHistogram(REQUEST_BOUNDS_S), self._wall_ms()
+        return series
+
+    def traffic(self) -> Traffic:
+        """Return the totals of all document requests since the process started."""
+        histograms = {
+            labels: durations
+            for labels, (durations, _) in self._series.items()
+            if labels[1].startswith(_DOCUMENT_ROUTE_PREFIXES)
+        }
+        if not histograms:
+            return Traffic()
+        counts = {labels: sum(durations.counts) for labels, durations in histograms.items()}
+
+        def count_methods(*methods: str) -> int:
+            return sum(
+                count
+                for (method, route, _), count in counts.items()
+                if ("DELETE" if route.endswith("/take") else method) in methods
+            )
+
+        failed = (labels for labels in counts if str(labels[2]).startswith(_ERROR_STATUS_PREFIXES))
+        return Traffic(
+            requests=sum(counts.values()),
+            creates=count_methods("POST", "PUT"),
+            reads=count_methods("GET"),
+            deletes=count_methods("DELETE"),
+            errors=sum(counts[labels] for labels in failed),
+            buckets=dict(merge_histograms(histograms.values()).cumulative),
+        )
+
+    def collect(self) -> Iterator[Metric]:
+        names = ("http_request_method", "http_route", "http_response_status_code")
+        family = HistogramMetricFamily(
+            _HTTP_DURATION,
+            "Time from reading a request's headers to writing its response.",
+            labels=names,
+        )
+        for labels, (durations, created_ms) in self._series.items():
+            values = tuple(map(str, labels))
+            family.add_metric(values, *merge_histograms([durations]))
+            by_name = dict(zip(names, values, strict=True))
+            family.add_sample(f"{_HTTP_DURATION}_created", by_name, created_ms / 1000)
+        yield family
+        native = self._native_count
+        yield counter(
+            "stele_document_requests",
+            "Document requests, by whether the native core or Python read or built the documents.",
+            {"native": native, "python": self.traffic().requests - native},
+            by="path",
+        )
+
+
+class CoordinatorMetrics(Collector):
+    """Counts and times coordinator calls by operation and consistency level."""
+
+    def __init__(self, copies: int) -> None:
+        level_names = {quorum: str(quorum) for quorum in range(1, copies + 1)}
+        level_names |= {copies: "all", copies // 2 + 1: "quorum", 1: "one"}
+        levels = [*level_names.values(), _EACH_QUORUM]
+        #: By operation and consistency level.
+        self.counts = {
+            operation: {level: DurationHistogram() for level in levels}
+            for operation in ("create", "read", "delete")
+        }
+        #: By operation and quorum size: calls that need a quorum in this region only.
+        self.own_region = {
+            operation: {quorum: by_level[level] for quorum, level in level_names.items()}
+            for operation, by_level in self.counts.items()
+        }
+        self.counts["take"] = {_EACH_QUORUM: DurationHistogram()}
+        #: By operation: calls that need a quorum in each region, as every take does.
+        self.each_region = {
+            operation: by_level[_EACH_QUORUM] for operation, by_level in self.counts.items()
+        }
+
+    def collect(self) -> Iterator[Metric]:
+        yield counter(
+            "stele_coordinator_requests",
+            "Calls to the coordinator.",
+            {
+                (operation, level, outcome): count
+                for operation, by_level in self.counts.items()
+                for level, durations in by_level.items()
+                for outcome, count in durations.outcomes.items()
+            },
+            by=("op", "consistency", "outcome"),
+        )
+        yield histogram(
+            "stele_coordinator_duration_seconds",
+            "Duration of calls to the coordinator.",
+            {name: merge_histograms(by_level.values()) for name, by_level in self.counts.items()},
+            by="op",
+        )

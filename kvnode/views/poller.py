@@ -1,0 +1,154 @@
+"""Tracks the repeated polling of nodes, for the console, ``stele top`` and ``stele events``.
+
+The poller decides which nodes to poll and what to request, and derives rates and node states from
+the responses. It does no IO, because a node sends requests with aiohttp and a command with threads.
+
+Rules
+-----
+1. Each request names the last event received from the node, so no event arrives twice.
+2. A cluster with more than LARGE_CLUSTER_NODES nodes is polled for brief snapshots
+   (``kvnode.admin.reports``).
+3. A rate needs two consecutive responses. After a failed poll, measuring starts again.
+4. A node that has not been polled yet gets the state that its peers reported recently.
+"""
+
+from collections.abc import Container, Sequence
+from typing import Final
+from urllib.parse import urlencode
+
+import msgspec
+
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.cluster import NodeState, NodeView, answered
+from kvnode.views.findings import Finding, found
+from kvnode.views.nodes import Snapshot
+from kvnode.views.rates import Rates, Traffic
+
+SNAPSHOT_PATH: Final = "/ui/glance"
+LARGE_CLUSTER_NODES: Final = 30
+#: What a node reported about its peers is ignored after this time.
+_PEER_REPORT_TTL_S: Final = 3.0
+#: Keeps rates finite if two responses arrive at the same clock reading.
+_ELAPSED_MIN_S: Final = 0.001
+
+
+class PolledNode(msgspec.Struct):
+    """The poller's state for one node."""
+
+    node: NodeSettings
+    #: The response to the latest poll; None if the poll failed or there was none yet.
+    snapshot: Snapshot | None = None
+    #: Why the latest poll failed.
+    failure: Finding | None = None
+    #: The requests that the node served between its last two responses, and the time between them.
+    interval_traffic: Traffic | None = None
+    interval_s: float = 0.0
+    #: Whether the node is in an evenly spread sample of at most LARGE_CLUSTER_NODES nodes.
+    is_sampled: bool = True
+    #: Whether ``Poller.views`` last found a problem with the node.
+    is_unhealthy: bool = False
+    last_event_id: str = ""
+    last_step: int = 0
+    #: The monotonic times of the latest rotation that chose the node, and of its latest response.
+    chosen_s: float = 0.0
+    responded_s: float = 0.0
+
+    @property
+    def rates(self) -> Rates | None:
+        """The node's request rates between its last two responses."""
+        return self.interval_traffic.over(self.interval_s) if self.interval_traffic else None
+
+    def record(self, snapshot: Snapshot, now_s: float) -> None:
+        """Store a response, and advance the positions in the node's events and history."""
+        if self.snapshot is not None:
+            self.interval_traffic = snapshot.traffic.since(self.snapshot.traffic)
+            self.interval_s = max(now_s - self.responded_s, _ELAPSED_MIN_S)
+        self.snapshot, self.failure, self.responded_s = snapshot, None, now_s
+        if snapshot.events:
+            self.last_event_id = snapshot.events[-1].id
+        if snapshot.steps:
+            self.last_step = snapshot.steps[-1].number
+
+    def clear(self, failure: Finding | None = None) -> None:
+        """Discard the latest response, because a poll has failed or polling was paused."""
+        self.snapshot = self.interval_traffic = None
+        self.failure = failure
+
+
+class Poller:
+    """The polling state of all nodes of a cluster."""
+
+    def __init__(self, nodes: Sequence[NodeSettings]) -> None:
+        #: By node id.
+        self.nodes: dict[str, PolledNode] = {}
+        self.set_nodes(nodes)
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the cluster has too many nodes for full snapshots."""
+        return len(self.nodes) > LARGE_CLUSTER_NODES
+
+    def set_nodes(self, nodes: Sequence[NodeSettings]) -> None:
+        """Replace the list of nodes. A node keeps its state unless its address has changed."""
+        previous, self.nodes = self.nodes, {}
+        stride = -(-len(nodes) // LARGE_CLUSTER_NODES)
+        for index, node in enumerate(nodes):
+            polled = previous.get(node.id)
+            if polled is None or (polled.node.host, polled.node.ops_port) != (
+                node.host,
+                node.ops_port,
+            ):
+                polled = PolledNode(node)
+            polled.is_sampled = index % stride == 0
+            self.nodes[node.id] = polled
+
+    def rotate(self, now_s: float) -> list[PolledNode]:
+        """Choose at most LARGE_CLUSTER_NODES nodes to poll next, least recently chosen first.
+
+        Unhealthy nodes get up to half of the places, so that a recovery is noticed soon.
+        """
+        by_age = sorted(self.nodes.values(), key=lambda polled: polled.chosen_s)
+        urgent = [polled for polled in by_age if polled.is_unhealthy][: LARGE_CLUSTER_NODES // 2]
+        others = [polled for polled in by_age if polled not in urgent]
+        chosen = [*urgent, *others[: LARGE_CLUSTER_NODES - len(urgent)]]
+        for polled in chosen:
+            polled.chosen_s = now_s
+        return chosen
+
+    def request_path(self, polled: PolledNode, *, with_history: bool = False) -> str:
+        """Return the path and query of the next request to a node.
+
+        ``with_history`` also requests new history steps, but only from sampled nodes.
+        """
+        query = {"after": polled.last_event_id}
+        if with_history and polled.is_sampled:
+            query["step"] = str(polled.last_step)
+        if self.is_large:
+            query["brief"] = ""
+        return f"{SNAPSHOT_PATH}?{urlencode(query)}"
+
+    def views(self, now_s: float) -> list[NodeView]:
+        """Derive each node's state from the latest responses, and mark the unhealthy nodes."""
+        suspected = {
+            member.id
+            for polled in self.nodes.values()
+            if polled.snapshot and now_s - polled.responded_s <= _PEER_REPORT_TTL_S
+            for member in polled.snapshot.status.members
+            if member.state != "alive"
+        }
+        views = [_view(polled, suspected) for polled in self.nodes.values()]
+        for view in views:
+            self.nodes[view.node.id].is_unhealthy = view.trouble is not None
+        return views
+
+
+def _view(polled: PolledNode, suspected: Container[str]) -> NodeView:
+    if polled.snapshot is not None:
+        return answered(polled.node, polled.snapshot.status)
+    failure = polled.failure
+    if failure is None and polled.node.id in suspected:
+        failure = found("silent", polled.node.id, why="reported by its peers")
+    if failure is None:
+        return NodeView(polled.node, NodeState.READY)
+    state = NodeState.DOWN if failure.code == "down" else NodeState.SILENT
+    return NodeView(polled.node, state, None, failure)

@@ -1,4 +1,4 @@
-# A secure cluster of three on one machine, to try the image: `make image` first, then
+# A secure three-node cluster on one machine, to try the image. Run `make image` first, then:
 #
 #   docker compose --file deploy/compose.yaml up --detach
 #   docker compose --file deploy/compose.yaml exec a1 stele status
@@ -24,7 +24,7 @@ x-node: &node
   depends_on: {files: {condition: service_completed_successfully}}
 
 services:
-  # Makes the cluster's files, once.
+  # Generates the cluster's files on the first start.
   files:
     <<: *stele
     entrypoint: [sh, -c]

@@ -1,18 +1,20 @@
 """The document API. It is stateless, and works over any ``kvnode.store.DocumentStore``.
 
-    service.py         the entry point of every protocol: admits a client to its tenant's documents
-    authentication.py  checks tokens                   quotas.py   what a tenant may use
+    service.py         the entry point of every protocol: authentication and quotas
+    authentication.py  checks tokens                   quotas.py   per-tenant rate limits
     documents.py       creates, reads, deletes and takes documents
-    objects.py         write-once puts, for protocols that know only keys and bytes
+    objects.py         write-once puts, for protocols that have only keys and bytes
     creation.py        the ids and the records of new documents
     consistency.py     how many replicas a request needs
-    session.py         tokens that record what a client has seen
-    events.py          creates and deletes in the log
-    tenants.py         a tenant's way to the store, on which calls are counted and traced
+    session.py         read-your-writes session tokens
+    events.py          logs creates and deletes
+    tenants.py         a tenant's view of the store, which counts and traces calls
     http/              serves the API                  client/     the Python client
+    redis/             serves a subset of the Redis protocol
     __main__.py        runs the API in a process without a database
-    standin.py         runs it for the tests of other programs, in memory
+    process.py         start-up code shared by nodes and standalone document services
+    standin.py         runs the API in memory, for application tests
 
-The rule: everything that is decided about a document is decided in ``documents.py``. ``client/``
-imports nothing from the other files.
+All decisions about a document are made in ``documents.py``. ``client/`` imports nothing from the
+other modules.
 """

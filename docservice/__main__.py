@@ -29,31 +29,41 @@ from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer
 
 
-def _arguments(argv: list[str]) -> argparse.Namespace:
+def _parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m docservice", description=__doc__)
-    parser.add_argument("--cluster-file", type=Path, required=True)
-    parser.add_argument("--secret-file", type=Path, help="default: the secret is in a node's file")
-    parser.add_argument("--region", help="which region to serve; default: the file's first")
-    parser.add_argument("--host", help="where to listen; default: what the file says, or loopback")
-    parser.add_argument("--port", type=int, required=True, help="of the document API")
-    parser.add_argument("--ops-port", type=int, required=True, help="of /readyz and /metrics")
+    parser.add_argument("--cluster-file", type=Path, required=True, help="Cluster file to read.")
+    parser.add_argument(
+        "--secret-file",
+        type=Path,
+        help="File with the cluster secret (default: read it from the node's file).",
+    )
+    parser.add_argument(
+        "--region", help="Region to serve (default: the first in the cluster file)."
+    )
+    parser.add_argument(
+        "--host", help="Address to listen on (default: the file's setting, or 127.0.0.1)."
+    )
+    parser.add_argument("--port", type=int, required=True, help="Port of the document API.")
+    parser.add_argument(
+        "--ops-port", type=int, required=True, help="Port for /readyz and /metrics."
+    )
     return parser.parse_args(argv)
 
 
-def _host(arguments: argparse.Namespace, credentials: ProcessCredentials) -> str:
-    """Return where to listen. Raises UsageError if that is open to more than it should be."""
+def _listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials) -> str:
+    """Return the listen address. Raises UsageError for a non-loopback address without TLS."""
     host = str(arguments.host or credentials.listen or "127.0.0.1")
     if not (credentials.certificates or credentials.settings.insecure or is_loopback(host)):
         msg = (
-            f"--host {host}: without TLS only loopback addresses are taken, such as 127.0.0.1; "
-            "`stele cluster new` makes a secure cluster."
+            f"--host {host}: without TLS only loopback addresses are allowed. Use 127.0.0.1, "
+            "or create a secure cluster with `stele cluster new`."
         )
         raise UsageError(msg)
     return host
 
 
-def _client(process: Process, region: str, file: Path) -> ClusterClient:
-    """The store behind a document service. Raises UsageError if there is no such region."""
+def _cluster_client(process: Process, region: str, file: Path) -> ClusterClient:
+    """Create the store that forwards requests to nodes. Raises UsageError for an unknown region."""
     settings, certificates = process.settings, process.certificates
     nodes = settings.region_nodes(region)
     if not nodes:
@@ -73,32 +83,34 @@ def _client(process: Process, region: str, file: Path) -> ClusterClient:
     )
 
 
-def _checks(process: Process, is_draining: bool, client: ClusterClient) -> list[Check]:
-    shown, settings, is_ready = process.certificates, process.settings, client.ready
-    ends = shown.trouble(process.clock.wall_ms() / 1000) if shown else ""
+def _health_checks(process: Process, is_draining: bool, client: ClusterClient) -> list[Check]:
+    certificates, settings, is_ready = process.certificates, process.settings, client.ready
+    certificate_warning = (
+        certificates.trouble(process.clock.wall_ms() / 1000) if certificates else ""
+    )
     return [
         Check("draining", Weight.UNREADY, "draining" * is_draining),
-        Check("quorum", Weight.UNREADY, "" if is_ready else "most of the ring can't be reached"),
+        Check("quorum", Weight.UNREADY, "" if is_ready else "most of the ring is unreachable"),
         Check("time", Weight.UNREADY, client.clock_guard.trouble),
         Check("capacity", Weight.WARNING, process.capacity.trouble),
-        Check("certificate", Weight.WARNING, ends),
-        Check("provider", Weight.WARNING, shown.provider_warning() if shown else ""),
+        Check("certificate", Weight.WARNING, certificate_warning),
+        Check("provider", Weight.WARNING, certificates.provider_warning() if certificates else ""),
         Check("openness", Weight.WARNING, INSECURE if settings.insecure else ""),
     ]
 
 
 async def _run(arguments: argparse.Namespace, program: Program) -> None:
     file, log = arguments.cluster_file, program.log
-    given = read_credentials(file, None, arguments.secret_file, log)
-    host, certificates = _host(arguments, given), given.certificates
-    process = Process(program, given.settings, given.secret, certificates, tables=False)
+    credentials = read_credentials(file, None, arguments.secret_file, log)
+    host, certificates = _listen_host(arguments, credentials), credentials.certificates
+    process = Process(program, credentials.settings, credentials.secret, certificates, tables=False)
     settings = process.settings
     region = arguments.region or settings.node[0].region
-    client = _client(process, region, file)
+    client = _cluster_client(process, region, file)
     draining, stop = asyncio.Event(), asyncio.Event()
 
     def checks() -> list[Check]:
-        return _checks(process, draining.is_set(), client)
+        return _health_checks(process, draining.is_set(), client)
 
     def status() -> dict[str, Any]:
         reasons = troubles(checks(), Weight.UNREADY)
@@ -116,7 +128,9 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         async with process.serving(
             client,
             client.access,
-            TraceViews(tracer, client.asker(ASK_WITHIN_S), lambda: [one.node_id for one in peers]),
+            TraceViews(
+                tracer, client.asker(ASK_WITHIN_S), lambda: [node.node_id for node in peers]
+            ),
             region=region,
             host=host,
             ports=(arguments.port, arguments.ops_port),
@@ -125,11 +139,11 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             home=file.parent,
             drain=draining.set,
             stop=stop.set,
-        ) as data:
-            data.shed_clients_while(draining.is_set)
-            redis_port = settings.redis.port(data.port)
-            more = {} if redis_port is None else {"redis_port": redis_port}
-            log.info("docservice.started", port=data.port, **more)
+        ) as listener:
+            listener.shed_clients_while(draining.is_set)
+            redis_port = settings.redis.port(listener.port)
+            extra_fields = {} if redis_port is None else {"redis_port": redis_port}
+            log.info("docservice.started", port=listener.port, **extra_fields)
             while not stop.is_set():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(CHECK_INTERVAL_S):
@@ -142,9 +156,9 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
 
 
 def main() -> int:
-    """Serve until told to stop; the exit code is 0, or 1 with a last line that says why."""
+    """Serve until stopped. Returns 0, or 1 after logging the reason for a failure."""
     attach()
-    arguments = _arguments(sys.argv[1:])
+    arguments = _parse_arguments(sys.argv[1:])
     serve = partial(_run, arguments)
     return run_program("docservice", str(arguments.port), serve, refusal=UsageError)
 

@@ -1,4 +1,4 @@
-"""Turns the consistency that a request asks for into numbers of replicas."""
+"""Converts a request's consistency level to read and write quorum sizes."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -23,13 +23,13 @@ QUORUM_OF_LEVEL: Final[Mapping[Consistency, Quorum]] = {
 
 
 class InvalidConsistency(StoreError):
-    """The requested number of replicas is not between 1 and the copies of a document."""
+    """The requested quorum is not between 1 and the replication factor."""
 
     code = "invalid-consistency"
 
 
 class Quorums(msgspec.Struct, frozen=True, gc=False):
-    """The consistency that the store is asked for, with numbers of replicas in 1..copies."""
+    """The read and write options for the store, with quorums from 1 to the replication factor."""
 
     read: ReadOptions
     write: WriteOptions
@@ -42,9 +42,9 @@ def quorums_of(
     w: Quorum | None = None,
     sloppy: bool | None = None,
 ) -> Quorums:
-    """Convert the parameters of a query string to numbers of replicas. Raises InvalidConsistency.
+    """Convert query parameters to quorum sizes. Raises InvalidConsistency.
 
-    None stands for the cluster's default. A level sets the counts of both reads and writes.
+    A parameter that is None uses the cluster's default. ``consistency`` sets both quorums.
     """
     if consistency is not None:
         r = w = QUORUM_OF_LEVEL[consistency]
@@ -52,8 +52,8 @@ def quorums_of(
     write_count = resolve_quorum(defaults.write_quorum if w is None else w, defaults.copies)
     if not (1 <= read_count <= defaults.copies and 1 <= write_count <= defaults.copies):
         raise InvalidConsistency(
-            f"a read would ask {read_count} replicas and a write {write_count}; each has to be "
-            f"from 1 to {defaults.copies}, the copies that this cluster keeps"
+            f"the read quorum is {read_count} and the write quorum is {write_count}; both must be "
+            f"from 1 to {defaults.copies}, the replication factor of this cluster"
         )
     each_region = consistency == "each_quorum"
     # Fallback nodes don't count toward a quorum in each region.

@@ -1,8 +1,8 @@
-"""Write-once puts, for protocols whose clients know only keys and bytes.
+"""Write-once puts, for protocols that have only keys and bytes.
 
-An ordinary create repeated with another TTL or media type is an error. Such clients expect it to
-succeed if the bytes are the same, so a put compares only those. The first put's TTL and attributes
-stay.
+Repeating a create with a different TTL or media type is normally an error. Clients of these
+protocols expect it to succeed if the bytes are the same, so a put compares only the bytes. The
+document keeps the TTL and attributes of the first put.
 """
 
 import hashlib
@@ -31,8 +31,8 @@ class Unchanged(msgspec.Struct, frozen=True, gc=False):
 def with_majority(quorums: Quorums, copies: int) -> Quorums:
     """Raise the write quorum to a majority, so that racing puts have one winner.
 
-    A read finds nothing only if a majority has nothing. So clients without a session also read
-    their own writes, on every node of the region.
+    A read reports "not found" only if a majority lacks the document. Clients without a session
+    therefore also read their own writes, on every node of the region.
     """
     quorum = max(quorums.write.quorum, copies // 2 + 1)
     return Quorums(quorums.read, msgspec.structs.replace(quorums.write, quorum=quorum))
@@ -55,7 +55,7 @@ def put(
 
     def on_created(result: Created | Exception) -> None:
         if new.exclusive:
-            # A replay has the same nonce, so it is this put, which the store has sent twice.
+            # A replay has the same nonce, so it can only be this put, resent by the store.
             done(result)
         elif isinstance(result, Created) and result.replayed:
             done(Unchanged(result.document_id, result.create))
@@ -76,7 +76,7 @@ async def _compare(
     session: Session,
     conflict: KeyReused,
 ) -> Unchanged | Exception:
-    """Read the key's document from as many replicas as the write needed, and compare its bytes."""
+    """Read the key's document with the write quorum, and compare its bytes with the new ones."""
     assert new.key is not None
     document_id, write = documents.id_of_key(new.key), quorums.write
     options = ReadOptions(write.quorum, write.sloppy, write.each_region)

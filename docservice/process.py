@@ -1,4 +1,4 @@
-"""``Process`` has the listeners of a node or a document service, and all that these need."""
+"""Start-up code shared by nodes and standalone document services: listeners, limits, metrics."""
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
@@ -48,12 +48,15 @@ _PORT_MAX: Final = 65_535
 
 
 class Process:
-    """One process of a cluster. Raises CannotStart if there is no room for clients.
+    """The listeners and shared resources of a node or a standalone document service.
 
     Args:
-        settings: As they are in the file. Some bounds are fitted to the machine.
-        certificates: What the process shows to others; None: all is plain.
-        tables: Whether it has a database, which needs open files too.
+        settings: The settings from the cluster file. Some limits are lowered to fit the machine.
+        certificates: The process's TLS certificates, or None if TLS is off.
+        tables: Whether the process has a database, which needs file descriptors too.
+
+    Raises:
+        CannotStart: The open file limit leaves no descriptors for clients.
     """
 
     def __init__(
@@ -65,26 +68,26 @@ class Process:
         *,
         tables: bool,
     ) -> None:
-        files = raise_file_limit()
+        open_files_max = raise_file_limit()
         self.log, self.events, self.signals = program
-        self.settings = fit_to_file_limit(settings, files, self.log, tables=tables)
+        self.settings = fit_to_file_limit(settings, open_files_max, self.log, tables=tables)
         self.secret = secret
         self.certificates = certificates
-        #: The release, which nodes tell each other if links are secure (``kvnode.rpc.handshake``).
+        #: The release version, which nodes exchange over TLS links (``kvnode.rpc.handshake``).
         self.release = version("stele") if certificates else ""
         self.clock, self.entropy = SystemClock(), SystemEntropy()
         self.capacity = Capacity(
             self.settings.http,
             self.clock.monotonic_s,
             MemoryMonitor().left,
-            refused_max=refusals_within(self.settings, files, tables=tables),
+            refused_max=refusals_within(self.settings, open_files_max, tables=tables),
         )
         self.registry = CollectorRegistry()
         self.metrics = HttpMetrics(self.registry, self.clock)
         self._redis_metrics = RedisMetrics()
 
     def traffic(self) -> Traffic:
-        """Return the requests for documents that were served, over all protocols."""
+        """Return the counts of document requests, summed over all protocols."""
         return self._redis_metrics.added_to(self.metrics.traffic())
 
     @asynccontextmanager
@@ -108,15 +111,15 @@ class Process:
         counts: CoordinatorMetrics | None = None,
         own: OwnDisk | None = None,
     ) -> AsyncIterator[Listener]:
-        """Serve documents and operators until the block is left, and then finish open requests.
+        """Serve the document and admin APIs until the block exits, then finish open requests.
 
         Args:
-            ports: That of the document API, and that for operators. The Redis port follows from
+            ports: The document API port and the operations port. The Redis port is derived from
                 the first.
-            home: The directory of the cluster file, from which its paths begin.
+            home: The directory of the cluster file, against which relative paths are resolved.
             drain, stop: See ``Signals.begin_serving``.
-            pages: Makes what adds the console, if the process has one.
-            directory: Where the process keeps files, if it does.
+            pages: Returns a function that adds the console's routes, if the process has a console.
+            directory: The data directory of the process, if it has one.
             counts, own: See ``DocumentService``.
         """
         settings, tracer, certificates = self.settings, traces.tracer, self.certificates
@@ -146,7 +149,7 @@ class Process:
                 own=own,
             )
             self.registry.register(MetricCollector(partial(access_metrics, service)))
-            data = await serve_documents(
+            listener = await serve_documents(
                 service,
                 settings.http,
                 host=host,
@@ -157,8 +160,8 @@ class Process:
                 capacity=self.capacity,
                 tls=certificates.contexts.clients if certificates else None,
             )
-            await self._serve_redis(service, data, host)
-            names = frozenset((host, *(one.host for one in settings.node)))
+            await self._serve_redis(service, listener, host)
+            host_names = frozenset((host, *(node.host for node in settings.node)))
             operations = Operations(
                 cluster_id=settings.cluster_id,
                 registry=self.registry,
@@ -169,10 +172,10 @@ class Process:
                 traces=traces,
                 operators=operators,
                 tls=certificates.contexts.operations if certificates else None,
-                hosts=names if settings.insecure else None,
+                hosts=host_names if settings.insecure else None,
                 add_pages=pages(operators) if pages else None,
             )
-            admin = await AdminListener(operations).start(host, ports[1], data.note_refused)
+            admin = await AdminListener(operations).start(host, ports[1], listener.note_refused)
             tune_garbage_collector()
             self.signals.begin_serving(
                 settings.edge.drain_s,
@@ -180,8 +183,8 @@ class Process:
                 stop=stop,
                 reload=certificates.reload if certificates else lambda: None,
             )
-            yield data
-            await data.stop(FINISH_WITHIN_S)
+            yield listener
+            await listener.stop(FINISH_WITHIN_S)
             await admin.cleanup()
 
     async def _serve_redis(self, service: Service, listener: Listener, host: str) -> None:

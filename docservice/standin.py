@@ -1,7 +1,7 @@
-"""The document API of one process, in memory, for the tests of programs that use Stele.
+"""An in-memory Stele server for application tests (``stele.testing``).
 
-It is the real service and the real HTTP server, over a store in memory. It has an event loop and a
-thread of its own, so any test may use it, blocking or not, and many can run side by side.
+The real service and HTTP server run over an in-memory store. Each server has its own thread and
+event loop, so both blocking and async tests can use it, and several servers can run at once.
 """
 
 import asyncio
@@ -65,16 +65,16 @@ class _AdvancingClock(SystemClock):
 
 
 class Url(str):
-    """The URL of a server, with a token for it and control of its clock."""
+    """The URL of a test server, with a token for it and control over its clock."""
 
     __slots__ = ("_clock", "token")
 
-    #: Permits everything. Only a server that was started with ``secure=True`` asks for it.
+    #: A token with all scopes. It is required only if the server was started with ``secure=True``.
     token: str
     _clock: _AdvancingClock
 
     def advance(self, seconds: float) -> None:
-        """Let time pass for the server's documents at once. The token stays valid."""
+        """Advance the server's clock, for example to expire documents. The token stays valid."""
         skipped_s = self._clock.skipped_ms / 1000 + arguments.number(seconds, "seconds", zero=True)
         if skipped_s > arguments.TTL_SECONDS_MAX:
             raise ValueError(f"seconds is {seconds}; the clock can advance by 100 years in total")
@@ -82,9 +82,9 @@ class Url(str):
 
 
 class MemoryStore:
-    """A ``DocumentStore`` whose replicas are all up and hold the same.
+    """An in-memory ``DocumentStore`` that acts as if all replicas were up and in sync.
 
-    Each call counts as many of them as it asked for.
+    Each call reports exactly as many acknowledgements as its quorum requires.
     """
 
     def __init__(self, *, copies: int) -> None:
@@ -110,9 +110,9 @@ class MemoryStore:
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
-        """Store new documents. What an idempotency key has created before stays as it is."""
+        """Store new documents. An existing document with the same idempotency key is kept."""
         del deadline_s
-        results = [self._create(*one, options) for one in records]
+        results = [self._create(*pair, options) for pair in records]
         first = results[0]
         if isinstance(first, Stored) and not first.hints:
             alike = StoredAlike(records, first.acked, first.required, first.copies)
@@ -121,20 +121,20 @@ class MemoryStore:
         return results
 
     def _create(self, document_id: bytes, record: Record, options: WriteOptions) -> Result:
-        held = self._held(document_id)
-        if held is None or not options.keyed:
+        stored = self._stored_record(document_id)
+        if stored is None or not options.keyed:
             return self._merge(document_id, record, options)
         assert record.create is not None
         try:
-            first_create(held, record.create.fingerprint, record.create.created_at_ms)
+            first_create(stored, record.create.fingerprint, record.create.created_at_ms)
         except StoreError as error:
             return error
-        return msgspec.structs.replace(self._merge(document_id, held, options), replayed=True)
+        return msgspec.structs.replace(self._merge(document_id, stored, options), replayed=True)
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
         del deadline_s
         required = options.quorum
-        return Fetched(self._held(document_id), required, required, self.copies)
+        return Fetched(self._stored_record(document_id), required, required, self.copies)
 
     async def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
@@ -145,30 +145,30 @@ class MemoryStore:
     async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
         del deadline_s
         assert record.tombstone is not None
-        held, won, majority = self._held(document_id), None, self.copies // 2 + 1
-        if held is not None and held.status(record.tombstone.deleted_at_ms) is Status.ACTIVE:
-            won, held = held.create, merge(held, record)
-            self.records[document_id] = held
-        return Taken(won, held, majority, majority, self.copies)
+        stored, taken, majority = self._stored_record(document_id), None, self.copies // 2 + 1
+        if stored is not None and stored.status(record.tombstone.deleted_at_ms) is Status.ACTIVE:
+            taken, stored = stored.create, merge(stored, record)
+            self.records[document_id] = stored
+        return Taken(taken, stored, majority, majority, self.copies)
 
     def _merge(self, document_id: bytes, record: Record, options: WriteOptions) -> Stored:
-        held = self._held(document_id)
-        joined = self.records[document_id] = record if held is None else merge(held, record)
-        return Stored(joined, options.quorum, options.quorum, self.copies, hints=0)
+        stored = self._stored_record(document_id)
+        merged = self.records[document_id] = record if stored is None else merge(stored, record)
+        return Stored(merged, options.quorum, options.quorum, self.copies, hints=0)
 
-    def _held(self, document_id: bytes) -> Record | None:
+    def _stored_record(self, document_id: bytes) -> Record | None:
         return self.records.get(document_id)
 
 
 class _PurgingStore(MemoryStore):
-    """Forgets a record one purge bucket after its expiry or retention, as a cluster does."""
+    """Purges a record one bucket after its expiry or tombstone retention, as a cluster does."""
 
     def __init__(self, settings: ClusterSettings, clock: _AdvancingClock) -> None:
         super().__init__(copies=settings.replication.copies)
         self._bucket_ms = 1000 * settings.lifecycle.purge_bucket_s
         self._clock = clock
 
-    def _held(self, document_id: bytes) -> Record | None:
+    def _stored_record(self, document_id: bytes) -> Record | None:
         record = self.records.get(document_id)
         if record is None:
             return None
@@ -181,13 +181,13 @@ class _PurgingStore(MemoryStore):
 
 @contextmanager
 def server(*, secure: bool = False, content_bytes_max: int = V1_CONTENT_BYTES_MAX) -> Iterator[Url]:
-    """Serve the document API until the block is left, and give its URL.
+    """Run an in-memory server for the duration of a ``with`` block, and yield its URL.
 
-    It begins without documents, and forgets all at the end. What goes wrong in it is logged as
-    ``stele.testing``.
+    The server starts empty, and discards its documents on exit. It logs warnings and errors to the
+    ``stele.testing`` logger.
 
     Args:
-        secure: Refuse requests without a token. ``url.token`` is one.
+        secure: Reject requests without a token. Use ``url.token``.
         content_bytes_max: The size limit of a document, as ``documents.content_bytes_max``.
     """
     if not V1_CONTENT_BYTES_MAX <= content_bytes_max <= CONTENT_BYTES_MAX:
@@ -201,12 +201,12 @@ def server(*, secure: bool = False, content_bytes_max: int = V1_CONTENT_BYTES_MA
     thread = Thread(target=asyncio.run, args=(serving,), name="stele-testing", daemon=True)
     thread.start()
     url, stop = started.result()
-    process = os.getpid()
+    pid = os.getpid()
     try:
         yield url
     finally:
         # A forked child has no such thread, and shares the event loop's sockets with its parent.
-        if os.getpid() == process:
+        if os.getpid() == pid:
             stop()
             thread.join()
 
@@ -229,7 +229,7 @@ async def _serve_until_stopped(
 
 @asynccontextmanager
 async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[Url]:
-    clock, entropy, log = _AdvancingClock(), SystemEntropy(), _log()
+    clock, entropy, log = _AdvancingClock(), SystemEntropy(), _new_logger()
     secret, cluster_id = entropy.random_bytes(32), entropy.random_bytes(16).hex()
     settings = ClusterSettings(cluster_id=cluster_id, documents=documents, node=())
     verifier = Verifier(secret, cluster_id)
@@ -265,8 +265,8 @@ async def _serving(secure: bool, documents: DocumentSettings) -> AsyncIterator[U
         await listener.stop(_GRACE_S)
 
 
-def _log() -> Log:
-    """Log nothing but what goes wrong, through ``logging``, as the tests around it expect."""
+def _new_logger() -> Log:
+    """Create a logger that passes warnings and errors to ``logging``, where tests can see them."""
     log: Log = structlog.wrap_logger(
         logging.getLogger("stele.testing"),
         processors=[structlog.processors.format_exc_info, structlog.processors.JSONRenderer()],

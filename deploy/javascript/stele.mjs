@@ -8,14 +8,15 @@
 //     await stele.create(bytes, { key: "logo", mediaType: "image/png" }); // a Uint8Array
 //     const { data } = await stele.take({ key: "logo" }); // at most one caller gets it
 //
-// It follows the rules of the Python client. A wrong type or an unknown option is a TypeError, and
-// nothing is sent. Every other failure is a SteleError. Retries are safe, because every create has
-// an idempotency key, and they end by the deadline. A take is retried only if nothing was taken.
+// It follows the rules of the Python client. A wrong type or an unknown option throws a TypeError,
+// and nothing is sent. Every other failure throws a SteleError. Retries are safe, because every
+// create has an idempotency key, and they stop at the deadline. A take is retried only if nothing
+// was taken.
 //
-// In a secure cluster, Node needs NODE_EXTRA_CA_CERTS=ca.crt, the certificate of its authority.
-// A page of another origin needs the setting http.cors_origins.
+// With a secure cluster, Node needs the cluster's CA certificate: NODE_EXTRA_CA_CERTS=ca.crt. A web
+// page from another origin needs the server setting http.cors_origins.
 
-// The most that any cluster accepts. A cluster's own limit is documents.content_bytes_max.
+// The highest content limit that a cluster can set with documents.content_bytes_max.
 const CONTENT_BYTES_MAX = 1_000_000;
 // Older nodes accept only text, and only up to this size.
 const OLD_CONTENT_BYTES_MAX = 2048;
@@ -29,7 +30,7 @@ const CONSISTENCIES = ["one", "two", "quorum", "all", "local_quorum", "each_quor
 const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 const PRINTABLE_ASCII = /^[ -~]+$/;
 const CALL_OPTIONS = ["consistency", "sloppy", "signal"];
-// A document that a call has returned may be passed to get, delete and take as it is.
+// These fields are allowed so that a returned document can be passed to get, delete and take.
 const DOCUMENT_FIELDS = [
   ...["content", "encoding", "attributes", "status"],
   ...["created_at", "delete_at", "checksum", "replayed"],
@@ -37,12 +38,13 @@ const DOCUMENT_FIELDS = [
 
 const BACKOFF_MS_MIN = 50;
 const BACKOFF_MS_MAX = 2000;
-// Each request earns a tenth of a retry, so a cluster in trouble gets at most a tenth more load.
+// Each request earns a tenth of a retry, so a failing cluster gets at most 10 % more load.
 const BUDGET_SHARE = 0.1;
 const BUDGET_MAX = 20;
-// The server gets this share of a try's time, so that its own timeout response arrives in time.
+// The server gets this share of an attempt's timeout, so that its own timeout response arrives
+// before the client gives up.
 const SERVER_SHARE = 0.9;
-// A try of a bulk request gets the time of a single request for each so many operations.
+// A bulk attempt gets one single-request timeout for every this many operations.
 const OPERATIONS_PER_TRY = 200;
 const TOKEN_RENEWAL_MS = 1000;
 // How long a server's partitions are cached, and how long a failed server is not routed to.
@@ -54,7 +56,7 @@ const TIMER_MS_MAX = 2 ** 31 - 1;
  * A failed request. `code` is the server's problem code ("not-found", "deleted", ...), or
  * "no-response", "untrusted" (a bad certificate), "not-stele" (something else responded) or
  * "take-outcome-unknown" (the document may have been erased without being returned).
- * `outcome` says whether the request took effect: "not_applied", "unknown" or "applied".
+ * `outcome` reports whether the request took effect: "not_applied", "unknown" or "applied".
  */
 export class SteleError extends Error {
   constructor(problem, options = undefined) {
@@ -64,6 +66,7 @@ export class SteleError extends Error {
   }
 }
 
+/** A client that creates, reads and deletes documents, with retries and read-your-writes. */
 export class Stele {
   #servers;
   #token;
@@ -71,16 +74,16 @@ export class Stele {
   #tryTimeoutMs;
   #session = new Session();
   #budget = BUDGET_MAX;
-  // The latest Stele-Routing header of any server. It tells how keys are hashed.
+  // The latest Stele-Routing header of any server. It specifies how keys are hashed.
   #routing;
 
   /**
    * @param urls A server's URL, or a list of them. The next one is used when one fails. A request
    *   goes to a node that owns its document, if the list has one.
    * @param options
-   *   `token`: a token, or a function that gets one and is called again when it is rejected;
-   *   `deadlineMs`: the time for a call with all its retries (10,000);
-   *   `tryTimeoutMs`: the time for one try (2,000).
+   *   `token`: a token, or a function that returns one and is called again when it is rejected;
+   *   `deadlineMs`: the time limit of a call, including all retries (default 10,000);
+   *   `tryTimeoutMs`: the timeout of one attempt (default 2,000).
    */
   constructor(urls, options = {}) {
     const {
@@ -89,11 +92,11 @@ export class Stele {
       tryTimeoutMs = 2000,
     } = checkFields(options, "options", ["token", "deadlineMs", "tryTimeoutMs"]);
     this.#servers = (Array.isArray(urls) ? urls : [urls]).map(parseServer);
-    if (!this.#servers.length) throw new TypeError("urls is empty; name at least one server");
+    if (!this.#servers.length) throw new TypeError("urls is empty; pass at least one server");
     // An unset environment variable is often an empty string.
     this.#token = token == null || token === "" ? undefined : new Token(token);
     if (this.#token && this.#servers.some((server) => server.basicAuth)) {
-      throw new TypeError("leave the user name out of the URL: a token says who you are");
+      throw new TypeError("a URL has a user name, and token is set; use only one");
     }
     this.#deadlineMs = checkDuration(deadlineMs, "deadlineMs");
     this.#tryTimeoutMs = checkDuration(tryTimeoutMs, "tryTimeoutMs");
@@ -102,7 +105,8 @@ export class Stele {
   /**
    * Create a document from a string, a Uint8Array or an ArrayBuffer. The same `key` gives the same
    * document, however often it is created. `mediaType` is short for `attributes: { media_type }`.
-   * Every method takes `signal` (an AbortSignal), and all but take `consistency` and `sloppy`.
+   * Every method takes `signal` (an AbortSignal), and all except `take` also accept
+   * `consistency` and `sloppy`.
    */
   async create(content, options = {}) {
     const { key, ttlSeconds, mediaType, attributes } = checkFields(options, "options", [
@@ -114,7 +118,7 @@ export class Stele {
     const operation = createOperation(content, key, ttlSeconds, checked, "invalid-header");
     const { op, idempotency_key, ...body } = operation;
     const headers = {};
-    // Load balancers retry a create only with the header, and older nodes know no other way.
+    // Load balancers retry a create only with the header, and older nodes require it.
     if (PRINTABLE_ASCII.test(idempotency_key)) {
       headers["Idempotency-Key"] = `"${idempotency_key.replace(/["\\]/g, "\\$&")}"`;
     } else {
@@ -128,7 +132,7 @@ export class Stele {
 
   /**
    * Read a document: `{ id }` or `{ key }`. The result has the fields of the HTTP API, so `content`
-   * is base64 if `encoding` says so. It also has `data` (a Uint8Array) and `mediaType`.
+   * is base64 if `encoding` is set. It also has `data` (a Uint8Array) and `mediaType`.
    */
   async get(name, options = {}) {
     const call = this.#newCall(checkFields(options, "options", CALL_OPTIONS));
@@ -140,7 +144,7 @@ export class Stele {
 
   /**
    * Read a document and erase it. At most one caller gets it; the others get "deleted". Aborting a
-   * take may lose the document, as "take-outcome-unknown" may.
+   * take may lose the document, and so may the error "take-outcome-unknown".
    */
   async take(name, options = {}) {
     const call = this.#newCall(checkFields(options, "options", ["signal"]));
@@ -157,7 +161,7 @@ export class Stele {
   }
 
   /**
-   * Delete a document for good. Deleting a key that was never used succeeds too, and blocks that
+   * Delete a document permanently. Deleting a key that was never used succeeds too, and blocks that
    * key for 30 days. With `ifMatch`, a checksum or "*", only an existing document is deleted.
    * With `erase`, the content is dropped too, so that it cannot be recovered.
    */
@@ -190,7 +194,7 @@ export class Stele {
     return results;
   }
 
-  async #runBulk(call, checked, isWhole = true) {
+  async #runBulk(call, checked, isOnlyBatch = true) {
     const results = checked.map((item) => (item instanceof SteleError ? failedResult(item) : null));
     let pending = [...results.keys()].filter((index) => !results[index]);
     const maybeApplied = new Set();
@@ -208,7 +212,7 @@ export class Stele {
           return [...first, ...(await this.#runBulk(call, checked.slice(half), false))];
         }
         // Once some operations have results, the caller must get them.
-        if (isFirst && isWhole) throw error;
+        if (isFirst && isOnlyBatch) throw error;
         for (const index of pending) results[index] = failedResult(error);
         break;
       }
@@ -231,7 +235,7 @@ export class Stele {
       // The rest of a full response has not failed, so it needs neither a pause nor a retry.
       const isFull = pending.every((index) => results[index].problem.code === "response-full");
       if (isFull && pending.length < sent.length) continue;
-      if (!(await this.#pause(call, retry++, 0))) break;
+      if (!(await this.#backOff(call, retry++, 0))) break;
     }
     for (const index of maybeApplied) {
       const { problem } = results[index];
@@ -260,7 +264,7 @@ export class Stele {
     return { query, signal, deadline, tryTimeoutMs: this.#tryTimeoutMs };
   }
 
-  /** Send a request until it succeeds, fails for good, or runs out of time or retries. */
+  /** Send a request until it succeeds, fails permanently, or runs out of time or retries. */
   async #request(call, request) {
     this.#budget = Math.min(this.#budget + BUDGET_SHARE, BUDGET_MAX);
     const untrusted = new Set();
@@ -268,52 +272,52 @@ export class Stele {
       previous;
     for (let retry = 0; ; retry++) {
       const server = (!retry && this.#ownerOf(request.operation)) || this.#nextServer();
-      const restMs = server.restsUntil - performance.now();
-      if (restMs > 0 && server.restsUntil < call.deadline) await sleep(restMs, call.signal);
+      const waitMs = server.retryAfter - performance.now();
+      if (waitMs > 0 && server.retryAfter < call.deadline) await sleep(waitMs, call.signal);
       try {
-        return { ...(await this.#try(server, call, request)), maybeApplied };
+        return { ...(await this.#attempt(server, call, request)), maybeApplied };
       } catch (failure) {
         if (!(failure instanceof SteleError)) throw failure;
         if (request.isTake && mayHaveTaken(failure)) throw takeOutcomeUnknown(failure);
         maybeApplied ||= failure.outcome === "unknown";
         if (failure.code === "untrusted") untrusted.add(server);
         const isFinal = !isTransient(failure) || untrusted.size === this.#servers.length;
-        // If the deadline cut this try short, the previous error is more informative.
+        // If the deadline cut this attempt short, the previous error is more informative.
         const isCutShort = failure.code === "no-response" && performance.now() >= call.deadline;
         const error = (previous = isCutShort && previous ? previous : failure);
         if (maybeApplied && !isConclusive(error)) error.outcome = "unknown";
         if (isFinal) throw error;
         server.failedAt = performance.now();
         this.#servers = [...this.#servers.filter((other) => other !== server), server];
-        if (!(await this.#pause(call, retry, this.#nextServer().restsUntil))) throw error;
+        if (!(await this.#backOff(call, retry, this.#nextServer().retryAfter))) throw error;
       }
     }
   }
 
-  /** The first healthy server that owns the document, or has not reported otherwise. */
+  /** Return the first healthy server that owns the document or whose partitions are unknown. */
   #ownerOf(operation) {
     if (!this.#routing || !operation) return undefined;
     const { id, key = operation.idempotency_key } = operation;
     const tail = id ? parseInt(id.slice(-4), 16) : this.#routing.tailOfKey(key);
     const now = performance.now();
     return this.#servers.find(
-      ({ routing, restsUntil, failedAt }) =>
-        now >= Math.max(restsUntil, failedAt + ROUTING_MS) &&
+      ({ routing, retryAfter, failedAt }) =>
+        now >= Math.max(retryAfter, failedAt + ROUTING_MS) &&
         (!routing || now >= routing.expiresAt || routing.owns(tail)),
     );
   }
 
-  /** The first server that has not asked for a pause, or else the one whose pause ends first. */
+  /** Return the first server without a Retry-After in effect, or the one that is ready first. */
   #nextServer() {
     const now = performance.now();
-    const readyAt = (server) => Math.max(server.restsUntil, now);
+    const readyAt = (server) => Math.max(server.retryAfter, now);
     return this.#servers.reduce((best, server) =>
       readyAt(server) < readyAt(best) ? server : best,
     );
   }
 
   /** Back off before a retry, with full jitter. Returns false if time or budget is used up. */
-  async #pause(call, retry, notBefore) {
+  async #backOff(call, retry, notBefore) {
     const backoffMs = Math.random() * Math.min(BACKOFF_MS_MIN * 2 ** retry, BACKOFF_MS_MAX);
     const until = Math.max(performance.now() + backoffMs, notBefore);
     if (until >= call.deadline || this.#budget < 1) return false;
@@ -323,14 +327,14 @@ export class Stele {
   }
 
   /** Send a request to one server, and once more if it rejects a token that can be replaced. */
-  async #try(server, call, request) {
+  async #attempt(server, call, request) {
     const authorization = (await this.#token?.header(call)) ?? server.basicAuth;
     const sessionTokens = this.#session.tokensFor(request.operations ?? []);
     try {
       return await this.#send(server, call, request, authorization, sessionTokens);
     } catch (error) {
       if (error?.code === "invalid-session" && sessionTokens.length) {
-        // This is another cluster than before, or it was restored with another secret.
+        // The URL now belongs to another cluster, or the cluster was restored with a new secret.
         this.#session.forget(sessionTokens);
         return this.#send(server, call, request, authorization, []);
       }
@@ -358,7 +362,7 @@ export class Stele {
     const init = { method: request.method, headers, body, redirect: "manual", cache: "no-store" };
     let response, text;
     try {
-      await within(timeoutMs, call.signal, async (signal) => {
+      await withTimeout(timeoutMs, call.signal, async (signal) => {
         response = await fetch(url, { ...init, signal });
         text = await response.text();
       });
@@ -382,14 +386,14 @@ export class Stele {
       );
     }
     // Stele never sends a date in Retry-After, so a date counts as no pause.
-    const restMs = 1000 * Number(response.headers.get("Retry-After"));
-    if (Number.isFinite(restMs))
-      server.restsUntil = Math.max(server.restsUntil, performance.now() + restMs);
+    const waitMs = 1000 * Number(response.headers.get("Retry-After"));
+    if (Number.isFinite(waitMs))
+      server.retryAfter = Math.max(server.retryAfter, performance.now() + waitMs);
     throw error;
   }
 }
 
-/** The session tokens of the documents that were used last, so that no later response is older. */
+/** Stores the session tokens of the most recently used documents, for read-your-writes. */
 class Session {
   static DOCUMENTS_MAX = 1024;
   // A server accepts this many tokens in a request. A token covers this many documents too.
@@ -403,13 +407,13 @@ class Session {
     const newestFirst = operations.flatMap(
       (operation) => this.#tokens.get(this.#nameOf(operation)) ?? [],
     );
-    let room = Session.HEADER_CHARS_MAX;
+    let charsLeft = Session.HEADER_CHARS_MAX;
     return [...new Set(newestFirst)]
       .slice(0, Session.TOKENS_MAX)
-      .filter((token) => (room -= token.length + 1) >= 0);
+      .filter((token) => (charsLeft -= token.length + 1) >= 0);
   }
 
-  /** Keep a response's token for `documents`, which are pairs of an operation and perhaps an id. */
+  /** Store a response's token for `documents`, which are [operation, optional id] pairs. */
   record(documents, { headers, sessionTokens }) {
     const token = headers.get("Stele-Session");
     for (const [operation, id] of token ? documents.slice(-Session.TOKENS_MAX) : []) {
@@ -523,7 +527,7 @@ function blake2b(data, key) {
   return Array.from({ length: 16 }, (_, at) => byteAt(at));
 }
 
-/** The Authorization header. Concurrent requests share one call of a token function. */
+/** Supplies the Authorization header. Concurrent requests share one call of a token function. */
 class Token {
   #source;
   #header;
@@ -539,7 +543,7 @@ class Token {
     return this.#header ?? this.#fetch(call);
   }
 
-  /** Return a header other than the rejected one, or undefined if there is none. */
+  /** Try to renew a rejected token. Returns the new header, or undefined if it is unchanged. */
   async renew(rejected, call) {
     if (this.#source && this.#header === rejected) {
       if (!this.#pending) {
@@ -558,7 +562,8 @@ class Token {
       .then((token) => (this.#header = bearer(token, "the token that the function returned")))
       .finally(() => (this.#pending = undefined));
     const pending = this.#pending;
-    return within(call.deadline - performance.now(), call.signal, () => pending).catch((error) => {
+    const leftMs = call.deadline - performance.now();
+    return withTimeout(leftMs, call.signal, () => pending).catch((error) => {
       if (!(error instanceof Timeout)) throw error;
       const detail = "the token function did not return before the deadline";
       throw new SteleError({ ...NO_RESPONSE, detail, outcome: "not_applied" });
@@ -615,7 +620,7 @@ function isPlainObject(value) {
   return Object.prototype.toString.call(value) === "[object Object]";
 }
 
-/** Older nodes reject the field, so it is sent only when it is true. */
+/** Validate `erase`. Older nodes reject the field, so it is sent only when it is true. */
 function checkErase(erase = false) {
   if (typeof erase !== "boolean") throw wrongType(erase, "erase", "a boolean");
   return erase ? { erase } : {};
@@ -630,7 +635,7 @@ function checkKey(key, code) {
   const bytes = new TextEncoder().encode(checkText(key, "key")).length;
   if (bytes >= 1 && bytes <= KEY_BYTES_MAX) return key;
   // Errors never quote a key: it may be all that protects a document.
-  const detail = `it has ${bytes} bytes, and must have 1 to ${KEY_BYTES_MAX} bytes in UTF-8`;
+  const detail = `it has ${bytes} bytes, but must have 1 to ${KEY_BYTES_MAX} bytes in UTF-8`;
   throw rejection(code, detail, "The key is not valid");
 }
 
@@ -657,7 +662,7 @@ function parseServer(given) {
   const text = (given instanceof URL ? given.href : checkText(given, "a URL")).trim();
   // The message leaves out a URL that may contain a password.
   const invalid = new TypeError(
-    `the URL${text.includes("@") ? "" : ` "${text}"`} is not like http://127.0.0.1:8080`,
+    `the URL${text.includes("@") ? "" : ` "${text}"`} is not valid; use one like http://127.0.0.1:8080`,
   );
   if (!/^https?:\/\/[^\s?#]+$/i.test(text)) throw invalid;
   try {
@@ -665,13 +670,13 @@ function parseServer(given) {
     const basicAuth =
       username || password ? `Basic ${btoa(unescape(`${username}:${password}`))}` : undefined;
     const url = origin + pathname.replace(/\/+$/, "").replace(/\/documents$/, "");
-    return { url, basicAuth, restsUntil: -Infinity, failedAt: -Infinity };
+    return { url, basicAuth, retryAfter: -Infinity, failedAt: -Infinity };
   } catch {
     throw invalid;
   }
 }
 
-// Operations, as bulk requests have them. `keyCode` is the server's code for an invalid key.
+// Operations in the format of bulk requests. `keyCode` is the server's code for an invalid key.
 
 function createOperation(content, key, ttlSeconds, attributes, keyCode) {
   const bytes = bytesOf(content);
@@ -796,7 +801,7 @@ function randomKey() {
   return crypto.getRandomValues(new BigUint64Array(2)).join("-");
 }
 
-// Requests and responses. `accepts` tells the API's response from that of anything else.
+// Requests and responses. `accepts` checks that a response really comes from the document API.
 
 function requestFor(operation) {
   const { op, id, key, erase } = operation;
@@ -844,21 +849,21 @@ function parseJson(text) {
 
 const NO_RESPONSE = { code: "no-response", title: "No response", retryable: true };
 const REJECTIONS = {
-  "invalid-id": [400, "The id is not a document id"],
-  "invalid-query": [400, "The query string is not understood"],
-  "invalid-header": [400, "A request header is not understood"],
+  "invalid-id": [400, "The document id is not valid"],
+  "invalid-query": [400, "The query string is not valid"],
+  "invalid-header": [400, "A request header is not valid"],
   unauthorized: [401, "A valid token is needed"],
   "scope-missing": [403, "The token does not permit this"],
   "content-too-large": [413, "The content is too long"],
   "body-too-large": [413, "The request body is too long"],
-  "invalid-document": [422, "The body does not describe what was asked for"],
+  "invalid-document": [422, "The body has invalid fields"],
 };
 const PROXY_CODES = { 401: "unauthorized", 403: "scope-missing", 413: "body-too-large" };
 // Node's codes for failures before anything was sent. Browsers do not reveal the cause.
 const NOT_CONNECTED = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
 const BAD_CERTIFICATE = /CERT|^UNABLE_TO_VERIFY_LEAF_SIGNATURE$/;
 
-/** The error that a server would return, for a request that it need not or did not see. */
+/** Build the error that a server would return, for a request that never reached one. */
 function rejection(code, detail, title = REJECTIONS[code][1]) {
   const [status] = REJECTIONS[code];
   return new SteleError({ code, status, title, detail, outcome: "not_applied" });
@@ -899,7 +904,10 @@ function responseError(server, { ok, status, headers, type }, value) {
   });
 }
 
-/** A success that cannot be decoded counts too: a proxy may have mangled the response. */
+/**
+ * Whether a failed take may have erased the document. A 2xx status that cannot be decoded counts
+ * too, because a proxy may have mangled the response.
+ */
 function mayHaveTaken({ outcome, status }) {
   return outcome !== "not_applied" || (status >= 200 && status < 300);
 }
@@ -918,7 +926,7 @@ function isTransient(problem) {
   return problem.retryable || problem.outcome === "unknown";
 }
 
-/** Whether an error also settles the outcome of earlier tries: a server checked the data. */
+/** Whether a server examined the document, so that the error also holds for earlier attempts. */
 function isConclusive(problem) {
   return (
     !isTransient(problem) && !["unauthorized", "scope-missing", "not-stele"].includes(problem.code)
@@ -930,7 +938,7 @@ function isConclusive(problem) {
 class Timeout extends Error {}
 
 /** Run `task(signal)`. Reject when `ms` have passed or `outer` aborts, and abort the task then. */
-async function within(ms, outer, task) {
+async function withTimeout(ms, outer, task) {
   outer?.throwIfAborted();
   const controller = new AbortController();
   let abort;
@@ -963,7 +971,7 @@ function startTimer(ms, callback) {
 }
 
 function sleep(ms, signal) {
-  return within(ms, signal, () => new Promise(() => {})).catch((error) => {
+  return withTimeout(ms, signal, () => new Promise(() => {})).catch((error) => {
     if (!(error instanceof Timeout)) throw error;
   });
 }

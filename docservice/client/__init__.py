@@ -1,9 +1,9 @@
 """The Python client of the document API.
 
-It needs msgspec, aiohttp for ``AsyncClient``, and no other part of this project.
+The client depends on msgspec, and ``AsyncClient`` also on aiohttp. It imports no server code.
 
     model.py       documents and consistency        arguments.py   checks the caller's arguments
-    errors.py      the problems, for servers too    wire.py        encodes requests, decodes results
+    errors.py      error codes and exceptions       wire.py        encodes requests, decodes results
     core.py        the logic of both clients        retrying.py    failover, backoff, retry budget
     routing.py     which server owns a document     session.py     read-your-writes tokens
     bearer.py      bearer tokens and their renewal  sockets.py     keepalive and TLS settings
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from docservice.client import errors
 from docservice.client.core import Options
-from docservice.client.errors import *  # noqa: F403 (exactly what its __all__ names)
+from docservice.client.errors import *  # noqa: F403 (it defines __all__)
 from docservice.client.model import Consistency, CreatedDocument, Document, How, NewDocument
 from docservice.client.retrying import Retrying
 from docservice.client.session import Session
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the asynchronous client on first use, because asyncio slows down every command."""
+        """Import ``AsyncClient`` on first use, because importing asyncio is slow."""
         if name != "AsyncClient":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from docservice.client.aio import AsyncClient  # noqa: PLC0415

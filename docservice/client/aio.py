@@ -46,7 +46,8 @@ class AsyncClient(ClientCore):
         self._connect: Callable[[], HttpTransport] = partial(
             HttpTransport, self._connections_max, self._trust
         )
-        #: The event loop on which this client is open. ``_keeper`` keeps its transport open there.
+        #: The event loop on which this client is open. The ``_keeper`` generator owns the
+        #: transport.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._keeper: AsyncGenerator[HttpTransport, None] | None = None
         self._transport: HttpTransport
@@ -61,14 +62,14 @@ class AsyncClient(ClientCore):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. ``async with`` does this at its end."""
+        """Close all connections. Leaving an ``async with`` block does the same."""
         keeper, self._keeper, self._loop = self._keeper, None, None
         self._closed = True
         if keeper is not None:
             await keeper.aclose()
 
     def unopened(self) -> Self:
-        """Make a copy without connections, for use after a fork. This client stays as it is."""
+        """Return a copy of this client without connections, for use in a forked child."""
         other = copy(self)
         other._loop = other._keeper = None  # noqa: SLF001 (an object of the same class)
         return other
@@ -78,10 +79,10 @@ class AsyncClient(ClientCore):
         if self._loop is loop:
             return self._transport
         if self._closed:
-            raise RuntimeError("this client is closed; make another one")
+            raise RuntimeError("this client is closed; create a new one")
         if self._loop is not None and not self._loop.is_closed():
             raise RuntimeError(
-                "this client is open on another event loop; close it there first, or make a "
+                "this client is open on another event loop; close it there first, or create a "
                 "client for each loop (docservice.client.Client may be used from any thread)"
             )
         self._keeper = _kept_open(self._connect)
@@ -116,10 +117,10 @@ class AsyncClient(ClientCore):
 async def _kept_open(
     connect: "Callable[[], HttpTransport]",
 ) -> "AsyncGenerator[HttpTransport, None]":
-    """Open a transport, and close it at the latest when the event loop ends.
+    """Open a transport, and close it no later than when the event loop shuts down.
 
-    This relies on how an event loop treats generators that were started on it. It closes one that
-    is garbage collected, and all remaining ones before ``asyncio.run`` returns (PEP 525).
+    An event loop closes an async generator when it is garbage collected, and closes all remaining
+    ones before ``asyncio.run`` returns (PEP 525).
     """
     transport = connect()
     try:

@@ -23,16 +23,16 @@ from urllib.parse import urlsplit
 
 T = TypeVar("T")
 
-# Servers use these three as well.
-#: In bytes of UTF-8.
+# The server imports these limits too.
+#: The maximum length of a key, in bytes of UTF-8.
 KEY_LENGTH_MAX: Final = 255
 KEY_RULE: Final = f"1 to {KEY_LENGTH_MAX} bytes in UTF-8"
 #: A hundred years. With a longer TTL, the year of expiry could have more than four digits.
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600
-#: The most that any cluster accepts. A cluster's own limit is documents.content_bytes_max.
+#: The highest content limit that a cluster can set with documents.content_bytes_max.
 CONTENT_BYTES_MAX: Final = 1_000_000
 _EXAMPLE: Final = "http://127.0.0.1:8101"
-#: The tokens of RFC 6750, section 2.1.
+#: The syntax of a bearer token (RFC 6750, section 2.1).
 _TOKEN: Final = re.compile(r"[A-Za-z0-9._~+/-]+=*")
 #: The region of all servers if the caller names none.
 _DEFAULT_REGION: Final = "default"
@@ -59,7 +59,7 @@ def text(value: object, name: str) -> str:
 
 
 def content(value: object) -> str | bytes:
-    """Check the content of a document. Mutable bytes are copied, so that retries send the same."""
+    """Validate a document's content. Mutable bytes are copied, so that retries are identical."""
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
@@ -80,7 +80,7 @@ def attributes(given: object, media_type: object) -> dict[str, Any]:
 
 
 def _json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON value)
-    """Copy a value that consists of JSON types only."""
+    """Return a deep copy of a value. Raises TypeError unless it consists of JSON types."""
     if isinstance(value, str):
         return text(value, name)
     if isinstance(value, Mapping):
@@ -94,12 +94,13 @@ def _json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON valu
 
 
 def one_given(other: object, name: str, given: str) -> None:
+    """Raise TypeError if ``other``, which excludes the argument ``given``, is set too."""
     if other is not None:
         raise TypeError(f"both {name} and {given} are given; pass only one of them")
 
 
 def is_key(value: object) -> bool:
-    """Whether servers accept an idempotency key. Only ``is_header`` ones fit into the header."""
+    """Whether a value is a valid idempotency key. To be sent as a header, it must be ASCII too."""
     if not isinstance(value, str) or not 0 < len(value) <= KEY_LENGTH_MAX:
         return False
     try:
@@ -109,13 +110,13 @@ def is_key(value: object) -> bool:
 
 
 def token(value: object, name: str) -> str:
-    """Check a token, which may have a line end. The message never shows it."""
+    """Validate a bearer token and strip its whitespace. Error messages never include the token."""
     found = text(value, name).strip()
     if found.startswith(("/", "./", "../", "~/")):
-        raise ValueError(f"{name} looks like the path of a file: write pathlib.Path(...) around it")
+        raise ValueError(f"{name} looks like a file path; to read a file, pass a pathlib.Path")
     if not _TOKEN.fullmatch(found):
-        fault = "has a character that no token has" if found else "is empty"
-        raise ValueError(f"{name} {fault}; give it as `stele token new` has printed it")
+        fault = "contains an invalid character" if found else "is empty"
+        raise ValueError(f"{name} {fault}; pass it exactly as `stele token new` printed it")
     return found
 
 
@@ -125,13 +126,13 @@ def is_header(text: str) -> bool:
 
 
 def whole(value: object, name: str, low: int | None = None) -> int:
-    """Check that a value is a whole number, and not below ``low``. Return it as an int."""
+    """Validate an integer that is at least ``low``, and return it as an int."""
     if isinstance(value, bool) or not isinstance(value, Real) or value % 1 != 0:
         is_duration = isinstance(value, timedelta)
         raise wrong(value, name, "int", f"int({name}.total_seconds())" if is_duration else "")
     found = int(cast("int", value))
     if low is not None and found < low:
-        raise ValueError(f"{name} is {found}, and must be at least {low}")
+        raise ValueError(f"{name} is {found}, but must be at least {low}")
     return found
 
 
@@ -140,17 +141,19 @@ def number(value: object, name: str, *, zero: bool = False) -> float:
     if isinstance(value, bool) or not isinstance(value, Real):
         raise wrong(value, name, "a number")
     if isnan(value) or value < 0 or (value == 0 and not zero):
-        raise ValueError(f"{name} is {value}, and must be {'0 or more' if zero else 'above 0'}")
+        raise ValueError(f"{name} is {value}, but must be {'0 or more' if zero else 'above 0'}")
     return float(value)
 
 
 def instance(value: object, name: str, kind: type[T]) -> T:
+    """Return a value if it is an instance of ``kind``. Raises TypeError."""
     if not isinstance(value, kind):
         raise wrong(value, name, kind.__name__)
     return value
 
 
 def callback(value: Callable[..., T] | None, name: str) -> Callable[..., T] | None:
+    """Return a value if it is callable or None. Raises TypeError."""
     if value is not None and not callable(value):
         raise wrong(value, name, "a function")
     return value
@@ -160,27 +163,29 @@ def options(given: Iterable[str], allowed: Collection[str]) -> None:
     """Reject unknown options, which would otherwise have no effect."""
     for name in given:
         if name not in allowed:
-            raise TypeError(f"there is no argument {name!r}; there are: {', '.join(allowed)}")
+            raise TypeError(f"unknown argument {name!r}; valid arguments: {', '.join(allowed)}")
 
 
 def many(values: object, name: str, single: str) -> None:
-    """Reject a non-iterable or a single string. ``single`` names the method for one value.
+    """Reject a single value where an iterable is expected. ``single`` is the method to suggest.
 
-    A mapping with the fields of a document is a single value too: its field names would be stored
-    or deleted. The keys of any other mapping are used, as those of ``dict.fromkeys(texts)``.
+    A mapping that looks like a document counts as a single value, because iterating over it would
+    store or delete its field names. Any other mapping, such as ``dict.fromkeys(texts)``, is
+    accepted.
     """
     is_single = isinstance(values, str | bytes | bytearray | memoryview) or (
         isinstance(values, Mapping) and _FIELD_OF[name] in values
     )
     if is_single or not isinstance(values, Iterable):
-        raise wrong(values, name, f"a list or any other iterable (for one there is {single})")
+        raise wrong(values, name, f"a list or another iterable (use {single}() for one value)")
 
 
 def endpoints(given: object) -> dict[str, list[str]]:
+    """Validate the ``endpoints`` argument, and return the URLs of each region."""
     regions = given if isinstance(given, Mapping) else {_DEFAULT_REGION: given}
     by_region = {text(name, "a region's name"): _urls(urls) for name, urls in regions.items()}
     if not any(by_region.values()):
-        raise ValueError(f"no endpoint is given; name at least one, as in [{_EXAMPLE!r}]")
+        raise ValueError(f"no endpoint is given; pass at least one, such as [{_EXAMPLE!r}]")
     return by_region
 
 
@@ -193,7 +198,7 @@ def _urls(given: object) -> list[str]:
 
 
 def _url(given: object) -> str:
-    """Check the URL of one server, which may come from a line of a file, with its line end."""
+    """Validate and normalize a server's URL. Surrounding whitespace is ignored."""
     url = text(given, "an endpoint").strip()
     try:
         parts = urlsplit(url)
@@ -203,24 +208,26 @@ def _url(given: object) -> str:
     if not is_valid or not url.isprintable() or set(url) & set(" ?#"):
         # A URL with an @ may contain a password.
         shown = "" if "@" in url else f" {url!r}"
-        raise ValueError(f"the endpoint{shown} is not like {_EXAMPLE}")
+        raise ValueError(f"the endpoint{shown} is not a valid URL such as {_EXAMPLE}")
     return url.rstrip("/").removesuffix("/documents")
 
 
 def without_password(url: str) -> str:
+    """Return a URL without its user name and password, for messages."""
     scheme, found, rest = url.partition("://")
     host, slash, path = rest.partition("/")
     return f"{scheme}{found}{host.rpartition('@')[2]}{slash}{path}"
 
 
 def wrong(value: object, name: str, wanted: str, conversion: str = "") -> TypeError:
+    """Build the TypeError for an argument of the wrong type."""
     found = "None" if value is None else type(value).__name__
     advice = f"; write {conversion}" if conversion else ""
     return TypeError(f"{name} must be {wanted}, not {found}{advice}")
 
 
 def _text_conversion(value: object, name: str) -> str:
-    """Suggest an expression that converts an argument to text. Only the caller knows if it fits."""
+    """Return an expression that converts an argument to text, as a hint for an error message."""
     if value is None or not name.isidentifier():
         return ""
     for field in ("id", "content"):

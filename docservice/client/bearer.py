@@ -23,7 +23,7 @@ from docservice.client import arguments
 from docservice.client.errors import NoAnswer
 from docservice.client.threads import STATE_LOCK
 
-#: How long the token of a file is cached.
+#: How long a token that was read from a file is cached, and the minimum time between renewals.
 LOOK_S: Final = 1.0
 RENEW_S: Final = 1.0
 
@@ -41,7 +41,7 @@ class Bearer(str):
 
 
 class TokenSource(ABC):
-    """The tokens of one client. A subclass runs the token function.
+    """Supplies the bearer tokens of one client. A subclass runs the token function.
 
     Raises:
         TypeError, ValueError: ``given`` is not a valid ``Token``.
@@ -52,13 +52,13 @@ class TokenSource(ABC):
         self._path = given if isinstance(given, Path) else None
         self._function = given if callable(given) else None
         self._header: Bearer | None = None
-        #: When the file is read again, or the function may be called again.
+        #: The earliest time at which the file is reread or the function is called again.
         self._next_s = -inf
         if self._path is not None:
             try:
                 self._header = _read(self._path)
             except OSError as error:
-                msg = f"token is the file {self._path}, which can't be read: {error.strerror}"
+                msg = f"cannot read the token file {self._path}: {error.strerror}"
                 raise ValueError(msg) from error
         elif self._function is None:
             self._header = _bearer(given, "token")
@@ -75,7 +75,7 @@ class TokenSource(ABC):
         return await self._result(within_s)
 
     async def replace(self, rejected: str, within_s: float) -> Bearer | None:
-        """Return a header other than the rejected one, or None if there is none."""
+        """Try to renew a rejected token. Returns the new header, or None if it is unchanged."""
         if self._path is not None:
             self._reload(self._path)
         elif self._function is not None:
@@ -116,7 +116,7 @@ class TokenSource(ABC):
 
     @abstractmethod
     async def _wait_for_call(self, within_s: float) -> Bearer | None:
-        """Return the result of the latest call, or None on a timeout."""
+        """Wait for the token function, and return its header, or None on a timeout."""
 
 
 def _read(path: Path) -> Bearer:

@@ -5,10 +5,10 @@ and because its header parser costs more CPU than the rest of a read.
 
 Rules
 -----
-1. A request is sent at most once, and every step ends by the try's deadline.
-2. An idle connection is checked before it is used. Otherwise a server that had closed it would turn
-   a request that it never saw into one with an unknown outcome.
-3. A connection is reused only after a complete response with nothing behind it.
+1. A request is sent at most once, and every step is limited by the attempt's deadline.
+2. An idle connection is checked before it is reused. If the server had closed it, the request would
+   fail with an unknown outcome although the server never received it.
+3. A connection is reused only after a complete response that no extra bytes follow.
 4. All waiting is done by sockets and ``threading``, which gevent makes cooperative.
 """
 
@@ -42,11 +42,11 @@ _TIMEOUT_S_MAX: Final = 1_000_000.0
 
 
 class TransportClosed(Exception):
-    """The client was closed during a call. It is no SteleError, so nothing retries it."""
+    """The client was closed during a call. This is not a SteleError, so it is never retried."""
 
 
 class _Connection:
-    """A connected socket whose operations end by ``deadline_s``."""
+    """A connected socket whose operations time out at ``deadline_s``."""
 
     def __init__(self, connected: socket.socket, deadline_s: float) -> None:
         self.socket = connected
@@ -59,7 +59,7 @@ class _Connection:
             self._poll.register(connected, select.POLLIN)
 
     def is_reusable(self, now_s: float) -> bool:
-        """Whether it is recent, and the server has neither closed it nor sent anything since."""
+        """Whether the connection was used recently, is still open and has no unread data."""
         if now_s - self.idle_since_s > IDLE_S_MAX:
             return False
         if self._poll is None:
@@ -78,7 +78,7 @@ class _Connection:
         return self.socket.recv(_RECEIVE_BYTES)
 
     def limit_timeout(self) -> None:
-        left_s = _time_left(self.deadline_s)
+        left_s = _remaining_s(self.deadline_s)
         if not left_s <= self._timeout_s <= left_s + _TIMEOUT_SLACK_S:
             self._timeout_s = left_s + _TIMEOUT_SLACK_S / 2
             self.socket.settimeout(self._timeout_s)
@@ -113,8 +113,8 @@ class _Server:
         #: How many requests have a connection or are opening one.
         self.active_count = 0
         #: The requests that wait for a free slot, in order of arrival.
-        self.line: list[object] = []
-        self.turn = threading.Condition(lock)
+        self.waiters: list[object] = []
+        self.slot_freed = threading.Condition(lock)
 
     def encode(self, request: Request, headers: Mapping[str, str]) -> bytes:
         lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
@@ -136,7 +136,7 @@ class BlockingTransport:
     """
 
     def __init__(self, connections_max: int, trust: "SSLContext | None" = None) -> None:
-        #: The process whose connections these are.
+        #: The id of the process that owns the connections.
         self.process = getpid()
         self._connections_max = connections_max or float("inf")
         self._trust = trust
@@ -149,7 +149,7 @@ class BlockingTransport:
         self._close_idle()
 
     def _close_idle(self) -> None:
-        """Close the descriptors without a shutdown, which after a fork would hit the parent too."""
+        """Close idle sockets without shutdown(), which after a fork would affect the parent too."""
         for server in tuple(self._servers.values()):
             while server.idle:
                 server.idle.pop().socket.close()
@@ -161,11 +161,11 @@ class BlockingTransport:
             for connection in self._busy:
                 connection.interrupt()
             for server in tuple(self._servers.values()):
-                server.turn.notify_all()
+                server.slot_freed.notify_all()
             self._close_idle()
 
     def sleep(self, seconds: float) -> None:
-        """Wait, unless the transport is closed meanwhile. Raises TransportClosed."""
+        """Sleep, or raise TransportClosed as soon as the transport is closed."""
         if self._closed.wait(min(seconds, _TIMEOUT_S_MAX)):
             raise TransportClosed
 
@@ -206,8 +206,8 @@ class BlockingTransport:
     def _acquire(self, server: _Server, started_s: float, timeout_s: float) -> _Connection | None:
         """Wait for a free slot, and return an idle connection if there is one."""
         with self._lock:
-            if server.active_count >= self._connections_max or server.line:
-                self._wait_for_turn(server, started_s, timeout_s)
+            if server.active_count >= self._connections_max or server.waiters:
+                self._wait_for_slot(server, started_s, timeout_s)
             if self._closed.is_set():
                 raise TransportClosed
             server.active_count += 1
@@ -219,28 +219,28 @@ class BlockingTransport:
                 connection.socket.close()
         return None
 
-    def _wait_for_turn(self, server: _Server, started_s: float, timeout_s: float) -> None:
-        """Wait in line, so that a thread that calls in a loop cannot starve the others."""
+    def _wait_for_slot(self, server: _Server, started_s: float, timeout_s: float) -> None:
+        """Wait for a connection slot in FIFO order, so that a busy thread cannot starve others."""
         ticket = object()
-        server.line.append(ticket)
+        server.waiters.append(ticket)
 
-        def is_turn() -> bool:
+        def can_proceed() -> bool:
             is_free = server.active_count < self._connections_max
-            return self._closed.is_set() or (is_free and server.line[0] is ticket)
+            return self._closed.is_set() or (is_free and server.waiters[0] is ticket)
 
         try:
             left_s = min(started_s + timeout_s - monotonic(), _TIMEOUT_S_MAX)
-            if not server.turn.wait_for(is_turn, left_s):
+            if not server.slot_freed.wait_for(can_proceed, left_s):
                 raise sockets.connect_timed_out(server.url, timeout_s)
         finally:
-            server.line.remove(ticket)
-            server.turn.notify_all()
+            server.waiters.remove(ticket)
+            server.slot_freed.notify_all()
 
     def _release(self, server: _Server, connection: _Connection | None, keeps_alive: bool) -> None:
         with self._lock:
             server.active_count -= 1
-            if server.line:
-                server.turn.notify_all()
+            if server.waiters:
+                server.slot_freed.notify_all()
             if connection is None:
                 return
             self._busy.discard(connection)
@@ -271,16 +271,18 @@ class BlockingTransport:
             self._busy.add(connection)
         return connection
 
-    def _handshake(self, server: _Server, plain: socket.socket, deadline_s: float) -> socket.socket:
+    def _handshake(
+        self, server: _Server, tcp_socket: socket.socket, deadline_s: float
+    ) -> socket.socket:
         import ssl  # noqa: PLC0415 (slow to import, and not needed without TLS)
 
         # A successful wrap_socket takes the descriptor over, so this closes it only on failure.
-        with plain:
+        with tcp_socket:
             if self._trust is None:
                 self._trust = ssl.create_default_context()
-            plain.settimeout(_time_left(deadline_s))
+            tcp_socket.settimeout(_remaining_s(deadline_s))
             try:
-                return self._trust.wrap_socket(plain, server_hostname=server.host.rstrip("."))
+                return self._trust.wrap_socket(tcp_socket, server_hostname=server.host.rstrip("."))
             except ssl.SSLCertVerificationError as error:
                 raise sockets.untrusted(server.url, error) from error
             except ssl.SSLError as error:
@@ -294,31 +296,31 @@ def _connect_tcp(host: str, port: int, deadline_s: float) -> socket.socket:
     for index, address in enumerate(addresses):
         try:
             with ExitStack() as on_failure:
-                created = on_failure.enter_context(sockets.probed_socket(address))
-                created.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                created.settimeout(_time_left(deadline_s) / (len(addresses) - index))
-                created.connect(address[4])
+                sock = on_failure.enter_context(sockets.probed_socket(address))
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.settimeout(_remaining_s(deadline_s) / (len(addresses) - index))
+                sock.connect(address[4])
                 on_failure.pop_all()
-                return created
+                return sock
         except OSError as error:
             failure = error
     raise failure
 
 
 def _resolve(host: str, port: int, deadline_s: float) -> list[tuple[Any, ...]]:
-    # Bytes spare an ASCII name the import of the IDNA codec.
+    # Passing an ASCII name as bytes avoids importing the IDNA codec.
     name = host.encode("ascii" if host.isascii() else "idna")
     resolve = partial(socket.getaddrinfo, name, port, type=socket.SOCK_STREAM)
     with suppress(socket.gaierror):
         return list(resolve(flags=socket.AI_NUMERICHOST))
     # A DNS lookup has no timeout of its own.
     lookup = BackgroundCall(resolve).start()
-    if not lookup.wait(_time_left(deadline_s)):
+    if not lookup.wait(_remaining_s(deadline_s)):
         raise TimeoutError
     return list(lookup.result())
 
 
-def _time_left(deadline_s: float) -> float:
+def _remaining_s(deadline_s: float) -> float:
     left_s = deadline_s - monotonic()
     if left_s <= 0:
         raise TimeoutError

@@ -1,7 +1,8 @@
 """The request logic that both clients share: retries, failover, sessions and bulk requests.
 
-A request goes to the server that ``docservice.client.retrying`` chooses. If it fails, the same
-bytes may be sent to another one, until the error is final or the deadline or retry budget runs out.
+A request goes to the server that ``docservice.client.retrying`` chooses. If it fails, it may be
+resent unchanged to another server, until an error is permanent or the deadline or retry budget runs
+out.
 
 The methods are coroutines, but this module does no IO and never uses asyncio. A subclass supplies
 the clock, the transport and the waiting. In ``aio.py`` these suspend; in ``sync.py`` they block, so
@@ -52,9 +53,10 @@ else:
     # Importing ssl is slow, and most commands need no TLS.
     SSLContext = Any
 
-#: The server gets this share of a try's time, so that its own timeout response arrives in time.
+#: The server gets this share of an attempt's timeout, so that its own timeout response arrives
+#: before the client gives up.
 _SERVER_SHARE: Final = 0.9
-#: Keeps the timeout of a try finite when the deadline is infinite.
+#: Keeps the timeout of an attempt finite when the deadline is infinite.
 _TRY_S_MAX: Final = 86_400.0
 _log = logging.getLogger("stele.client")
 
@@ -87,14 +89,14 @@ class Options(TypedDict, total=False):
     ca: str | Path | SSLContext
     #: The region to prefer. The default is the first one.
     region: str
-    #: The time for a request with all its retries. The default is 10.
+    #: The time limit of a request in seconds, including all retries. The default is 10.
     deadline_s: float
     #: The consistency of requests that specify none. The default is the cluster's.
     how: How
     #: Timeouts, backoff and the retry budget.
     retrying: Retrying
-    #: Whether no response may be older than what the client has written or read. The default is
-    #: True. Sessions that a program starts with ``session()`` do not depend on it.
+    #: Whether the client reads its own writes and never reads an older state than before. The
+    #: default is True. This does not affect sessions that are started with ``session()``.
     session: bool
     #: The connection limit for each server (0 = unlimited). The default is 32.
     connections_max: int
@@ -104,7 +106,7 @@ class Options(TypedDict, total=False):
 
 
 class ClientCore(ABC):
-    """The state and the logic of a client, without IO."""
+    """The base class of both clients: their state and request logic, without IO."""
 
     #: Returns the time of a monotonic clock, in seconds.
     _now: Callable[[], float]
@@ -115,10 +117,10 @@ class ClientCore(ABC):
         self._random = Random(secrets.randbits(64))  # noqa: S311 it spreads load
         self._region = options.get("region")
         self._endpoints = Endpoints(by_region, self._region, self._random)
-        #: The latest Stele-Routing header of any server. It tells how keys are hashed.
+        #: The latest Stele-Routing header of any server. It specifies how keys are hashed.
         self._routing: Routing | None = None
         self._deadline_s = arguments.number(options.get("deadline_s", 10.0), "deadline_s")
-        self._how = _how(options.get("how"), How())
+        self._how_or_default = _how_or_default(options.get("how"), How())
         self._retrying = arguments.instance(
             options.get("retrying", Retrying()), "retrying", Retrying
         )
@@ -134,9 +136,9 @@ class ClientCore(ABC):
         self._trust = trust = sockets.trust_from(options.get("ca"))
         urls = [*chain(*by_region.values())]
         if self._tokens is not None and any("@" in url for url in urls):
-            raise ValueError("leave the user name out of the endpoint when you pass a token")
+            raise ValueError("an endpoint URL has a user name, and token= is set; use only one")
         if trust is not None and not any(url.lower().startswith("https:") for url in urls):
-            raise ValueError("ca has no effect without TLS; write https:// before the endpoints")
+            raise ValueError("ca has no effect without TLS; use https:// endpoints")
         #: The session of all calls outside ``session()`` blocks.
         has_session = arguments.instance(options.get("session", True), "session", bool)
         self._default_session = Session() if has_session else None
@@ -150,11 +152,11 @@ class ClientCore(ABC):
 
     @abstractmethod
     async def _open(self) -> Transport:
-        """Return the transport, opened if necessary. Raises RuntimeError if it is closed."""
+        """Return the transport, and open it if needed. Raises RuntimeError after ``close``."""
 
     @abstractmethod
     async def _sleep(self, seconds: float) -> None:
-        """Wait before a try."""
+        """Sleep before the next attempt."""
 
     @abstractmethod
     async def _run_batches(
@@ -169,20 +171,20 @@ class ClientCore(ABC):
 
     @contextmanager
     def session(self, token: str = "") -> Iterator[Session]:
-        """Start a session, in which no response is older than an earlier one.
+        """Start a session with read-your-writes and monotonic reads.
 
-        Tasks that are started inside the block belong to the session. Passing the ``token`` of
-        another session continues that session. Calls outside the block do not count.
+        Tasks that are started inside the block belong to the session, and calls outside it do not.
+        To continue another session, pass its ``token``.
 
         Raises:
-            InvalidSession: ``token`` contains characters that no token has.
+            InvalidSession: ``token`` contains invalid characters.
         """
         session = Session(wire.token_in(token))
-        before = self._session.set(session)
+        previous = self._session.set(session)
         try:
             yield session
         finally:
-            self._session.reset(before)
+            self._session.reset(previous)
 
     async def create(
         self,
@@ -213,7 +215,7 @@ class ClientCore(ABC):
         """
         document = NewDocument(content, ttl_seconds, key, media_type, attributes)
         operation = wire.creating(document, InvalidHeader)
-        return cast("CreatedDocument", await self._single(operation, how))
+        return cast("CreatedDocument", await self._run_single(operation, how))
 
     async def get(
         self,
@@ -228,7 +230,7 @@ class ClientCore(ABC):
             NotFound, Deleted: The document does not exist, or no longer exists.
             SteleError: Any other error of ``docservice.client.errors``.
         """
-        return cast("Document", await self._single(wire.about("get", document_id, key), how))
+        return cast("Document", await self._run_single(wire.about("get", document_id, key), how))
 
     async def delete(
         self,
@@ -249,16 +251,16 @@ class ClientCore(ABC):
             key: The key that it was created with, instead of its id.
             how: The consistency of the request.
             if_match: Delete the document only if it has this checksum, or, with ``"*"``, if it
-                exists. Then a majority of its owners is read first.
+                exists. This reads a majority of the replicas first.
             erase: Drop the content too, so that it cannot be recovered. This also works on a
                 document that is already deleted.
 
         Raises:
-            PreconditionFailed: ``if_match`` does not hold, and nothing was deleted.
+            PreconditionFailed: ``if_match`` did not match, and nothing was deleted.
             SteleError: Any other error of ``docservice.client.errors``.
         """
         operation = wire.erasing(wire.about("delete", document_id, key), erase)
-        await self._single(operation, how, wire.etag_in(if_match))
+        await self._run_single(operation, how, wire.etag_in(if_match))
 
     async def take(
         self, document_id: str | UUID | None = None, *, key: str | None = None
@@ -273,19 +275,22 @@ class ClientCore(ABC):
             TakeOutcomeUnknown: The document may have been erased without being returned.
             SteleError: Any other error; nothing was taken.
         """
-        return cast("Document", await self._single(wire.about("take", document_id, key), None))
+        return cast("Document", await self._run_single(wire.about("take", document_id, key), None))
 
-    async def _single(
+    async def _run_single(
         self, operation: Operation, how: How | None, if_match: str | None = None
     ) -> Result:
-        answer = await self._call(wire.single_request(operation, _how(how, self._how), if_match))
-        found = wire.result_in(answer, operation)
+        response = await self._call(
+            wire.single_request(operation, _how_or_default(how, self._how_or_default), if_match)
+        )
+        found = wire.result_in(response, operation)
         if (session := self._session.get()) is not None and found[1]:
             if key := wire.key_of(operation):
                 session.note_ids({key: found[1]})
-            self._note(found[1:], answer)
-        # A taken document exists nowhere else, so it is returned whatever the session knows.
-        result = found[0] if operation["op"] == "take" else self._unless_stale(*found)
+            self._update_session(found[1:], response)
+        # A taken document exists nowhere else, so it is returned even if the session considers it
+        # stale.
+        result = found[0] if operation["op"] == "take" else self._reject_if_stale(*found)
         if isinstance(result, SteleError):
             raise result
         return result
@@ -304,7 +309,7 @@ class ClientCore(ABC):
 
         ``progress`` is called after each request with the number of its documents.
         """
-        return await self._many(wire.creates(documents), progress, concurrency, how)
+        return await self._run_many(wire.creates(documents), progress, concurrency, how)
 
     async def get_many(
         self,
@@ -320,7 +325,7 @@ class ClientCore(ABC):
         Returns a document or an error for each, in order.
         """
         gets = wire.on_documents("get", document_ids, keys)
-        return await self._many(gets, progress, concurrency, how)
+        return await self._run_many(gets, progress, concurrency, how)
 
     async def delete_many(
         self,
@@ -334,9 +339,9 @@ class ClientCore(ABC):
     ) -> list[SteleError | None]:
         """Delete documents by id or by key. Returns None or an error for each."""
         deletes = wire.on_documents("delete", document_ids, keys, erase)
-        return await self._many(deletes, progress, concurrency, how)
+        return await self._run_many(deletes, progress, concurrency, how)
 
-    async def _many(
+    async def _run_many(
         self,
         operations: Iterator[Operation | SteleError],
         progress: Progress | None,
@@ -346,36 +351,42 @@ class ClientCore(ABC):
         """Run operations in bulk requests, and return a result or an error for each."""
         arguments.callback(progress, "progress")
         concurrency = arguments.whole(concurrency, "concurrency", low=1)
-        how = _how(how, self._how)
+        how = _how_or_default(how, self._how_or_default)
         results: dict[int, list[Result]] = {}
         session = self._session.get()
-        # An explicit session has a token for every document, which needs smaller batches. That
-        # would cost too much for the default session.
+        # An explicit session keeps a token for every document, which needs smaller batches. That
+        # would be too slow for the default session.
         count_max = wire.BULK_OPERATIONS if session is self._default_session else BULK_KNOWN
         batches = wire.batched(operations, session or Session(), count_max)
 
         async def run(number: int, batch: wire.Batch) -> None:
-            results[number] = await self._bulk_in_parts(batch, how, self._now() + self._deadline_s)
+            results[number] = await self._run_batch_with_splitting(
+                batch, how, self._now() + self._deadline_s
+            )
 
         await self._run_batches(
             batches, run, (lambda _: None) if progress is None else progress, concurrency
         )
         return [result for number in range(len(results)) for result in results[number]]
 
-    async def _bulk_in_parts(
+    async def _run_batch_with_splitting(
         self, batch: list[Operation | SteleError], how: How, deadline_s: float
     ) -> list[Result]:
-        """Run a batch, in halves if a proxy rejects a body of its size."""
-        if len(batch) == 1 or self._rejected_bytes == inf or _size(batch) < self._rejected_bytes:
-            results = await self._bulk(batch, how, deadline_s)
+        """Run a batch, and split it in half if a proxy rejects its body as too large."""
+        if (
+            len(batch) == 1
+            or self._rejected_bytes == inf
+            or _encoded_size(batch) < self._rejected_bytes
+        ):
+            results = await self._run_batch(batch, how, deadline_s)
             if len(batch) == 1 or not any(isinstance(result, BodyTooLarge) for result in results):
                 return results
-            self._rejected_bytes = min(self._rejected_bytes, _size(batch))
+            self._rejected_bytes = min(self._rejected_bytes, _encoded_size(batch))
         half = len(batch) // 2
-        first = await self._bulk_in_parts(batch[:half], how, deadline_s)
-        return first + await self._bulk_in_parts(batch[half:], how, deadline_s)
+        first = await self._run_batch_with_splitting(batch[:half], how, deadline_s)
+        return first + await self._run_batch_with_splitting(batch[half:], how, deadline_s)
 
-    async def _bulk(
+    async def _run_batch(
         self, batch: list[Operation | SteleError], how: How, deadline_s: float
     ) -> list[Result]:
         """Run a batch, and retry operations with transient errors until the deadline.
@@ -384,27 +395,27 @@ class ClientCore(ABC):
         """
         results: list[Result] = [item if isinstance(item, SteleError) else None for item in batch]
         pending = {i: item for i, item in enumerate(batch) if not isinstance(item, SteleError)}
-        # Operations that an earlier try may have applied although it failed.
+        # Operations that a failed attempt may have applied.
         maybe_applied: dict[int, None] = {}
         retries = 0
         while pending:
             sent = list(pending.values())
             try:
-                answer = await self._call(wire.bulk_request(sent, how), deadline_s)
+                response = await self._call(wire.bulk_request(sent, how), deadline_s)
                 found = [
-                    (self._unless_stale(result, name), name)
-                    for result, name in wire.results_in(answer, sent)
+                    (self._reject_if_stale(result, name), name)
+                    for result, name in wire.results_in(response, sent)
                 ]
             except SteleError as error:
                 for index in pending:
                     results[index] = error
                 break
-            self._note_results(sent, found, answer)
+            self._update_session_from_bulk(sent, found, response)
             for index, (result, _) in zip(tuple(pending), found, strict=True):
                 results[index] = result
                 if not isinstance(result, SteleError) or not result.is_transient:
                     del pending[index]
-                elif answer.maybe_applied or result.outcome == "unknown":
+                elif response.maybe_applied or result.outcome == "unknown":
                     maybe_applied[index] = None
             if 0 < len(pending) < len(sent) and all(
                 type(results[i]) is ResponseFull for i in pending
@@ -412,13 +423,15 @@ class ClientCore(ABC):
                 # Nothing failed: the rest of a full response is a new request, not a retry.
                 deadline_s = self._now() + self._deadline_s
                 continue
-            if not pending or not await self._pause(retries, deadline_s, f"{len(pending)} failed"):
+            if not pending or not await self._back_off(
+                retries, deadline_s, f"{len(pending)} failed"
+            ):
                 break
             retries += 1
         for index in maybe_applied:
             result = results[index]
             if isinstance(result, SteleError) and (result.is_transient or not result.is_judged):
-                # Other operations may have the same error, and another outcome.
+                # The error object may be shared with operations that have a different outcome.
                 results[index] = result = copy(result)
                 result.outcome = "unknown"
         return results
@@ -426,7 +439,7 @@ class ClientCore(ABC):
     # Sending one request.
 
     async def _call(self, request: Request, deadline_s: float | None = None) -> Answer:
-        """Send a request until it succeeds. Raises SteleError."""
+        """Send a request, with retries and failover. Raises SteleError."""
         if deadline_s is None:
             deadline_s = self._now() + self._deadline_s
         transport = await self._open()
@@ -437,15 +450,15 @@ class ClientCore(ABC):
         tried: list[Endpoint] = []
         maybe_applied = False
         untrusted = 0
-        before: SteleError | None = None
-        tail = self._tail_of(request)
+        previous: SteleError | None = None
+        tail = self._id_tail(request)
         for retry in count():
             endpoint, ready_in_s = self._endpoints.choose(self._now(), tried, tail)
             if ready_in_s and self._now() + ready_in_s < deadline_s:
                 await self._sleep(ready_in_s)
             try:
-                answer = await self._try(transport, endpoint, request, headers, deadline_s)
-                return replace(answer, maybe_applied=True) if maybe_applied else answer
+                response = await self._attempt(transport, endpoint, request, headers, deadline_s)
+                return replace(response, maybe_applied=True) if maybe_applied else response
             except SteleError as failure:
                 if not request.is_idempotent and failure.outcome != "not_applied":
                     raise TakeOutcomeUnknown(failure) from failure
@@ -453,44 +466,44 @@ class ClientCore(ABC):
                 untrusted += isinstance(failure, Untrusted)
                 if not failure.is_transient or untrusted == len(self._endpoints):
                     if maybe_applied and not failure.is_judged:
-                        # Only an earlier try may have taken effect.
+                        # Only an earlier attempt may have taken effect.
                         failure.outcome = "unknown"
                     raise
-                # If the deadline cut this try short, the previous error is more informative.
+                # If the deadline cut this attempt short, the previous error is more informative.
                 cut_short = isinstance(failure, NoAnswer) and self._now() >= deadline_s
-                error = before if before is not None and cut_short else failure
-                before = error
+                error = previous if previous is not None and cut_short else failure
+                previous = error
                 if maybe_applied:
-                    # An earlier try may have taken effect although it failed.
+                    # An earlier attempt may have taken effect although it failed.
                     error.outcome = "unknown"
-                # No other server of the region would know more.
+                # The other servers of this region would return the same error.
                 is_shared = isinstance(error, SessionUnreachable)
                 tried += self._endpoints.in_region(endpoint.region) if is_shared else [endpoint]
                 _, ready_in_s = self._endpoints.choose(self._now(), tried)
-                if not await self._pause(retry, deadline_s, failure, ready_in_s):
+                if not await self._back_off(retry, deadline_s, failure, ready_in_s):
                     raise error from failure.__cause__
-        raise AssertionError("the last try has returned or raised")
+        raise AssertionError("unreachable: the retry loop returns or raises")
 
-    def _tail_of(self, request: Request) -> int | None:
-        """Return the last 16 bits of the request's document id, if routing needs and knows them."""
+    def _id_tail(self, request: Request) -> int | None:
+        """Return the last 16 bits of the document id for routing, or None if unavailable."""
         if self._routing is None:
             return None
         if request.key is not None:
             return self._routing.tail_of_key(request.key)
         return None if request.document_id is None else int(request.document_id[-4:], 16)
 
-    async def _pause(
-        self, retry: int, deadline_s: float, why: object, ready_in_s: float = 0.0
+    async def _back_off(
+        self, retry: int, deadline_s: float, reason: object, ready_in_s: float = 0.0
     ) -> bool:
         """Back off before a retry. Returns False if there is no time or budget for it."""
         wait_s = max(self._retrying.backoff_s(retry, self._random.random()), ready_in_s)
         if self._now() + wait_s >= deadline_s or not self._budget.spend():
             return False
-        _log.debug("retrying a request in %.3f s: %s", wait_s, why)
+        _log.debug("retrying a request in %.3f s: %s", wait_s, reason)
         await self._sleep(wait_s)
         return True
 
-    async def _try(
+    async def _attempt(
         self,
         transport: Transport,
         endpoint: Endpoint,
@@ -498,7 +511,7 @@ class ClientCore(ABC):
         headers: dict[str, str],
         deadline_s: float,
     ) -> Answer:
-        """Send a request to one server; again if it rejects a token that can be replaced.
+        """Send a request to one server, and resend it once if a rejected token can be replaced.
 
         Raises SteleError.
         """
@@ -509,14 +522,15 @@ class ClientCore(ABC):
                 raise
             within_s = deadline_s - self._now()
             try:
-                other = await self._tokens.replace(headers["Authorization"], within_s)
+                renewed = await self._tokens.replace(headers["Authorization"], within_s)
             except Exception as error:
                 raise rejection from error
-            if other is None:
+            if renewed is None:
                 raise
-            headers["Authorization"] = other
+            headers["Authorization"] = renewed
         except InvalidSession:
-            # This is another cluster than before, or it was restored with another secret.
+            # The endpoint now belongs to another cluster, or the cluster was restored with a new
+            # secret.
             rejected = headers.pop("Stele-Session", "")
             if (
                 self._default_session is None
@@ -547,32 +561,32 @@ class ClientCore(ABC):
             headers["Stele-Region"] = endpoint.region
         headers["Stele-Timeout-Ms"] = str(max(int(timeout_s * _SERVER_SHARE * 1000), 1))
         try:
-            answer = await transport.send(endpoint.url, request, headers, timeout_s)
+            response = await transport.send(endpoint.url, request, headers, timeout_s)
         except NoAnswer as failure:
             if self._endpoints.failed(endpoint, self._now()):
                 _log.warning("avoiding a server until it responds again: %s", failure)
             raise
         self._endpoints.answered(endpoint, self._now() - started_s)
-        answer = replace(answer, server=endpoint.url, brought=headers.get("Stele-Session", ""))
-        if "stele-routing" in answer.headers and len(self._endpoints) > 1:
-            routing = parse_routing(answer.headers["stele-routing"])
+        response = replace(response, server=endpoint.url, brought=headers.get("Stele-Session", ""))
+        if "stele-routing" in response.headers and len(self._endpoints) > 1:
+            routing = parse_routing(response.headers["stele-routing"])
             if routing is not None:
                 self._routing = routing
                 endpoint.learn(routing, self._now())
-        if answer.status < 300:
-            return answer
-        error = wire.error_in(answer, request)
+        if response.status < 300:
+            return response
+        error = wire.error_in(response, request)
         if isinstance(error, NotFound) and len(request.document_ids) == 1:
-            error = self._unless_stale(error, *request.document_ids)
+            error = self._reject_if_stale(error, *request.document_ids)
         if wire.shows(error):
-            self._note(request.document_ids, answer)
+            self._update_session(request.document_ids, response)
         self._endpoints.rests(endpoint, self._now() + error.retry_after_s)
         raise error
 
     def _headers(self, request: Request) -> dict[str, str]:
         headers = {"Accept": "application/json", **request.headers}
         traceparent = self._traceparent() if self._traceparent is not None else None
-        # A program may pass on what its own client has sent. No request fails for a bad trace.
+        # A program may forward a header from its own clients, so an invalid value is ignored.
         if traceparent is not None and arguments.is_header(traceparent):
             headers["traceparent"] = traceparent
         session = self._session.get()
@@ -581,34 +595,34 @@ class ClientCore(ABC):
             headers["Stele-Session"] = tokens
         return headers
 
-    def _note(self, document_ids: Iterable[str], answer: Answer) -> None:
+    def _update_session(self, document_ids: Iterable[str], response: Answer) -> None:
         session = self._session.get()
-        token = answer.headers.get("stele-session")
+        token = response.headers.get("stele-session")
         if session is not None and token is not None:
-            session.note(document_ids, token, answer.brought)
+            session.note(document_ids, token, response.brought)
 
-    def _note_results(
-        self, operations: Sequence[Operation], found: Sequence[tuple[Result, str]], answer: Answer
+    def _update_session_from_bulk(
+        self, operations: Sequence[Operation], found: Sequence[tuple[Result, str]], response: Answer
     ) -> None:
-        """Record what a bulk request did, and which documents its token covers."""
+        """Update the session with the results and the token of a bulk response."""
         session = self._session.get()
         if session is None:
             return
-        shown: dict[str, bool] = {}
+        exists_by_id: dict[str, bool] = {}
         ids: dict[str, str] = {}
         for operation, (result, document_id) in zip(operations, found, strict=True):
             if document_id and wire.shows(result):
-                shown[document_id] = isinstance(result, CreatedDocument | Document)
+                exists_by_id[document_id] = isinstance(result, CreatedDocument | Document)
                 if key := wire.key_of(operation):
                     ids[key] = document_id
         session.note_ids(ids)
-        latest = list(shown)[-BULK_KNOWN:]
-        if len(shown) > BULK_KNOWN:
-            session.note_recent(shown, self._now())
-        self._note(latest, answer)
+        latest = list(exists_by_id)[-BULK_KNOWN:]
+        if len(exists_by_id) > BULK_KNOWN:
+            session.note_recent(exists_by_id, self._now())
+        self._update_session(latest, response)
 
-    def _unless_stale(self, result: R, document_id: str) -> R | SteleError:
-        """Return the result of a read, or an error if the session knows a newer state."""
+    def _reject_if_stale(self, result: R, document_id: str) -> R | SteleError:
+        """Return the result of a read, or an error if the session has seen a newer state."""
         session = self._session.get()
         if session is None or not isinstance(result, (Document, NotFound)):
             return result
@@ -617,9 +631,9 @@ class ClientCore(ABC):
         return wire.newer_than(result)
 
 
-def _size(batch: Iterable[Operation | SteleError]) -> int:
+def _encoded_size(batch: Iterable[Operation | SteleError]) -> int:
     return len(msgspec.json.encode([item for item in batch if not isinstance(item, SteleError)]))
 
 
-def _how(given: How | None, default: How) -> How:
+def _how_or_default(given: How | None, default: How) -> How:
     return default if given is None else arguments.instance(given, "how", How)

@@ -1,12 +1,12 @@
-"""All errors of the API (RFC 9457): how servers describe them, and what the client raises.
+"""The errors of the API (RFC 9457): their descriptions, and the client's exception classes.
 
 Rules
 -----
 1. Codes are part of the API: clients branch on them, so they are never renamed or reused. Each has
    an exception class here, and a row in the table from which servers build their responses.
-2. ``outcome`` says whether the request took effect: ``not_applied``, ``unknown`` or ``applied``.
+2. ``outcome`` reports whether the request took effect: ``not_applied``, ``unknown`` or ``applied``.
    The client retries according to ``outcome`` and ``retryable``, so an error that reaches the
-   caller is final, or has outlasted the retries.
+   caller is permanent, or has persisted through all retries.
 3. An argument of the wrong type, or a setting out of range, is a bug in the calling program. It
    raises TypeError or ValueError (``docservice.client.arguments``), and nothing is sent.
 """
@@ -91,32 +91,33 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     trace_id: str = ""
 
 
-#: Each problem with its status and its code, whether the unchanged request may succeed later, and
-#: whether it may have taken effect. What follows is for people, who see it at ``/problems/CODE``.
+#: Each entry has the status, the code, flags and the title of a problem. "retryable" means that the
+#: unchanged request may succeed later, and "unknown" that it may have taken effect. The indented
+#: description is served at ``/problems/CODE``.
 _TABLE: Final = """
 400 malformed-request: The request is not valid HTTP
-    The bytes do not follow HTTP/1.1 (RFC 9112), or contradict themselves, for instance by naming
-    two lengths. The connection was closed and nothing was done.
+    The bytes are not valid HTTP/1.1 (RFC 9112), or are ambiguous, for example because they have two
+    different lengths. The connection was closed and nothing was done.
 400 malformed-json: The body is not valid JSON
-    A body is one JSON value in UTF-8 (RFC 8259) without a byte order mark, with every object key at
-    most once, every escaped surrogate in its pair, no NaN or Infinity, and at most 100 levels of
-    objects and arrays.
-400 invalid-id: The id is not a document id
-    A document id is a UUID in its usual form: 36 characters, hexadecimal digits in groups of
-    8-4-4-4-12, in upper or lower case, nothing percent-encoded.
-400 invalid-query: The query string is not understood
+    The body must be one JSON value in UTF-8 (RFC 8259). It must not have a byte order mark,
+    duplicate object keys, unpaired surrogates, NaN, Infinity, or more than 100 levels of nesting.
+400 invalid-id: The document id is not valid
+    A document id is a UUID in standard form: 36 characters, hexadecimal digits in groups of
+    8-4-4-4-12, in upper or lower case, without percent-encoding.
+400 invalid-query: The query string is not valid
     GET, HEAD and DELETE of /documents need key: the Idempotency-Key or idempotency_key of a create,
     as percent-encoded UTF-8, once. Other parameters are consistency (one, two, quorum, all,
     local_quorum, each_quorum), or r and w (one, quorum, all or a count), and sloppy (true, false).
-    Each at most once, consistency not together with r or w, and each_quorum not with sloppy=true.
+    No parameter may be repeated. Do not combine consistency with r or w, or each_quorum with
+    sloppy=true.
     DELETE also accepts erase (true, false). A take accepts only key.
-400 invalid-consistency: More replicas were asked for than there are
-    r and w lie between 1 and the number of copies that the cluster keeps of a document.
-400 invalid-header: A request header is not understood
+400 invalid-consistency: The number of replicas is out of range
+    r and w must be between 1 and the cluster's replication factor (replication.copies).
+400 invalid-header: A request header is not valid
     Idempotency-Key is 1 to 255 printable ASCII characters, quoted or not; send any other key as
     idempotency_key in the body. Stele-Timeout-Ms is a whole number of milliseconds, at least 1.
     Stele-TTL is a whole number of seconds. None of them may be repeated.
-400 invalid-session: The session token is not one of this cluster's
+400 invalid-session: The session token is not valid for this cluster
     Stele-Session must contain up to 32 unchanged tokens from earlier responses of this cluster,
     separated by commas. Omit the header to start a new session, without guarantees about earlier
     requests.
@@ -136,25 +137,23 @@ _TABLE: Final = """
     The Allow header lists the methods of this path. Documents are created, read and deleted; they
     are never updated.
 406 not-acceptable: Only JSON is served here
-    The Accept header excludes application/json, which is the only representation there is.
+    The Accept header excludes application/json, which is the only available format.
 408 request-timeout (retryable): The request did not arrive in time
-    The header or the body took longer than this server waits. Nothing was done; the same request
-    may be sent again.
+    The server timed out while reading the headers or the body. Nothing was done; retry the request.
 409 upgrade-not-finalized: The cluster upgrade is not finalized
     Erasure, read-once, binary content, attributes and content over 2,048 bytes need the new storage
     format. Nothing was written. Upgrade every node, then run `stele upgrade finalize`.
-409 object-conflict: The key has other content
+409 object-conflict: The key already has different content
     Documents never change, so PUT /objects/KEY stores nothing if the key has other bytes, or had a
     document that was deleted or expired recently. Use another key.
 410 deleted: The document is deleted
-    It was deleted, or its time to live has passed. It never comes back. Its idempotency key, if it
-    had one, gives this answer to reads and creates as long as the cluster remembers the end of the
-    document: for lifecycle.tombstone_retention_s after a deletion, which is 30 days unless it was
-    set, and for about lifecycle.purge_bucket_s, an hour, after its time to live. Then the key is
-    not found, and may be given to a new document.
-412 precondition-failed: The document is not as the request says
-    If-Match, If-Unmodified-Since or, on a delete, If-None-Match does not hold: the document has
-    another ETag, or there is none. Nothing was done.
+    The document was deleted or its TTL has expired, and it never comes back. Reads and creates with
+    its idempotency key return this error for lifecycle.tombstone_retention_s after a delete (30
+    days by default), or for about lifecycle.purge_bucket_s after expiry (an hour by default).
+    After that, the key is not found and can be reused.
+412 precondition-failed: A precondition of the request failed
+    The condition in If-Match, If-Unmodified-Since or, on a delete, If-None-Match is false: the
+    document has a different ETag or does not exist. Nothing was done.
 413 content-too-large: The content is too long
     The content exceeds the cluster's documents.content_bytes_max, which is 2,048 bytes by default
     and at most 1,000,000. Text is counted in bytes of UTF-8, not in characters.
@@ -164,44 +163,44 @@ _TABLE: Final = """
     connection was closed instead of reading the rest. A 413 without this code comes from a proxy
     with a lower limit, such as client_max_body_size of nginx, which is 1 MB.
 414 target-too-long: The request target is too long
-    The path and query are longer than any that this server accepts.
-415 unsupported-media-type: The body has to be plain JSON
+    The path and query string exceed this server's length limit.
+415 unsupported-media-type: The body must be uncompressed JSON
     Send Content-Type: application/json (charset=utf-8 may be added) and no Content-Encoding.
 417 expectation-failed: The expectation can't be met
-    The only expectation that is understood is 100-continue.
-422 invalid-document: The body does not describe what was asked for
-    It is JSON, but a field is missing, unknown or of the wrong type, or a value is out of range.
-    See /docs for the fields.
-422 key-reused: The idempotency key belongs to another body
-    A document was created with this key before, from a different content or time to live. Use a new
-    key for a new document.
+    The only supported value of the Expect header is 100-continue.
+422 invalid-document: The body has invalid fields
+    The body is JSON, but a field is missing, unknown or of the wrong type, or a value is out of
+    range. See /docs for the fields.
+422 key-reused: The idempotency key is already in use
+    A document with different content, TTL or attributes was already created with this key. Use a
+    new key for a new document.
 429 too-many-requests (retryable): Too many requests are in flight
     This server limits the number of concurrent requests. Nothing was done; send the request
     again after a moment.
-429 overloaded (retryable): The node has too much to do
+429 overloaded (retryable): The node is overloaded
     A queue inside the node is full. Nothing was started; send the request again after a
     moment.
 429 quota-exceeded (retryable): The tenant's quota is used up
-    A tenant may send a number of requests, and of bytes, to each node in a second. Nothing was
-    done; Retry-After says when to retry.
-429 too-many-tokens (retryable): Too many wrong tokens
+    The tenant exceeded its limit of requests or bytes per second on this node. Nothing was done;
+    retry after the time in Retry-After.
+429 too-many-tokens (retryable): Too many invalid tokens
     After many invalid tokens, this server briefly stops verifying new ones. Tokens that it has
     already verified still work. Nothing was done; retry after a moment.
 431 headers-too-large: The request headers are too large
-    A header line is at most 16 KiB and a request has at most 64 of them, 24 KiB together.
+    A request may have at most 64 headers, of at most 16 KiB each and 24 KiB in total.
 500 internal (unknown): The server failed
     This is a bug in the server, and was logged with this response's trace id. The outcome is
     unknown.
 501 not-implemented: The method or transfer coding is unknown
     The request uses a method or a transfer coding that this server does not implement.
 502 node-lost (retryable, unknown): The connection to the node was lost
-    The load balancer had sent the request to a node, and the connection broke before the answer.
+    The load balancer sent the request to a node, and the connection broke before the response.
     The outcome is unknown.
     Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
-503 unavailable (retryable): Too few replicas can take part
-    Fewer nodes than the request asks for can be reached. Nothing was written. Send it again after a
-    moment, or ask for fewer replicas.
-503 session-unreachable (retryable): What this session has seen can't be reached
+503 unavailable (retryable): Too few replicas are available
+    Fewer replicas are reachable than the request needs. Nothing was written. Retry after a moment,
+    or request a lower consistency level.
+503 session-unreachable (retryable): No reachable replica is up to date for this session
     The session has seen this document, but no reachable replica has received it yet. Retry after
     a moment, or omit the session token to accept an older state.
 503 too-many-connections (retryable): Too many connections
@@ -215,18 +214,18 @@ _TABLE: Final = """
     operations again at once.
 503 unsupported-format: The document has a newer storage format
     A later release wrote this document, and this node cannot read it. Upgrade the node.
-503 corrupt-record: No sound copy could be read
+503 corrupt-record: Every reachable copy is corrupt
     Every reachable copy fails its checksum. Corrupt copies are never served, and are repaired from
     valid replicas.
 504 write-timeout (retryable, unknown): Too few replicas confirmed the write in time
     Some replicas may hold the write, so its outcome is unknown.
     Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
-504 read-timeout (retryable): Too few replicas answered in time
+504 read-timeout (retryable): Too few replicas responded in time
     Too few replicas responded before the deadline. Retry, or request a lower consistency level.
-504 no-answer (retryable, unknown): No node answered in time
-    The load balancer waited longer than any node should take. The outcome is unknown.
+504 no-answer (retryable, unknown): No node responded in time
+    The load balancer timed out while waiting for a node. The outcome is unknown.
     Repeat a delete, or a create with the same idempotency key. Do not repeat a take.
-505 http-version-not-supported: Only HTTP/1.1 and HTTP/1.0 are spoken here
+505 http-version-not-supported: Only HTTP/1.1 and HTTP/1.0 are supported
     Send the request as HTTP/1.1.
 507 disk-low (retryable): The disk is nearly full
     Try another node. An operator must remove other files from the disk, or enlarge it; deleting
@@ -247,14 +246,14 @@ CATALOGUE: Final[Mapping[str, Problem]] = {
 
 
 class SteleError(Exception):
-    """The base class of all errors that requests can end with."""
+    """The base class of all errors that a request can raise."""
 
     outcome: Outcome = "unknown"
     retryable: bool = False
     #: The value of the response's Retry-After header.
     retry_after_s: float = 0.0
-    #: Whether a server examined the document. If not, the error says nothing about earlier tries of
-    #: the same request, which may have taken effect.
+    #: Whether a server examined the document. If not, the error says nothing about earlier attempts
+    #: of the same request, which may have taken effect.
     is_judged: ClassVar[bool] = True
 
     @property
@@ -263,9 +262,10 @@ class SteleError(Exception):
         return self.retryable or self.outcome == "unknown"
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Let errors pass between processes, which by default call ``__init__`` with the message.
+        """Make errors picklable, so that they can be passed between processes.
 
-        That would fail, and a pool of processes would wait for the result for ever.
+        By default, unpickling calls ``__init__`` with the message. That would fail, and a process
+        pool would then wait for the result forever.
         """
         return _without_init, (type(self), self.args), self.__dict__
 
@@ -292,7 +292,7 @@ class Untrusted(NoAnswer):
 class TakeOutcomeUnknown(SteleError):
     """A take got no usable response, so the document may have been erased without being returned.
 
-    The client never retries such a take. ``__cause__`` is the error that ended it.
+    The client never retries such a take. ``__cause__`` is the underlying error.
     """
 
     is_judged = False
@@ -305,7 +305,7 @@ class TakeOutcomeUnknown(SteleError):
 
     @property
     def is_transient(self) -> bool:
-        """Always False: after a retry, a lost document would look as if another caller had it."""
+        """Always False, because a retry would report a lost document as taken by someone else."""
         return False
 
 
@@ -335,74 +335,155 @@ class ProblemError(SteleError):
         self.retryable = problem.retryable
 
 
-# The text of each is in the table above.
-# fmt: off
+# These classes get their docstrings from the table above.
 class MalformedRequest(ProblemError, code="malformed-request"): ...
+
+
 class MalformedJson(ProblemError, code="malformed-json"): ...
+
+
 class InvalidId(ProblemError, code="invalid-id"): ...
+
+
 class InvalidQuery(ProblemError, code="invalid-query"): ...
+
+
 class InvalidConsistency(ProblemError, code="invalid-consistency"): ...
+
+
 class InvalidHeader(ProblemError, code="invalid-header"): ...
+
+
 class InvalidSession(ProblemError, code="invalid-session"): ...
+
+
 class NotFound(ProblemError, code="not-found"): ...
+
+
 class NoSuchPage(ProblemError, code="no-such-page"): ...
+
+
 class MethodNotAllowed(ProblemError, code="method-not-allowed"): ...
+
+
 class NotAcceptable(ProblemError, code="not-acceptable"): ...
+
+
 class RequestTimeout(ProblemError, code="request-timeout"): ...
+
+
 class PreconditionFailed(ProblemError, code="precondition-failed"): ...
+
+
 class ContentTooLarge(ProblemError, code="content-too-large"): ...
+
+
 class BodyTooLarge(ProblemError, code="body-too-large"): ...
+
+
 class TargetTooLong(ProblemError, code="target-too-long"): ...
+
+
 class UnsupportedMediaType(ProblemError, code="unsupported-media-type"): ...
+
+
 class ExpectationFailed(ProblemError, code="expectation-failed"): ...
+
+
 class InvalidDocument(ProblemError, code="invalid-document"): ...
+
+
 class KeyReused(ProblemError, code="key-reused"): ...
+
+
 class TooManyRequests(ProblemError, code="too-many-requests"): ...
+
+
 class Overloaded(ProblemError, code="overloaded"): ...
+
+
 class QuotaExceeded(ProblemError, code="quota-exceeded"): ...
+
+
 class TooManyTokens(ProblemError, code="too-many-tokens"): ...
+
+
 class HeadersTooLarge(ProblemError, code="headers-too-large"): ...
+
+
 class Internal(ProblemError, code="internal"): ...
+
+
 class MethodNotImplemented(ProblemError, code="not-implemented"): ...
+
+
 class NodeLost(ProblemError, code="node-lost"): ...
+
+
 class Unavailable(ProblemError, code="unavailable"): ...
+
+
 class TooManyConnections(ProblemError, code="too-many-connections"): ...
+
+
 class ShortOfMemory(ProblemError, code="short-of-memory"): ...
+
+
 class CorruptRecord(ProblemError, code="corrupt-record"): ...
+
+
 class WriteTimeout(ProblemError, code="write-timeout"): ...
+
+
 class ReadTimeout(ProblemError, code="read-timeout"): ...
+
+
 class AnswerTimeout(ProblemError, code="no-answer"): ...
+
+
 class HttpVersionNotSupported(ProblemError, code="http-version-not-supported"): ...
+
+
 class DiskLow(ProblemError, code="disk-low"): ...
+
+
 class UpgradeNotFinalized(ProblemError, code="upgrade-not-finalized"): ...
+
+
 class ObjectConflict(ProblemError, code="object-conflict"): ...
+
+
 class ResponseFull(ProblemError, code="response-full"): ...
+
+
 class UnsupportedFormat(ProblemError, code="unsupported-format"): ...
+
+
 # fmt: on
 
 
 class Unauthorized(ProblemError, code="unauthorized"):
-    """The client has no token, or one that has expired or was revoked, and got no other one."""
+    """The token is missing, expired or revoked, and the client could not get a new one."""
 
-    remedy = "; give the client a valid one as token="
+    remedy = "; pass a valid token to the client as token="
     is_judged = False
 
 
 class ScopeMissing(ProblemError, code="scope-missing"):
-    """The token is valid, and does not permit this."""
+    """The token is valid, but lacks the scope that the request needs."""
 
-    remedy = "; `stele token new --allow` makes one that does"
+    remedy = "; create a token with that scope with `stele token new --allow`"
     is_judged = False
 
 
 class Deleted(ProblemError, code="deleted"):
-    """The document is deleted or has expired. For a create, this is the document of its key."""
+    """The document was deleted or has expired. For a create, its key belongs to such a document."""
 
 
 class SessionUnreachable(ProblemError, code="session-unreachable"):
-    """No replica that can be reached has what this session has seen."""
+    """No reachable replica has the state that this session has already seen."""
 
-    remedy = "; if it is lost for good, a new client or session is told so"
+    remedy = "; to accept an older state, use a new client or session"
 
 
 PROBLEM_CLASSES: Final[Mapping[str, type[ProblemError]]] = {
@@ -411,7 +492,7 @@ PROBLEM_CLASSES: Final[Mapping[str, type[ProblemError]]] = {
 
 
 def refusal(kind: type[ProblemError], detail: str, title: str = "") -> ProblemError:
-    """Build the error that the server would return, for a request that it need not see."""
+    """Build the error that a server would return, for a request that the client rejects itself."""
     listed = CATALOGUE[kind.code]
     return kind(msgspec.structs.replace(listed, detail=detail, title=title or listed.title))
 

@@ -1,6 +1,6 @@
-"""Defines the documents that the client sends and returns, and the consistency of a request.
+"""The client's data types: documents, and the consistency options of a request.
 
-Documents that it returns are dataclasses too, so that web frameworks turn them into JSON.
+Returned documents are also dataclasses, so that web frameworks can serialize them to JSON.
 """
 
 from collections.abc import Mapping
@@ -16,26 +16,26 @@ from docservice.client import arguments
 Consistency = Literal["one", "two", "quorum", "all", "local_quorum", "each_quorum"]
 
 
-def _set(struct: msgspec.Struct, field: str, value: object) -> None:
+def _set_frozen_field(struct: msgspec.Struct, field: str, value: object) -> None:
     """Set a field of a frozen struct during construction. msgspec 0.18 has no function for that."""
     getattr(type(struct), field).__set__(struct, value)
 
 
 class How(msgspec.Struct, frozen=True):
-    """The consistency of a request. None stands for the cluster's default."""
+    """The consistency options of a request. A field that is None uses the cluster's default."""
 
     consistency: Consistency | None = None
     #: Whether a fallback node counts in place of a replica that is down (sloppy quorum).
     sloppy: bool | None = None
 
     def __post_init__(self) -> None:
-        """Reject a misspelled level now, instead of in each request."""
+        """Reject an invalid consistency level at construction instead of on each request."""
         if self.consistency is not None:
             level, levels = arguments.text(self.consistency, "consistency"), get_args(Consistency)
             if level not in levels:
-                problem = f"{level!r}, and has to be one of: {', '.join(levels)}"
+                problem = f"{level!r}, but must be one of: {', '.join(levels)}"
                 raise ValueError(f"consistency is {problem}")
-            _set(self, "consistency", level)
+            _set_frozen_field(self, "consistency", level)
         if self.sloppy is not None:
             arguments.instance(self.sloppy, "sloppy", bool)
 
@@ -45,7 +45,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """A stored document, as ``get`` and ``take`` return it."""
 
     id: str
-    #: The text. If the stored bytes are not valid UTF-8, it is those bytes; see ``data``.
+    #: The content as text, or as bytes if it is not valid UTF-8. ``data`` is always bytes.
     content: str
     created_at: datetime
     #: When the document expires, or None if it never does.
@@ -73,8 +73,8 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[misc]
     """A document with attributes or binary content.
 
-    It is a subclass so that a text document has the same five fields in ``dataclasses.asdict``, in
-    JSON and in generated schemas, whichever release of the client returns it.
+    This is a separate subclass so that a text document keeps the same five fields in
+    ``dataclasses.asdict``, JSON and generated schemas in every release of the client.
     """
 
     content: str | bytes  # type: ignore[assignment]
@@ -86,7 +86,7 @@ class ExtendedDocument(Document, frozen=True, kw_only=True):  # type: ignore[mis
         return self.content.encode() if isinstance(self.content, str) else self.content
 
     def __hash__(self) -> int:
-        """Leave out the attributes, which are not hashable."""
+        """Hash the id and the checksum only, because attributes are not hashable."""
         return hash((self.id, self.checksum))
 
 
@@ -105,7 +105,7 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 class NewDocument(msgspec.Struct, frozen=True):
     """A document to create, with its TTL, idempotency key and attributes.
 
-    A value that a server would reject fails the create with the server's error.
+    If a value is out of range, the create fails with the error that a server would return.
 
     Raises:
         TypeError: A field has the wrong type. No value is converted to text.
@@ -114,8 +114,8 @@ class NewDocument(msgspec.Struct, frozen=True):
 
     content: str | bytes
     ttl_seconds: int | None = None
-    #: The idempotency key, which identifies the create however often and wherever it is repeated.
-    #: With None or an empty string, a random key is generated.
+    #: The idempotency key: repeating a create with the same key returns the same document. With
+    #: None or an empty string, a random key is generated.
     key: str | None = None
     #: For example ``image/png``. It is short for ``attributes={"media_type": ...}``.
     media_type: str | None = None
@@ -124,12 +124,14 @@ class NewDocument(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         # Subclasses of str and int are replaced by plain values.
-        _set(self, "content", arguments.content(self.content))
+        _set_frozen_field(self, "content", arguments.content(self.content))
         if self.attributes is not None:
-            _set(self, "attributes", arguments.attributes(self.attributes, self.media_type))
+            _set_frozen_field(
+                self, "attributes", arguments.attributes(self.attributes, self.media_type)
+            )
         elif self.media_type is not None:
-            _set(self, "media_type", arguments.text(self.media_type, "media_type"))
+            _set_frozen_field(self, "media_type", arguments.text(self.media_type, "media_type"))
         if self.key is not None:
-            _set(self, "key", arguments.text(self.key, "key") or None)
+            _set_frozen_field(self, "key", arguments.text(self.key, "key") or None)
         if self.ttl_seconds is not None:
-            _set(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))
+            _set_frozen_field(self, "ttl_seconds", arguments.whole(self.ttl_seconds, "ttl_seconds"))

@@ -13,7 +13,7 @@ _STATUS_LINE: Final = re.compile(r"HTTP/1\.([01]) ([1-5][0-9][0-9])(?:\s|$)")
 _LENGTH: Final = re.compile(r"[0-9]{1,18}")
 _CHUNK_SIZE: Final = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*(?:;|$)")
 
-#: Returns the next bytes of a connection, or none at its end.
+#: Returns the next bytes of a connection, or b"" at EOF.
 Receive = Callable[[], bytes]
 
 
@@ -22,13 +22,13 @@ class MalformedResponse(Exception):
 
 
 class _Reader:
-    """Buffers received bytes."""
+    """A buffered reader for the parts of an HTTP response."""
 
     def __init__(self, receive: Receive) -> None:
         self._receive = receive
         self.buffer = receive()
 
-    def until(self, separator: bytes) -> bytes:
+    def read_until(self, separator: bytes) -> bytes:
         """Return the bytes before the next separator, and consume both."""
         while True:
             before, found, after = self.buffer.partition(separator)
@@ -37,44 +37,44 @@ class _Reader:
                 return before
             if len(self.buffer) > HEAD_BYTES_MAX:
                 raise MalformedResponse(f"the response header exceeds {HEAD_BYTES_MAX:,} bytes")
-            self.buffer += self._more()
+            self.buffer += self._receive_more()
 
-    def exactly(self, size: int) -> bytes:
+    def read_exactly(self, size: int) -> bytes:
         data = self.buffer
         if len(data) < size:
             _check_size(size)
             parts, missing = [data], size - len(data)
             while missing > 0:
-                parts.append(self._more())
+                parts.append(self._receive_more())
                 missing -= len(parts[-1])
             data = b"".join(parts)
         self.buffer = data[size:]
         return data[:size]
 
-    def chunked(self) -> bytes:
+    def read_chunked(self) -> bytes:
         body = bytearray()
         while True:
-            found = _CHUNK_SIZE.match(self.until(b"\r\n"))
+            found = _CHUNK_SIZE.match(self.read_until(b"\r\n"))
             if found is None:
                 raise MalformedResponse("the response has an invalid chunk size")
             if not (size := int(found[1], 16)):
                 break
             _check_size(len(body) + size)
-            body += self.exactly(size)
-            if self.exactly(2) != b"\r\n":
+            body += self.read_exactly(size)
+            if self.read_exactly(2) != b"\r\n":
                 raise MalformedResponse("a chunk of the response is longer than its size")
-        while self.until(b"\r\n"):
+        while self.read_until(b"\r\n"):
             pass  # Trailers are ignored.
         return bytes(body)
 
-    def to_end(self) -> bytes:
+    def read_to_eof(self) -> bytes:
         body = bytearray(self.buffer)
         while data := self._receive():
             body += data
             _check_size(len(body))
         return bytes(body)
 
-    def _more(self) -> bytes:
+    def _receive_more(self) -> bytes:
         data = self._receive()
         if not data:
             raise MalformedResponse("the connection closed before the response was complete")
@@ -88,7 +88,7 @@ def read_response(receive: Receive) -> tuple[Answer, bool]:
     """
     reader, status = _Reader(receive), 100
     while status < 200:
-        status_line, *lines = reader.until(b"\r\n\r\n").decode("latin-1").split("\n")
+        status_line, *lines = reader.read_until(b"\r\n\r\n").decode("latin-1").split("\n")
         start = _STATUS_LINE.match(status_line)
         if start is None:
             raise MalformedResponse("the response is not HTTP/1.1")
@@ -104,13 +104,13 @@ def read_response(receive: Receive) -> tuple[Answer, bool]:
     elif "transfer-encoding" in headers:
         if headers["transfer-encoding"].lower() != "chunked":
             raise MalformedResponse("the response has an unsupported Transfer-Encoding")
-        body = reader.chunked()
+        body = reader.read_chunked()
     elif "content-length" in headers:
         if not _LENGTH.fullmatch(headers["content-length"]):
             raise MalformedResponse("the response has an invalid Content-Length")
-        body = reader.exactly(int(headers["content-length"]))
+        body = reader.read_exactly(int(headers["content-length"]))
     else:
-        body, keeps_alive = reader.to_end(), False
+        body, keeps_alive = reader.read_to_eof(), False
     return Answer(status, headers, body), keeps_alive and not reader.buffer
 
 

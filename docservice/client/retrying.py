@@ -1,17 +1,17 @@
-"""Chooses the server for each try, and limits retries by backoff and a budget.
+"""Chooses the server for each attempt, and limits retries by backoff and a budget.
 
 Rules
 -----
 1. ``SteleError.is_transient`` decides whether a request is retried. That is safe, because a create
    keeps its idempotency key, and reads and deletes are idempotent. A take is retried only if it was
-   not applied. All tries of a request share one deadline.
+   not applied. All attempts of a request share one deadline.
 2. Backoff is exponential with full jitter, so clients that failed together do not return together.
-3. Each retry is paid from a budget, to which each request adds a tenth of a retry. So a cluster in
-   trouble gets a tenth more requests instead of several times as many.
-4. An unresponsive server is suspect for a time that doubles with each failure, or until it
-   responds. A suspect server is used only if there is no other.
-5. While a server's Retry-After lasts, the others are used. If they are suspect, the client waits,
-   because a server that is down would only use up the retries.
+3. Each retry is paid from a budget, to which each request adds a tenth of a retry. A failing
+   cluster therefore gets 10 % more requests instead of several times as many.
+4. An unresponsive server is marked as suspect until it responds or a period expires, which doubles
+   with each failure. A suspect server is used only if there is no other.
+5. While a server's Retry-After is in effect, the other servers are used. If they are all suspect,
+   the client waits, because a server that is down would only use up the retries.
 6. Among the healthy servers of the nearest region, owners of the document are preferred
    (``docservice.client.routing``). Two are drawn at random, and the one with the lower latency is
    used. This spreads the load and gives a slow server little of it.
@@ -33,18 +33,19 @@ from docservice.client.threads import STATE_LOCK
 
 SUSPECT_S_MIN: Final = 0.5
 SUSPECT_S_MAX: Final = 30.0
-#: By then every time has reached its maximum, and much larger powers of two would overflow.
+#: Every delay has reached its maximum by then, and much larger powers of two would overflow.
 _DOUBLINGS_MAX: Final = 64
 #: The weight of the latest response time in the average.
 _LATENCY_WEIGHT: Final = 0.2
-#: How long a server's partitions are cached. A node that gains partitions would never report it.
+#: How long a server's partitions are cached. The cache must expire, because a node that gains
+#: partitions does not announce them.
 ROUTING_S: Final = 60.0
 
 
 class Retrying(msgspec.Struct, frozen=True, kw_only=True):
-    """The timeout of a try, and the backoff and budget of retries."""
+    """Retry settings: the timeout of each attempt, the backoff and the retry budget."""
 
-    #: The time for one try. The server gets a little less, so that its own timeout response
+    #: The timeout of one attempt. The server gets slightly less, so that its own timeout response
     #: arrives in time.
     try_timeout_s: float = 2.0
     backoff_s_min: float = 0.05
@@ -59,13 +60,13 @@ class Retrying(msgspec.Struct, frozen=True, kw_only=True):
             arguments.number(getattr(self, name), name, zero=name != "try_timeout_s")
 
     def backoff_s(self, retry: int, drawn: float) -> float:
-        """Return how long to wait before a retry, the first of which has number 0."""
+        """Return the delay before a retry (numbered from 0), given a random ``drawn`` in [0, 1)."""
         longest_s = self.backoff_s_min * 2.0 ** min(retry, _DOUBLINGS_MAX)
         return min(longest_s, self.backoff_s_max) * drawn
 
 
 class Budget:
-    """The retries that a client may still make."""
+    """A client's retry budget: a token bucket that requests fill and retries drain."""
 
     def __init__(self, retrying: Retrying) -> None:
         self._retrying = retrying
@@ -74,7 +75,7 @@ class Budget:
         self.spent_count = 0
 
     def earn(self) -> None:
-        """Credit one request's share of a retry."""
+        """Add one request's share to the retry budget."""
         if self._left < self._retrying.budget_max:
             with STATE_LOCK:
                 earned = self._left + self._retrying.budget_share
@@ -109,12 +110,12 @@ class Endpoint(msgspec.Struct, eq=False):
         self.routing, self.routing_until_s = routing, now_s + ROUTING_S
 
     def may_own(self, tail: int, now_s: float) -> bool:
-        """Whether this server owns ids with these last 16 bits, or has not reported otherwise."""
+        """Whether the server may own ids with these last 16 bits. True if nothing is cached."""
         return self.routing is None or now_s >= self.routing_until_s or self.routing.owns(tail)
 
 
 class Endpoints:
-    """All servers of a client. The nearest region is ``region``, or else the first."""
+    """A client's servers and their health. ``region`` is preferred, or else the first region."""
 
     def __init__(
         self, by_region: Mapping[str, Sequence[str]], region: str | None, random: Random
@@ -129,7 +130,7 @@ class Endpoints:
         ]
         self._random = random
         self._nearest = [e for e in self._all if e.distance == self._all[0].distance]
-        #: From then on, no server is suspect or has asked for a pause.
+        #: The time after which no server is suspect and no Retry-After is in effect.
         self._healthy_from_s = 0.0
 
     def __len__(self) -> int:
@@ -141,7 +142,7 @@ class Endpoints:
         """Return a server, and how long to wait before sending to it.
 
         Args:
-            tried: The servers that have failed this request. They are used again once all have.
+            tried: The servers that have failed this request. They are reused once all have failed.
             tail: The last 16 bits of the document's id, if they are known.
         """
         best = self._nearest
@@ -172,6 +173,7 @@ class Endpoints:
         return [endpoint for endpoint in self._all if endpoint.region == region]
 
     def answered(self, endpoint: Endpoint, latency_s: float) -> None:
+        """Record that a server responded, and update its average latency."""
         endpoint.failures = 0
         endpoint.suspect_until_s = 0.0
         weight = _LATENCY_WEIGHT if endpoint.latency_s else 1.0
@@ -186,5 +188,6 @@ class Endpoints:
         return endpoint.failures == 1
 
     def rests(self, endpoint: Endpoint, until_s: float) -> None:
+        """Avoid a server until ``until_s``, because it sent Retry-After."""
         endpoint.rests_until_s = max(endpoint.rests_until_s, until_s)
         self._healthy_from_s = max(self._healthy_from_s, until_s)

@@ -1,4 +1,4 @@
-"""Works out which servers own a document, so that its request needs no extra hop.
+"""Client-side routing: finds the servers that own a document, to save a network hop.
 
 A node that coordinates a request for a document that it does not own adds a header to the response:
 

@@ -1,9 +1,9 @@
-"""Read-your-writes sessions: the response tokens that tell a server what the client has seen.
+"""Read-your-writes sessions: stores the tokens that tell a server which state the client has seen.
 
 Rules
 -----
 1. A response's token is stored for the documents in that response, and is sent with the next
-   request for one of them. So tokens stay small, and concurrent requests do not overwrite each
+   request for one of them. Tokens thus stay small, and concurrent requests do not overwrite each
    other's. A new token replaces the tokens that its request sent, because it includes them.
 2. Tokens are kept for the DOCUMENTS_MAX most recently used documents, and are never decoded.
 3. A client's default session shares nothing with the sessions that a program starts. A program may
@@ -24,14 +24,14 @@ from docservice.client.threads import STATE_LOCK
 T = TypeVar("T")
 
 DOCUMENTS_MAX: Final = 1024
-#: The limits of one header. The length is a little below the servers' limit.
+#: The limits of one Stele-Session header. The length is slightly below the servers' limit.
 TOKENS_MAX: Final = 32
 HEADER_CHARS_MAX: Final = 6000
-#: The tokens of this many concurrent requests for one document are all kept.
+#: The maximum number of tokens kept for one document, from concurrent requests.
 AT_ONCE_MAX: Final = 16
 #: How many documents the token of a bulk request covers: the last ones in the response.
 BULK_KNOWN: Final = 32
-#: How many further documents are recorded by rule 4, and for how long.
+#: The count and time limits for the documents that a bulk token does not cover (rule 4).
 RECENT_MAX: Final = 5_000
 RECENT_S: Final = 60.0
 
@@ -64,7 +64,7 @@ class Header:
 
 
 class Session:
-    """A session, in which reads never show less than earlier requests have.
+    """A session, in which a read never returns an older state than an earlier request saw.
 
     Args:
         token: The ``token`` of another session to continue, perhaps from another process.
@@ -81,19 +81,19 @@ class Session:
 
     @property
     def token(self) -> str:
-        """A token with which another session can continue this one. It has the latest documents."""
+        """A token that continues this session elsewhere. It covers the most recent documents."""
         header = Header(self._inherited, HEADER_CHARS_MAX // 2)
         with STATE_LOCK:
             known = list(self._tokens.values())
         for tokens in reversed(known):
             if not header.add(tokens):
-                # Of concurrent responses, the latest covers the most.
+                # Among the tokens of concurrent responses, the latest covers the most.
                 header.add(tokens[-1:])
                 break
         return str(header)
 
     def empty_header(self) -> Header:
-        """Return the tokens that go with every request."""
+        """Return a header with only the inherited tokens, which every request includes."""
         return Header(self._inherited)
 
     def header(self, document_ids: Iterable[str]) -> str:
@@ -102,13 +102,13 @@ class Session:
         if len(document_ids) == 1 and not self._inherited:
             tokens = self.known(document_ids[0])
             if len(tokens) < 2:
-                # This is nearly every request.
+                # Fast path for nearly every request.
                 return tokens[0] if tokens else ""
         header = self.empty_header()
         for document_id in document_ids:
             tokens = self.known(document_id)
             while not header.add(tokens):
-                # Of concurrent responses, the latest cover the most.
+                # Drop the oldest token first, because later ones cover more.
                 tokens = tokens[1:]
         return str(header)
 
@@ -131,18 +131,20 @@ class Session:
             return self._tokens.get(self._ids.get(document_id, document_id), ())
 
     def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
-        """Store a response's token for these documents. Its request had sent ``brought``."""
-        kept, ids = self._tokens, self._ids
-        alone, known = (token,), brought.split(",")
+        """Store a response's token for these documents, replacing the sent tokens ``brought``."""
+        entries, ids = self._tokens, self._ids
+        only_new, known = (token,), brought.split(",")
         with STATE_LOCK:
             for name in document_ids:
                 document_id = ids.get(name, name)
-                concurrent = [old for old in kept.pop(document_id, ()) if old not in known]
-                kept[document_id] = (*concurrent[1 - AT_ONCE_MAX :], token) if concurrent else alone
-            _evict_oldest(kept, DOCUMENTS_MAX)
+                concurrent = [old for old in entries.pop(document_id, ()) if old not in known]
+                entries[document_id] = (
+                    (*concurrent[1 - AT_ONCE_MAX :], token) if concurrent else only_new
+                )
+            _evict_oldest(entries, DOCUMENTS_MAX)
 
     def note_recent(self, states: Mapping[str, bool], now_s: float) -> None:
-        """Record whether each of these documents exists, by rule 4."""
+        """Record for RECENT_S seconds whether each of these documents exists."""
         existing, deleted = (now_s + RECENT_S, True), (now_s + RECENT_S, False)
         with STATE_LOCK:
             self._recent |= {
@@ -151,12 +153,12 @@ class Session:
             _evict_oldest(self._recent, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
-        """Whether a response about a document contradicts what ``note_recent`` recorded."""
+        """Whether a response contradicts the state that ``note_recent`` recorded for a document."""
         known = self._recent.get(self._ids.get(name, name))
         return known is not None and known[0] > now_s and known[1] != exists
 
     def note_ids(self, ids: Mapping[str, str]) -> None:
-        """Record the id of each key, and merge the tokens stored under both names."""
+        """Record each key's document id, and merge the tokens stored under the key and the id."""
         named = {name_of(key): document_id for key, document_id in ids.items()}
         with STATE_LOCK:
             for name in named.keys() & self._tokens.keys():
@@ -174,7 +176,7 @@ class Session:
                     del self._tokens[document_id]
 
 
-def _evict_oldest(kept: dict[str, T], count_max: int) -> None:
-    if len(kept) > count_max:
-        for name in tuple(islice(kept, len(kept) - count_max)):
-            del kept[name]
+def _evict_oldest(entries: dict[str, T], count_max: int) -> None:
+    if len(entries) > count_max:
+        for name in tuple(islice(entries, len(entries) - count_max)):
+            del entries[name]

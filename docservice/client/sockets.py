@@ -1,8 +1,8 @@
-"""What both transports share: TCP keepalive, TLS settings, and the errors of a failed try.
+"""Code shared by both transports: TCP keepalive, TLS settings and connection errors.
 
-A restarted firewall forgets connections and silently drops their packets. Each try on such a
-connection would wait for its full timeout, and a client can have more connections than a request
-has tries. So the kernel probes idle connections and closes the dead ones.
+A restarted firewall loses track of connections and silently drops their packets. Each attempt on
+such a connection would wait for its full timeout, and a client can have more pooled connections
+than a request has attempts. TCP keepalive makes the kernel detect and close dead connections.
 """
 
 import socket
@@ -17,18 +17,23 @@ if TYPE_CHECKING:
 
 #: Probes start after one idle second and repeat each second; two lost probes close the connection.
 #: Not every system has every option.
-_PROBES: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPALIVE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
+_KEEPALIVE_OPTIONS: Final = {
+    "TCP_KEEPIDLE": 1,
+    "TCP_KEEPALIVE": 1,
+    "TCP_KEEPINTVL": 1,
+    "TCP_KEEPCNT": 2,
+}
 
 
 def probed_socket(address: tuple[Any, ...]) -> socket.socket:
     """Create a socket with TCP keepalive for an address from ``getaddrinfo``."""
-    made = socket.socket(*address[:3])
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in _PROBES.items():
+    sock = socket.socket(*address[:3])
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in _KEEPALIVE_OPTIONS.items():
         option = getattr(socket, name, None)
         if option is not None:
-            made.setsockopt(socket.IPPROTO_TCP, option, value)
-    return made
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+    return sock
 
 
 def trust_from(ca: object) -> "SSLContext | None":
@@ -44,10 +49,10 @@ def trust_from(ca: object) -> "SSLContext | None":
     try:
         return ssl.create_default_context(cafile=Path(ca))
     except ssl.SSLError as error:
-        msg = f"ca is the file {ca}, which has no certificate that begins with -----BEGIN"
+        msg = f"the ca file {ca} contains no PEM certificate (-----BEGIN CERTIFICATE-----)"
         raise ValueError(msg) from error
     except OSError as error:
-        raise ValueError(f"ca is the file {ca}, which can't be read: {error.strerror}") from error
+        raise ValueError(f"cannot read the ca file {ca}: {error.strerror}") from error
 
 
 def untrusted(url: str, error: BaseException) -> Untrusted:
@@ -61,13 +66,13 @@ def untrusted(url: str, error: BaseException) -> Untrusted:
 
 
 def unreachable(url: str, reason: object, *, in_handshake: bool = False) -> NoAnswer:
-    """Return the error for a try that got no connection, and so sent nothing."""
-    remedy = "; if the server has no TLS, write http://" if in_handshake else ""
+    """Return the error for an attempt that could not connect, and therefore sent nothing."""
+    remedy = "; if the server does not use TLS, use an http:// URL" if in_handshake else ""
     return NoAnswer(f"{without_password(url)} can't be reached: {reason}{remedy}", "not_applied")
 
 
 def connect_timed_out(url: str, timeout_s: float) -> NoAnswer:
-    """Return the error for a try that timed out before it had a connection."""
+    """Return the error for an attempt that timed out while connecting."""
     return unreachable(url, f"no connection within {timeout_s:.3g} s")
 
 

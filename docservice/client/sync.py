@@ -42,13 +42,13 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _finish(call: Awaitable[T]) -> T:
-    """Run a coroutine that never suspends."""
+def _run_to_completion(call: Awaitable[T]) -> T:
+    """Run a coroutine to completion without an event loop. It must never suspend."""
     try:
         call.__await__().send(None)
-    except StopIteration as end:
-        return cast("T", end.value)
-    raise AssertionError("a coroutine of the blocking client has suspended")
+    except StopIteration as stop:
+        return cast("T", stop.value)
+    raise AssertionError("a coroutine of the blocking client suspended, but it has no event loop")
 
 
 class BlockingCore(ClientCore):
@@ -62,10 +62,10 @@ class BlockingCore(ClientCore):
 
     def send(self, request: Request) -> Answer:
         """Send a request with retries, and return the raw response. Raises SteleError."""
-        return _finish(self._call(request))
+        return _run_to_completion(self._call(request))
 
     def close(self) -> None:
-        """Close all connections, and end the calls of other threads."""
+        """Close all connections, and abort the calls that other threads have in flight."""
         with STATE_LOCK:
             transport, self._transport, self.is_closed = self._transport, None, True
         if transport is not None and transport.process == os.getpid():
@@ -96,7 +96,7 @@ class BlockingCore(ClientCore):
         in_flight = 0
 
         def run_batch(number: int, batch: Batch) -> int:
-            _finish(run(number, batch))
+            _run_to_completion(run(number, batch))
             return len(batch)
 
         def collect() -> None:
@@ -117,14 +117,14 @@ class BlockingCore(ClientCore):
             while in_flight:
                 collect()
         except Exception:
-            # No request may outlive the call. Each ends by its deadline.
+            # No request may outlive the call. Each one stops at its deadline at the latest.
             for _ in range(in_flight):
                 finished.get()
             raise
 
 
 class _BlockingTokens(TokenSource):
-    """Runs the token function in a thread, so that the deadline holds if the function hangs."""
+    """Runs the token function in a thread, so that a hang cannot exceed the deadline."""
 
     _call: BackgroundCall[Bearer] | None = None
     #: An async function always gets the same event loop, because it may keep connections on it.
@@ -170,11 +170,11 @@ def _blocking(
     @wraps(method)
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
         if self._core.is_closed:
-            raise RuntimeError("this client is closed; make another one")
+            raise RuntimeError("this client is closed; create a new one")
         try:
-            return _finish(method(self._core, *args, **kwargs))
+            return _run_to_completion(method(self._core, *args, **kwargs))
         except TransportClosed:
-            closed = NoAnswer("the client was closed before the answer came", "unknown")
+            closed = NoAnswer("the client was closed before the response arrived", "unknown")
         if method.__name__ == "take":
             raise TakeOutcomeUnknown(closed) from closed
         raise closed
@@ -185,8 +185,8 @@ def _blocking(
 class Client:
     """Creates, reads and deletes documents: ``with Client([...]) as client:``.
 
-    It takes the arguments and has the methods of ``AsyncClient``, but its methods block. Without
-    ``with``, its connections are closed when it is garbage collected or the program exits.
+    This client has the same arguments and methods as ``AsyncClient``, but its methods block.
+    Without ``with``, its connections are closed when it is garbage collected or the program exits.
     """
 
     create = _blocking(ClientCore.create)
@@ -208,7 +208,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close all connections. ``with`` does this on exit."""
+        """Close all connections. Leaving a ``with`` block does the same."""
         self._core.close()
 
     @property
@@ -217,5 +217,5 @@ class Client:
         return self._core.retry_count
 
     def session(self, token: str = "") -> AbstractContextManager[Session]:
-        """Start a session, in which no response is older than an earlier one."""
+        """Start a read-your-writes session. See ``AsyncClient.session``."""
         return self._core.session(token)

@@ -1,4 +1,4 @@
-"""The lock for state that threads share, and calls in background threads.
+"""The client's shared-state lock, and a helper that runs calls in background threads.
 
 Threads and events are created through the ``threading`` module when they are needed, so that they
 are cooperative in a program that gevent has patched.
@@ -12,9 +12,9 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 
-#: Guards the sessions, retry budgets and token calls of all clients. Its holder does no IO.
-#: It is reentrant because a signal handler may use a client. It is held during a fork, so that the
-#: child finds neither a half-updated session nor a lock that belongs to a thread it lacks.
+#: Guards the sessions, retry budgets and token calls of all clients. No IO is done while it is
+#: held. It is reentrant because a signal handler may use a client. It is held during a fork, so
+#: that the child inherits neither a half-updated session nor a lock held by another thread.
 STATE_LOCK: Final = threading.RLock()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
@@ -49,7 +49,7 @@ class BackgroundCall(Generic[T]):
 
     @property
     def is_running(self) -> bool:
-        """Whether the call is in flight. A call from before a fork is not."""
+        """Whether the call is still running. In a forked child, the parent's calls are not."""
         return not self._done.is_set() and self._process == os.getpid()
 
     def wait(self, timeout_s: float) -> bool:

@@ -37,6 +37,6 @@ class Tokens(TokenSource):
     async def _run(self) -> Bearer:
         function = self._function
         assert function is not None
-        # A plain function may block, and must not stall other requests.
+        # A synchronous function may block, and must not stall other requests.
         token = function() if iscoroutinefunction(function) else await asyncio.to_thread(function)
         return self._accept(await token if isawaitable(token) else token)

@@ -25,10 +25,10 @@ class HttpTransport:
 
     def __init__(self, connections_max: int, trust: ssl.SSLContext | None = None) -> None:
         tracing = aiohttp.TraceConfig()
-        tracing.on_request_headers_sent.append(_note_sent)
+        tracing.on_request_headers_sent.append(_mark_sent)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(
-                limit=0, limit_per_host=connections_max, ssl=trust or True, **_probes()
+                limit=0, limit_per_host=connections_max, ssl=trust or True, **_keepalive_arguments()
             ),
             cookie_jar=aiohttp.DummyCookieJar(),
             trace_configs=[tracing],
@@ -51,8 +51,8 @@ class HttpTransport:
                 trace_request_ctx=sent,
             ) as response:
                 body = await response.read()
-                found = {name.lower(): value for name, value in response.headers.items()}
-                return Answer(response.status, found, body)
+                response_headers = {name.lower(): value for name, value in response.headers.items()}
+                return Answer(response.status, response_headers, body)
         except aiohttp.ClientConnectorCertificateError as error:
             raise sockets.untrusted(url, error.certificate_error) from error
         except aiohttp.ClientConnectorError as error:
@@ -69,13 +69,13 @@ class HttpTransport:
         await self._session.close()
 
 
-def _probes() -> dict[str, Any]:
-    """Return the connector argument that enables TCP keepalive; aiohttp has it from 3.12 on."""
-    known = "socket_factory" in signature(aiohttp.TCPConnector).parameters
-    return {"socket_factory": probed_socket} if known else {}
+def _keepalive_arguments() -> dict[str, Any]:
+    """Return the connector argument that enables TCP keepalive, which needs aiohttp 3.12."""
+    is_supported = "socket_factory" in signature(aiohttp.TCPConnector).parameters
+    return {"socket_factory": probed_socket} if is_supported else {}
 
 
-async def _note_sent(
+async def _mark_sent(
     _: aiohttp.ClientSession, context: SimpleNamespace, __: aiohttp.TraceRequestHeadersSentParams
 ) -> None:
     context.trace_request_ctx.append(True)

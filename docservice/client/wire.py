@@ -65,11 +65,11 @@ _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE
 _PROBLEM: Final = "application/problem+json"
 _CHECKSUM = re.compile(r"[0-9a-f]{64}")
 _JSON: Final = {"Content-Type": "application/json"}
-_BY_PROXY: Final = "a proxy in front of the server rejected the request"
+_REJECTED_BY_PROXY: Final = "a proxy in front of the server rejected the request"
 #: The errors for statuses from a proxy, which come without a problem body.
 _PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
-    401: (Unauthorized, _BY_PROXY),
-    403: (ScopeMissing, _BY_PROXY),
+    401: (Unauthorized, _REJECTED_BY_PROXY),
+    403: (ScopeMissing, _REJECTED_BY_PROXY),
     413: (
         BodyTooLarge,
         "a proxy rejected it; raise its limit, which is client_max_body_size in nginx",
@@ -78,19 +78,19 @@ _PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
 
 
 class Batch(list[Operation | SteleError]):
-    """The operations of one bulk request. An error stands for one that the client rejected."""
+    """The operations of one bulk request. An error replaces an operation that failed validation."""
 
-    #: Whether the call has no further batch.
+    #: Whether this is the last batch of the call.
     is_last = False
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """A request, which is the same for every try."""
+    """An encoded HTTP request, which every attempt sends unchanged."""
 
     method: str
     target: str
     body: bytes | None = None
-    #: The documents that the request is about, as a session knows them. A new one has no id yet.
+    #: The ids or key placeholders that select the session tokens to send. A create has none.
     document_ids: tuple[str, ...] = ()
     #: The headers that are specific to this request.
     headers: dict[str, str] = {}
@@ -99,7 +99,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     key: str | None = None
     #: False for a take, which must not be sent again once it may have taken effect.
     is_idempotent: bool = True
-    #: Limits the wait for a connection, if that is to be shorter than the whole try.
+    #: The connect timeout, if it is shorter than the timeout of the attempt.
     connect_timeout_s: float | None = None
 
 
@@ -113,7 +113,7 @@ class Answer(msgspec.Struct, frozen=True):
     server: str = ""
     #: The session tokens that were sent with the request.
     brought: str = ""
-    #: Whether an earlier try may have taken effect, although it failed.
+    #: Whether an earlier attempt may have taken effect, although it failed.
     maybe_applied: bool = False
 
 
@@ -183,14 +183,14 @@ def creating(document: NewDocument, rejected: type[ProblemError] = InvalidDocume
     if ttl_seconds is not None:
         if not 1 <= ttl_seconds <= arguments.TTL_SECONDS_MAX:
             longest = f"{arguments.TTL_SECONDS_MAX:,}"
-            detail = f"ttl_seconds is {ttl_seconds}, and must be from 1 to {longest}"
+            detail = f"ttl_seconds is {ttl_seconds}, but must be from 1 to {longest}"
             raise refusal(InvalidDocument, detail)
         operation["ttl_seconds"] = ttl_seconds
     return operation
 
 
 def _content_fields(content: str | bytes) -> dict[str, str]:
-    """Return the JSON fields for some content. Raises ContentTooLarge."""
+    """Encode content as JSON fields: text if possible, else base64. Raises ContentTooLarge."""
     if isinstance(content, str) and len(content) <= CONTENT_BYTES_MAX:
         return {"content": content}
     data = content.encode() if isinstance(content, str) else content
@@ -223,19 +223,20 @@ def about(name: str, document_id: object, key: object = None) -> Operation:
         checked = arguments.text(key, "key")
         _check_key(checked, InvalidQuery)
         return {"op": name, "key": checked}
-    # Without both, the message is about the id. Databases and other libraries give it as a UUID.
+    # If neither is given, the error names the id. Databases and other libraries return ids as UUID
+    # objects.
     given = str(document_id) if isinstance(document_id, UUID) else document_id
     found = arguments.text(given, "document_id")
     if not _UUID.fullmatch(found):
         shown = found if len(found) <= 80 else f"{found[:80]}..."
-        raise refusal(InvalidId, f"{shown!r} is no UUID")
+        raise refusal(InvalidId, f"{shown!r} is not a UUID")
     return {"op": name, "id": found.lower()}
 
 
 def _check_key(key: str, rejected: type[ProblemError]) -> None:
     if not arguments.is_key(key):
         # The message never quotes the key, which may be all that protects a document.
-        detail = f"it has {len(key.encode()):,} bytes, and must have {arguments.KEY_RULE}"
+        detail = f"it has {len(key.encode()):,} bytes, but must have {arguments.KEY_RULE}"
         raise refusal(rejected, detail, "The key is not valid")
 
 
@@ -243,7 +244,7 @@ def creates(documents: Iterable[str | bytes | NewDocument]) -> Iterator[Operatio
     """Build the operations of ``create_many``. Raises TypeError, ValueError."""
     arguments.many(documents, "documents", "create")
     # A NewDocument was checked by its constructor.
-    return _each(
+    return _build_operations(
         lambda item: creating(item if isinstance(item, NewDocument) else NewDocument(item)),
         documents,
         lambda item: isinstance(item, NewDocument) or arguments.content(item),
@@ -260,22 +261,22 @@ def on_documents(
     arguments.instance(erase, "erase", bool)
     if keys is None:
         arguments.many(document_ids, "document_ids", name)
-        return _each(lambda item: erasing(about(name, item), erase), document_ids or ())
+        return _build_operations(lambda item: erasing(about(name, item), erase), document_ids or ())
     arguments.one_given(document_ids, "document_ids", "keys")
     arguments.many(keys, "keys", name)
-    return _each(lambda item: erasing(about(name, None, item), erase), keys)
+    return _build_operations(lambda item: erasing(about(name, None, item), erase), keys)
 
 
-def _each(
-    make: Callable[[T], Operation], given: Iterable[T], check: Callable[[T], object] | None = None
+def _build_operations(
+    build: Callable[[T], Operation], given: Iterable[T], check: Callable[[T], object] | None = None
 ) -> Iterator[Operation | SteleError]:
-    """Build an operation from each value. ``check`` raises the same errors in less time."""
+    """Build an operation from each value. ``check`` is a faster way to validate a value."""
     if isinstance(given, Sequence):
-        deque(_applied(check or make, given), maxlen=0)
-    return _applied(make, given)
+        deque(_map_with_errors(check or build, given), maxlen=0)
+    return _map_with_errors(build, given)
 
 
-def _applied(function: Callable[[T], R], given: Iterable[T]) -> Iterator[R | SteleError]:
+def _map_with_errors(function: Callable[[T], R], given: Iterable[T]) -> Iterator[R | SteleError]:
     for number, item in enumerate(given, 1):
         try:
             yield function(item)
@@ -297,8 +298,8 @@ def batched(
     for operation in operations:
         known = [token for name in ids_of([operation]) for token in session.known(name)]
         size = 0 if isinstance(operation, SteleError) else len(msgspec.json.encode(operation)) + 1
-        has_room = header.add(known) and len(batch) < count_max and batch_bytes + size <= BULK_BYTES
-        if batch and not has_room:
+        fits = header.add(known) and len(batch) < count_max and batch_bytes + size <= BULK_BYTES
+        if batch and not fits:
             yield batch
             batch, header, batch_bytes = Batch(), session.empty_header(), 0
             header.add(known)
@@ -310,34 +311,36 @@ def batched(
 
 
 def token_in(given: object) -> str:
-    """Check the token of a session, which may have white space around it, such as a line end.
+    """Validate a session token, and strip the whitespace around its parts.
 
     It may come from a program's users, so an invalid token raises InvalidSession.
     """
     token = ",".join(part.strip() for part in arguments.text(given, "token").split(","))
     if not arguments.is_header(token):
-        raise refusal(InvalidSession, "it has characters that no token has")
+        raise refusal(InvalidSession, "it contains invalid characters")
     return token
 
 
 def etag_in(if_match: object) -> str | None:
+    """Convert the ``if_match`` argument to an If-Match header. Raises TypeError, ValueError."""
     if if_match is None:
         return None
     if if_match == "*":
         return "*"
     checksum = arguments.text(if_match, "if_match").strip('"').lower()
     if not _CHECKSUM.fullmatch(checksum):
-        raise ValueError("if_match is neither '*' nor a checksum, as in document.checksum")
+        raise ValueError("if_match is neither '*' nor a checksum; pass '*' or document.checksum")
     return f'"{checksum}"'
 
 
 def single_request(operation: Operation, how: How, if_match: str | None = None) -> Request:
-    """Encode one operation as a request of its own."""
+    """Encode one operation as a non-bulk request."""
     name, document_id, key = operation["op"], operation.get("id"), key_of(operation)
     if name == "create":
         fields, headers = operation.copy(), _JSON
         del fields["op"]
-        # Load balancers retry a create only with the header, and older nodes know no other way.
+        # Load balancers retry a create only if it has the header, and older nodes accept the key
+        # only there.
         if arguments.is_header(fields["idempotency_key"]):
             escaped = fields.pop("idempotency_key").replace("\\", "\\\\").replace('"', '\\"')
             headers = {**_JSON, "Idempotency-Key": f'"{escaped}"'}
@@ -356,7 +359,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
     return Request(
         method="POST" if name == "take" else name.upper(),
         target=path + _query(how, *parameters),
-        document_ids=(_name(operation),),
+        document_ids=(_document_name(operation),),
         headers=headers,
         document_id=document_id,
         key=key,
@@ -365,6 +368,7 @@ def single_request(operation: Operation, how: How, if_match: str | None = None) 
 
 
 def bulk_request(operations: Sequence[Operation], how: How) -> Request:
+    """Encode operations as one bulk request."""
     return Request(
         method="POST",
         target=f"/documents/_bulk{_query(how)}",
@@ -375,17 +379,20 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 
 
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
-    """Return the documents in some operations, as a session knows them. A create has none."""
+    """Return the ids or key placeholders that the operations refer to. A create has none."""
     return tuple(
-        name for item in operations if not isinstance(item, SteleError) and (name := _name(item))
+        name
+        for item in operations
+        if not isinstance(item, SteleError) and (name := _document_name(item))
     )
 
 
 def key_of(operation: Operation) -> str | None:
+    """Return the idempotency key of an operation, or None if it uses an id."""
     return operation.get("key") or operation.get("idempotency_key")
 
 
-def _name(operation: Operation) -> str:
+def _document_name(operation: Operation) -> str:
     return operation.get("id") or (name_of(operation["key"]) if "key" in operation else "")
 
 
@@ -396,17 +403,17 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
             raise _not_stele(answer, f"a delete returned status {answer.status} and not 204")
         # This is the id of a document that was named by its key.
         located = answer.headers.get("content-location", "").rpartition("/")[2]
-        return None, located or _name(operation)
+        return None, located or _document_name(operation)
     if operation["op"] != "create":
         try:
-            found = _decoded(answer, _DocumentBody).document()
+            found = _decode_body(answer, _DocumentBody).document()
         except NotStele as error:
             if operation["op"] == "take":
                 # A proxy may have mangled the response to a successful take.
                 raise TakeOutcomeUnknown(error) from error
             raise
         return found, found.id
-    created = _decoded(answer, CreatedDocument)
+    created = _decode_body(answer, CreatedDocument)
     if answer.headers.get("idempotency-replayed") == "true":
         created = msgspec.structs.replace(created, replayed=True)
     return created, created.id
@@ -417,11 +424,11 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
 
     The id is empty if a create's key belongs to a deleted document, which the server does not name.
     """
-    results = _decoded(answer, _BulkResponse).results
+    results = _decode_body(answer, _BulkResponse).results
     if len(results) != len(operations):
-        raise _not_stele(answer, f"{len(results)} results came for {len(operations)} operations")
+        raise _not_stele(answer, f"it has {len(results)} results for {len(operations)} operations")
     return [
-        (_result(result), (result.document or result).id or _name(item))
+        (_decode_result(result), (result.document or result).id or _document_name(item))
         for result, item in zip(results, operations, strict=True)
     ]
 
@@ -432,9 +439,9 @@ def shows(result: Result) -> bool:
 
 
 def error_in(answer: Answer, request: Request | None = None) -> SteleError:
-    """Return the error that a response with a status of 300 or more stands for."""
+    """Convert a response with a status of 300 or more to an exception."""
     error: SteleError
-    if (problem := _problem_in(answer)) is not None:
+    if (problem := _decode_problem(answer)) is not None:
         error = error_of(problem)
         is_create = request is not None and request.target.partition("?")[0] == "/documents"
         if isinstance(error, BodyTooLarge) and is_create:
@@ -447,26 +454,26 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
         error = refusal(*_PROXY_ERRORS[answer.status])
     elif "location" in answer.headers:
         error = NotStele(
-            f"status {answer.status} leads to {answer.headers['location']}; give the client the "
-            "URL of the server that is there"
+            f"status {answer.status} redirects to {answer.headers['location']}; the client does "
+            "not follow redirects, so pass that server's URL as the endpoint"
         )
     else:
         error = NotStele(
-            f"status {answer.status} without a problem: this is no document API, unless it speaks "
-            "TLS; then write https://"
+            f"status {answer.status} is not from a Stele document API; check the endpoint, and "
+            "use https:// if the server requires TLS"
         )
-    error.retry_after_s = _seconds(answer.headers.get("retry-after", ""))
+    error.retry_after_s = _parse_retry_after(answer.headers.get("retry-after", ""))
     return error
 
 
 def newer_than(result: Document | NotFound) -> SteleError:
-    """Return the error for a response that is older than what the session knows."""
+    """Return the error for a response that is older than the state that the session has seen."""
     if isinstance(result, Document):
         return refusal(Deleted, "this client has already seen its deletion")
     return refusal(SessionUnreachable, "no replica has it yet")
 
 
-def _result(result: _BulkResult) -> Result:
+def _decode_result(result: _BulkResult) -> Result:
     if result.problem is not None:
         return error_of(result.problem)
     if result.created_at is None:
@@ -490,7 +497,7 @@ def _query(how: How, *parameters: str) -> str:
     return "?" + "&".join(parts) if parts else ""
 
 
-def _seconds(text: str) -> float:
+def _parse_retry_after(text: str) -> float:
     """Parse Retry-After as seconds. A date gives 0, because this server never sends one."""
     try:
         seconds = float(text)
@@ -499,19 +506,19 @@ def _seconds(text: str) -> float:
     return max(seconds, 0.0) if isfinite(seconds) else 0.0
 
 
-def _decoded(answer: Answer, shape: type[T]) -> T:
+def _decode_body(answer: Answer, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(answer.body, type=shape)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _not_stele(answer, str(error)) from error
 
 
-def _problem_in(answer: Answer) -> Problem | None:
-    """Decode a problem. Without a valid one, only the status tells what happened."""
+def _decode_problem(answer: Answer) -> Problem | None:
+    """Decode a response's problem body (RFC 9457), or return None if it has no valid one."""
     if not answer.headers.get("content-type", "").startswith(_PROBLEM):
         return None
     try:
-        return _decoded(answer, Problem)
+        return _decode_body(answer, Problem)
     except NotStele:
         return None
 

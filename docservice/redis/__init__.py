@@ -2,13 +2,13 @@
 
     serving.py      opens the port
     connection.py   one connection: pipelining, backpressure, deadlines
-    parser.py       bytes to commands               replies.py     values and errors to bytes
+    parser.py       parses commands                 replies.py     encodes values and errors
     dispatch.py     the table of commands; admits, runs and counts each
     keyspace.py     the commands that read, write and delete keys
-    arguments.py    their keys and options
+    arguments.py    parses their keys and options
     client.py       the state of a connection, and commands such as AUTH and HELLO
     metrics.py      counts of commands and connections
 
-The rule: never reply with success to something that was not done. A command or option that Stele
-cannot carry out as Redis does gets an error that says why.
+The adapter never reports success for something that it did not do. If Stele cannot carry out a
+command or option as Redis does, the reply is an error that explains why.
 """

@@ -7,7 +7,7 @@ from typing import Final
 from docservice.client.arguments import KEY_LENGTH_MAX, TTL_SECONDS_MAX
 from docservice.redis.replies import invalid, quoted, unsupported
 
-#: Starts the Stele key of a Redis key that is not a valid Stele key itself.
+#: The prefix of the Stele key for a Redis key that has to be hashed.
 HASHED: Final = "redis-sha256:"
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _MS_PER_UNIT: Final = {b"EX": 1000, b"PX": 1}
@@ -21,10 +21,10 @@ _UNSUPPORTED_OPTIONS: Final = {
 
 
 def stele_key(key: bytes) -> str:
-    """Return the key under which HTTP clients find the same document.
+    """Convert a Redis key to the Stele key under which HTTP clients find the same document.
 
-    That is the key itself, unless it is empty, too long or not UTF-8. Such a key is hashed. So is
-    one that looks like a hashed key, or else two Redis keys could name one document.
+    A key is used unchanged unless it is empty, too long or not UTF-8, in which case it is hashed. A
+    key that looks like a hashed key is hashed too, or else two Redis keys could name one document.
     """
     if 0 < len(key) <= KEY_LENGTH_MAX:
         try:
@@ -44,6 +44,7 @@ def integer_in(argument: bytes) -> int | None:
 
 
 def require_integer(argument: bytes) -> int:
+    """Parse a signed 64-bit integer. Raises CommandError."""
     number = integer_in(argument)
     if number is None:
         raise invalid("value is not an integer or out of range")
@@ -68,8 +69,8 @@ def set_options(options: list[bytes]) -> tuple[int | None, bool]:
         if option == b"NX":
             is_exclusive = True
         elif option in _UNSUPPORTED_OPTIONS:
-            why = _UNSUPPORTED_OPTIONS[option]
-            raise unsupported(f"SET option {quoted(option)} is not supported: {why}")
+            reason = _UNSUPPORTED_OPTIONS[option]
+            raise unsupported(f"SET option {quoted(option)} is not supported: {reason}")
         else:
             following = next(remaining, None)
             if option not in _MS_PER_UNIT or unit not in (b"", option) or following is None:

@@ -1,4 +1,4 @@
-"""The state of a client's connection, and the commands that concern no keys."""
+"""The state of a Redis connection, and the commands that take no keys."""
 
 import re
 from collections.abc import Callable
@@ -27,7 +27,7 @@ NO_TRANSACTIONS: Final = (
 
 
 class Client(msgspec.Struct, eq=False):
-    """What commands know of their connection."""
+    """The state of a connection that commands can read and change."""
 
     id: int
     #: Returns the client's IP address.
@@ -45,7 +45,7 @@ class Client(msgspec.Struct, eq=False):
 
 
 class ClientCommands:
-    """Each public method runs the command of the same name, and returns its reply."""
+    """The commands that take no keys. Each method runs the command of the same name."""
 
     def __init__(self, service: Service, release: str) -> None:
         self._service = service
@@ -103,12 +103,12 @@ class ClientCommands:
         return replies.mapping(properties, protocol)
 
     def _authenticate(self, client: Client, password: bytes) -> None:
-        """Check a token. The user name is ignored, because a token has its own."""
+        """Verify a password as a token. The user name is ignored, because tokens contain one."""
         if len(password) > HANDSHAKE_BYTES_MAX:
             raise CommandError(Unauthorized.code, "WRONGPASS The password is not a Stele token.")
         token = password.decode(errors="replace").strip()
         try:
-            # The quota is checked only for a valid token, and will reject its next command.
+            # Exceeding the quota implies a valid token. The quota will reject the next command.
             with suppress(QuotaExceeded):
                 self._service.admit(token, None, client.address)
         except Unauthorized as error:

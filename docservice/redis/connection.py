@@ -1,4 +1,4 @@
-"""Serves one connection: runs its commands, writes their replies, and keeps it within limits.
+"""One Redis connection: runs its commands, writes their replies, and enforces its limits.
 
 Rules
 -----
@@ -13,7 +13,7 @@ Rules
    connection stays open, as Redis clients expect, unless it has not authenticated or must make room
    for a new one. The listener's coarse clock checks these deadlines (``check``).
 5. Before the server closes a connection, it replies to the commands that it has received. Then it
-   discards input for a moment, or else the kernel would reset the connection and replies be lost.
+   discards input for a moment, because otherwise the kernel would send a reset and lose replies.
 6. A command that has started is finished even if its client disconnects.
 """
 
@@ -41,7 +41,7 @@ from kvnode.work import Work, start
 
 BACKLOG_BYTES: Final = 64 * 1024
 STALLED_BACKLOG_BYTES: Final = 8 * 1024 * 1024
-#: How much longer than the largest value a command may be. That leaves room for 1,000 keys.
+#: How much a command may exceed the size of the largest value. This is enough for 1,000 keys.
 KEYS_BYTES_MAX: Final = 256 * 1024
 #: How long a connection stays after its node has started to drain. Load balancers need that time
 #: to notice, or the client would reconnect to the same node.
@@ -62,17 +62,17 @@ class _Slot(msgspec.Struct, eq=False):
 
 
 class Connection(ClientSocket):
-    """Implements ``kvnode.capacity.listener.Client``."""
+    """The server side of a Redis connection. Implements ``kvnode.capacity.listener.Client``."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        shared: ClientListener,
+        listener: ClientListener,
         dispatcher: Dispatcher,
         client_id: int,
     ) -> None:
         super().__init__(loop)
-        self._shared, self._dispatcher = shared, dispatcher
+        self._listener, self._dispatcher = listener, dispatcher
         self._client = Client(client_id, self._address, self._reserve, not dispatcher.needs_token)
         self._bytes_max = dispatcher.content_bytes_max + KEYS_BYTES_MAX
         self._parser = Parser(HANDSHAKE_BYTES_MAX if dispatcher.needs_token else self._bytes_max)
@@ -80,36 +80,38 @@ class Connection(ClientSocket):
         self._blocked: list[bytes] | None = None
         self._slots: deque[_Slot] = deque()
         #: The keys of the commands in flight, and None for a command that has several.
-        self._busy: set[bytes | None] = set()
-        self._input = MemoryReservation(shared.capacity)
-        self._working = MemoryReservation(shared.capacity)
-        self._output = MemoryReservation(shared.capacity)
-        #: Whether ``_serve`` is running, and whether it will go on in the loop's next iteration.
+        self._busy_keys: set[bytes | None] = set()
+        self._input_memory = MemoryReservation(listener.capacity)
+        self._command_memory = MemoryReservation(listener.capacity)
+        self._output_memory = MemoryReservation(listener.capacity)
+        #: Whether ``_serve`` is running, and whether it is scheduled for the loop's next iteration.
         self._is_serving = self._is_scheduled = False
         self._is_paused = False
         #: Whether further input is ignored, and whether the client has closed its side.
         self._is_closing = self._has_eof = False
         #: The error that follows all other replies, before the connection is closed.
         self._last_reply = b""
-        #: Readings of the coarse clock, for rule 4. None means that there is no such wait.
-        self._opened_s = self._active_s = shared.now_s
+        #: The start times for the deadlines of rule 4, by the coarse clock. None means not waiting.
+        self._opened_s = self._active_s = listener.now_s
         self._incomplete_since_s: float | None = None
         self._stalled_since_s: float | None = None
-        self._leaving_since_s: float | None = None
-        self._ended_s: float | None = None
+        self._draining_since_s: float | None = None
+        self._closed_s: float | None = None
 
     # Methods that the event loop calls.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        shared = self._shared
+        listener = self._listener
         self._dispatcher.metrics.connection_count += 1
-        admission = Admission.CUT_OFF if shared.draining else shared.limit.admit(self, shared.now_s)
+        admission = (
+            Admission.CUT_OFF if listener.draining else listener.limit.admit(self, listener.now_s)
+        )
         if admission is Admission.CUT_OFF:
             self._is_closing = True
             self._abort()
             return
-        shared.connections[self] = None
+        listener.connections[self] = None
         if admission is Admission.REFUSED:
             # Clients recognise this text.
             self._fail(CommandError("too-many-connections", "ERR max number of clients reached"))
@@ -118,12 +120,12 @@ class Connection(ClientSocket):
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        shared = self._shared
-        if shared.closes_after_response:
-            shared.note_lingering(self._address())
-        is_busy = self._slots or self._input.size or self._blocked or self.writing_paused
+        listener = self._listener
+        if listener.closes_after_response:
+            listener.note_lingering(self._address())
+        is_busy = self._slots or self._input_memory.size or self._blocked or self.writing_paused
         if not is_busy and (arguments := parse_pair(data)):
-            self._active_s = shared.now_s
+            self._active_s = listener.now_s
             self._start(arguments)
             if self.writing_paused or self._client.has_quit:
                 self._serve()
@@ -132,9 +134,9 @@ class Connection(ClientSocket):
             self._serve()
 
     def eof_received(self) -> bool:
-        """Return whether the server's side stays open for replies. With TLS it cannot."""
+        """Handle EOF, and return whether to stay half-open for replies. TLS does not allow that."""
         self._is_closing = self._has_eof = True
-        if self._ended_s is not None or self._encrypted:
+        if self._closed_s is not None or self._encrypted:
             return False
         self._serve()
         return True
@@ -143,29 +145,29 @@ class Connection(ClientSocket):
         super().connection_lost(exc)
         self._dispatcher.metrics.connection_count -= 1
         self._drop_input()
-        self._output.hold(0)
-        self._forget()
+        self._output_memory.hold(0)
+        self._unregister()
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._stalled_since_s = self._shared.now_s
+        self._stalled_since_s = self._listener.now_s
 
     def resume_writing(self) -> None:
         super().resume_writing()
         self._stalled_since_s = None
-        self._output.hold(0)
+        self._output_memory.hold(0)
         self._serve_soon()
 
     # Methods that the listener calls.
 
     def check(self) -> None:
-        """Enforce the deadlines of rule 4, and leave a node that drains."""
-        shared = self._shared
-        now_s, http = shared.now_s, shared.http
-        if self._ended_s is not None:
+        """Enforce the read, write and authentication deadlines; close if the node is draining."""
+        listener = self._listener
+        now_s, http = listener.now_s, listener.http
+        if self._closed_s is not None:
             transport = self.transport
             is_sent = not (self._encrypted or (transport and transport.get_write_buffer_size()))
-            if now_s - self._ended_s > (LINGER_S if is_sent else http.body_timeout_s):
+            if now_s - self._closed_s > (LINGER_S if is_sent else http.body_timeout_s):
                 self._abort()
         elif _has_passed(self._stalled_since_s, http.body_timeout_s, now_s):
             self._abort()
@@ -173,14 +175,14 @@ class Connection(ClientSocket):
             message = f"ERR the command did not arrive within {http.body_timeout_s:g} s"
             self._fail(CommandError("request-timeout", message))
             self._serve()
-        elif _has_passed(self._leaving_since_s, LEAVE_AFTER_S, now_s) or (
+        elif _has_passed(self._draining_since_s, LEAVE_AFTER_S, now_s) or (
             not self._client.is_authenticated and now_s - self._opened_s > http.idle_timeout_s
         ):
             self.drain()
-        if not shared.closes_after_response:
-            self._leaving_since_s = None
-        elif self._leaving_since_s is None:
-            self._leaving_since_s = now_s
+        if not listener.closes_after_response:
+            self._draining_since_s = None
+        elif self._draining_since_s is None:
+            self._draining_since_s = now_s
 
     @property
     def idle_since_s(self) -> float | None:
@@ -188,11 +190,12 @@ class Connection(ClientSocket):
         return None if is_busy or self._is_closing else self._active_s
 
     def drain(self) -> None:
-        """Close the connection, by rule 5."""
+        """Close the connection after replying to the commands that were already received."""
         self._is_closing = True
         self._serve()
 
-    # An error that no command has asked for would crash some clients.
+    # An evicted idle connection is closed silently, because an unsolicited error crashes some
+    # clients.
     evict = drain
 
     def cut_off(self) -> None:
@@ -205,31 +208,37 @@ class Connection(ClientSocket):
     # Running commands.
 
     def _serve(self) -> None:
-        """Start as many commands as possible, and then see what the connection waits for."""
+        """Start as many commands as possible, and then update the flow control."""
         transport = self.transport
-        if self._is_serving or transport is None or self._ended_s is not None:
+        if self._is_serving or transport is None or self._closed_s is not None:
             return
-        self._is_serving, self._active_s = True, self._shared.now_s
-        needs_input, turns = False, 0 if self._is_scheduled else _COMMANDS_PER_TURN
+        self._is_serving, self._active_s = True, self._listener.now_s
+        needs_input, budget = False, 0 if self._is_scheduled else _COMMANDS_PER_TURN
         slots, slots_max = self._slots, self._dispatcher.concurrency
-        while turns and len(slots) < slots_max and not self.writing_paused:
+        while budget and len(slots) < slots_max and not self.writing_paused:
             if transport.is_closing():
                 break
             arguments = self._blocked or self._next_command()
             if arguments is None:
                 needs_input = True
                 break
-            turns -= 1
+            budget -= 1
             self._incomplete_since_s = None
             self._blocked = arguments if arguments and not self._start(arguments) else None
             if self._blocked:
                 break
         self._is_serving = False
-        if not turns:
+        if not budget:
             self._serve_soon()
         held = self._parser.held_bytes
-        if held or self._input.size or self._is_closing or self._is_paused or not needs_input:
-            self._settle(transport, held, needs_input)
+        if (
+            held
+            or self._input_memory.size
+            or self._is_closing
+            or self._is_paused
+            or not needs_input
+        ):
+            self._update_flow_control(transport, held, needs_input)
 
     def _serve_soon(self) -> None:
         if not self._is_scheduled:
@@ -241,7 +250,7 @@ class Connection(ClientSocket):
         self._serve()
 
     def _next_command(self) -> list[bytes] | None:
-        """Return the next command; an empty one if the parser has rejected it; or None."""
+        """Return the next command, [] if it was rejected, or None if there is none yet."""
         try:
             return self._parser.next()
         except CommandTooLarge as large:
@@ -253,13 +262,13 @@ class Connection(ClientSocket):
 
     def _start(self, arguments: list[bytes]) -> bool:
         """Run a command. Returns False if it has to wait for those in flight."""
-        shared, dispatcher, client = self._shared, self._dispatcher, self._client
+        listener, dispatcher, client = self._listener, self._dispatcher, self._client
         command, reserved = dispatcher.find(arguments[0]), 0
         if self._slots:
-            reserved = self._reserve_behind(command, arguments)
+            reserved = self._reserve_pipelined(command, arguments)
             if not reserved:
                 return False
-        if shared.in_flight < shared.requests_max or not isinstance(command, KeyCommand):
+        if listener.in_flight < listener.requests_max or not isinstance(command, KeyCommand):
             outcome = dispatcher.run(client, command, arguments)
         else:
             message = "TRYAGAIN the node is serving too many requests (http.requests_max)"
@@ -273,35 +282,37 @@ class Connection(ClientSocket):
             return True
         if not reserved:
             # A large command was counted as input until now, so there is room for it.
-            self._input.hold(min(self._input.size, self._parser.held_bytes))
+            self._input_memory.hold(min(self._input_memory.size, self._parser.held_bytes))
             size = _COMMAND_BYTES + sum(map(len, arguments))
-            reserved = size if self._working.hold(size) else 0
+            reserved = size if self._command_memory.hold(size) else 0
         slot, key = _Slot(reserved), _key_of(command, arguments)
         self._slots.append(slot)
-        self._busy.add(key)
-        shared.in_flight += 1
+        self._busy_keys.add(key)
+        listener.in_flight += 1
         slot.work = start(outcome, partial(self._on_reply, slot, key))
         return True
 
-    def _reserve_behind(self, command: Command, arguments: list[bytes]) -> int:
-        """Reserve memory for a command that follows others in flight. Returns 0 if it must wait.
+    def _reserve_pipelined(self, command: Command, arguments: list[bytes]) -> int:
+        """Reserve memory for a pipelined command. Returns its size, or 0 if the command must wait.
 
-        Such commands get at most half of the memory, so that pipelines do not crowd out others.
+        Pipelined commands get at most half of the memory, so that they do not starve other clients.
         """
-        if None in self._busy:
+        if None in self._busy_keys:
             return 0
         if isinstance(command, KeyCommand):
             key = _key_of(command, arguments)
-            if key is None or key in self._busy:
+            if key is None or key in self._busy_keys:
                 return 0
         size = _COMMAND_BYTES + sum(map(len, arguments)) + self._dispatcher.content_bytes_max
-        capacity = self._shared.capacity
+        capacity = self._listener.capacity
         has_room = 2 * (capacity.held_bytes + size) <= capacity.held_bytes_max
-        return size if has_room and self._working.hold(self._working.size + size) else 0
+        return (
+            size if has_room and self._command_memory.hold(self._command_memory.size + size) else 0
+        )
 
     def _reserve(self, size: int) -> bool:
         """Reserve more memory for a command that runs alone, until it has replied."""
-        if not self._working.hold(self._working.size + size):
+        if not self._command_memory.hold(self._command_memory.size + size):
             return False
         self._slots[0].reserved_bytes += size
         return True
@@ -315,9 +326,9 @@ class Connection(ClientSocket):
             self._write(b"", reply)
 
     def _on_reply(self, slot: _Slot, key: bytes | None, reply: bytes | None) -> None:
-        """Send the replies that are due. ``reply`` is None after ``cut_off``."""
-        self._shared.in_flight -= 1
-        self._busy.discard(key)
+        """Store a reply, and send all that are next in order. ``reply`` is None if cancelled."""
+        self._listener.in_flight -= 1
+        self._busy_keys.discard(key)
         slot.reply, slot.work = reply or b"", None
         if reply is None:
             self._abort()
@@ -325,9 +336,9 @@ class Connection(ClientSocket):
         while slots and (due := slots[0].reply) is not None:
             released += slots.popleft().reserved_bytes
             self._write(b"", due)
-        self._working.hold(self._working.size - released)
+        self._command_memory.hold(self._command_memory.size - released)
         if self.transport is None:
-            self._forget()
+            self._unregister()
         else:
             self._serve()
 
@@ -345,20 +356,22 @@ class Connection(ClientSocket):
 
     # Flow control and closing.
 
-    def _settle(self, transport: asyncio.Transport, held: int, needs_input: bool) -> None:
-        """Count buffers as memory, pause or resume reading, and close if the time has come."""
-        if self.writing_paused and not self._output.hold(transport.get_write_buffer_size()):
+    def _update_flow_control(
+        self, transport: asyncio.Transport, held: int, needs_input: bool
+    ) -> None:
+        """Account for buffer memory, pause or resume reading, and close when finished."""
+        if self.writing_paused and not self._output_memory.hold(transport.get_write_buffer_size()):
             self._abort()
             return
-        if not self._input.hold(held + sum(map(len, self._blocked or ()))):
+        if not self._input_memory.hold(held + sum(map(len, self._blocked or ()))):
             self._fail(short_of_memory())
             needs_input = True
         if self._is_closing and needs_input and not self._slots:
-            self._end(transport)
+            self._close_gracefully(transport)
         if not needs_input or self._is_closing or not held:
             self._incomplete_since_s = None
         elif self._incomplete_since_s is None:
-            self._incomplete_since_s = self._shared.now_s
+            self._incomplete_since_s = self._listener.now_s
         is_stalled = self.writing_paused and self._client.is_authenticated
         backlog_max = STALLED_BACKLOG_BYTES if is_stalled else BACKLOG_BYTES
         pauses = held > backlog_max and not needs_input and not self._is_closing
@@ -370,28 +383,28 @@ class Connection(ClientSocket):
                 transport.resume_reading()
 
     def _fail(self, error: CommandError) -> None:
-        """Have the connection closed with an error, after the replies to the started commands."""
+        """Close the connection with an error, after replying to the commands in flight."""
         self._last_reply = self._dispatcher.reject(error)
         self._drop_input()
 
     def _drop_input(self) -> None:
         self._is_closing, self._blocked, self._parser = True, None, Parser(0)
         self._incomplete_since_s = None
-        self._input.hold(0)
+        self._input_memory.hold(0)
 
-    def _end(self, transport: asyncio.Transport) -> None:
+    def _close_gracefully(self, transport: asyncio.Transport) -> None:
         self._drop_input()
-        self._ended_s = self._shared.now_s
+        self._closed_s = self._listener.now_s
         self._write(b"", self._last_reply)
         if self._has_eof:
             transport.close()
         else:
             self._end_output(transport)
 
-    def _forget(self) -> None:
-        """Leave the listener once the commands in flight have finished."""
+    def _unregister(self) -> None:
+        """Unregister from the listener once the commands in flight have finished."""
         if not self._slots:
-            self._shared.forget(self)
+            self._listener.forget(self)
 
     def _address(self) -> str:
         peer = self.transport.get_extra_info("peername") if self.transport is not None else None

@@ -1,9 +1,9 @@
-"""``Dispatcher`` has the table of commands. It checks, admits, runs and counts each command.
+"""The table of Redis commands, and the dispatcher that validates, runs and counts them.
 
 Rules
 -----
-1. A command on keys is admitted like an HTTP request, with the connection's token. So a token that
-   expires or is revoked stops working on open connections too.
+1. A key command is authorized like an HTTP request, with the connection's token. A token that
+   expires or is revoked therefore stops working on open connections too.
 2. Each key counts as one request of the tenant's quota. Arguments and replies count as its bytes.
 3. Every exception becomes an error reply. An unexpected one is also logged.
 """
@@ -29,14 +29,14 @@ from kvnode.ports import Clock
 from kvnode.security.tokens import Scope
 from kvnode.topology.settings import ClusterSettings
 
-_ANY: Final = ARGUMENTS_MAX
+_UNLIMITED: Final = ARGUMENTS_MAX
 _BEFORE_AUTHENTICATION: Final = frozenset({"auth", "hello", "quit"})
 _IN_TRANSACTION: Final = frozenset({"exec", "discard", "quit"})
 _KINDS: Final = {Scope.CREATE: "creates", Scope.READ: "reads", Scope.DELETE: "deletes"}
 
 
 class ClientCommand(msgspec.Struct, frozen=True):
-    """A command that concerns no keys."""
+    """A command that takes no keys."""
 
     name: str
     #: The valid numbers of arguments, including the name.
@@ -60,6 +60,8 @@ Command = ClientCommand | KeyCommand
 
 
 class Dispatcher:
+    """Looks up, authorizes and runs the commands of all connections, and records their metrics."""
+
     def __init__(
         self,
         service: Service,
@@ -80,7 +82,9 @@ class Dispatcher:
             *_key_commands(keys, metrics),
         ]
         self._commands = {command.name.upper().encode(): command for command in commands}
-        self._unknown = ClientCommand(OTHER, range(_ANY + 1), metrics.count_of(OTHER), _unknown)
+        self._unknown = ClientCommand(
+            OTHER, range(_UNLIMITED + 1), metrics.count_of(OTHER), _unknown
+        )
 
     def find(self, name: bytes) -> Command:
         return self._commands.get(name) or self._commands.get(name.upper(), self._unknown)
@@ -108,7 +112,7 @@ class Dispatcher:
     def reject(
         self, error: Exception, command: Command | None = None, duration_s: float = 0.0
     ) -> bytes:
-        """Count an error and return its reply. Without ``command``, none could be parsed."""
+        """Count an error and return its reply. ``command`` is None if the input was unparsable."""
         command, code = command or self._unknown, replies.code_of(error)
         if code == replies.INTERNAL:
             self._log.error("redis.failed", command=command.name, exc_info=error)
@@ -152,50 +156,50 @@ def _check(client: Client, command: Command, arguments: list[bytes]) -> None:
 
 def _client_commands(commands: ClientCommands, metrics: RedisMetrics) -> list[Command]:
     table = [
-        ("auth", 2, _ANY, commands.auth),
-        ("client", 2, _ANY, commands.client),
+        ("auth", 2, _UNLIMITED, commands.auth),
+        ("client", 2, _UNLIMITED, commands.client),
         ("discard", 1, 1, commands.discard),
         ("echo", 2, 2, commands.echo),
         ("exec", 1, 1, commands.exec),
-        ("hello", 1, _ANY, commands.hello),
-        ("info", 1, _ANY, commands.info),
+        ("hello", 1, _UNLIMITED, commands.hello),
+        ("info", 1, _UNLIMITED, commands.info),
         ("multi", 1, 1, commands.multi),
         ("ping", 1, 2, commands.ping),
-        ("quit", 1, _ANY, commands.quit),
+        ("quit", 1, _UNLIMITED, commands.quit),
         ("select", 2, 2, commands.select),
     ]
     return [
-        ClientCommand(name, range(least, most + 1), metrics.count_of(name), run)
-        for name, least, most, run in table
+        ClientCommand(name, range(arity_min, arity_max + 1), metrics.count_of(name), run)
+        for name, arity_min, arity_max, run in table
     ]
 
 
 def _key_commands(commands: KeyCommands, metrics: RedisMetrics) -> list[Command]:
     def command(
         name: str,
-        least: int,
-        most: int,
+        arity_min: int,
+        arity_max: int,
         run: Callable[[Client, DocumentService, list[bytes]], Outcome],
         *scopes: Scope,
         takes_keys: bool = False,
     ) -> KeyCommand:
         count = metrics.count_of(name, _KINDS[scopes[0]])
-        return KeyCommand(name, range(least, most + 1), count, run, scopes, takes_keys)
+        return KeyCommand(name, range(arity_min, arity_max + 1), count, run, scopes, takes_keys)
 
     return [
         command("get", 2, 2, commands.get, Scope.READ),
-        command("mget", 2, _ANY, commands.mget, Scope.READ, takes_keys=True),
-        command("exists", 2, _ANY, commands.exists, Scope.READ, takes_keys=True),
+        command("mget", 2, _UNLIMITED, commands.mget, Scope.READ, takes_keys=True),
+        command("exists", 2, _UNLIMITED, commands.exists, Scope.READ, takes_keys=True),
         command("strlen", 2, 2, commands.strlen, Scope.READ),
         command("ttl", 2, 2, commands.ttl, Scope.READ),
         command("pttl", 2, 2, commands.pttl, Scope.READ),
-        command("set", 3, _ANY, commands.set, Scope.CREATE),
+        command("set", 3, _UNLIMITED, commands.set, Scope.CREATE),
         command("setnx", 3, 3, commands.setnx, Scope.CREATE),
         command("setex", 4, 4, commands.setex, Scope.CREATE),
         command("psetex", 4, 4, commands.psetex, Scope.CREATE),
         command("getdel", 2, 2, commands.getdel, Scope.DELETE, Scope.READ),
-        command("del", 2, _ANY, commands.delete, Scope.DELETE, takes_keys=True),
-        command("unlink", 2, _ANY, commands.delete, Scope.DELETE, takes_keys=True),
+        command("del", 2, _UNLIMITED, commands.delete, Scope.DELETE, takes_keys=True),
+        command("unlink", 2, _UNLIMITED, commands.delete, Scope.DELETE, takes_keys=True),
     ]
 
 

@@ -5,8 +5,8 @@ Rules
 1. Redis clients have no sessions and cannot choose a consistency level, yet they expect to read
    their own writes on any connection. So writes always need a majority of the replicas, without
    fallback nodes, and by default reads do too.
-2. Programs choose a single winner by the replies to SET NX, GETDEL and DEL. So these need a
-   majority in every region, and the last two are takes, which write nothing for an absent key.
+2. Programs use the replies to SET NX, GETDEL and DEL to pick a single winner, so these commands
+   need a majority in every region. GETDEL and DEL are takes, which write nothing for an absent key.
 3. A command with several keys is not atomic. It handles ``concurrency`` keys at a time.
 """
 
@@ -54,7 +54,7 @@ _FIRST_PAUSE_S: Final = 0.002
 
 
 class KeyCommands:
-    """Each public method runs the command of the same name, for a client that was admitted."""
+    """The commands on keys. Each public method runs the command of the same name."""
 
     def __init__(self, settings: ClusterSettings, clock: Clock) -> None:
         redis, majority = settings.redis, resolve_quorum("quorum", settings.replication.copies)
@@ -88,7 +88,7 @@ class KeyCommands:
         count = 0
         async with aclosing(self._batches(self._read, documents, arguments[1:])) as batches:
             async for batch in batches:
-                count += sum(_raising(result) is not None for result in batch)
+                count += sum(_raise_if_error(result) is not None for result in batch)
         return integer(count)
 
     async def strlen(self, _: Client, documents: DocumentService, arguments: list[bytes]) -> bytes:
@@ -124,7 +124,7 @@ class KeyCommands:
         size = 0
         async with aclosing(self._batches(self._read, documents, keys)) as batches:
             async for batch in batches:
-                creates = list(map(_raising, batch))
+                creates = list(map(_raise_if_error, batch))
                 added = sum(len(create.content) for create in creates if create is not None)
                 size += added
                 if size > MGET_BYTES_MAX:
@@ -186,7 +186,7 @@ class KeyCommands:
     async def _await_winner(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
-        """Return the value that won a key, once it is stored.
+        """Wait until the value of the put that won a key is stored, and return it.
 
         A put learns that it has lost the vote before the winner has written anything. But a client
         that is told that the key exists expects its next GET to find it.
@@ -234,7 +234,7 @@ class KeyCommands:
     async def _batches(
         self, fetch: _Fetch, documents: DocumentService, keys: list[bytes]
     ) -> AsyncGenerator[Sequence[Create | Exception | None], None]:
-        """Yield the results for the keys in order, by rule 3. All share one deadline."""
+        """Fetch keys in concurrent batches that share one deadline, and yield results in order."""
         deadline_s = self._deadline_s()
 
         async def attempt(key: bytes) -> Create | Exception | None:
@@ -243,8 +243,8 @@ class KeyCommands:
             except Exception as error:  # noqa: BLE001 (the command raises it)
                 return error
 
-        for at in range(0, len(keys), self.concurrency):
-            yield await all_of(map(attempt, keys[at : at + self.concurrency]))
+        for start in range(0, len(keys), self.concurrency):
+            yield await all_of(map(attempt, keys[start : start + self.concurrency]))
 
 
 def _id_of(documents: DocumentService, key: bytes) -> DocumentId:
@@ -255,7 +255,7 @@ def _origin() -> dict[str, str]:
     return {"protocol": "redis"}
 
 
-def _raising(result: Create | Exception | None) -> Create | None:
+def _raise_if_error(result: Create | Exception | None) -> Create | None:
     if isinstance(result, Exception):
         raise result
     return result
@@ -271,7 +271,7 @@ async def _take(
 
 
 def _error_of_delete(errors: list[Exception], deleted: int) -> Exception:
-    """Choose the error of a DEL. It may say that nothing changed only if no key has."""
+    """Choose the error of a DEL. The error reports "not applied" only if no key was deleted."""
     for error in errors:
         if not isinstance(error, StoreError) or error.outcome != "not_applied":
             return error

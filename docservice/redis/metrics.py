@@ -10,7 +10,7 @@ from kvnode.admin.metrics.families import counter, gauge, histogram
 from kvnode.admin.metrics.requests import REQUEST_BOUNDS_S, DurationHistogram, merge_histograms
 from kvnode.views.rates import Traffic
 
-#: Labels input that is not a supported command.
+#: The metric label for input that is not a supported command.
 OTHER: Final = "other"
 #: Errors that HTTP reports with status 429 or 5xx, and that therefore count as errors of the node.
 _SERVER_ERRORS: Final = frozenset(
@@ -30,6 +30,8 @@ _SERVER_ERRORS: Final = frozenset(
 
 
 class RedisMetrics(Collector):
+    """The Prometheus metrics of the Redis port."""
+
     def __init__(self) -> None:
         self.connection_count = 0
         self._counts: dict[str, DurationHistogram] = {}
@@ -41,14 +43,14 @@ class RedisMetrics(Collector):
         }
 
     def count_of(self, command: str, kind: str = "") -> DurationHistogram:
-        """Create the count of a command. ``kind`` is creates, reads, deletes, or empty."""
+        """Create a command's histogram. ``kind`` is "creates", "reads", "deletes" or empty."""
         count = self._counts[command] = DurationHistogram(REQUEST_BOUNDS_S)
         if kind:
             self._by_kind[kind].append(count)
         return count
 
     def added_to(self, other: Traffic) -> Traffic:
-        """Return the traffic of another protocol plus the commands on keys."""
+        """Return another protocol's traffic with the Redis key commands added."""
         counts = [count for group in self._by_kind.values() for count in group]
         totals = {
             kind: sum(sum(count.counts) for count in group) for kind, group in self._by_kind.items()

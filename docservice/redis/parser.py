@@ -24,7 +24,7 @@ _BULK: Final = re.compile(rb"\$(0|[1-9][0-9]{0,8})\r\n").match
 _PARTIAL: Final = re.compile(rb"(?:[*$][0-9]{0,9}\r?)?\Z").match
 _HTTP: Final = re.compile(rb" HTTP/[0-9.]+\s*\Z").search
 _ASTERISK: Final = ord("*")
-#: The memory of an argument without its content.
+#: The memory overhead of one argument.
 _OBJECT_BYTES: Final = 64
 #: By length, the headers of the arguments that ``parse_pair`` accepts.
 _HEADERS: Final = tuple(b"$%d" % length for length in range(512))
@@ -35,7 +35,7 @@ class ProtocolError(Exception):
 
 
 class CommandTooLarge(Exception):
-    """A complete command was discarded by rule 3."""
+    """A command exceeded a size limit and was discarded. The following commands can be parsed."""
 
     def __init__(self, argument_count: int, size: int) -> None:
         super().__init__(argument_count, size)
@@ -45,7 +45,7 @@ class CommandTooLarge(Exception):
 def parse_pair(data: bytes) -> list[bytes] | None:
     """Return the command, if ``data`` is exactly one short command with one argument.
 
-    Most input is such a GET, and this takes a fifth of the time that ``Parser`` needs.
+    Most input is a single GET, and this fast path takes a fifth of the time that ``Parser`` needs.
     """
     if len(data) < len(_HEADERS) and len(lines := data.split(b"\r\n")) == 6:
         count, name_header, name, key_header, key, rest = lines
@@ -56,16 +56,17 @@ def parse_pair(data: bytes) -> list[bytes] | None:
 
 
 class Parser:
-    """The input of one connection."""
+    """An incremental parser for the commands of one connection."""
 
     def __init__(self, bytes_max: int) -> None:
         #: The limit on the total length of a command's arguments.
         self.bytes_max = bytes_max
         #: The input that is being parsed, and the position in it.
-        self._data, self._at = b"", 0
-        #: Later input. It is appended only once ``_wanted`` bytes are there, which rule 4 requires.
+        self._data, self._position = b"", 0
+        #: Later input. To keep parsing linear, it is appended only once ``_wanted`` bytes have
+        #: arrived.
         self._more, self._wanted = bytearray(), 1
-        #: Of the current command: the arguments so far, and how many it has and still lacks.
+        #: The current command: its parsed arguments, and the total and missing argument counts.
         self._arguments: list[bytes] = []
         self._count = self._missing = 0
         #: The total length of these arguments, including discarded ones.
@@ -100,73 +101,73 @@ class Parser:
         return command
 
     def _parse(self) -> list[bytes] | None:
-        data, at, missing = self._data, self._at, self._missing
+        data, position, missing = self._data, self._position, self._missing
         if missing:
             arguments, size = self._arguments, self._size
-        elif header := _ARRAY(data, at):
-            at, arguments, size = header.end(), [], 0
+        elif header := _ARRAY(data, position):
+            position, arguments, size = header.end(), [], 0
             self._count = missing = int(header[1])
-        elif data[at] != _ASTERISK:
-            return self._parse_inline(data, at)
+        elif data[position] != _ASTERISK:
+            return self._parse_inline(data, position)
         else:
-            self._await_header(data, at, "invalid multibulk length")
+            self._await_header(data, position, "invalid multibulk length")
             return None
         size_max = self.bytes_max if self._count <= ARGUMENTS_MAX else -1
-        while missing and not self._discard and (header := _BULK(data, at)):
+        while missing and not self._discard and (header := _BULK(data, position)):
             length, start = int(header[1]), header.end()
             end = start + length
             if size + length > size_max or data[end : end + 2] != b"\r\n":
                 break
             arguments.append(data[start:end])
-            at, size, missing = end + 2, size + length, missing - 1
+            position, size, missing = end + 2, size + length, missing - 1
         self._missing = missing
         if missing:
             self._arguments, self._size = arguments, size
-            self._suspend(data, at, size_max)
+            self._suspend(data, position, size_max)
             return None
-        self._advance(data, at)
+        self._advance(data, position)
         return arguments
 
-    def _suspend(self, data: bytes, at: int, size_max: int) -> None:
+    def _suspend(self, data: bytes, position: int, size_max: int) -> None:
         """Handle an argument that is incomplete, malformed or beyond the limit."""
         while True:
             if self._discard:
-                at = self._skip(data, at)
-            header = _BULK(data, at)
+                position = self._skip(data, position)
+            header = _BULK(data, position)
             if header is None:
-                is_bulk = data[at : at + 1] == b"$"
+                is_bulk = data[position : position + 1] == b"$"
                 problem = "invalid bulk length" if is_bulk else "expected '$'"
-                self._await_header(data, at, problem)
+                self._await_header(data, position, problem)
                 return
             length = int(header[1])
             if self._size + length <= size_max:
                 break
             self._size += length
-            at, self._discard = header.end(), length + 2
+            position, self._discard = header.end(), length + 2
         lacking = header.end() + length + 2 - len(data)
         if lacking <= 0:
             raise ProtocolError("a bulk string is longer than its header says")
-        self._keep(data, at, lacking)
+        self._keep(data, position, lacking)
 
-    def _skip(self, data: bytes, at: int) -> int:
-        """Discard what has arrived of an argument, and return the position behind that."""
-        skipped = min(self._discard, len(data) - at)
+    def _skip(self, data: bytes, position: int) -> int:
+        """Discard the received part of an oversized argument, and return the position after it."""
+        skipped = min(self._discard, len(data) - position)
         self._discard -= skipped
         if not self._discard:
             self._missing -= 1
             if not self._missing:
-                self._advance(data, at + skipped)
+                self._advance(data, position + skipped)
                 raise CommandTooLarge(self._count, self._size)
-        return at + skipped
+        return position + skipped
 
-    def _parse_inline(self, data: bytes, at: int) -> list[bytes] | None:
-        end = data.find(b"\n", at, at + INLINE_BYTES_MAX)
+    def _parse_inline(self, data: bytes, position: int) -> list[bytes] | None:
+        end = data.find(b"\n", position, position + INLINE_BYTES_MAX)
         if end < 0:
-            if len(data) - at >= INLINE_BYTES_MAX:
+            if len(data) - position >= INLINE_BYTES_MAX:
                 raise ProtocolError("too big inline request")
-            self._keep(data, at, 1)
+            self._keep(data, position, 1)
             return None
-        line = data[at:end]
+        line = data[position:end]
         if _HTTP(line):
             raise ProtocolError("this port speaks the Redis protocol, not HTTP")
         if b'"' in line or b"'" in line:
@@ -177,16 +178,20 @@ class Parser:
             raise CommandTooLarge(len(words), len(line))
         return words
 
-    def _await_header(self, data: bytes, at: int, problem: str) -> None:
-        if not _PARTIAL(data, at) or (self._missing and data[at : at + 1] == b"*"):
+    def _await_header(self, data: bytes, position: int, problem: str) -> None:
+        if not _PARTIAL(data, position) or (
+            self._missing and data[position : position + 1] == b"*"
+        ):
             raise ProtocolError(problem)
-        self._keep(data, at, 1)
+        self._keep(data, position, 1)
 
-    def _keep(self, data: bytes, at: int, wanted: int) -> None:
+    def _keep(self, data: bytes, position: int, wanted: int) -> None:
         """Keep the unparsed input until ``wanted`` more bytes have arrived."""
-        self._data, self._at, self._wanted = data[at:], 0, wanted
+        self._data, self._position, self._wanted = data[position:], 0, wanted
 
-    def _advance(self, data: bytes, at: int) -> None:
+    def _advance(self, data: bytes, position: int) -> None:
         """Go on to the next command, and release the memory of the last one."""
         self._arguments = []
-        self._data, self._at, self._wanted = (data, at, 1) if at < len(data) else (b"", 0, 1)
+        self._data, self._position, self._wanted = (
+            (data, position, 1) if position < len(data) else (b"", 0, 1)
+        )

@@ -13,7 +13,7 @@ from docservice.authentication import ScopeMissing, TokenMissing, TooManyTokens,
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
 
 OK: Final = b"+OK\r\n"
-#: By the version of the protocol, the reply for a missing value.
+#: The reply for a missing value, by protocol version.
 NULLS: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
 NEEDS_TLS: Final = b"-ERR this port requires TLS; use a URL that starts with rediss://\r\n"
 INTERNAL: Final = "internal"
@@ -21,7 +21,7 @@ _QUOTED_BYTES_MAX: Final = 40
 
 
 class CommandError(Exception):
-    """The command is rejected.
+    """A command was rejected.
 
     Args:
         code: Labels the error in metrics.
@@ -34,10 +34,12 @@ class CommandError(Exception):
 
 
 def invalid(problem: str) -> CommandError:
+    """Build the error for a malformed command."""
     return CommandError("invalid-command", f"ERR {problem}")
 
 
 def unsupported(problem: str) -> CommandError:
+    """Build the error for a Redis feature that Stele does not support."""
     return CommandError("unsupported", f"ERR {problem}")
 
 
@@ -64,6 +66,7 @@ def integer(number: int) -> bytes:
 
 
 def bulk(value: bytes) -> bytes:
+    """Encode a bulk string."""
     return b"$%d\r\n%b\r\n" % (len(value), value)
 
 
@@ -72,11 +75,13 @@ def array(replies: list[bytes]) -> bytes:
 
 
 def mapping(replies: dict[bytes, bytes], protocol: int) -> bytes:
+    """Encode a map in RESP3, or a flat array in RESP2."""
     pairs = [part for name, reply in replies.items() for part in (bulk(name), reply)]
     return b"%%%d\r\n%b" % (len(replies), b"".join(pairs)) if protocol == 3 else array(pairs)
 
 
 def text(lines: bytes, protocol: int) -> bytes:
+    """Encode a verbatim string in RESP3, or a bulk string in RESP2."""
     return b"=%d\r\ntxt:%b\r\n" % (len(lines) + 4, lines) if protocol == 3 else bulk(lines)
 
 

@@ -25,9 +25,9 @@ async def serve_redis(
     log: Log,
     tls: ssl.SSLContext | None = None,
 ) -> int:
-    """Serve a service's documents on one more port of a listener, and return the port.
+    """Add a Redis port to a listener, and return the port number.
 
-    Its connections share the listener's limits, and drain and stop with it. Raises OSError.
+    Redis connections share the listener's limits, and drain and stop with it. Raises OSError.
     """
     loop, client_ids = asyncio.get_running_loop(), count(1)
     dispatcher = Dispatcher(service, settings, metrics, listener.clock, log)

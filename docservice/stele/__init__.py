@@ -1,9 +1,9 @@
-"""Stele's Python client by its short name: ``stele.Client("http://127.0.0.1:8080")``.
+"""The Python client of Stele: ``stele.Client("http://127.0.0.1:8080")``.
 
-Its names are those of ``docservice.client``, errors included.
+This package re-exports the public names of ``docservice.client``, including the errors.
 """
 
-from docservice.client import *  # noqa: F403 (exactly what its __all__ names)
+from docservice.client import *  # noqa: F403 (it defines __all__)
 
-#: Of both distributions, ``stele`` and ``stele-client``, which read it here when they are built.
+#: The builds of both distributions, ``stele`` and ``stele-client``, read their version here.
 __version__ = "0.2.0"

@@ -177,7 +177,7 @@ async def test_malformed_json_is_a_bad_request(served, target):
         for body in MALFORMED:
             problem = (await wire.ask(request("POST", target, body))).problem
             assert (problem.status, problem.code) == (400, "malformed-json")
-            assert "without a byte order mark" in problem.detail
+            assert "byte order mark" in problem.detail
     assert served.store.writes == []
 
 

@@ -308,7 +308,7 @@ async def test_a_client_that_is_closed_during_a_call_ends_the_call(served):
     while not served.store.arrived:  # noqa: ASYNC110 it is a test of real threads
         await asyncio.sleep(0)
     await asyncio.to_thread(client.close)
-    with pytest.raises(NoAnswer, match="closed before the answer came") as caught:
+    with pytest.raises(NoAnswer, match="closed before the response arrived") as caught:
         await call
     assert caught.value.outcome == "unknown"
     served.store.gate.set()
@@ -437,7 +437,9 @@ async def test_tls_where_there_is_none_and_the_reverse(secure, ca):
         for wrong in (plain, tls.replace("https", "http")):
             options = {"ca": ca} if wrong is plain else {}
             async with AsyncClient(wrong, token=token(*Scope), deadline_s=0.3, **options) as client:
-                with pytest.raises((NoAnswer, NotStele), match=r"TLS.*write http") as caught:
+                with pytest.raises(
+                    (NoAnswer, NotStele), match=r"use an http://|use https://"
+                ) as caught:
                     await client.create("text")
             assert caught.value.outcome == "not_applied"
         assert not secure.store.writes + served.store.writes

@@ -246,7 +246,7 @@ def test_the_most_informative_error_is_raised(said):
     assert (type(caught.value), len(servers.tries)) == (error, tries)
     # The try that was cut short may have been applied.
     assert caught.value.outcome == ("unknown" if "deadline" in said else "not_applied")
-    assert ("leads to https://a;" in str(caught.value)) == ("leads" in said)
+    assert ("redirects to https://a;" in str(caught.value)) == ("leads" in said)
     assert ("client_max_body_size in nginx" in str(caught.value)) == ("limit" in said)
 
 

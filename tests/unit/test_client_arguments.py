@@ -166,9 +166,9 @@ def test_untrusted_session_tokens_and_trace_headers_are_checked(transport):
     ("call", "error", "said"),
     [
         (lambda c: c.create("a\ud800"), UnicodeEncodeError, "position 1: surrogates not allowed"),
-        (lambda c: c.create_many("text"), TypeError, "for one there is create"),
-        (lambda c: c.create_many({"content": "a"}), TypeError, "for one there is create"),
-        (lambda c: c.delete_many(keys={"key": "a"}), TypeError, "for one there is delete"),
+        (lambda c: c.create_many("text"), TypeError, "use create() for one value"),
+        (lambda c: c.create_many({"content": "a"}), TypeError, "use create() for one value"),
+        (lambda c: c.delete_many(keys={"key": "a"}), TypeError, "use delete() for one value"),
         (lambda c: c.create("a", key=b"k"), TypeError, "not bytes; write key.decode()"),
         (lambda c: c.create("a", media_type=5), TypeError, "media_type must be str"),
         (lambda c: c.create("a", attributes=[]), TypeError, "attributes must be a mapping"),
@@ -182,9 +182,9 @@ def test_untrusted_session_tokens_and_trace_headers_are_checked(transport):
             TypeError,
             "write int(ttl_seconds.total_seconds())",
         ),
-        (lambda c: c.create_many(5), TypeError, "documents must be a list or any"),
-        (lambda c: c.get_many(ID), TypeError, "for one there is get"),
-        (lambda c: c.get_many(keys="k"), TypeError, "for one there is get"),
+        (lambda c: c.create_many(5), TypeError, "documents must be a list or another"),
+        (lambda c: c.get_many(ID), TypeError, "use get() for one value"),
+        (lambda c: c.get_many(keys="k"), TypeError, "use get() for one value"),
         (lambda c: c.delete_many(None), TypeError, "not None"),
         (lambda c: c.get(ID, key="k"), TypeError, "both document_id and key are given"),
         (lambda c: c.create("a", ttl_seconds=1.5), TypeError, "must be int, not float"),
@@ -250,7 +250,7 @@ def test_text_is_sent_unchanged(content):
     ("endpoints", "options", "error", "said"),
     [
         *[
-            (given, {}, ValueError, "is not like http://127.0.0.1:8101")
+            (given, {}, ValueError, "is not a valid URL such as http://127.0.0.1:8101")
             for given in (
                 *("127.0.0.1:8080", "ftp://a", "http://", "http://a:0", "http://a:99999"),
                 *("http://a?x=1", "http://a#b", "http://a b", "http://a\nb", "http://[a"),
@@ -261,16 +261,16 @@ def test_text_is_sent_unchanged(content):
         (8080, {}, TypeError, "endpoints must be URLs"),
         ({"a": []}, {}, ValueError, "no endpoint is given"),
         ({5: [URL]}, {}, TypeError, "a region's name must be str, not int"),
-        (URL, {"deadline_s": 0}, ValueError, "deadline_s is 0, and must be above 0"),
+        (URL, {"deadline_s": 0}, ValueError, "deadline_s is 0, but must be above 0"),
         (URL, {"deadline_s": math.nan}, ValueError, "deadline_s is nan"),
         (URL, {"deadline_s": True}, TypeError, "deadline_s must be a number, not bool"),
         (URL, {"deadline_s": "5"}, TypeError, "deadline_s must be a number, not str"),
-        (URL, {"deadline": 5}, TypeError, "no argument 'deadline'; there are: token"),
+        (URL, {"deadline": 5}, TypeError, "unknown argument 'deadline'; valid arguments: token"),
         (URL, {"connections_max": -1}, ValueError, "connections_max is -1"),
         (URL, {"retrying": 3}, TypeError, "retrying must be Retrying, not int"),
         (URL, {"session": 1}, TypeError, "session must be bool, not int"),
         (URL, {"region": "b"}, ValueError, "there is no region 'b'"),
-        (["http://me:secret@a", URL], {"token": "t"}, ValueError, "leave the user name out"),
+        (["http://me:secret@a", URL], {"token": "t"}, ValueError, "has a user name"),
     ],
 )
 def test_invalid_client_options_are_rejected(endpoints, options, error, said):
@@ -286,7 +286,7 @@ def test_url_passwords_are_not_shown(url):
     """A gateway in front may ask for one, and add a path; errors end in logs."""
     AsyncClient(url, connections_max=0)
     assert without_password(url) == "http://a/gateway"
-    with pytest.raises(ValueError, match="is not like") as caught:
+    with pytest.raises(ValueError, match="is not a valid URL") as caught:
         AsyncClient(f"{url}?x")
     assert "sec" not in str(caught.value)
 
@@ -302,11 +302,11 @@ def test_endpoint_spellings_are_normalised(endpoints):
 @pytest.mark.parametrize(
     ("make", "error", "said"),
     [
-        (lambda: How("qurum"), ValueError, "'qurum', and has to be one of: one, two, quorum"),
+        (lambda: How("qurum"), ValueError, "'qurum', but must be one of: one, two, quorum"),
         (lambda: How(5), TypeError, "consistency must be str, not int"),
         (lambda: How(sloppy="no"), TypeError, "sloppy must be bool, not str"),
         (lambda: Retrying(try_timeout_s=0), ValueError, "try_timeout_s is 0"),
-        (lambda: Retrying(backoff_s_min=-1), ValueError, "is -1, and must be 0 or more"),
+        (lambda: Retrying(backoff_s_min=-1), ValueError, "is -1, but must be 0 or more"),
     ],
 )
 def test_how_and_retrying_validate_their_fields(make, error, said):

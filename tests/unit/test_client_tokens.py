@@ -229,16 +229,16 @@ def test_no_repr_or_traceback_shows_the_token():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"token": ""}, "token is empty; give it as `stele token new` has printed it"),
-        ({"token": "two words"}, "token has a character that no token has"),
-        ({"token": "/run/secrets/token"}, r"looks like the path of a file: write pathlib.Path"),
+        ({"token": ""}, "token is empty; pass it exactly as `stele token new` printed it"),
+        ({"token": "two words"}, "token contains an invalid character"),
+        ({"token": "/run/secrets/token"}, r"looks like a file path; .* pathlib.Path"),
         ({"token": b"abc"}, "token must be str, not bytes"),
-        ({"token": Path("/nowhere/token")}, "/nowhere/token, which can't be read: No such"),
-        ({"token": Path(__file__)}, "the token in .* has a character"),
-        ({"ca": "/nowhere/ca.crt"}, "the file /nowhere/ca.crt, which can't be read: No such file"),
-        ({"ca": __file__}, "which has no certificate"),
+        ({"token": Path("/nowhere/token")}, "cannot read the token file /nowhere/token: No such"),
+        ({"token": Path(__file__)}, "the token in .* contains an invalid character"),
+        ({"ca": "/nowhere/ca.crt"}, "cannot read the ca file /nowhere/ca.crt: No such file"),
+        ({"ca": __file__}, "contains no PEM certificate"),
         ({"ca": b"ca"}, r"ca must be the path of a file or an ssl.SSLContext, not bytes"),
-        ({"ca": ssl.create_default_context(), "endpoints": "http://a"}, "write https:// before"),
+        ({"ca": ssl.create_default_context(), "endpoints": "http://a"}, "use https:// endpoints"),
     ],
 )
 def test_invalid_token_and_ca_options_are_rejected(options, message):

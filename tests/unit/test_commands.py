@@ -112,10 +112,10 @@ put                           | standard input is empty; type --empty if that is
 put hi-there                  | there is no file hi-there; to store these words themselves, pipe
 put /                         | / is a folder; `
 put --key ü /dev/null         | /dev/null is empty
-rm 1234                       | The id is not a document id: '1234' is no UUID; nothing was changed.
+rm 1234                       | The document id is not valid: '1234' is not a UUID; nothing was
 rm                            | type either the id of a document or --key KEY.
 get 1234 --key k              | type either the id of a document or --key KEY.
-get 1234 -c a/b               | --consistency is 'a/b', and has to be one of: one, two, quorum
+get 1234 -c a/b               | --consistency is 'a/b', but must be one of: one, two, quorum
 owners 1234                   | 1234 is not a document id
 trace 1234                    | 1234 is neither a trace id
 events --since soon           | --since soon is not a duration. Use a value such as 90s,

@@ -67,9 +67,9 @@ from kvnode.store import (
     ReadOptions,
     Result,
     Stored,
-    StoredAlike,
+    UniformResults,
     WriteOptions,
-    reason_gone,
+    describe_gone,
     stored_in,
     write_now,
 )
@@ -340,7 +340,7 @@ class DocumentService:
             flat, made = self._new_documents(wanted)
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
             events = self._events
-            if isinstance(stored, StoredAlike):
+            if isinstance(stored, UniformResults):
                 stored = stored.of([create for _, create in made])
                 if events is not None and events.skip_creates(len(made)):
                     events = None
@@ -357,7 +357,7 @@ class DocumentService:
         if new.key is not None and session.rows:
             known = session.known(self.id_of_key(new.key))
             if known is not None and known.deleted and not self._is_over(known):
-                return KeyDeleted(reason_gone(known.until_ms, self._clock.wall_ms()))
+                return KeyDeleted(describe_gone(known.until_ms, self._clock.wall_ms()))
         return None
 
     def _new_documents(self, wanted: list[NewDocument]) -> Built:
@@ -613,7 +613,7 @@ class DocumentService:
         """Say why there is no document any more, and if it had a key, what becomes of that."""
         if document_id[6] >> 4 != _OF_KEY:
             return "it was deleted, or its time to live has passed"
-        return reason_gone(until_ms, self._clock.wall_ms())
+        return describe_gone(until_ms, self._clock.wall_ms())
 
     def _is_over(self, known: SessionEntry) -> bool:
         """Whether the document may have been purged by now, on any node's clock."""

@@ -37,8 +37,8 @@ from kvnode.store import (
     ReadOptions,
     Result,
     Stored,
-    StoredAlike,
     Taken,
+    UniformResults,
     WriteBatch,
     WriteOptions,
     first_create,
@@ -115,7 +115,7 @@ class MemoryStore:
         results = [self._create(*pair, options) for pair in records]
         first = results[0]
         if isinstance(first, Stored) and not first.hints:
-            alike = StoredAlike(records, first.acked, first.required, first.copies)
+            alike = UniformResults(records, first.acked, first.required, first.copies)
             if list(alike) == results:
                 return alike
         return results

@@ -20,8 +20,8 @@ from kvnode.store import (
     ReadOptions,
     Result,
     Stored,
-    StoredAlike,
     Taken,
+    UniformResults,
     WriteOptions,
 )
 from kvnode.topology.ids import format_document_id, masked
@@ -73,7 +73,7 @@ class TenantStore:
         results = await creating
         if self._counts is not None:
             count, seconds = self._count_of("create", options), self._now_s() - begun_s
-            if isinstance(results, StoredAlike):
+            if isinstance(results, UniformResults):
                 count.add_all([seconds] * len(results))
             else:
                 for result in results:

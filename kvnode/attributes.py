@@ -1,14 +1,14 @@
-"""The attributes of a document: what is stored beside its content.
+"""The attributes of a document: the metadata that is stored with its content.
 
 A record holds them as one MessagePack map, which replication and the native core never interpret.
-The API, the clients, export and load pass ``Attributes`` on as one JSON object, so a new attribute
-is one more field of that class.
+The API, the clients, export and load pass ``Attributes`` on as one JSON object, so adding an
+attribute only takes a new field in that class.
 
 Rules
 -----
-1. The encoding is canonical, because the fingerprint covers it: fields are in the order of the
-   class, defaults are left out, and no attributes are no bytes. Add new fields at the end.
-2. Decoding ignores unknown fields, so this release can serve the documents of a later one.
+1. The encoding is canonical, because the fingerprint covers it: fields are in class order, defaults
+   are omitted, and empty attributes are encoded as zero bytes. Add new fields at the end.
+2. Decoding ignores unknown fields, so this release can serve documents written by a later one.
 """
 
 from typing import Annotated, Final
@@ -39,13 +39,13 @@ class Attributes(
 
 
 class StoredAttributes(Attributes, frozen=True, forbid_unknown_fields=False):
-    """The attributes in a record: those of the client, and those that the service adds."""
+    """The attributes in a record: the client's, plus those that the service adds."""
 
     #: Whether the content is not valid UTF-8.
     binary: bool = False
     #: The document's key, for export. Only documents that need record version 2 anyway have it.
     key: str | None = None
-    #: Random bytes that tell two creates with the same content apart, so that only one succeeds.
+    #: Random bytes that distinguish two creates with the same content, so that only one succeeds.
     nonce: bytes = b""
 
     @classmethod
@@ -67,7 +67,7 @@ _decode: Final = msgspec.msgpack.Decoder(StoredAttributes).decode
 
 
 def encode_attributes(attributes: StoredAttributes) -> bytes:
-    """Return the value of ``Create.attributes``."""
+    """Encode attributes for ``Create.attributes``."""
     return b"" if attributes == _NONE_STORED else msgspec.msgpack.encode(attributes)
 
 

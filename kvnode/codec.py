@@ -1,25 +1,25 @@
-"""The bytes of a record, which are the same on disk, on the wire and in a hint.
+"""The binary encoding of a record, which is the same on disk, on the wire and in a hint.
 
-The header of a record also says when the record ends. A record belongs to one family at a time. A
-DELETED record has a tombstone, whatever else it has. An EXPIRING one has a time to live. All others
-are LASTING.
+The header also determines a record's lifetime. Each record is in one of three families: DELETED if
+it has a tombstone, otherwise EXPIRING if it has a TTL, otherwise LASTING.
 
 Rules
 -----
-1. The encoding is canonical: equal records have equal bytes, so bytes can be compared.
-2. The CRC covers the document's id too, so bytes that a fault moved under another key don't decode.
-3. The header includes the content's SHA-256, and a fingerprint that covers the attributes. Two
-   records with equal headers are therefore equal, and ``header_of`` is a short and exact digest.
-4. The times at which EXPIRING and DELETED records end are counted in buckets. Buckets are removed
-   from disk, and left out of comparisons, as a whole. So replicas that remove the same records at
-   different moments don't repair one another.
-5. An EXPIRING bucket is over when its end has passed on every clock. Each stale copy expires by
-   itself, so no other node has to be asked.
-6. A DELETED bucket is over only when the partition is purged up to a later one
+1. The encoding is canonical: equal records have equal bytes, so the bytes can be compared.
+2. The CRC also covers the document id, so a value that a fault moved to another key fails to
+   decode.
+3. The header includes the content's SHA-256, and a fingerprint that covers the attributes. Records
+   with equal headers are therefore equal, and ``header_of`` is a short and exact digest.
+4. EXPIRING and DELETED records are grouped into time buckets by their expiry or purge time. A
+   bucket is removed from disk, and excluded from anti-entropy, as a whole. Replicas that remove the
+   same records at different times therefore do not repair each other.
+5. An EXPIRING bucket is obsolete once its end has passed on every clock. No coordination is needed,
+   because any stale copy expires by itself.
+6. A DELETED bucket is obsolete only once the partition has been purged past it
    (``kvnode.replica.lifecycle``).
-7. A record has version 1 if it fits that version. Version 2 adds attributes, larger content and
-   erasure. Every version starts with the CRC and the version number, so a record of a later release
-   can be told from a corrupt one.
+7. A record uses version 1 whenever it fits. Version 2 adds attributes, larger content and erasure.
+   Every version starts with the CRC and the version number, so a record from a later release can be
+   distinguished from a corrupt one.
 
 kvnode/storage/FORMAT.md documents the layout (big-endian), with an example.
 """
@@ -97,24 +97,24 @@ def encode(document_id: bytes, record: Record) -> bytes:
 
 
 def verify(document_id: bytes, encoded: bytes) -> None:
-    """Check CRC, version, length and flags without building the record.
+    """Check a record's CRC, version, length and flags without decoding it.
 
     Raises:
-        CorruptRecord: the bytes are not a record of this document.
-        UnsupportedFormat: they are an intact record of a later release.
+        CorruptRecord: The bytes are not a valid record of this document.
+        UnsupportedFormat: The record is intact, but was written by a later release.
     """
     size = len(encoded)
     if size < _START.size:
         msg = f"record of {size} bytes, expected at least {HEADER_BYTES}"
         raise CorruptRecord(msg)
     crc, version, flags = _START.unpack_from(encoded)
-    # A copy of a small body costs a third of a view of it.
-    found = _crc32c(encoded[_CRC.size :], _crc32c(document_id))
-    if found != crc:
-        msg = f"record's CRC is {crc:08x}, its bytes give {found:08x}"
+    # For a small record, copying the body costs a third as much as creating a memoryview.
+    computed = _crc32c(encoded[_CRC.size :], _crc32c(document_id))
+    if computed != crc:
+        msg = f"record's CRC mismatch: stored {crc:08x}, computed {computed:08x}"
         raise CorruptRecord(msg)
     if version != 1:
-        _verify_later(version, flags, encoded)
+        _verify_newer_version(version, flags, encoded)
     elif not HEADER_BYTES <= size <= V1_RECORD_BYTES_MAX:
         msg = f"record of {size} bytes, expected {HEADER_BYTES}..{V1_RECORD_BYTES_MAX}"
         raise CorruptRecord(msg)
@@ -123,7 +123,7 @@ def verify(document_id: bytes, encoded: bytes) -> None:
         raise CorruptRecord(msg)
 
 
-def _verify_later(version: int, flags: int, encoded: bytes) -> None:
+def _verify_newer_version(version: int, flags: int, encoded: bytes) -> None:
     """Check a record with a valid CRC whose version is not 1."""
     if version > VERSION:
         msg = (
@@ -133,7 +133,7 @@ def _verify_later(version: int, flags: int, encoded: bytes) -> None:
         raise UnsupportedFormat(msg)
     size = len(encoded)
     if version == 0 or flags not in _V2_FLAGS or size < _ATTRIBUTES_AT:
-        msg = f"no record has version {version}, flags {flags:#x} and {size} bytes"
+        msg = f"invalid record: version {version}, flags {flags:#x}, {size} bytes"
         raise CorruptRecord(msg)
     (attributes,) = _LENGTH.unpack_from(encoded, HEADER_BYTES)
     content = size - _ATTRIBUTES_AT - attributes
@@ -144,7 +144,7 @@ def _verify_later(version: int, flags: int, encoded: bytes) -> None:
         in_limits = attributes <= ATTRIBUTES_BYTES_MAX and 0 <= content <= CONTENT_BYTES_MAX
         valid = in_limits and not fits_version_1
     if not valid:
-        msg = f"no record has flags {flags:#x}, {attributes} bytes of attributes and {size} in all"
+        msg = f"invalid record: flags {flags:#x}, {size} bytes, of which {attributes} attributes"
         raise CorruptRecord(msg)
 
 
@@ -154,12 +154,12 @@ def version_of(encoded: bytes) -> int:
 
 
 def is_erased(encoded: bytes) -> bool:
-    """Return whether a record, or its header, is that of an erased document."""
+    """Return whether an encoded record or header belongs to an erased document."""
     return encoded[_TIMES_AT] & _ERASED > 0
 
 
 def has_tombstone(encoded: bytes) -> bool:
-    """Return whether a record is that of a deleted document."""
+    """Return whether an encoded record belongs to a deleted document."""
     return encoded[_TIMES_AT] & _HAS_TOMBSTONE > 0
 
 
@@ -169,18 +169,18 @@ def fingerprint_of(encoded: bytes) -> bytes:
 
 
 def decode(document_id: bytes, encoded: bytes) -> Record:
-    """Return the record that ``encode`` made these bytes from.
+    """Verify and decode a record.
 
     Raises:
-        CorruptRecord: the bytes are not a record of this document.
-        UnsupportedFormat: they are an intact record of a later release.
+        CorruptRecord: The bytes are not a valid record of this document.
+        UnsupportedFormat: The record is intact, but was written by a later release.
     """
     verify(document_id, encoded)
     return decode_verified(encoded)
 
 
 def decode_verified(encoded: bytes) -> Record:
-    """Return the record that ``encode`` made these bytes from, which have passed ``verify``."""
+    """Decode a record that has already passed ``verify``."""
     (
         version,
         flags,
@@ -205,7 +205,7 @@ def decode_verified(encoded: bytes) -> Record:
 
 
 def header_of(encoded: bytes) -> bytes:
-    """Return all but the attributes and the content. Equal headers mean equal records."""
+    """Return an encoded record's fixed-size header. Equal headers imply equal records."""
     return encoded[:HEADER_BYTES]
 
 
@@ -216,22 +216,22 @@ assert _TIMES_AT + _TIMES.size == HEADER_BYTES
 
 
 class Family(IntEnum):
-    """How a record ends. The numbers are on disk."""
+    """The kind of lifetime that a record has. The numbers are stored on disk."""
 
     LASTING = 0
     EXPIRING = 1
     DELETED = 2
 
 
-#: Python 3.11 needs ten times as long to find a member in its class.
+#: Module-level aliases, because looking up an enum member is ten times slower in Python 3.11.
 LASTING, EXPIRING, DELETED = Family
 
 
 class Lifetime(msgspec.Struct, frozen=True, gc=False):
-    """When a record ends, and of which family it is, according to its header."""
+    """A record's family and timestamps, as read from its header."""
 
     family: Family
-    #: When the record ends; 0 for LASTING.
+    #: The expiry time (EXPIRING) or purge time (DELETED); 0 for LASTING.
     ends_at_ms: int
     #: When the document was created; 0 if only its tombstone is known.
     created_at_ms: int
@@ -251,5 +251,5 @@ def lifetime_of(encoded: bytes) -> Lifetime:
 
 
 def first_open(now_ms: int, bucket_ms: int) -> int:
-    """Return the number of the bucket that contains ``now_ms``: all before it have ended."""
+    """Return the number of the time bucket that contains ``now_ms``."""
     return now_ms // bucket_ms

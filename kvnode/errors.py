@@ -1,9 +1,9 @@
-"""All errors that the store raises on purpose. A broken invariant fails an assertion instead.
+"""The errors that the store raises deliberately. A broken invariant fails an assertion instead.
 
-The ``code`` of an error is in messages between nodes, problem pages, logs and metrics, so never
-rename or reuse one. ``retryable`` says whether the same request may succeed later. ``outcome`` says
-whether a write was carried out: ``not_applied`` (no), ``unknown`` (it may have been, or may yet be)
-or ``applied`` (yes).
+An error's ``code`` appears in RPC messages, problem pages, logs and metrics, so never rename or
+reuse one. ``retryable`` indicates whether the same request may succeed later. ``outcome`` indicates
+whether a write took effect: ``not_applied``, ``applied``, or ``unknown`` (it may have, or still
+may).
 """
 
 from typing import ClassVar, Literal
@@ -12,7 +12,7 @@ Outcome = Literal["not_applied", "unknown", "applied"]
 
 
 class StoreError(Exception):
-    """The base class of the errors that clients and other nodes are told."""
+    """The base class of errors that are reported to clients and other nodes."""
 
     code: ClassVar[str] = "internal"
     retryable: ClassVar[bool] = False
@@ -29,7 +29,7 @@ class CorruptRecord(StoreError):
 
 
 class CorruptBlock(CorruptRecord):
-    """A part of the database's files can't be read. It is not known which keys are in it."""
+    """Part of the database's files is unreadable, and the affected keys are unknown."""
 
 
 class UnsupportedFormat(StoreError):
@@ -48,7 +48,7 @@ class UpgradeNotFinalized(StoreError):
 
 
 class Unavailable(StoreError):
-    """Too few replicas can take part. A write that raises this has stored nothing."""
+    """Too few replicas are available. A write that raises this has stored nothing."""
 
     code = "unavailable"
     retryable = True
@@ -61,33 +61,33 @@ class Unavailable(StoreError):
 class NotMember(Unavailable):
     """This node coordinates no writes, because it is joining or leaving its region."""
 
-    #: The code in messages between nodes, after which the sender asks another node. Clients get the
+    #: The code in RPC responses, which makes the sender fail over to another node. Clients get the
     #: code of ``Unavailable``.
     rpc_code: ClassVar[str] = "not-member"
 
 
 class ClockWrong(NotMember):
-    """This node's clock can't be trusted for the request (``kvnode.clocks.guard``).
+    """This node's clock is too unreliable for the request (``kvnode.clocks.guard``).
 
-    As after ``NotMember``, a document service tries another node.
+    A document service fails over to another node, as it does for ``NotMember``.
     """
 
 
 class WriteTimeout(Unavailable):
-    """Fewer replicas than required acknowledged a write in time. Some may hold it nevertheless."""
+    """Too few replicas acknowledged a write in time. Some may still have stored it."""
 
     code = "write-timeout"
     outcome = "unknown"
 
 
 class ReadTimeout(Unavailable):
-    """Too few replicas answered a read in time."""
+    """Too few replicas responded to a read in time."""
 
     code = "read-timeout"
 
 
 class Overloaded(StoreError):
-    """A bounded queue is full, and nothing was started."""
+    """A queue is full, so the request was rejected before it started."""
 
     code = "overloaded"
     retryable = True
@@ -101,7 +101,7 @@ class DiskLow(StoreError):
 
 
 class KeyReused(StoreError):
-    """The idempotency key's document exists with another body."""
+    """The idempotency key was already used for a document with a different body."""
 
     code = "key-reused"
 
@@ -114,44 +114,44 @@ class Contested(StoreError):
 
 
 class KeyDeleted(StoreError):
-    """The idempotency key's document was created before and has been deleted or has expired."""
+    """The idempotency key's document has been deleted or has expired."""
 
     code = "deleted"
 
 
 class Fenced(StoreError):
-    """This replica's records must not be trusted until it has been rebuilt from its peers."""
+    """This replica of the partition may be stale, and is out of service until it is rebuilt."""
 
     code = "fenced"
     retryable = True
 
 
 class NotOwner(StoreError):
-    """This node is no owner of the document's partition. The sender uses another ring."""
+    """This node does not own the document's partition, so the sender's ring differs."""
 
     code = "not-owner"
     retryable = True
 
 
 class StaleCopy(StoreError):
-    """A record may be of a purged document, so it was put into quarantine and not merged."""
+    """A record may belong to a purged document, so it was quarantined instead of merged."""
 
     code = "late-copy"
 
 
 class Refused(Exception):
-    """This node can't do what an operator asked for. The message says why."""
+    """This node cannot perform an operator's request. The message explains why."""
 
 
 class Malformed(Exception):
-    """An operator's request is malformed. The message says what is wrong with it."""
+    """An operator's request is malformed. The message describes the problem."""
 
 
 class CannotStart(StoreError):
-    """A node refuses to run. The message is the one sentence that an operator reads."""
+    """A node cannot run. The message is a single sentence for the operator."""
 
     code = "cannot-start"
 
 
 class DatabaseCorrupt(CannotStart):
-    """The files of a database are damaged. The database is put aside, and never repaired."""
+    """A database's files are corrupt. Such a database is set aside, never repaired in place."""

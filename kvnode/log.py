@@ -1,19 +1,18 @@
-"""The log of a process: structured events on standard error, one JSON object a line.
+"""Structured logging to standard error, one JSON object per line.
 
-Events are named ``noun.past_participle``, not with sentences. There are three levels. An error
-needs a human to act. A warning says that data or redundancy was at risk. Info says that a state
-changed.
+Events are named ``noun.past_participle``. There are three levels: an error needs an operator's
+action, a warning means that data or redundancy was at risk, and info reports a state change.
 
 Rules
 -----
-1. The log never holds a document's content or an idempotency key. Requests that succeed have no
-   line, except for a few documents a second (``docservice.events``).
-2. If standard error is a file, each line is appended with one write, whatever program opened the
-   file. So a log may be copied and truncated at any time (logrotate's ``copytruncate``) and has no
-   hole afterwards.
-3. A log file that was renamed is written to until ``reopen``, so no line is lost in between.
-4. The process goes on when its log can't be written: on a full disk, or to a closed pipe or
-   terminal. The lines that are lost are counted, and the count is logged as soon as that works.
+1. The log never contains a document's content or an idempotency key. Successful requests are not
+   logged, except for a few sampled documents per second (``docservice.events``).
+2. If standard error is a file, each line is appended with a single write, however the file was
+   opened. The log can therefore be copied and truncated at any time (logrotate's ``copytruncate``)
+   without leaving a hole.
+3. A renamed log file is still written to until ``reopen``, so rotation loses no lines.
+4. The process keeps running if its log is unwritable (a full disk, or a closed pipe or terminal).
+   Lost lines are counted, and the count is logged once writing works again.
 """
 
 import fcntl
@@ -28,18 +27,18 @@ from typing import Any, Final, TextIO, cast
 import structlog
 from structlog.typing import FilteringBoundLogger
 
-_OUTPUT, _ERRORS = 1, 2
+_STDOUT, _STDERR = 1, 2
 _NEW_FILE_MODE: Final = 0o600
 
 
 class LogFile:
     """The file object that structlog writes to."""
 
-    def __init__(self, descriptor: int = _ERRORS) -> None:
+    def __init__(self, descriptor: int = _STDERR) -> None:
         self._descriptor = descriptor
         self._path = _path_of(descriptor)
         self._lost_count = 0
-        #: Whether only a part of the last line could be written.
+        #: Whether the last line was only partly written.
         self._torn = False
         if self._path is not None:
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
@@ -53,8 +52,8 @@ class LogFile:
     def write(self, text: str) -> int:
         line = text.encode("utf-8", "backslashreplace")
         if self._lost_count:
-            told = {"event": "log.lines_lost", "level": "warning", "count": self._lost_count}
-            line = json.dumps(told).encode() + b"\n" + line
+            notice = {"event": "log.lines_lost", "level": "warning", "count": self._lost_count}
+            line = json.dumps(notice).encode() + b"\n" + line
         if self._torn:
             line = b"\n" + line
         written = 0
@@ -72,12 +71,12 @@ class LogFile:
         """Do nothing: ``write`` has no buffer."""
 
     def reopen(self) -> str:
-        """Open the file again by the name that it had at the start, and go on there.
+        """Reopen the log under its original path, for log rotation.
 
-        Returns why that failed, or an empty string.
+        Returns the reason for a failure, or an empty string.
         """
         if self._path is None:
-            return "it is no file"
+            return "the log is not a regular file"
         try:
             mode = stat.S_IMODE(os.fstat(self._descriptor).st_mode) or _NEW_FILE_MODE
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
@@ -87,8 +86,8 @@ class LogFile:
         try:
             # Standard output may be closed.
             with suppress(OSError):
-                if self._descriptor == _ERRORS and os.path.sameopenfile(_OUTPUT, _ERRORS):
-                    os.dup2(opened, _OUTPUT)
+                if self._descriptor == _STDERR and os.path.sameopenfile(_STDOUT, _STDERR):
+                    os.dup2(opened, _STDOUT)
             os.dup2(opened, self._descriptor)
         finally:
             os.close(opened)
@@ -111,10 +110,15 @@ Log = FilteringBoundLogger
 def process_log(
     follow: Callable[[str], None] | None = None, file: LogFile | None = None, **bound: str
 ) -> Log:
-    """The log of this process. ``bound`` is on every line, and ``follow`` gets each one as well."""
+    """Create this process's logger.
+
+    Args:
+        follow: Called with each rendered line.
+        bound: Fields that are added to every line.
+    """
     render = structlog.processors.JSONRenderer()
 
-    def render_and_tell(log: object, level: str, event: MutableMapping[str, Any]) -> str:
+    def render_and_forward(log: object, level: str, event: MutableMapping[str, Any]) -> str:
         line = str(render(log, level, event))
         if follow is not None:
             follow(line)
@@ -126,7 +130,7 @@ def process_log(
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
-            render_and_tell,
+            render_and_forward,
         ],
         wrapper_class=structlog.make_filtering_bound_logger("info"),
         cache_logger_on_first_use=True,
@@ -135,29 +139,33 @@ def process_log(
 
 
 class Sampler:
-    """Admits ``per_s`` events each second, and counts the others."""
+    """A rate limiter that admits ``per_s`` events per second, and counts the rest."""
 
     def __init__(self, per_s: int) -> None:
         self._per_s = per_s
-        self._second_from_s = float("-inf")
-        self._let_through = 0
-        self._left_out = 0
+        self._window_start_s = float("-inf")
+        self._admitted = 0
+        self._suppressed = 0
 
     def admit(self, now_s: float) -> int | None:
-        """How many events were left out since the last one that was admitted; None: so is this."""
-        if now_s - self._second_from_s >= 1.0:
-            self._second_from_s = now_s
-            self._let_through = 0
-        if self._let_through >= self._per_s:
-            self._left_out += 1
+        """Try to admit one event.
+
+        Returns None if the event is suppressed, or else the number of events that were suppressed
+        since the last admitted one.
+        """
+        if now_s - self._window_start_s >= 1.0:
+            self._window_start_s = now_s
+            self._admitted = 0
+        if self._admitted >= self._per_s:
+            self._suppressed += 1
             return None
-        self._let_through += 1
-        left_out, self._left_out = self._left_out, 0
-        return left_out
+        self._admitted += 1
+        suppressed, self._suppressed = self._suppressed, 0
+        return suppressed
 
     def leave_out(self, now_s: float, count: int) -> bool:
-        """Leave out several events, if not even the first would be admitted. Returns whether."""
-        is_full = now_s - self._second_from_s < 1.0 and self._let_through >= self._per_s
+        """Suppress ``count`` events if the limit is already reached, and return whether it was."""
+        is_full = now_s - self._window_start_s < 1.0 and self._admitted >= self._per_s
         if is_full:
-            self._left_out += count
+            self._suppressed += count
         return is_full

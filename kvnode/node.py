@@ -497,7 +497,7 @@ class Node:
         had = before.ring().partitions_of(self.own.node_id)
         has = layout.ring().partitions_of(self.own.node_id)
         taken = [one for one in had if one not in has]
-        unbelieved = [one for one in taken if not self.replica.believes(one)]
+        unbelieved = [one for one in taken if not self.replica.is_readable(one)]
         self.placement.adopt(self.rings.by_region[self.region], layout.zones)
         for partition in unbelieved:
             self.replica.set_fenced(partition, True)

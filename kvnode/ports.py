@@ -1,34 +1,34 @@
-"""The ports through which a node reaches the outside world: clock, entropy and disk space.
+"""The interfaces (ports) through which a node reaches the clock, randomness and disk space.
 
-A node gets one adapter for each port. The simulation has its own adapters, and its own engine
-(``kvnode.storage.commit``). The network needs no port, because the simulation's event loop has its
-own ``create_server`` and ``create_connection``. So the RPC code runs there unmodified.
+A node gets one adapter for each port. The simulation supplies its own adapters and its own storage
+engine (``kvnode.storage.commit``). The network needs no port, because the simulation's event loop
+implements ``create_server`` and ``create_connection``, so the RPC code runs there unmodified.
 """
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
-#: A page of a scan over records ends with the value that takes it to this size.
+#: A page of a record scan ends once its values reach this total size.
 PAGE_BYTES: Final = 2 * 1024 * 1024
 
 
 class Clock(Protocol):
-    """Three clocks that must not be confused."""
+    """The source of time. It has three clocks, which are not interchangeable."""
 
     def wall_ms(self) -> int:
         """Return Unix time. It may jump, so use it only for stored times, never for measuring."""
 
     def monotonic_s(self) -> float:
-        """Return a time that never goes back. Use it for measuring and deadlines; never store it.
+        """Return monotonic time. Use it for durations and deadlines, and never store it.
 
-        It stands still while the machine is suspended. So a node that wakes up does not think that
-        all its peers were silent, and its requests keep the time that they had left.
+        It stops while the machine is suspended. A node that resumes therefore does not suspect all
+        its peers, and its requests keep their remaining time.
         """
 
     def elapsed_s(self) -> float:
-        """Return a time like ``monotonic_s`` that goes on while the machine is suspended.
+        """Return monotonic time that includes periods in which the machine was suspended.
 
-        Use it for time in which other nodes act, such as the time of a lease
+        Use it for intervals in which other nodes may act, such as a lease
         (``kvnode.services.membership.checkin``).
         """
 
@@ -44,31 +44,31 @@ class Entropy(Protocol):
 
 
 class Salvage(NamedTuple):
-    """The content of a range, as far as it can be read."""
+    """The readable part of a key range that may contain corrupt blocks."""
 
-    #: In key order, each key with its newest value.
+    #: The key-value pairs in key order, each with the key's newest value.
     pairs: list[tuple[bytes, bytes]]
     #: Ranges (start, stop) in which keys may be missing from ``pairs``.
     gaps: list[tuple[bytes, bytes]]
 
 
 def is_last_page(page: Sequence[tuple[bytes, bytes]], limit: int) -> bool:
-    """Return whether a scan reached the end of its range, not ``limit`` pairs or PAGE_BYTES."""
+    """Return whether a scan stopped at the end of its range, not at ``limit`` or PAGE_BYTES."""
     return len(page) < limit and sum(len(value) for _, value in page) < PAGE_BYTES
 
 
 class Disk(Protocol):
     """The disk space of a node (``kvnode.storage.disk``)."""
 
-    #: As of the last ``check``.
+    #: The free space at the last ``check``.
     free_bytes: int
-    #: Whether creates must be refused.
+    #: Whether free space is so low that creates must be rejected.
     low: bool
 
     def place(self) -> bytes:
-        """Return bytes that stay the same until the node's files are copied.
+        """Return an identifier that changes when the node's files are copied.
 
-        They are empty if the file system can't tell a copy.
+        It is empty if the file system offers no way to detect a copy.
         """
 
     def check(self) -> None:

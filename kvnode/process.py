@@ -1,23 +1,20 @@
-"""Runs a program: its log, its signals, and how it ends.
+"""Runs a server process: sets up its log, handles signals, and reports why it exits.
 
-Both ``kvnode`` and ``docservice`` use this module. Neither ends without a line in the log.
+Both ``kvnode`` and ``docservice`` use this module. Neither exits without a log line.
 
 Rules
 -----
-1. After SIGTERM the process goes on serving, but ``/readyz`` answers "draining". Connections are
-   closed only when every load balancer has had time to ask. By then no balancer sends requests
-   here.
-2. After SIGINT, SIGQUIT or a second SIGTERM connections are closed at once. Requests under way are
-   still answered.
-3. SIGHUP and SIGUSR1 open the log again, by the name that it had. SIGHUP also has the program read
-   its certificates again. If the log is a terminal, SIGHUP means that the terminal was closed, and
-   has the effect of SIGINT.
-4. SIGUSR2 is ignored, with a line in the log.
-5. A process that does not serve yet ends at once. Who starts it holds back the other signals until
-   they have handlers (``cluster.local.supervisor``).
+1. After SIGTERM the process keeps serving, but ``/readyz`` reports "draining". Connections are
+   closed only after every load balancer has had time to check it and stop sending requests.
+2. After SIGINT, SIGQUIT or a second SIGTERM, connections are closed without that delay. Requests in
+   flight still complete.
+3. SIGHUP and SIGUSR1 reopen the log under its original path. SIGHUP also reloads certificates. If
+   the log is a terminal, SIGHUP means that the terminal was closed, and acts like SIGINT.
+4. SIGUSR2 is logged and ignored.
+5. Before a process starts serving, a termination signal makes it exit immediately. Its parent
+   blocks the other signals until their handlers are installed (``cluster.local.supervisor``).
 
-Python ignores SIGPIPE. So a write to a closed connection or pipe is an error at the place of the
-write.
+Python ignores SIGPIPE, so writing to a closed connection or pipe raises an ordinary error.
 """
 
 import asyncio
@@ -35,30 +32,30 @@ from kvnode.log import Log, LogFile, process_log
 from kvnode.system import SystemEntropy, exit_immediately
 
 _REOPEN: Final = (signal.SIGHUP, signal.SIGUSR1)
-#: Requests under way may take so long to end when connections are closed.
+#: The grace period for requests in flight at shutdown.
 FINISH_WITHIN_S: Final = 5.0
 
 
 class Signals:
-    """Handles all signals from the start of a process on.
+    """Handles all signals, from the start of the process.
 
     Args:
-        file: The log that SIGHUP and SIGUSR1 open again.
-        end: Called with the signal's name if a signal ends the process before it serves. It must
-            not return.
+        file: The log that SIGHUP and SIGUSR1 reopen.
+        end: Called with the signal's name if a signal terminates the process before it serves. It
+            must not return.
     """
 
     def __init__(self, log: Log, file: LogFile, end: Callable[[str], None]) -> None:
         self._log = log
         self._file = file
         self._end = end
-        self._read_again: Callable[[], None] = lambda: None
-        self._ends = {signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
-        # A process that was started with nohup must go on when its terminal is closed.
+        self._reload: Callable[[], None] = lambda: None
+        self._terminating = {signal.SIGINT, signal.SIGQUIT, signal.SIGTERM}
+        # A process that was started with nohup must survive the closing of its terminal.
         if file.is_terminal and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-            self._ends.add(signal.SIGHUP)
-        for number in (*self._ends, *_REOPEN, signal.SIGUSR2):
-            signal.signal(number, self._hear_early)
+            self._terminating.add(signal.SIGHUP)
+        for number in (*self._terminating, *_REOPEN, signal.SIGUSR2):
+            signal.signal(number, self._handle_during_startup)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (*_REOPEN, signal.SIGUSR2))
 
     def begin_serving(
@@ -69,52 +66,53 @@ class Signals:
         stop: Callable[[], None],
         reload: Callable[[], None] = lambda: None,
     ) -> None:
-        """Handle signals in the event loop from now on.
+        """Move signal handling into the event loop, once the process is ready to serve.
 
         Args:
-            drain_s: How long to go on serving after SIGTERM, so that load balancers notice (rule
-            1).
-            drain: Called at the beginning of that time.
-            stop: Called at its end. It must shut the process down.
-            reload: Reads again what may have changed; called after SIGHUP.
+            drain_s: How long to keep serving after SIGTERM, so that load balancers notice (rule 1).
+            drain: Called when that period starts.
+            stop: Called when it ends. It must shut the process down.
+            reload: Called after SIGHUP to reload certificates.
         """
         loop = asyncio.get_running_loop()
-        self._read_again = reload
+        self._reload = reload
 
-        def leave() -> None:
-            # A second SIGTERM ends the wait.
+        def start_draining() -> None:
+            # A second SIGTERM skips the rest of the delay.
             loop.add_signal_handler(signal.SIGTERM, stop)
             drain()
             loop.call_later(drain_s, stop)
 
         for number in _REOPEN:
             loop.add_signal_handler(number, self._reopen, number.name)
-        for number in sorted(self._ends):
+        for number in sorted(self._terminating):
             loop.add_signal_handler(number, stop)
         if drain_s > 0:
-            loop.add_signal_handler(signal.SIGTERM, leave)
+            loop.add_signal_handler(signal.SIGTERM, start_draining)
         loop.add_signal_handler(
             signal.SIGUSR2, partial(self._log.info, "signal.ignored", signal="SIGUSR2")
         )
 
     def _reopen(self, name: str) -> None:
-        why_not = self._file.reopen()
-        if why_not:
-            self._log.warning("log.kept", signal=name, reason=why_not)
+        failure = self._file.reopen()
+        if failure:
+            self._log.warning("log.kept", signal=name, reason=failure)
         else:
             self._log.info("log.reopened", signal=name)
         if name == signal.SIGHUP.name:
-            self._read_again()
+            self._reload()
 
-    def _hear_early(self, number: int, _: FrameType | None) -> None:
-        if number in self._ends:
+    def _handle_during_startup(self, number: int, _: FrameType | None) -> None:
+        if number in self._terminating:
             self._end(signal.Signals(number).name)
         elif number in _REOPEN:
-            # Nothing is logged, because this may interrupt the writing of a line.
+            # Do not log here: the signal may have interrupted the writing of a line.
             self._file.reopen()
 
 
 class Program(NamedTuple):
+    """The log and the signal handling that ``run_program`` passes to a server."""
+
     log: Log
     #: The latest lines of the log.
     events: EventRing
@@ -128,12 +126,12 @@ def run_program(
     *,
     refusal: type[Exception],
 ) -> int:
-    """Run a program until it must stop. The exit code is 0, or 1 after a log line that says why.
+    """Run a server until it stops, and return the exit code: 0, or 1 after logging the error.
 
     Args:
-        kind: ``node`` or ``docservice``: the first word of its events, and a key of every line.
+        kind: ``node`` or ``docservice``. It prefixes the event names, and is a key in every line.
         name: The value of that key.
-        refusal: An error by which the program refuses to start, as it does by CannotStart.
+        refusal: An additional exception type that is reported like CannotStart.
     """
     events = EventRing(SystemEntropy().random_bytes(4).hex())
     file = LogFile()
@@ -141,7 +139,7 @@ def run_program(
     stopped, refused, failed = f"{kind}.stopped", f"{kind}.refused", f"{kind}.failed"
 
     def end(signal_name: str) -> None:
-        log.info(stopped, detail=f"{signal_name} came before it served")
+        log.info(stopped, detail=f"{signal_name} arrived during start-up")
         exit_immediately(0)
 
     program = Program(log, events, Signals(log, file, end))
@@ -149,20 +147,20 @@ def run_program(
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(serve(program))
     except (CannotStart, refusal, OSError) as error:
-        what = "cannot listen: " if isinstance(error, OSError) else ""
-        log.error(refused, detail=f"{what}{error}")
+        prefix = "cannot listen: " if isinstance(error, OSError) else ""
+        log.error(refused, detail=f"{prefix}{error}")
         return 1
     except ExceptionGroup as group:
-        # Services raise CannotStart when the disk went away, for example because VAR was moved.
-        ended, rest = group.split(CannotStart)
-        if ended is None or rest is not None:
+        # Services raise CannotStart when the disk disappears, for example if VAR was moved.
+        fatal, rest = group.split(CannotStart)
+        if fatal is None or rest is not None:
             raise
-        log.error(failed, detail=f"this {kind} ends: {_first(ended)}")
+        log.error(failed, detail=f"this {kind} is exiting: {_first_error(fatal)}")
         return 1
     return 0
 
 
-def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -1,8 +1,8 @@
-"""``RecentCache`` keeps what was used lately, in bounded memory.
+"""``RecentCache`` is an approximate LRU cache with a size limit in bytes.
 
-Values are in two generations. A value that is used moves into the young one. When that is full, it
-becomes the old one, and what was left in the old one is forgotten. So the values that are used most
-stay, and no order has to be kept.
+It has two generations. A value that is used moves into the new generation. When that is full, it
+becomes the old generation, and the previous old one is dropped. Frequently used values therefore
+stay, without the cost of maintaining an order.
 """
 
 from collections.abc import Hashable
@@ -12,10 +12,10 @@ T = TypeVar("T")
 
 
 class RecentCache(Generic[T]):
-    """Values by key.
+    """A cache that evicts the values that have not been used recently.
 
     Args:
-        bytes_max: The largest size of all values together.
+        bytes_max: The limit on the total size of all values.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -25,19 +25,19 @@ class RecentCache(Generic[T]):
         self._young_bytes = 0
 
     def get(self, key: Hashable) -> T | None:
-        held = self._young.get(key)
-        if held is None:
-            held = self._old.get(key)
-            if held is None:
+        entry = self._young.get(key)
+        if entry is None:
+            entry = self._old.get(key)
+            if entry is None:
                 return None
-            self.keep(key, *held)
-        return held[0]
+            self.keep(key, *entry)
+        return entry[0]
 
     def keep(self, key: Hashable, value: T, size_bytes: int) -> None:
         self._old.pop(key, None)
-        held = self._young.pop(key, None)
-        if held is not None:
-            self._young_bytes -= held[1]
+        entry = self._young.pop(key, None)
+        if entry is not None:
+            self._young_bytes -= entry[1]
         if self._young_bytes + size_bytes > self._generation_bytes:
             self._young, self._old, self._young_bytes = {}, self._young, 0
         self._young[key] = value, size_bytes

@@ -1,19 +1,19 @@
-"""A record is what a replica knows about one document, and ``merge`` makes one of two.
+"""Records, which hold a replica's state of one document, and ``merge``, which combines them.
 
-Records form a join-semilattice: of any two records, ``merge`` returns the least record that
-contains both.
+Records are a state-based CRDT. They form a join-semilattice: ``merge`` returns the least record
+that contains both of its arguments.
 
 Rules
 -----
 1. ``merge`` is the only way in which a stored record changes. It is commutative, associative and
    idempotent, so messages may be late, lost, repeated and reordered.
-2. The create with the smaller (created_at_ms, checksum) wins. There are two different creates under
-   one id only if an idempotency key came twice, to nodes that knew nothing of each other's create.
+2. The create with the smaller (created_at_ms, checksum) wins. One id can have two different creates
+   only if an idempotency key was sent to two nodes that had not seen each other's create.
 3. The tombstone with the larger purge_at_ms wins. Any tombstone hides any create.
-4. Both orders are total: all other fields are compared after those named above. If the order of
-   arrival decided, replicas could stay different for ever.
+4. Both orders are total, because all other fields break ties. If the order of arrival decided,
+   replicas could diverge permanently.
 5. An erasing tombstone drops the create: its content, checksum, fingerprint and attributes. Erasure
-   is a flag of its own, so the winning tombstone inherits it from the losing one.
+   is a separate flag, which the winning tombstone inherits from the losing one.
 
 Source: Shapiro et al., "Conflict-free Replicated Data Types", SSS 2011, section 2.2.
 """
@@ -24,9 +24,9 @@ from typing import ClassVar, Final
 
 import msgspec
 
-#: The most that ``documents.content_bytes_max`` may be set to.
+#: The maximum value of the setting ``documents.content_bytes_max``.
 CONTENT_BYTES_MAX: Final = 1_000_000
-#: The most content that record version 1 holds, and the default of that setting.
+#: The content size limit of record version 1, which is also that setting's default.
 V1_CONTENT_BYTES_MAX: Final = 2048
 ATTRIBUTES_BYTES_MAX: Final = 4096
 CHECKSUM_BYTES: Final = 32
@@ -37,7 +37,7 @@ NEVER_MS: Final = 0
 
 
 class Status(Enum):
-    """Whether a document exists. It follows from its record and the time, and is never stored."""
+    """Whether a document exists. It is derived from the record and the time, and never stored."""
 
     ACTIVE = "ACTIVE"
     DELETED = "DELETED"
@@ -70,7 +70,7 @@ class Create(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tombstone(msgspec.Struct, frozen=True, gc=False):
-    """A deletion. The record may leave the disk after ``purge_at_ms``."""
+    """The marker of a delete. The record may be purged from disk after ``purge_at_ms``."""
 
     deleted_at_ms: int
     purge_at_ms: int
@@ -79,13 +79,13 @@ class Tombstone(msgspec.Struct, frozen=True, gc=False):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """What a replica knows about a document. At least one of the two parts is present."""
+    """A replica's state of one document. At least one of the two parts is present."""
 
     create: Create | None = None
     tombstone: Tombstone | None = None
 
     def status(self, now_ms: int) -> Status:
-        """Return ACTIVE, or DELETED if there is a tombstone or the time to live has passed."""
+        """Return DELETED if the record has a tombstone or its TTL has passed, else ACTIVE."""
         if self.tombstone is not None or self.create is None:
             return Status.DELETED
         expires_at_ms = self.create.expires_at_ms
@@ -95,24 +95,24 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class SeenCreate(msgspec.Struct, frozen=True, gc=False):
-    """A create that a client was shown, with just enough of it to recognise older states."""
+    """A summary of a create that a client has seen, used to detect stale reads in its session."""
 
     HEAD_BYTES: ClassVar[int] = 3
 
     created_at_ms: int
-    #: The first bytes of its checksum. They are needed only if an idempotency key came with two
-    #: bodies in one millisecond.
+    #: A prefix of the checksum. It matters only if an idempotency key was used with two bodies in
+    #: the same millisecond.
     checksum_head: bytes
     #: The tag of the region where the client saw it (``region_tag``).
     region: bytes = b""
 
     @property
     def fields(self) -> list[int | bytes]:
-        """The fields in messages between nodes."""
+        """The fields as they are sent in RPC messages."""
         return [self.created_at_ms, self.checksum_head, self.region]
 
     def is_in(self, record: Record | None) -> bool:
-        """Return whether a record contains this create, or a state that replaces it."""
+        """Return whether a record contains this create, or a state that supersedes it."""
         if record is None:
             return False
         if record.tombstone is not None or record.create is None:
@@ -124,12 +124,12 @@ class SeenCreate(msgspec.Struct, frozen=True, gc=False):
 
 
 def region_tag(region: str) -> bytes:
-    """Return a hash of a region's name, in two bytes."""
+    """Return a two-byte hash of a region's name."""
     return hashlib.blake2b(region.encode(), digest_size=REGION_TAG_BYTES).digest()
 
 
 def merge(a: Record, b: Record) -> Record:
-    """Return what both records know together: ``a`` itself if ``b`` adds nothing to it."""
+    """Return the join of two records. This is ``a`` itself if ``b`` adds nothing to it."""
     create = a.create
     if b.create is not None and (create is None or b.create.order() < create.order()):
         create = b.create

@@ -1,11 +1,11 @@
-"""``DocumentStore`` is the one port through which the document service reaches records.
+"""``DocumentStore`` is the only interface through which the document service reaches records.
 
-Its adapters are ``kvnode.coordinator.coordinator.Coordinator`` inside a node,
-``kvnode.client.ClusterClient`` in a separate document service, and a store in memory for tests
-(``docservice.standin``). Another distributed engine would be one more.
+It is implemented by ``kvnode.coordinator.coordinator.Coordinator`` inside a node, by
+``kvnode.client.ClusterClient`` in a standalone document service, and by an in-memory store for
+tests (``docservice.standin``). Another distributed engine would be a further implementation.
 
-This module also holds what the adapters share: the options and results of a call, which say how
-many replicas take part in it, and the rule for a second create under the same idempotency key.
+This module also holds what they share: the options and results of a call, which include its quorum
+counts, and the rule for a second create with the same idempotency key.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -23,59 +23,60 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _YEAR_9999_S: Final = 253_402_300_799
-#: Most records that are created together. So many of the largest documents are one message to each
-#: other owner.
+#: The limit on records in one ``create`` call. This many documents of the default maximum size fit
+#: in one message to each other replica.
 TOGETHER_MAX: Final = 64
 
 
 class ReadOptions(msgspec.Struct, frozen=True, gc=False):
-    """How a document is read. Most requests share one instance, so the deadline is no option."""
+    """The options of a read. The deadline is separate, so that requests can share an instance."""
 
-    #: How many replicas must answer.
+    #: The number of replicas that must respond.
     quorum: int
-    #: Whether fallback nodes are asked as well.
+    #: Whether fallback nodes are queried too.
     sloppy: bool
-    #: Whether that many owners must answer in each region, not only in this one.
+    #: Whether the quorum is required in every region, not only in this one.
     each_region: bool = False
-    #: The create that the caller has seen. An older state is returned only when all owners agree on
-    #: it.
+    #: The create that the caller has already seen. An older state is returned only if all replicas
+    #: agree on it.
     seen: SeenCreate | None = None
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False):
-    """How a record is written. Most requests share one instance, as with ``ReadOptions``."""
+    """The options of a write. The deadline is separate, so that requests can share an instance."""
 
-    #: How many distinct nodes must have the record on disk.
+    #: The number of distinct nodes that must have the record on disk.
     quorum: int
-    #: Whether hints that fallback nodes keep count as well.
+    #: Whether hints on fallback nodes count towards the quorum.
     sloppy: bool
-    #: Whether that many owners must have it in each region, not only in this one.
+    #: Whether the quorum is required in every region, not only in this one.
     each_region: bool = False
-    #: Whether the id was made from an idempotency key, so that the document may be there already.
+    #: Whether the id is derived from an idempotency key, so the document may already exist.
     keyed: bool = False
 
 
 class Stored(msgspec.Struct, frozen=True, gc=False):
-    """A write that reached its quorum."""
+    """The result of a write that reached its quorum."""
 
-    #: The join of what the answering replicas hold. If an idempotency key came again, it has the
+    #: The merged record of the responding replicas. For a repeated idempotency key, it has the
     #: first create.
     record: Record
-    #: Distinct nodes that had the record on disk when the caller was answered, hints included.
+    #: The number of distinct nodes that had the record on disk at response time, including hints.
     acked: int
     required: int
     copies: int
-    #: How many of ``acked`` hold the record as a hint for an owner that was down.
+    #: How many of ``acked`` hold the record as a hint for a replica that was down.
     hints: int
-    #: Whether the store knows that an earlier create made the document. Its time may not show that.
+    #: Whether an earlier create is known to have stored the document. The timestamp may not reveal
+    #: that.
     replayed: bool = False
 
 
 class Fetched(msgspec.Struct, frozen=True, gc=False):
-    """A read that reached its quorum. ``record`` is None when the document is absent."""
+    """The result of a read that reached its quorum. ``record`` is None for an absent document."""
 
     record: Record | None
-    #: Distinct replicas whose answers counted.
+    #: The number of distinct replicas whose responses counted.
     answered: int
     required: int
     copies: int
@@ -84,10 +85,10 @@ class Fetched(msgspec.Struct, frozen=True, gc=False):
 class Taken(msgspec.Struct, frozen=True, gc=False):
     """The result of a take that was decided, whether this caller won or not."""
 
-    #: The document. It is set for the one winner only.
+    #: The document, which only the winner gets.
     create: Create | None
-    #: What is known of the document afterwards: it is deleted or expired. None means that the
-    #: document is absent, and that nothing was written.
+    #: The document's state afterwards, which is deleted or expired. None means that the document is
+    #: absent, and that nothing was written.
     record: Record | None
     #: Distinct replicas whose responses decided the result.
     acked: int
@@ -96,10 +97,10 @@ class Taken(msgspec.Struct, frozen=True, gc=False):
 
 
 class EncodedRecords(Sequence[tuple[bytes, Record]]):
-    """Records with their ids, of which each is decoded when it is asked for.
+    """A sequence of (id, record) pairs that decodes each record on access.
 
     Args:
-        flat: The ids and the encoded records in turn, as messages have them.
+        flat: Alternating ids and encoded records, as in RPC messages.
     """
 
     def __init__(self, flat: list[bytes]) -> None:
@@ -110,11 +111,13 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
         """Encode records that are not encoded yet."""
         if isinstance(records, EncodedRecords):
             return records
-        return cls([part for one in records for part in (one[0], encode(*one))])
+        return cls([part for pair in records for part in (pair[0], encode(*pair))])
 
     def select(self, positions: Iterable[int]) -> "EncodedRecords":
         """Return the records at the given positions."""
-        return EncodedRecords([part for at in positions for part in self.flat[2 * at : 2 * at + 2]])
+        return EncodedRecords(
+            [part for index in positions for part in self.flat[2 * index : 2 * index + 2]]
+        )
 
     @property
     def ids(self) -> Sequence[bytes]:
@@ -124,12 +127,12 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
         return len(self.flat) // 2
 
     # Slices are not needed.
-    def __getitem__(self, at: int) -> tuple[bytes, Record]:  # type: ignore[override]
-        return self.flat[2 * at], decode_verified(self.flat[2 * at + 1])
+    def __getitem__(self, index: int) -> tuple[bytes, Record]:  # type: ignore[override]
+        return self.flat[2 * index], decode_verified(self.flat[2 * index + 1])
 
 
-class StoredAlike(Sequence[Stored]):
-    """The results of writes that all went as usual: the stored records are the given ones."""
+class UniformResults(Sequence[Stored]):
+    """The results of a batch in which every record was stored as given, with the same counts."""
 
     def __init__(
         self, records: Sequence[tuple[bytes, Record]], acked: int, required: int, copies: int
@@ -140,8 +143,8 @@ class StoredAlike(Sequence[Stored]):
     def __len__(self) -> int:
         return len(self._records)
 
-    def __getitem__(self, at: int) -> Stored:  # type: ignore[override]
-        return Stored(self._records[at][1], self.acked, self.required, self.copies, self.hints)
+    def __getitem__(self, index: int) -> Stored:  # type: ignore[override]
+        return Stored(self._records[index][1], self.acked, self.required, self.copies, self.hints)
 
     def of(self, creates: Sequence[Create]) -> list[Stored]:
         """Return the results for the given documents, without decoding their records."""
@@ -149,13 +152,13 @@ class StoredAlike(Sequence[Stored]):
         return [Stored(Record(create), acked, required, copies, 0) for create in creates]
 
 
-#: What became of a write. An error is what the write alone would have raised.
+#: The outcome of one write in a batch. An error is returned here instead of being raised.
 Result = Stored | StoreError
 #: A function that reads a document as ``DocumentStore.read`` does, perhaps from fewer nodes.
 ReadDocument = Callable[[bytes, ReadOptions, float], Awaitable[Fetched]]
-#: Writes items with the same options and deadline, and returns the result of each.
+#: Writes a batch of items with the same options and deadline, and returns each item's result.
 WriteBatch = Callable[[list[T], WriteOptions, float], Awaitable[Sequence[R]]]
-#: Gets the result of one item, or the exception that its batch has raised. It must not raise.
+#: Receives one item's result, or the exception that its batch raised. It must not raise.
 Done = Callable[[R | Exception], None]
 
 
@@ -166,7 +169,7 @@ def write_now(
     deadline_s: float,
     callbacks: Sequence[Done[R]],
 ) -> None:
-    """Start to write a batch, and pass each result to the callback of its item."""
+    """Start writing a batch, and pass each result to its item's callback."""
 
     async def run() -> None:
         try:
@@ -182,7 +185,7 @@ def write_now(
 
 
 def stored_in(results: Sequence[Result]) -> Stored:
-    """Return the only result of a write. Raises it if it is an error."""
+    """Return the result of a single write, or raise it if it is an error."""
     (result,) = results
     if isinstance(result, StoreError):
         raise result
@@ -190,23 +193,23 @@ def stored_in(results: Sequence[Result]) -> Stored:
 
 
 class Counts(msgspec.Struct):
-    """How often a node's coordinator has met certain cases since the node started."""
+    """Counters of a node's coordinator, since the node started."""
 
     #: Reads that sent a second request because the first one was slow.
     hedged_reads: int = 0
-    #: Reads that met a stale replica, and replicas that such reads brought up to date.
+    #: Reads that found a stale replica, and the replicas that such reads repaired.
     stale_reads: int = 0
     read_repairs: int = 0
-    #: Idempotency keys that came again: with the same body (replays) or another one (conflicts).
+    #: Repeated idempotency keys, with the same body (replays) or a different one (conflicts).
     replays: int = 0
     key_conflicts: int = 0
 
 
-def reason_gone(until_ms: int, now_ms: int) -> str:
-    """Say that a document is gone, and when its idempotency key can make another.
+def describe_gone(until_ms: int, now_ms: int) -> str:
+    """Describe why a key's document is gone, and when the key can be reused.
 
     Args:
-        until_ms: Its deletion is remembered until then, or its time to live ended then.
+        until_ms: The tombstone's purge time, or the time at which the document expired.
     """
     if until_ms <= now_ms:
         return "it has expired; its key can make another one when it has left the disks"
@@ -216,44 +219,44 @@ def reason_gone(until_ms: int, now_ms: int) -> str:
 
 
 def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
-    """Return the first create under an idempotency key, for a request that repeats the key.
+    """Return the original create for a request that repeats an idempotency key.
 
-    The tombstone is checked first, because a replica that knows only the tombstone must give the
-    same answer as one that also knows the create.
+    The tombstone is checked first, because a replica that has only the tombstone must give the same
+    result as one that also has the create.
 
     Raises:
-        KeyDeleted: the key's document was deleted, or has expired.
-        KeyReused: the key's document came from another body.
+        KeyDeleted: The key's document was deleted or has expired.
+        KeyReused: The key's document has a different body.
     """
     if held.tombstone is not None:
-        raise KeyDeleted(reason_gone(held.tombstone.purge_at_ms, now_ms))
+        raise KeyDeleted(describe_gone(held.tombstone.purge_at_ms, now_ms))
     assert held.create is not None
     if held.create.fingerprint != fingerprint:
         raise KeyReused("the key's document has another body")
     if held.status(now_ms) is not Status.ACTIVE:
-        raise KeyDeleted(reason_gone(held.create.expires_at_ms, now_ms))
+        raise KeyDeleted(describe_gone(held.create.expires_at_ms, now_ms))
     return held.create
 
 
 class OwnDisk(Protocol):
-    """What this process has on its own disk, for the native core (``kvnode.native``)."""
+    """Direct access to this process's database, for the native core (``kvnode.native``)."""
 
     def database(self) -> object | None:
-        """Return the core's database; None if there is none, or not at the moment."""
+        """Return the native database handle; None if it is currently unavailable."""
 
     def may_answer(self, partition: int) -> bool:
-        """Return whether this node alone may answer reads of a partition's documents."""
+        """Return whether this node may serve reads of a partition without consulting others."""
 
 
 class DocumentStore(Protocol):
     """Creates, reads, deletes and takes records by id.
 
-    When a quorum in each region was asked for, the counts in the result are sums over the regions.
+    With a quorum in each region, the counts in a result are sums over the regions.
 
     Deadlines are readings of ``Clock.monotonic_s``. They are passed on, never restarted. Every
     method may raise Unavailable, Overloaded or DiskLow, which mean that nothing was written. So
-    does UpgradeNotFinalized, for a record that needs a newer cluster format. Each method names what
-    else it raises.
+    does UpgradeNotFinalized, for a record that needs a newer cluster format. Each method documents
+    its other errors.
     """
 
     def mint_partition(self) -> int | None:
@@ -271,59 +274,61 @@ class DocumentStore(Protocol):
         deadline_s: float,
         done: Done[R],
     ) -> None:
-        """Have ``write`` called for an item, together with concurrent items if that saves work.
+        """Queue an item for ``write``, batched with concurrent items if that saves work.
 
-        The caller then builds all their records at once, and passes them to one ``create``. The
-        result goes to ``done``, because a future for each item would slow down every create.
+        ``write`` then builds all their records at once, and passes them to one ``create``. The
+        result goes to a callback, because a future for each item would slow down every create.
 
         Args:
-            document_id: The item's stored id, unless it is yet to be minted. No batch has an id
-                twice.
+            document_id: The item's stored id, or None if it has yet to be minted. A batch never
+                contains the same id twice.
         """
 
     async def create(
         self, records: Sequence[tuple[bytes, Record]], options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
-        """Store records durably, and return what became of each. Nothing is raised.
+        """Store records durably, and return the result of each. Errors are returned, not raised.
 
-        With ``keyed``, a document may be there already. One from the same body is stored again in
-        place of the given record, so that a retry ends on W replicas. KeyReused means that it has
-        another body, and KeyDeleted that it is deleted or expired.
+        With ``keyed``, a document may already exist. If it has the same body, it is written again
+        instead of the given record, so that a retry also reaches W replicas. KeyReused means that
+        it has a different body, and KeyDeleted that it is deleted or expired.
 
-        WriteTimeout means that fewer than W replicas acknowledged in time: the outcome is unknown.
+        WriteTimeout means that fewer than W replicas acknowledged in time, so the outcome is
+        unknown.
 
         Args:
-            records: At most TOGETHER_MAX, each with an id of its own. Without ``keyed`` all are of
+            records: At most TOGETHER_MAX records with distinct ids. Without ``keyed``, all are in
                 one partition.
         """
 
     async def read(self, document_id: bytes, options: ReadOptions, deadline_s: float) -> Fetched:
-        """Return the join of the replicas' answers. This process may have it without waiting.
+        """Read a document, merging the replicas' responses. A local read may not suspend.
 
-        ``Fetched.record`` is None only when a majority of the owners say that they have nothing.
+        ``Fetched.record`` is None only if a majority of the replicas report it as absent.
 
         Raises:
-            ReadTimeout: too few replicas answered in time.
+            ReadTimeout: Too few replicas responded in time.
         """
 
     async def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Stored:
-        """Store a record that has only a tombstone, without a read before it.
+        """Store a record that has only a tombstone, without reading the document first.
 
         Raises:
-            WriteTimeout: fewer than W replicas acknowledged in time; the outcome is unknown.
+            WriteTimeout: Fewer than W replicas acknowledged in time, so the outcome is unknown.
         """
 
     async def take(self, document_id: bytes, record: Record, deadline_s: float) -> Taken:
         """Return a document to at most one caller, and erase it.
 
-        It always needs a majority of the owners in every region. If nothing fails meanwhile,
-        exactly one of several concurrent calls wins.
+        This always needs a majority of the replicas in every region. If nothing fails during the
+        call, exactly one of several concurrent callers wins.
 
         Args:
-            record: Has only an erasing tombstone. It is stored only if the document is live.
+            record: A record with only an erasing tombstone. It is stored only if the document is
+                live.
 
         Raises:
-            WriteTimeout: the document may be erased without any caller getting it.
+            WriteTimeout: The document may have been erased without any caller receiving it.
         """

@@ -1,4 +1,4 @@
-"""The clock and the entropy of the operating system, and settings of the Python process."""
+"""The operating system's clocks and randomness, and tuning of the Python process."""
 
 import gc
 import os
@@ -8,32 +8,34 @@ from functools import partial
 from typing import Final, NoReturn
 
 _POOL_BYTES: Final = 4096
-#: The garbage collector runs after so many new objects. With the default of 700 it looked through
-#: the requests in flight again and again, which took a quarter of the CPU time of bulk creates.
-_GC_YOUNGEST: Final = 50_000
+#: The garbage collector runs after this many allocations. With the default of 700 it repeatedly
+#: scanned the requests in flight, which took a quarter of the CPU time of bulk creates.
+_GC_THRESHOLD: Final = 50_000
 
 
 class SystemClock:
+    """An implementation of ``kvnode.ports.Clock`` that reads the system's clocks."""
+
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    #: Not a method of its own, because every request calls it several times.
+    #: Bound directly, without a wrapper method, because every request calls it several times.
     monotonic_s = staticmethod(time.monotonic)
 
-    #: CLOCK_BOOTTIME goes on while the machine is suspended, unlike CLOCK_MONOTONIC
+    #: Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME advances while the machine is suspended
     #: (clock_gettime(2)).
     elapsed_s = staticmethod(partial(time.clock_gettime, time.CLOCK_BOOTTIME))
 
 
 def exit_immediately(code: int) -> NoReturn:
-    """End this process at once, like a crash, without finishing anything."""
+    """Terminate this process without any cleanup, as a crash would."""
     os._exit(code)
 
 
 class SystemEntropy:
-    """``kvnode.ports.Entropy`` from the kernel.
+    """An implementation of ``kvnode.ports.Entropy`` that uses the kernel's random numbers.
 
-    It reads a page at a time, because a system call for each id would cost more than the id.
+    It reads a page at a time, because a system call for each id would cost more than the id itself.
     """
 
     def __init__(self) -> None:
@@ -54,11 +56,11 @@ class SystemEntropy:
 
 
 def tune_garbage_collector() -> None:
-    """Make the garbage collector run less often. To be called once, after start-up.
+    """Make the garbage collector run less often. Call this once, after start-up.
 
-    It also skips all objects that exist now, for they live as long as the process. Requests make no
+    It also freezes all existing objects, which live as long as the process. Requests create no
     reference cycles, so there is little to collect.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(_GC_YOUNGEST, 20, 20)
+    gc.set_threshold(_GC_THRESHOLD, 20, 20)

@@ -1,22 +1,22 @@
-"""Traces show what became of a request, on which nodes, and how long each part of it took.
+"""Distributed tracing: which nodes handled a request, and how long each step took.
 
-A trace consists of spans. A span is one part of the work on one node. It has a name, a start, a
-duration, attributes, and the id of the span that caused it.
+A trace consists of spans. A span is one step of the work on one node. It has a name, a start time,
+a duration, attributes, and the id of its parent span.
 
 Rules
 -----
-1. Whether a request is traced is decided once, where it enters. ``CURRENT`` is the span that a task
-   works for. It is read where messages are made, and the span's context travels with them. What
-   later sends more for a request, when a timer fires or an answer comes, keeps the span itself:
-   timers and connections are shared, and run in anybody's context.
+1. The sampling decision is made once, where the request enters. ``CURRENT`` holds a task's active
+   span. It is read when a message is built, and the span's context is sent with the message. Code
+   that sends messages later, from a timer or a response callback, must store the span itself,
+   because timers and connections are shared and run in an arbitrary context.
 2. A span never contains a document's content or an idempotency key.
-3. Ids come from Entropy, and times from Clock. Nothing is drawn for requests that are not traced,
-   so that a seed of the simulation plays the same history with tracing or without.
-4. A span's start is the wall clock's time, but measured with the monotonic clock. So the spans of a
-   process are in their true order, to the microsecond. If the two clocks have drifted apart, or the
-   wall clock was set, that is corrected at the beginning of the next trace.
-5. Each process remembers the spans of its own node that have ended, within a bound
-   (``TraceStore``). It keeps the newest traces, and for longer those that failed or were slow.
+3. Ids come from Entropy, and times from Clock. Untraced requests draw no random numbers, so a
+   simulation seed produces the same history with and without tracing.
+4. A span's start is reported as wall time but measured with the monotonic clock, so a process's
+   spans are correctly ordered to the microsecond. If the two clocks drift apart, or the wall clock
+   is set, the offset is corrected at the start of the next trace.
+5. Each process keeps a limited number of its own finished spans (``TraceStore``). It keeps the
+   newest traces, and keeps failed and slow ones for longer.
 
 Source of the model: W3C Trace Context, OpenTelemetry's tracing API.
 """
@@ -37,37 +37,38 @@ from kvnode.topology.settings import TraceSettings
 
 TRACE_ID_BYTES: Final = 16
 SPAN_ID_BYTES: Final = 8
-#: A context is the id of a trace and the id of one of its spans. It is sent to other nodes.
+#: A context is a trace id followed by a span id. It is propagated to other nodes.
 CONTEXT_BYTES: Final = TRACE_ID_BYTES + SPAN_ID_BYTES
-#: How many contexts a message may have. A batch may hold records of many traces.
+#: The limit on contexts per message. A batch may hold records of many traces.
 CONTEXTS_MAX: Final = 256
-#: How many spans each of the two shelves of a ``TraceStore`` has, and a trace.
+#: The limits on spans in each of a ``TraceStore``'s two buffers, and in one trace.
 BUFFER_SPANS_MAX: Final = 8192
 TRACE_SPANS_MAX: Final = 512
-#: Those of some 2,000 entries: a region that is away for a day must not fill the memory.
+#: Room for the contexts of about 2,000 outbox entries. A region that is down for a day must not
+#: exhaust memory.
 _HOPS_BYTES: Final = 48 * 1024
-#: Smaller differences between the clocks are ignored, for the wall clock has whole milliseconds.
+#: Smaller offsets between the clocks are ignored, because the wall clock is read in milliseconds.
 _EPOCH_ERROR_US: Final = 2000
 
 #: The value of a span's attribute.
 Value = str | int | float | bool
 Kind = Literal["server", "client", "internal"]
-#: The attribute by which a document's traces are found.
+#: The name of the attribute that is used to find a document's traces.
 DOCUMENT: Final = "document"
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A span that has ended. The fields are in their order on the wire."""
+    """A finished span. The order of the fields is their order on the wire."""
 
     trace_id: bytes
     span_id: bytes
-    #: The id of the span that caused it, on this or another node; empty for a trace's first span.
+    #: The id of the parent span, on this or another node; empty for a root span.
     parent_id: bytes
     name: str
     kind: Kind
     #: The id of the node, or the name of the document service, that recorded the span.
     node: str
-    #: Unix time.
+    #: The start, as Unix time in microseconds.
     started_us: int
     duration_us: int
     attributes: tuple[tuple[str, Value], ...]
@@ -81,11 +82,13 @@ class Span(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 @dataclass(slots=True, eq=False)
 class OpenSpan:
+    """A span that has started and not yet finished."""
+
     tracer: "Tracer"
     #: The ids of the trace and of this span.
     context: bytes
     parent_id: bytes
-    #: The wall clock's time when the monotonic clock was 0.
+    #: The wall time at which the monotonic clock read 0.
     epoch_us: int
     #: May be replaced by a better name until the span ends.
     name: str
@@ -103,11 +106,11 @@ class OpenSpan:
         return self.context[TRACE_ID_BYTES:]
 
     def child(self, name: str, kind: Kind = "internal", **attributes: Value) -> "OpenSpan":
-        """Begin a span for a part of this one, on this node. It may end later than this one."""
+        """Start a child span on this node. It may outlive its parent."""
         tracer = self.tracer
         context = self.trace_id + tracer.entropy.random_bytes(SPAN_ID_BYTES)
-        began = self.epoch_us, name, kind, attributes, tracer.clock.monotonic_s()
-        return OpenSpan(tracer, context, self.span_id, *began)
+        arguments = self.epoch_us, name, kind, attributes, tracer.clock.monotonic_s()
+        return OpenSpan(tracer, context, self.span_id, *arguments)
 
     def note(self, **attributes: Value) -> None:
         self.attributes |= attributes
@@ -139,13 +142,13 @@ class OpenSpan:
         self.tracer.ended(span)
 
 
-#: The span that the present task works for; None if its request is not traced.
+#: The current task's active span; None if its request is not traced.
 CURRENT: Final[ContextVar[OpenSpan | None]] = ContextVar("span", default=None)
 
 
 @contextmanager
 def use_span(span: OpenSpan | None) -> Iterator[None]:
-    """Make what begins in this block a part of a span, or of none."""
+    """Make ``span`` the active span within this block. None disables tracing there."""
     before = CURRENT.set(span)
     try:
         yield
@@ -154,33 +157,33 @@ def use_span(span: OpenSpan | None) -> Iterator[None]:
 
 
 class Tracer:
-    """Decides which requests to a node or a document service are traced, and begins their spans."""
+    """Samples the requests of a node or a document service, and starts their spans."""
 
     def __init__(self, node: str, settings: TraceSettings, clock: Clock, entropy: Entropy) -> None:
         self.node = node
         self.clock = clock
         self.entropy = entropy
         self.store = TraceStore()
-        #: By the number of an entry in the outbox, the context of the span that has put it there.
+        #: The context of the span that appended each outbox entry, by sequence number.
         self.hops: RecentCache[bytes] = RecentCache(_HOPS_BYTES)
-        #: Called with every span that has ended.
+        #: Called with every finished span.
         self.export: Callable[[Span], None] | None = None
         self.slow_s = settings.slow_ms / 1000
-        #: The time of the wall clock when the monotonic clock was 0.
+        #: The wall time at which the monotonic clock read 0.
         self._epoch_us = 0
         self._ratio = settings.sample_ratio
-        #: How many requests it takes until the next one is traced; 0 or less if none ever is.
-        #: ``should_sample`` counts a request, and so does whoever answers one without asking it.
+        #: The number of requests until the next sampled one; 0 or less if sampling is off.
+        #: ``should_sample`` decrements it, and so do fast paths that bypass that method.
         self.until_next_sample = round(1 / self._ratio) if self._ratio else 0
-        self._begun = Sampler(settings.per_s_max)
-        self._told_late = Sampler(settings.per_s_max)
+        self._trace_limiter = Sampler(settings.per_s_max)
+        self._late_span_limiter = Sampler(settings.per_s_max)
         self.span_count = 0
 
     def should_sample(self) -> bool:
-        """Return whether to trace a request whose client does not say.
+        """Return whether to trace a request whose client has made no sampling decision.
 
-        The number of requests between two traced ones is random. So a client that works in a
-        regular rhythm can't escape tracing. A random number is drawn only for each traced request.
+        The gap between sampled requests is random, so a client with a periodic pattern cannot
+        escape sampling. A random number is drawn only once per sampled request.
         """
         self.until_next_sample -= 1
         if self.until_next_sample:
@@ -190,12 +193,12 @@ class Tracer:
         return True
 
     def admits(self) -> bool:
-        """Whether another request may be traced now, for clients may ask for too many."""
-        return self._begun.admit(self.clock.monotonic_s()) is not None
+        """Apply the rate limit for new traces, because clients can request too many."""
+        return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
     def admits_late(self) -> bool:
-        """Whether a slow or failed request may get a span, although it was not traced."""
-        return self._told_late.admit(self.clock.monotonic_s()) is not None
+        """Apply the rate limit for spans of unsampled requests that were slow or failed."""
+        return self._late_span_limiter.admit(self.clock.monotonic_s()) is not None
 
     def begin(
         self,
@@ -206,29 +209,29 @@ class Tracer:
         trace_id: bytes = b"",
         started_s: float | None = None,
     ) -> OpenSpan:
-        """Begin a trace's first span on this node.
+        """Start a trace's first span on this node.
 
         Args:
-            parent: The context of the span on another node that caused it; empty if there is none.
-            trace_id: The id of the trace, if it has one and no span yet.
-            started_s: When the span began, as a reading of ``Clock.monotonic_s``; None for now.
+            parent: The context of the parent span on another node; empty for a root span.
+            trace_id: The trace's id, if it has an id but no span yet.
+            started_s: The start, as a reading of ``Clock.monotonic_s``; None means now.
         """
         trace_id = parent[:TRACE_ID_BYTES] or trace_id or self.entropy.random_bytes(TRACE_ID_BYTES)
         context = trace_id + self.entropy.random_bytes(SPAN_ID_BYTES)
         epoch_us = self.clock.wall_ms() * 1000 - round(self.clock.monotonic_s() * 1e6)
         if not 0 <= self._epoch_us - epoch_us <= _EPOCH_ERROR_US:
-            # The wall clock is rounded down, so the largest difference is the most exact one.
+            # The wall clock is rounded down, so the largest offset is the most accurate.
             self._epoch_us = epoch_us
         began_s = self.clock.monotonic_s() if started_s is None else started_s
-        cause = parent[TRACE_ID_BYTES:]
-        return OpenSpan(self, context, cause, self._epoch_us, name, kind, {}, began_s)
+        parent_id = parent[TRACE_ID_BYTES:]
+        return OpenSpan(self, context, parent_id, self._epoch_us, name, kind, {}, began_s)
 
     def received(self, contexts: object, name: str) -> list[OpenSpan]:
-        """Begin the spans for another node's request, one for each trace. Raises ValueError."""
+        """Start a span for each trace context in a peer's request. Raises ValueError."""
         if not isinstance(contexts, bytes) or not contexts or len(contexts) % CONTEXT_BYTES:
-            raise ValueError("not contexts of traces")
+            raise ValueError("malformed trace contexts")
         if len(contexts) > CONTEXTS_MAX * CONTEXT_BYTES:
-            raise ValueError("contexts of too many traces")
+            raise ValueError(f"more than {CONTEXTS_MAX} trace contexts")
         starts = range(0, len(contexts), CONTEXT_BYTES)
         parents = (contexts[start : start + CONTEXT_BYTES] for start in starts)
         return [self.begin(name, "server", parent=parent) for parent in parents]
@@ -241,13 +244,13 @@ class Tracer:
             self.export(span)
 
 
-class _Shelf(dict[bytes, list[Span]]):
-    """Traces in the order of their arrival, with a bound on the number of all their spans."""
+class _TraceBuffer(dict[bytes, list[Span]]):
+    """Traces in order of arrival, with a limit on their total number of spans."""
 
     span_count = 0
 
     def put(self, trace_id: bytes, spans: Sequence[Span]) -> dict[bytes, list[Span]]:
-        """Add spans, and take out the oldest traces while there are too many. Returns these."""
+        """Add spans to a trace. Evicts and returns the oldest traces if the limit is exceeded."""
         self.setdefault(trace_id, []).extend(spans)
         self.span_count += len(spans)
         removed = {}
@@ -259,60 +262,63 @@ class _Shelf(dict[bytes, list[Span]]):
 
 
 class TraceStore:
-    """The traces that a process remembers, with the spans of its own node.
+    """The in-memory store of this process's finished spans.
 
-    The number of spans is bounded; each takes about 0.5 KB. New traces are on a first shelf. When
-    it is full, the oldest trace is dropped. But if something in that trace failed or was slow, it
-    moves to a second shelf, where only other such traces can replace it. At most
-    TRACE_SPANS_MAX spans of a trace are kept, for a bulk request may have very many.
+    The number of spans is limited; each takes about 0.5 KB. New traces go into a first buffer,
+    which evicts its oldest trace when it is full. An evicted trace with a failed or slow span moves
+    to a second buffer, where only other such traces can displace it. At most TRACE_SPANS_MAX spans
+    are kept per trace, because a bulk request can have very many.
     """
 
     def __init__(self) -> None:
-        self._recent, self._kept = _Shelf(), _Shelf()
-        #: The ids of the traces on the first shelf that will move to the second.
-        self._worth_keeping: set[bytes] = set()
+        self._recent, self._retained = _TraceBuffer(), _TraceBuffer()
+        #: The ids of the traces in the first buffer that will move to the second.
+        self._to_retain: set[bytes] = set()
 
     def __len__(self) -> int:
-        return self._recent.span_count + self._kept.span_count
+        return self._recent.span_count + self._retained.span_count
 
     def add(self, span: Span, *, keep: bool) -> None:
-        shelf = self._kept if span.trace_id in self._kept else self._recent
-        if keep and shelf is self._recent:
-            self._worth_keeping.add(span.trace_id)
+        buffer = self._retained if span.trace_id in self._retained else self._recent
+        if keep and buffer is self._recent:
+            self._to_retain.add(span.trace_id)
         if len(self.trace(span.trace_id)) >= TRACE_SPANS_MAX:
             return
-        for trace_id, spans in shelf.put(span.trace_id, [span]).items():
-            if shelf is self._recent and trace_id in self._worth_keeping:
-                self._worth_keeping.remove(trace_id)
-                self._kept.put(trace_id, spans)
+        for trace_id, spans in buffer.put(span.trace_id, [span]).items():
+            if buffer is self._recent and trace_id in self._to_retain:
+                self._to_retain.remove(trace_id)
+                self._retained.put(trace_id, spans)
 
     def trace(self, trace_id: bytes) -> list[Span]:
-        return self._kept.get(trace_id) or self._recent.get(trace_id, [])
+        return self._retained.get(trace_id) or self._recent.get(trace_id, [])
 
     def traces(self) -> list[list[Span]]:
-        """All traces, the newest first, but those that are kept for longer last."""
-        return [*reversed(self._recent.values()), *reversed(self._kept.values())]
+        """Return all traces: first the recent ones, then the retained ones, each newest first."""
+        return [*reversed(self._recent.values()), *reversed(self._retained.values())]
 
     def of_document(self, document_id: str) -> list[list[Span]]:
-        return [its for its in self.traces() if any(one.document == document_id for one in its)]
+        return [
+            spans for spans in self.traces() if any(span.document == document_id for span in spans)
+        ]
 
 
-#: How many spans an answer to TRACES may have. More would not fit in a frame.
+#: The limit on spans in a response to TRACES. More would not fit in a frame.
 SPANS_MAX: Final = 1000
-#: How many traces a node may be asked for at once.
+#: The limit on trace ids in one TRACES request.
 TRACES_MAX: Final = 200
 
 
 def spans_for(tracer: Tracer, fields: list[Any]) -> list[Span]:
-    """This process's answer to TRACES, with trace ids and the id of a document, or none, as fields.
+    """Return the local spans that match a TRACES request.
 
-    Raises TypeError or ValueError if they are something else.
+    The request's fields are a list of trace ids and a document id, which may be empty. Raises
+    TypeError or ValueError if they are malformed.
     """
     trace_ids, document_id = fields
     if not (isinstance(document_id, bytes) and isinstance(trace_ids, list)):
-        raise TypeError("ids are bytes")
-    if len(trace_ids) > TRACES_MAX or not all(isinstance(one, bytes) for one in trace_ids):
-        raise TypeError("not ids of traces, or too many")
+        raise TypeError("expected a list of trace ids and a document id")
+    if len(trace_ids) > TRACES_MAX or not all(isinstance(item, bytes) for item in trace_ids):
+        raise TypeError(f"expected at most {TRACES_MAX} trace ids, as bytes")
     found = [tracer.store.trace(trace_id) for trace_id in trace_ids]
     if document_id:
         found += tracer.store.of_document(format_document_id(document_id))
@@ -325,7 +331,7 @@ def spans_to_wire(spans: Iterable[Span]) -> list[Any]:
 
 
 def spans_from_wire(fields: list[Any]) -> list[Span]:
-    """Return the spans in an answer; none if it is malformed."""
+    """Decode the spans in a TRACES response. A malformed response yields none."""
     try:
         return msgspec.convert(fields, tuple[list[Span]])[0]
     except msgspec.ValidationError:

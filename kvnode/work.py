@@ -46,7 +46,7 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -
 
     Args:
         done: Called once with the result, possibly before this function returns. It gets None if
-            the coroutine was cancelled or has failed.
+            the coroutine was cancelled or raised.
     """
     context = copy_context()
     try:
@@ -65,7 +65,10 @@ def start(coroutine: Coroutine[Any, Any, T], done: Callable[[T | None], None]) -
 
 
 async def await_callback(begin: Callable[[Callable[[T | Exception], None]], None]) -> T:
-    """Call ``begin`` with a callback, and return what that gets. An exception is raised."""
+    """Call ``begin`` with a callback, and await the callback's argument.
+
+    If that argument is an exception, it is raised.
+    """
     future: asyncio.Future[T | Exception] = asyncio.get_running_loop().create_future()
     # The waiting caller may have been cancelled.
     begin(lambda result: None if future.done() else future.set_result(result))
@@ -82,20 +85,20 @@ async def all_of(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Sequence[T]:
     """
     results: dict[int, T] = {}
     works: list[Work[T] | None] = []
-    ended: asyncio.Future[None] | None = None
+    all_done: asyncio.Future[None] | None = None
 
-    def end(at: int, result: T | None) -> None:
-        results[at] = cast("T", result)
-        if ended is not None and len(results) == len(works) and not ended.done():
-            ended.set_result(None)
+    def end(index: int, result: T | None) -> None:
+        results[index] = cast("T", result)
+        if all_done is not None and len(results) == len(works) and not all_done.done():
+            all_done.set_result(None)
 
     try:
-        for at, coroutine in enumerate(coroutines):
-            works.append(start(coroutine, partial(end, at)))
+        for index, coroutine in enumerate(coroutines):
+            works.append(start(coroutine, partial(end, index)))
         if len(results) < len(works):
-            ended = asyncio.get_running_loop().create_future()
-            await ended
+            all_done = asyncio.get_running_loop().create_future()
+            await all_done
     finally:
         for work in filter(None, works):
             work.cancel()
-    return [results[at] for at in range(len(works))]
+    return [results[index] for index in range(len(works))]

@@ -1,11 +1,11 @@
-"""How much a process has for its clients: connections, memory, open files, checks of tokens.
+"""Admission control for clients: limits on connections, memory, open files and token checks.
 
-    capacity.py      how much is taken, by whom, and what was refused
-    limits.py        how much memory and how many open files the kernel gives, and what fits into it
-    listener.py      the ports for clients: connection limit, deadlines, draining
-    sockets.py       writing to one client, and closing its connection
-    tokenchecks.py   which tokens are genuine, and how many wrong ones are checked
+    capacity.py      accounts for connections and memory, and counts rejections
+    limits.py        reads the kernel's memory and file limits, and fits the settings to them
+    listener.py      the client ports: connection limit, deadlines and draining
+    sockets.py       writes to one client, and closes its connection
+    tokenchecks.py   caches token verification, and rate-limits invalid tokens
 
-The rule: when something runs short, the latest client is refused and told why. The process never
-ends because of it.
+Invariant: when a resource runs short, the newest client is rejected with a reason. A shortage never
+terminates the process.
 """

@@ -1,16 +1,15 @@
-"""Counts the connections and the memory that clients use, and refuses clients beyond the bounds.
+"""Accounts for the connections and memory that clients use, and rejects clients over the limits.
 
 Rules
 -----
-1. There is one bound on all memory that grows with the data that clients send, or do not read
-   (``[http] memory_bytes_max``). A client that would exceed it is refused, and no other is
-   affected. Everything else is small, and bounded by its number: connections, parsed requests,
-   events, spans.
-2. When the machine has little memory left, large requests are refused whatever the settings say,
-   and so are new connections beyond a few. Otherwise the kernel would end the process, and all its
-   connections with it. Existing connections are still served.
-3. A shortage is a warning, and no reason for a load balancer to leave out the node. Connected
-   clients are still served, and if all nodes were left out at once, no client would be.
+1. One limit (``[http] memory_bytes_max``) covers all memory that grows with the data that clients
+   send or fail to read. A client that would exceed it is rejected, and others are unaffected.
+   Everything else is small and limited in number: connections, parsed requests, events and spans.
+2. When the machine is low on memory, large requests and all but a few new connections are rejected,
+   regardless of the settings. Otherwise the kernel would kill the process, and with it all
+   connections. Existing connections are still served.
+3. A shortage raises a warning but does not fail the health check. Connected clients are still
+   served, whereas none would be if the load balancer removed all nodes at once.
 """
 
 from collections.abc import Callable
@@ -21,33 +20,33 @@ from typing import Final
 from kvnode.topology.settings import HttpSettings
 from kvnode.views.nodes import CapacityView
 
-#: A process accepts this many connections however little memory is left, so that reads stay
-#: possible.
+#: This many connections are accepted however low memory is, so that reads remain possible.
 CONNECTIONS_MIN: Final = 128
-#: A process can always refuse this many connections at once, beside those that it serves.
+#: A process can always be rejecting this many connections, in addition to those that it serves.
 REFUSED_MIN: Final = 64
-#: How much memory is kept for what is not counted here: write buffers of the database, the
-#: allocator.
+#: The memory reserve for untracked uses, such as the database's write buffers and the allocator.
 SPARE_BYTES: Final = 64 * 1024 * 1024
-#: Requests up to this size are accepted however little memory is left. A refusal would cost as
-#: much.
+#: Requests up to this size are accepted however low memory is. Rejecting one would cost as much.
 SMALL_BYTES: Final = 64 * 1024
-#: How long ``trouble`` mentions a refusal.
+#: How long a rejection keeps its warning active.
 WARNING_TTL_S: Final = 30.0
 _MIB: Final = 1024 * 1024
 
 
 class Resource(Enum):
+    """A limited resource that clients use."""
+
     CONNECTIONS = "connections"
     MEMORY = "memory"
 
 
 class Capacity:
-    """The connections and the memory that the clients of a process use.
+    """The connections and memory that a process's clients are using.
 
     Args:
-        memory_left: Returns how many more bytes the process can have, or None if that is unknown.
-        refused_max: How many connections may be open at once only because they are being refused.
+        memory_left: Returns how many more bytes the process can allocate, or None if that is
+            unknown.
+        refused_max: The limit on connections that are open only to receive their rejection.
     """
 
     def __init__(
@@ -61,8 +60,8 @@ class Capacity:
         self.refused_max = refused_max
         self.held_bytes_max = http.memory_bytes_max
         self.held_bytes = 0
-        #: Returns the current number of connections, including those that are being refused or
-        #: closed. Set by the listener.
+        #: Returns the number of connections, including those that are being rejected or closed. The
+        #: listener sets this.
         self.connection_count: Callable[[], int] = lambda: 0
         self.evicted_count = 0
         self.refused_count = dict.fromkeys(Resource, 0)
@@ -76,15 +75,15 @@ class Capacity:
 
     @property
     def admitted_max(self) -> int:
-        """How many connections there may be at the moment (rule 2)."""
-        if self._is_left(0):
+        """The current connection limit, which is lower while memory is short (rule 2)."""
+        if self._has_memory(0):
             return self.connections_max
         return min(self.connections_max, CONNECTIONS_MIN)
 
     def take(self, size: int) -> bool:
-        """Take memory for a client. If there is no room, count a refusal and return False."""
+        """Reserve memory for a client. Returns False and counts a rejection if there is none."""
         if self.held_bytes + size > self.held_bytes_max or (
-            size > SMALL_BYTES and not self._is_left(size)
+            size > SMALL_BYTES and not self._has_memory(size)
         ):
             self.refuse(Resource.MEMORY)
             return False
@@ -95,31 +94,31 @@ class Capacity:
         self.held_bytes -= size
         assert self.held_bytes >= 0
 
-    def refuse(self, missing: Resource) -> None:
-        self.refused_count[missing] += 1
-        # If the machine itself lacks memory, ``troubles`` says so for as long as that lasts.
-        if missing is not Resource.MEMORY or self._is_left(0):
-            self._refused_s[missing] = self._now_s()
+    def refuse(self, resource: Resource) -> None:
+        self.refused_count[resource] += 1
+        # A machine-wide shortage is reported by ``troubles`` for as long as it lasts.
+        if resource is not Resource.MEMORY or self._has_memory(0):
+            self._refused_s[resource] = self._now_s()
 
     @property
     def troubles(self) -> dict[Resource, str]:
-        """Why clients were refused lately, to be read behind a node's name; empty if none were."""
-        since_s, told = self._now_s() - WARNING_TTL_S, {}
-        if not self._is_left(0):
-            told[Resource.MEMORY] = (
+        """A warning for each resource that is short, phrased to follow the node's name."""
+        since_s, warnings = self._now_s() - WARNING_TTL_S, {}
+        if not self._has_memory(0):
+            warnings[Resource.MEMORY] = (
                 "refuses large requests and new clients: only "
                 f"{(self._left_bytes or 0) // _MIB:,} MiB of memory are left"
             )
         elif self._refused_s[Resource.MEMORY] > since_s:
-            told[Resource.MEMORY] = (
+            warnings[Resource.MEMORY] = (
                 "refused large requests lately: all clients together may hold "
                 f"{self.held_bytes_max // _MIB:,} MiB of its memory"
             )
         if self._refused_s[Resource.CONNECTIONS] > since_s:
-            told[Resource.CONNECTIONS] = (
+            warnings[Resource.CONNECTIONS] = (
                 f"refused new clients lately: all {self.connections_max:,} connections were in use"
             )
-        return told
+        return warnings
 
     @property
     def trouble(self) -> str:
@@ -133,17 +132,19 @@ class Capacity:
             held_bytes=self.held_bytes,
             held_bytes_max=self.held_bytes_max,
             memory_left_bytes=self._left_bytes,
-            refused={missing.value: count for missing, count in self.refused_count.items()},
+            refused={resource.value: count for resource, count in self.refused_count.items()},
             made_room=self.evicted_count,
             trouble=self.trouble,
-            short_of=[missing.value for missing in Resource if missing in troubles],
+            short_of=[resource.value for resource in Resource if resource in troubles],
         )
 
-    def _is_left(self, size: int) -> bool:
+    def _has_memory(self, size: int) -> bool:
         return self._left_bytes is None or self._left_bytes >= SPARE_BYTES + size
 
 
 class MemoryReservation:
+    """One client's share of the memory limit, which can grow and shrink."""
+
     __slots__ = ("_capacity", "size")
 
     def __init__(self, capacity: Capacity) -> None:
@@ -151,12 +152,12 @@ class MemoryReservation:
         self.size = 0
 
     def hold(self, size: int) -> bool:
-        """Use ``size`` bytes from now on. Returns False if there is no room for more."""
-        more = size - self.size
-        if more > 0:
-            if not self._capacity.take(more):
+        """Resize the reservation to ``size`` bytes. Returns False if it cannot grow that far."""
+        growth = size - self.size
+        if growth > 0:
+            if not self._capacity.take(growth):
                 return False
-        elif more:
-            self._capacity.release(-more)
+        elif growth:
+            self._capacity.release(-growth)
         self.size = size
         return True

@@ -1,18 +1,18 @@
-"""What the kernel gives this process: how much more memory, and how many open files.
+"""Reads the kernel's limits on this process: available memory and open files.
 
 Rules
 -----
-1. Memory has three bounds, and the smallest counts: that of the machine, the limits of the control
-   groups that the process is in (such as a container's), and those of the process itself. Memory in
-   the page cache counts as free, for the kernel gives it back when it is needed.
-2. The usual limit of 1,024 open files is a soft one, which only protects programs that use
-   ``select``. A process raises it to the hard limit at its start, before it uses LevelDB, which
+1. Available memory is the smallest of three: the machine's, that of the process's cgroups (such as
+   a container's), and the process's rlimits. The page cache counts as free, because the kernel
+   reclaims it on demand.
+2. The usual limit of 1,024 open files is a soft limit that only protects programs that use
+   ``select``. A process raises it to the hard limit at start-up, before it uses LevelDB, which
    reads the limit only once.
-3. LevelDB keeps up to a fifth of the limit open for its tables. Peers and the process itself need
-   some files too, and the rest is for clients. A node without a free file could not open a table or
-   a log, and would end.
-4. So the number of connections is bounded by that rest. If it is next to nothing, the process
-   refuses to start.
+3. LevelDB uses up to a fifth of the file limit for its tables. Peers and the process itself need
+   some more, and the rest is for clients. A node without a free descriptor could not open a table
+   or a log, and would exit.
+4. The connection limit is therefore capped at that remainder. If it is very small, the process does
+   not start.
 
 Sources: proc(5), getrlimit(2); the kernel's admin-guide/cgroup-v2.rst and cgroup-v1/memory.rst;
 LevelDB, util/env_posix.cc (``MaxOpenFiles``).
@@ -31,47 +31,47 @@ from kvnode.log import Log
 from kvnode.topology.settings import ClusterSettings
 
 _PROC: Final = Path("/proc")
-_GROUPS: Final = Path("/sys/fs/cgroup")
-#: The lines of ``memory.stat`` with memory that the kernel can't take back: version 2, version 1.
-_HELD: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
-_HELD_1: Final = ("total_rss",)
-#: In version 1, a limit at least this large means that there is none.
+_CGROUPS: Final = Path("/sys/fs/cgroup")
+#: The ``memory.stat`` entries that the kernel cannot reclaim, for cgroup v2 and v1.
+_UNRECLAIMABLE_V2: Final = ("anon", "shmem", "slab_unreclaimable", "sock")
+_UNRECLAIMABLE_V1: Final = ("total_rss",)
+#: In cgroup v1, a limit of at least this size means unlimited.
 _UNLIMITED: Final = 1 << 60
-#: LevelDB may use one in this many files for its tables.
-_TABLES_PART: Final = 5
-#: Files and sockets for logs, the manifest, a compaction, operators, document services, and
-#: REFUSED_MIN clients.
-_OTHERS: Final = 192
-#: As many clients as a listener accepts in one go can be refused at once, if there are files left.
+#: LevelDB may use the file limit divided by this for its tables.
+_TABLES_DIVISOR: Final = 5
+#: The descriptors reserved for logs, the manifest, a compaction, operators, document services, and
+#: REFUSED_MIN rejected clients.
+_RESERVED_FILES: Final = 192
+#: If descriptors allow, a full accept backlog of clients can be rejected at once.
 _REFUSED_MAX: Final = 1024
-#: A node that can serve fewer clients at once is not worth starting.
+#: A node that cannot serve this many concurrent clients does not start.
 _CONNECTIONS_MIN: Final = 16
 
 
 class MemoryMonitor:
-    """Finds the bounds once, at start. After that it only reads how much memory is in use."""
+    """Measures the memory available to this process. It reads the limits only once, at start-up."""
 
-    def __init__(self, proc: Path = _PROC, groups: Path = _GROUPS) -> None:
+    def __init__(self, proc: Path = _PROC, groups: Path = _CGROUPS) -> None:
         self._proc = proc
-        #: For each group with a limit: the limit, its ``memory.stat``, and the lines that count.
-        self._groups = list(_limited(proc, groups))
+        #: For each cgroup with a limit: the limit, its ``memory.stat``, and the entries that count.
+        self._groups = list(_limited_cgroups(proc, groups))
         limits = (
             resource.getrlimit(which)[0] for which in (resource.RLIMIT_AS, resource.RLIMIT_DATA)
         )
         self._size_max, self._data_max = limits
 
     def left(self) -> int | None:
-        """Return the number of bytes; None if the system does not tell, because it is not Linux."""
-        found = list(self._found())
-        return max(0, min(found)) if found else None
+        """Return the available memory in bytes; None if the system is not Linux."""
+        available = list(self._available_by_limit())
+        return max(0, min(available)) if available else None
 
-    def _found(self) -> Iterator[int]:
+    def _available_by_limit(self) -> Iterator[int]:
         for line in _lines(self._proc / "meminfo"):
             if line.startswith("MemAvailable:"):
                 yield int(line.split()[1]) * 1024
-        for limit, stat, held in self._groups:
-            figures = dict(line.split() for line in _lines(stat))
-            yield limit - sum(int(figures.get(name, 0)) for name in held)
+        for limit, stat, entries in self._groups:
+            usage = dict(line.split() for line in _lines(stat))
+            yield limit - sum(int(usage.get(name, 0)) for name in entries)
         if self._size_max == self._data_max == resource.RLIM_INFINITY:
             return
         size, _, _, _, _, data, _ = map(int, "".join(_lines(self._proc / "self/statm")).split())
@@ -80,26 +80,26 @@ class MemoryMonitor:
                 yield limit - pages * resource.getpagesize()
 
 
-def _limited(proc: Path, groups: Path) -> Iterator[tuple[int, Path, tuple[str, ...]]]:
-    """Yield the process's own group and all groups above it, if they have a limit."""
+def _limited_cgroups(proc: Path, groups: Path) -> Iterator[tuple[int, Path, tuple[str, ...]]]:
+    """Yield each cgroup with a memory limit, from the process's own up to the root."""
     for line in _lines(proc / "self/cgroup"):
         _, controllers, path = line.split(":", 2)
-        held: tuple[str, ...] = _HELD
+        entries: tuple[str, ...] = _UNRECLAIMABLE_V2
         if not controllers:
             top, limit_file = groups, "memory.max"
         elif "memory" in controllers.split(","):
-            top, limit_file, held = groups / "memory", "memory.limit_in_bytes", _HELD_1
+            top, limit_file, entries = groups / "memory", "memory.limit_in_bytes", _UNRECLAIMABLE_V1
         else:
             continue
         group = top / path.lstrip("/")
         if not group.is_dir():
             # In a container the path may be that of the host.
             group = top
-        for one in (group, *group.parents):
-            limit = "".join(_lines(one / limit_file))
+        for ancestor in (group, *group.parents):
+            limit = "".join(_lines(ancestor / limit_file))
             if limit.isdigit() and int(limit) < _UNLIMITED:
-                yield int(limit), one / "memory.stat", held
-            if one == top:
+                yield int(limit), ancestor / "memory.stat", entries
+            if ancestor == top:
                 break
 
 
@@ -111,6 +111,7 @@ def _lines(path: Path) -> list[str]:
 
 
 def raise_file_limit() -> int:
+    """Raise the soft limit on open files to the hard limit, and return it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -118,12 +119,12 @@ def raise_file_limit() -> int:
 
 
 def connections_within(limit: int, peers: int, *, tables: bool) -> int:
-    """Return how many clients can be connected at once; 0 or less means that there is no room."""
-    return limit - (limit // _TABLES_PART if tables else 0) - peers - _OTHERS
+    """Return how many client connections fit within a file limit. The result may be negative."""
+    return limit - (limit // _TABLES_DIVISOR if tables else 0) - peers - _RESERVED_FILES
 
 
 def refusals_within(settings: ClusterSettings, limit: int, *, tables: bool) -> int:
-    """Return how many clients can be refused at once, beside all that are served."""
+    """Return how many connections can be rejected at once, in addition to those being served."""
     room = connections_within(limit, len(settings.node), tables=tables)
     return min(_REFUSED_MAX, REFUSED_MIN + max(0, room - settings.http.connections_max))
 
@@ -131,10 +132,10 @@ def refusals_within(settings: ClusterSettings, limit: int, *, tables: bool) -> i
 def fit_to_file_limit(
     settings: ClusterSettings, limit: int, log: Log, *, tables: bool
 ) -> ClusterSettings:
-    """Return the settings with no more connections than there is room for (rule 4).
+    """Return the settings with ``http.connections_max`` lowered to fit the file limit (rule 4).
 
     Raises:
-        CannotStart: there is next to no room.
+        CannotStart: The limit leaves almost no descriptors for clients.
     """
     wanted = settings.http.connections_max
     room = connections_within(limit, len(settings.node), tables=tables)
@@ -142,8 +143,8 @@ def fit_to_file_limit(
         return settings
     needed = limit + wanted - room
     if tables:
-        # LevelDB takes its part of the files that are added, too.
-        needed = limit + -(-(wanted - room) * _TABLES_PART // (_TABLES_PART - 1)) + 1
+        # LevelDB also takes its share of any additional descriptors.
+        needed = limit + -(-(wanted - room) * _TABLES_DIVISOR // (_TABLES_DIVISOR - 1)) + 1
     remedy = (
         f"http.connections_max = {wanted} needs {needed}: run `ulimit -n {needed}` as root in the "
         f"shell that starts it, or set LimitNOFILE={needed} in its systemd unit"

@@ -1,15 +1,16 @@
-"""The listening sockets for clients, and what the connections of all protocols share.
+"""The listening sockets for clients, and the state that connections of all protocols share.
 
-That is the limits, the counts, draining, and a coarse clock whose ticks check all deadlines.
+That state is the limits, the counters, draining, and a coarse clock whose ticks check all
+deadlines.
 
 Rules
 -----
-1. A new connection is served while there is room. If there is none, the one that has been idle for
-   longest is closed for it, if that was at least IDLE_S: clients keep connections that they don't
-   need, and could otherwise fill a node without using it.
-2. If none has been idle for that long, the new one gets an error, and stays open for a moment so
-   that the client can read it. If these are most of what ``Capacity.refused_max`` admits, the
-   oldest one is closed. Beyond that a new one is closed without a response.
+1. At the connection limit, a new connection evicts the longest idle one, provided that it has been
+   idle for IDLE_S. Clients keep connections that they do not need, and could otherwise fill a node
+   without using it.
+2. If none can be evicted, the new connection gets an error, and stays open briefly so that the
+   client can read it. When such connections approach ``Capacity.refused_max``, the oldest is
+   closed. Beyond that limit, a new connection is closed without a response.
 """
 
 import asyncio
@@ -25,24 +26,23 @@ from kvnode.ports import Clock
 from kvnode.security.listener import SecureServer
 from kvnode.topology.settings import HttpSettings
 
-#: Longest time between two checks of all connections' deadlines.
+#: The maximum interval between checks of all connections' deadlines.
 SWEEP_INTERVAL_S: Final = 0.25
-#: Time between two checks of how much memory is left.
+#: The interval between measurements of available memory.
 CHECK_INTERVAL_S: Final = 1.0
-#: How often deadlines are checked during the shortest one. So a deadline is exceeded by at most a
-#: quarter.
+#: The number of checks within the shortest timeout, which is thus exceeded by at most a quarter.
 _SWEEPS_PER_DEADLINE: Final = 4
 _BACKLOG: Final = 1024
-#: How many clients are remembered that stay although they were sent away.
-_STAYING_MAX: Final = 8
-#: The share of refused connections that may wait for their clients to leave.
+#: The limit on tracked clients that keep sending requests while the node drains.
+_LINGERING_MAX: Final = 8
+#: The fraction of ``refused_max`` that may be waiting for the client to close.
 _LEAVING_SHARE: Final = 0.75
-#: Shorter pauses are normal for a client that is using its connection.
+#: A connection may be evicted after this idle time. Shorter pauses are normal in active use.
 IDLE_S: Final = 2.0
 
 
 class Client(Protocol):
-    """What a listener needs of a connection, whatever its protocol."""
+    """The interface that a listener requires of a connection, whatever its protocol."""
 
     @property
     def idle_since_s(self) -> float | None: ...
@@ -54,23 +54,25 @@ class Client(Protocol):
 
 
 class Admission(Enum):
+    """The decision about a new connection: serve it, send an error, or just close it."""
+
     SERVED = auto()
     REFUSED = auto()
     CUT_OFF = auto()
 
 
 class ConnectionLimit:
-    """Admits connections to one listener. Those being refused or closed count as well."""
+    """Enforces one listener's connection limit, including connections that are being closed."""
 
     def __init__(self, capacity: Capacity, connections: dict[Client, None]) -> None:
         self._capacity = capacity
         self._connections = connections
-        #: Connections that are being refused or closed, oldest first. Each removes itself once it
-        #: is closed.
+        #: The connections that are being rejected or closed, oldest first. Each removes itself once
+        #: it is closed.
         self.leaving: dict[Client, None] = {}
         #: The connections that were idle when last checked. The longest idle one is last.
         self._idle: list[tuple[float, Client]] = []
-        self._looked_s = -1.0
+        self._checked_s = -1.0
 
     def admit(self, new: Client, now_s: float) -> Admission:
         present, capacity = len(self._connections), self._capacity
@@ -78,33 +80,32 @@ class ConnectionLimit:
             return Admission.SERVED
         if len(self.leaving) >= _LEAVING_SHARE * capacity.refused_max:
             next(iter(self.leaving)).close_now()
-        is_answered = present < capacity.connections_max + capacity.refused_max
-        if is_answered and self._make_room(now_s):
+        can_respond = present < capacity.connections_max + capacity.refused_max
+        if can_respond and self._evict_idle(now_s):
             return Admission.SERVED
-        is_short = capacity.admitted_max < capacity.connections_max
-        capacity.refuse(Resource.MEMORY if is_short else Resource.CONNECTIONS)
-        if not is_answered:
+        is_low_on_memory = capacity.admitted_max < capacity.connections_max
+        capacity.refuse(Resource.MEMORY if is_low_on_memory else Resource.CONNECTIONS)
+        if not can_respond:
             return Admission.CUT_OFF
         self.leaving[new] = None
         return Admission.REFUSED
 
-    def _make_room(self, now_s: float) -> bool:
-        # All connections are checked at most once per tick of the clock, so that a flood of new
-        # ones costs little time.
-        if self._looked_s != now_s:
-            self._looked_s = now_s
-            idle = ((one.idle_since_s, one) for one in self._connections)
-            found = [(since_s, one) for since_s, one in idle if since_s is not None]
+    def _evict_idle(self, now_s: float) -> bool:
+        # Scan all connections at most once per tick, so that a flood of new ones stays cheap.
+        if self._checked_s != now_s:
+            self._checked_s = now_s
+            idle = ((client.idle_since_s, client) for client in self._connections)
+            found = [(since_s, client) for since_s, client in idle if since_s is not None]
             self._idle = [pair for pair in found if now_s - pair[0] >= IDLE_S]
             # The sort is stable, so connections that are equally idle stay in order of arrival.
             self._idle.sort(key=lambda pair: pair[0])
             self._idle.reverse()
         while self._idle:
-            since_s, one = self._idle.pop()
-            if one.idle_since_s == since_s:
-                self.leaving[one] = None
+            since_s, client = self._idle.pop()
+            if client.idle_since_s == since_s:
+                self.leaving[client] = None
                 self._capacity.evicted_count += 1
-                one.evict()
+                client.evict()
                 return True
         return False
 
@@ -115,35 +116,35 @@ class ClientListener:
     def __init__(self, http: HttpSettings, capacity: Capacity, clock: Clock, log: Log) -> None:
         self.http, self.requests_max = http, http.requests_max
         self.clock, self.monotonic_s = clock, clock.monotonic_s
-        #: All connections in order of arrival. A connection is removed once it is closed, and
-        #: nothing more is done for it.
+        #: All connections in order of arrival. Each is removed once it is closed and its work is
+        #: done.
         self.connections: dict[Client, None] = {}
         self.capacity = capacity
         capacity.connection_count = lambda: len(self.connections)
         #: Decides whether a new connection is served.
         self.limit = ConnectionLimit(capacity, self.connections)
-        #: The number of requests being answered.
+        #: The number of requests in flight.
         self.in_flight = 0
         self._empty: asyncio.Future[None] | None = None
         #: Whether the listener is stopping, and takes no more connections.
         self.draining = False
-        #: Returns whether clients should go elsewhere, because the process is to be stopped.
+        #: Returns whether clients should move to other nodes, because this one is about to stop.
         self._is_leaving: Callable[[], bool] = lambda: False
-        #: Whether every answer is the last one of its connection, for either reason.
+        #: Whether each connection is closed after its next response, for either of those reasons.
         self.closes_after_response = False
-        #: The addresses of clients that were sent away and asked again, and when; latest last.
-        self._staying: dict[str, float] = {}
+        #: The addresses of clients that sent requests while being shed, with the time; newest last.
+        self._lingering: dict[str, float] = {}
         #: The coarse clock: the monotonic time of the last tick. This is exact enough for
         #: deadlines, and takes no system call to read.
-        self.now_s = self._looked_s = clock.monotonic_s()
+        self.now_s = self._checked_s = clock.monotonic_s()
         self._log = log
-        self._refused_told = Sampler(per_s=1)
+        self._rejection_log = Sampler(per_s=1)
         self._servers: list[asyncio.Server | SecureServer] = []
         self._next_tick: asyncio.TimerHandle | None = None
         shortest_s = min(http.header_timeout_s, http.body_timeout_s, http.idle_timeout_s)
         self._tick_s = min(SWEEP_INTERVAL_S, shortest_s / _SWEEPS_PER_DEADLINE)
 
-    # Starting and stopping.
+    # Starting and stopping
 
     async def listen(
         self,
@@ -174,19 +175,19 @@ class ClientListener:
             await server.start(host, port)
         self._servers.append(server)
         if self._next_tick is None:
-            self._next_tick = loop.call_later(self._tick_s, self._go_on)
+            self._next_tick = loop.call_later(self._tick_s, self._on_timer)
         return int(server.sockets[0].getsockname()[1])
 
     @property
     def port(self) -> int:
-        """The first port that was bound, also if port 0 was requested."""
+        """The first bound port. If port 0 was requested, this is the port that was chosen."""
         return int(self._servers[0].sockets[0].getsockname()[1])
 
     async def stop(self, grace_s: float) -> None:
-        """Stop listening, and let open requests finish within ``grace_s`` seconds.
+        """Stop listening, and give requests in flight ``grace_s`` seconds to finish.
 
-        After that time the remaining ones are cancelled. Returns when all connections are closed,
-        and nothing more is done for them.
+        The remaining requests are then cancelled. Returns when all connections are closed and their
+        work is done.
         """
         self.draining = self.closes_after_response = True
         for server in self._servers:
@@ -195,45 +196,46 @@ class ClientListener:
             connection.drain()
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                await self._emptied()
+                await self._wait_until_empty()
         for connection in tuple(self.connections):
             connection.cut_off()
-        await self._emptied()
+        await self._wait_until_empty()
         if self._next_tick is not None:
             self._next_tick.cancel()
         for server in self._servers:
             await server.wait_closed()
 
-    async def _emptied(self) -> None:
+    async def _wait_until_empty(self) -> None:
         if self.connections:
             self._empty = asyncio.get_running_loop().create_future()
             await self._empty
 
     def note_refused(self, address: str, reason: str) -> None:
-        """Log that a client has failed its TLS handshake, unless there are many."""
-        unlogged = self._refused_told.admit(self.now_s)
+        """Log a client's failed TLS handshake, at a limited rate."""
+        unlogged = self._rejection_log.admit(self.now_s)
         if unlogged is not None:
-            left_out = {"unlogged": unlogged} if unlogged else {}
-            self._log.info("client.refused", client=address, reason=reason, **left_out)
+            extra = {"unlogged": unlogged} if unlogged else {}
+            self._log.info("client.refused", client=address, reason=reason, **extra)
 
-    # Sending clients away.
+    # Shedding clients
 
     def shed_clients_while(self, is_leaving: Callable[[], bool]) -> None:
-        """Send clients away as long as ``is_leaving()``, each between two of its requests."""
+        """Close each connection between two requests for as long as ``is_leaving()`` is true."""
         self._is_leaving = is_leaving
 
     def note_lingering(self, address: str) -> None:
-        self._staying.pop(address, None)
-        self._staying[address] = self.now_s
-        if len(self._staying) > _STAYING_MAX:
-            del self._staying[next(iter(self._staying))]
+        """Record a client that has sent a request while clients are being shed."""
+        self._lingering.pop(address, None)
+        self._lingering[address] = self.now_s
+        if len(self._lingering) > _LINGERING_MAX:
+            del self._lingering[next(iter(self._lingering))]
 
     def staying(self, within_s: float) -> list[str]:
-        """Return the addresses of clients that were sent away and have asked again lately."""
+        """Return the addresses of clients that have recently sent requests despite being shed."""
         since_s = self.now_s - within_s
-        return [address for address, at_s in self._staying.items() if at_s >= since_s]
+        return [address for address, at_s in self._lingering.items() if at_s >= since_s]
 
-    # What connections tell.
+    # Callbacks from connections
 
     def forget(self, connection: Client) -> None:
         self.connections.pop(connection, None)
@@ -241,18 +243,18 @@ class ClientListener:
         if not self.connections and self._empty is not None and not self._empty.done():
             self._empty.set_result(None)
 
-    # The clock.
+    # The coarse clock
 
     def tick(self) -> None:
-        """Move the coarse clock and check every connection."""
+        """Advance the coarse clock, and check every connection's deadline."""
         self.now_s = self.clock.monotonic_s()
-        if self.now_s - self._looked_s >= CHECK_INTERVAL_S:
-            self._looked_s = self.now_s
+        if self.now_s - self._checked_s >= CHECK_INTERVAL_S:
+            self._checked_s = self.now_s
             self.capacity.measure_memory()
         self.closes_after_response = self.draining or self._is_leaving()
         for connection in tuple(self.connections):
             connection.check()
 
-    def _go_on(self) -> None:
-        self._next_tick = asyncio.get_running_loop().call_later(self._tick_s, self._go_on)
+    def _on_timer(self) -> None:
+        self._next_tick = asyncio.get_running_loop().call_later(self._tick_s, self._on_timer)
         self.tick()

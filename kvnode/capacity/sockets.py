@@ -3,8 +3,8 @@
 import asyncio
 from typing import Final, cast
 
-#: An encrypted connection doesn't count what it has handed to the socket. So a long answer is
-#: written in parts of this size, and most of it is counted if the client reads slowly.
+#: A TLS transport does not count data that it has passed to the socket. A large response is
+#: therefore written in chunks of this size, so that most of it is counted for a slow reader.
 _WRITE_BYTES: Final = 64 * 1024
 
 
@@ -16,11 +16,11 @@ class ClientSocket(asyncio.Protocol):
         #: None before the connection is open, and after it is closed.
         self.transport: asyncio.Transport | None = None
         self._encrypted = False
-        #: Whether the socket takes no more data, because the client does not read.
+        #: Whether the socket's send buffer is full, because the client is not reading.
         self.writing_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport. Both event loops have set TCP_NODELAY already."""
+        """Store the transport. Both event loops have already set TCP_NODELAY."""
         self.transport = cast("asyncio.Transport", transport)
         self._encrypted = not self.transport.can_write_eof()
         if self._encrypted:
@@ -29,7 +29,7 @@ class ClientSocket(asyncio.Protocol):
     def connection_lost(self, exc: BaseException | None) -> None:  # noqa: ARG002 (asyncio's)
         self.transport = None
 
-    # Methods that the transport calls if the client reads slowly.
+    # Flow control callbacks
 
     def pause_writing(self) -> None:
         self.writing_paused = True
@@ -37,15 +37,15 @@ class ClientSocket(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.writing_paused = False
 
-    # Methods that write, and that end the connection.
+    # Writing and closing
 
     def _write(self, head: bytes, body: bytes) -> None:
         if self.transport is None or self.transport.is_closing():
             return
         if self._encrypted and len(body) > _WRITE_BYTES:
             self.transport.write(head)
-            for at in range(0, len(body), _WRITE_BYTES):
-                self.transport.write(body[at : at + _WRITE_BYTES])
+            for offset in range(0, len(body), _WRITE_BYTES):
+                self.transport.write(body[offset : offset + _WRITE_BYTES])
         else:
             self.transport.write(head + body)
 
@@ -62,7 +62,7 @@ class ClientSocket(asyncio.Protocol):
     def close_now(self) -> None:
         """Close at once, without waiting for the client to close its side."""
         if self.transport is not None and self._encrypted and self.transport.is_closing():
-            # It waits for the client, which TLS asks to confirm the end.
+            # The transport is waiting for the client's TLS close_notify.
             self.transport.abort()
         elif self.transport is not None:
             self.transport.close()

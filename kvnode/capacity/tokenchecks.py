@@ -1,12 +1,12 @@
-"""Checks the signatures of tokens: of a good one once, and of wrong ones not too often.
+"""Caches token verification, and limits the rate at which invalid tokens are verified.
 
 Rules
 -----
-1. A token that was right is remembered by its text, until it expires or its issuer has other keys.
-2. Wrong tokens are remembered as well, but apart and for a moment only, so they push out no others.
-3. A check takes longer than serving a read. So only a few wrong tokens are checked each second, and
-   fewer of one address. Beyond that, no unknown token is checked, so its sender has to come again.
-   Known tokens count all the time.
+1. A valid token is cached by its text until it expires or its issuer's keys change.
+2. Invalid tokens are cached briefly and separately, so that they cannot evict valid ones.
+3. Verifying a token costs more than serving a read. So only a few invalid tokens are verified per
+   second, and fewer per address. Beyond that rate no uncached token is verified, and its sender
+   must retry. Cached tokens always work.
 4. Clients behind a load balancer share its address, unless it is in ``http.trusted_proxies``.
 """
 
@@ -18,23 +18,23 @@ from kvnode.ports import Clock
 from kvnode.recent import RecentCache
 from kvnode.security.tokens import Grant, Reason, Rejected, Verifier
 
-#: Most wrong tokens that are checked each second, of all clients and of one address. A check takes
+#: The limits on invalid tokens verified per second, in total and per address. A verification takes
 #: up to a millisecond.
 INVALID_PER_S: Final = 100
 INVALID_PER_ADDRESS_PER_S: Final = 25
-#: How long a wrong token is refused without another check.
+#: How long an invalid token is rejected from the cache.
 INVALID_TTL_S: Final = 10.0
-_RIGHT_BYTES_MAX: Final = 16 * 1024 * 1024
-_WRONG_BYTES_MAX: Final = 2 * 1024 * 1024
-#: Memory of what is remembered beside the text.
+_VALID_BYTES_MAX: Final = 16 * 1024 * 1024
+_INVALID_BYTES_MAX: Final = 2 * 1024 * 1024
+#: The memory that a cache entry takes in addition to the token's text.
 _ENTRY_BYTES: Final = 512
 
 
 class TooManyInvalidTokens(Exception):
-    """Lately so many tokens were wrong that this one is not checked."""
+    """The token was not verified, because the rate limit on invalid tokens has been reached."""
 
 
-class _Wrong(msgspec.Struct, frozen=True):
+class _InvalidToken(msgspec.Struct, frozen=True):
     reason: Reason
     text: str
     name: str
@@ -42,52 +42,55 @@ class _Wrong(msgspec.Struct, frozen=True):
 
 
 class TokenCache:
+    """Verifies tokens through a cache and a rate limit."""
+
     def __init__(self, verifier: Verifier, clock: Clock) -> None:
         self._verifier = verifier
         self._clock = clock
-        self._right: RecentCache[Grant] = RecentCache(_RIGHT_BYTES_MAX)
-        self._wrong: RecentCache[_Wrong] = RecentCache(_WRONG_BYTES_MAX)
-        #: The wrong tokens that were checked within the present second.
-        self._second_from_s = float("-inf")
+        self._valid: RecentCache[Grant] = RecentCache(_VALID_BYTES_MAX)
+        self._invalid: RecentCache[_InvalidToken] = RecentCache(_INVALID_BYTES_MAX)
+        #: The counts of invalid tokens in the current one-second window.
+        self._window_start_s = float("-inf")
         self._count = 0
         self._by_address: dict[str, int] = {}
 
     def grant(self, token: str, address: str) -> Grant:
-        """Return what a token permits, unless it is revoked.
+        """Verify a token or find it in the cache, and return its grant. Revocation is not checked.
 
         Raises:
-            Rejected: The token is wrong.
-            TooManyInvalidTokens: See rule 3.
-            Unverifiable: It can't be found out now.
+            Rejected: The token is invalid.
+            TooManyInvalidTokens: The rate limit has been reached (rule 3).
+            Unverifiable: The identity provider's keys are unavailable.
         """
         wall_s = self._clock.wall_ms() / 1000
-        grant = self._right.get(token)
+        grant = self._valid.get(token)
         if grant is not None and wall_s < grant.expires_s:
             return grant
         now_s = self._clock.monotonic_s()
-        wrong = self._wrong.get(token)
-        if wrong is not None and now_s < wrong.until_s:
-            raise Rejected(wrong.reason, wrong.text, wrong.name)
-        if self._are_too_many(address, now_s):
+        invalid = self._invalid.get(token)
+        if invalid is not None and now_s < invalid.until_s:
+            raise Rejected(invalid.reason, invalid.text, invalid.name)
+        if self._is_rate_limited(address, now_s):
             raise TooManyInvalidTokens
         try:
             grant = self._verifier.verify(token, wall_s)
         except Rejected as error:
             self._count += 1
             self._by_address[address] = self._by_address.get(address, 0) + 1
-            wrong = _Wrong(error.reason, str(error), error.name, now_s + INVALID_TTL_S)
-            self._wrong.keep(token, wrong, len(token) + _ENTRY_BYTES)
+            invalid = _InvalidToken(error.reason, str(error), error.name, now_s + INVALID_TTL_S)
+            self._invalid.keep(token, invalid, len(token) + _ENTRY_BYTES)
             raise
-        self._right.keep(token, grant, len(token) + _ENTRY_BYTES)
+        self._valid.keep(token, grant, len(token) + _ENTRY_BYTES)
         return grant
 
     def forget(self) -> None:
-        self._right = RecentCache(_RIGHT_BYTES_MAX)
-        self._wrong = RecentCache(_WRONG_BYTES_MAX)
+        """Clear the cache."""
+        self._valid = RecentCache(_VALID_BYTES_MAX)
+        self._invalid = RecentCache(_INVALID_BYTES_MAX)
 
-    def _are_too_many(self, address: str, now_s: float) -> bool:
-        if now_s - self._second_from_s >= 1.0:
-            self._second_from_s, self._count = now_s, 0
+    def _is_rate_limited(self, address: str, now_s: float) -> bool:
+        if now_s - self._window_start_s >= 1.0:
+            self._window_start_s, self._count = now_s, 0
             self._by_address.clear()
-        of_address = self._by_address.get(address, 0)
-        return self._count >= INVALID_PER_S or of_address >= INVALID_PER_ADDRESS_PER_S
+        address_count = self._by_address.get(address, 0)
+        return self._count >= INVALID_PER_S or address_count >= INVALID_PER_ADDRESS_PER_S

@@ -2,18 +2,18 @@
 
 Rules
 -----
-1. The clock is *wrong* while it differs from most peers' by more than the tolerance. Readings are
-   kept across a jump of this clock, so a node that jumps alone knows at once. If all jumped, the
-   next probes clear it.
-2. When the cluster splits evenly, the side whose clocks stayed put carries on. Otherwise one bad
-   time server in one of two regions would stop both.
-3. *Confirmed time* is the wall clock without an unconfirmed forward jump (``kvnode.clocks.jumps``).
+1. The clock is *wrong* while it differs from most peers' clocks by more than the tolerance. Skew
+   measurements are kept across a local jump, so a node that jumps alone notices immediately. If all
+   clocks jumped, the next probes clear the flag.
+2. In an even split, the side whose clocks did not jump keeps serving. Otherwise a bad time server
+   in one of two regions would stop both.
+3. *Confirmed time* is the wall clock minus any unconfirmed forward jump (``kvnode.clocks.jumps``).
    A wrong clock confirms no time at all.
-4. A peer with the same wall time and a smaller jump vouches for the difference. So a node that
-   restarts among running peers does not wait, and an operator's confirmation spreads.
-5. A node without a stored checkpoint can't know whether it started during a jump. It adopts the
-   jump of the first peer that knows, and vouches for nothing until then, or until ``SETTLE_MS``
-   have shown that no peer knows.
+4. A peer with the same wall time and a smaller jump confirms the difference. A node that restarts
+   among running peers therefore does not wait, and an operator's confirmation spreads.
+5. A node without a stored checkpoint cannot know whether it started during a jump. It adopts the
+   jump of the first peer that knows. It confirms nothing for others until then, or until
+   ``SETTLE_MS`` has passed without such a peer.
 """
 
 from collections.abc import Callable
@@ -27,15 +27,16 @@ from kvnode.ports import Clock
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import LifecycleSettings
 
-#: The longest wait for the confirmation of a jump: time enough for an operator to notice it.
+#: The longest wait before a jump is confirmed. It gives an operator time to notice the jump.
 CONFIRMATION_S: Final = 86_400.0
-#: However small ``clock_skew_max_s`` is, a smaller difference takes no node out of service.
+#: The minimum tolerance, however small ``clock_skew_max_s`` is.
 TOLERANCE_MIN_S: Final = 1.0
-#: A peer that has not been heard for this long no longer counts in rule 1.
-READING_LIFE_MS: Final = 300_000
+#: A skew measurement of this age no longer counts in rule 1.
+READING_TTL_MS: Final = 300_000
 SETTLE_MS: Final = 5_000
-#: A longer pause between two checks confirms no more than this: the clock may have been anywhere.
-_UNWATCHED_MS: Final = 3_000
+#: A gap between checks counts towards confirmation only up to this length, because the clock was
+#: not observed in between.
+_CHECK_GAP_MAX_MS: Final = 3_000
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -43,7 +44,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     #: The wall clock without its unconfirmed jump.
     steady_ms: int
-    #: See ``Jump``.
+    #: The fields of the same names in ``Jump``.
     waiting_ms: int
     waited_ms: int
 
@@ -61,20 +62,20 @@ class ClockGuard:
         self._wall_ms, self._elapsed_ms = clock.wall_ms(), round(clock.elapsed_s() * 1000)
         self._jump = Jump()
         self.skews = ClockSkews()
-        #: By peer, the elapsed time of its latest reading; oldest first.
+        #: When each peer's skew was last measured, as elapsed time; oldest first.
         self._read_at_ms: dict[NodeId, int] = {}
-        #: The peers whose skew deserves a warning.
+        #: The peers whose skew is large enough for a warning.
         self.far: dict[NodeId, Skew] = {}
         #: The elapsed time at which this clock first agreed with its peers'.
         self._agreed_at_ms: int | None = None
         #: Whether the size of the jump is known; see rule 5.
         self._is_anchored = False
-        #: Whether the unconfirmed jump was seen while running, so that it is not just downtime.
+        #: Whether the unconfirmed jump happened while running, and so is not merely downtime.
         self.has_stepped = False
         #: The unconfirmed jump; 0 if it is within the tolerance.
         self.jump_ms = 0
         self.is_wrong = False
-        #: Whether timestamps from this clock need a closer look: it is wrong, or has jumped back.
+        #: Whether this clock's timestamps need checking, because it is wrong or has jumped back.
         self.is_suspect = False
         #: Called when ``is_wrong`` has changed.
         self.on_change: Callable[[], None] = lambda: None
@@ -90,18 +91,18 @@ class ClockGuard:
         return self._wall_ms
 
     def confirmed_ms(self) -> int:
-        """Return a time that has certainly passed; see rule 3."""
+        """Return a time that has certainly passed, or 0 while the clock is wrong (rule 3)."""
         wall_ms = self.wall_ms()
         if self.is_wrong:
             return 0
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
     def latest_ms(self) -> int:
-        """Return the wall clock without an unconfirmed jump back. Deadlines count from this."""
+        """Return the wall clock, ignoring an unconfirmed backward jump. Use it for deadlines."""
         return self.wall_ms() - min(self.jump_ms, 0)
 
     def is_future(self, time_ms: int) -> bool:
-        """Return whether a time has certainly not come. False unless peers back this clock."""
+        """Return whether a time is certainly in the future. False unless the clock is reliable."""
         is_later = time_ms > self.wall_ms() + self.tolerance_ms
         return is_later and self.is_reliable
 
@@ -121,7 +122,7 @@ class ClockGuard:
 
     @property
     def trouble(self) -> str:
-        """Why the clock is wrong, to follow the name of the process; empty if it is not."""
+        """Why the clock is wrong, phrased to follow the process's name; empty if it is right."""
         if not self.is_wrong:
             return ""
         skews = sorted(self.disagreeing_peers.values())
@@ -132,12 +133,12 @@ class ClockGuard:
     # Inputs -------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Compare the wall clock with monotonic time. To be called every few seconds."""
+        """Detect jumps by comparing the wall clock with monotonic time. Call every few seconds."""
         wall_ms, elapsed_ms = self._clock.wall_ms(), round(self._clock.elapsed_s() * 1000)
         passed_ms = elapsed_ms - self._elapsed_ms
         step_ms = wall_ms - self._wall_ms - passed_ms
         self._wall_ms, self._elapsed_ms = wall_ms, elapsed_ms
-        watched_ms = 0 if self.is_wrong else min(passed_ms, _UNWATCHED_MS)
+        watched_ms = 0 if self.is_wrong else min(passed_ms, _CHECK_GAP_MAX_MS)
         self._jump.advance(watched_ms, step_ms, self._period_ms)
         if abs(step_ms) > self.tolerance_ms:
             self.has_stepped = True
@@ -147,28 +148,28 @@ class ClockGuard:
         self._expire_readings()
         if self._agreed_at_ms is not None and elapsed_ms - self._agreed_at_ms >= SETTLE_MS:
             self._is_anchored = True
-        self._judge()
+        self._update_flags()
 
     def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
-        """Record a peer's wall clock, from a request that left at ``sent_ms`` on this one."""
+        """Record a peer's wall time, from a request that was sent at local time ``sent_ms``."""
         self.check()
         self.skews.observe(peer, sent_ms, self._wall_ms, theirs_ms)
         if peer in self.skews:
             self._read_at_ms.pop(peer, None)
             self._read_at_ms[peer] = self._elapsed_ms
             self._classify(peer)
-            self._judge()
+            self._update_flags()
 
     def observe_probe(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
-        """Record the reply to a probe, and let the peer vouch for the time; see rules 4 and 5."""
+        """Record a probe's reply, and let the peer confirm the time (rules 4 and 5)."""
         self.observe(peer, sent_ms, reply.wall_ms)
-        # The stored bounds may be from before a jump, so only this exchange counts.
-        apart_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._wall_ms))
+        # The stored bounds may predate a jump, so use only this exchange.
+        offset_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._wall_ms))
         theirs_ms = reply.jump_ms
-        if self.is_wrong or apart_ms > self.tolerance_ms or theirs_ms is None:
+        if self.is_wrong or offset_ms > self.tolerance_ms or theirs_ms is None:
             return
         if theirs_ms is msgspec.UNSET:
-            # An older release would vouch for any jump that it has made too.
+            # An older release does not track jumps, and would confirm one that it has made too.
             if self.has_stepped and self.jump_ms > 0:
                 return
             theirs_ms = 0
@@ -176,12 +177,12 @@ class ClockGuard:
             self._anchor(theirs_ms)
 
     def confirm(self) -> None:
-        """Accept the present wall time, because an operator says that it is right."""
+        """Accept the current wall time as correct, on an operator's authority."""
         self.check()
         self._anchor(0)
 
     def stand_alone(self) -> None:
-        """Record that there are no peers that could agree or disagree."""
+        """Record that this node has no peers to compare clocks with."""
         if self._agreed_at_ms is None:
             self._agreed_at_ms = self._elapsed_ms
 
@@ -192,12 +193,12 @@ class ClockGuard:
         return bool(self.jump_ms) or not self._is_anchored
 
     def vouched_jump_ms(self) -> int | None:
-        """Return ``ProbeReply.jump_ms`` for a peer."""
+        """Return the jump to report to a probing peer; None if this clock can confirm nothing."""
         self.check()
         return self.jump_ms if self._is_anchored and not self.is_wrong else None
 
     def by_age(self) -> list[NodeId]:
-        """Return the peers with a reading, starting with the oldest reading."""
+        """Return the peers whose skew has been measured, least recently measured first."""
         return list(self._read_at_ms)
 
     def checkpoint(self) -> Checkpoint | None:
@@ -211,12 +212,12 @@ class ClockGuard:
         self._jump = Jump(self._wall_ms - stored.steady_ms, stored.waiting_ms, stored.waited_ms)
         self._jump.advance(0, 0, self._period_ms)
         self._is_anchored = True
-        self._judge()
+        self._update_flags()
 
     def _anchor(self, jump_ms: int) -> None:
         self._jump.reset(jump_ms)
         self._is_anchored = True
-        self._judge()
+        self._update_flags()
 
     def _classify(self, peer: NodeId) -> None:
         skew = self.skews[peer]
@@ -228,22 +229,22 @@ class ClockGuard:
     def _expire_readings(self) -> None:
         while self._read_at_ms:
             peer, read_at_ms = next(iter(self._read_at_ms.items()))
-            if self._elapsed_ms - read_at_ms < READING_LIFE_MS:
+            if self._elapsed_ms - read_at_ms < READING_TTL_MS:
                 return
             del self._read_at_ms[peer], self.skews[peer]
             self.far.pop(peer, None)
 
-    def _judge(self) -> None:
-        """Derive the public flags; see rules 1 and 2."""
+    def _update_flags(self) -> None:
+        """Recompute ``jump_ms``, ``is_wrong`` and ``is_suspect`` (rules 1 and 2)."""
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
         self.has_stepped = self.has_stepped and bool(self.jump_ms)
-        against = len(self.disagreeing_peers) if self.far else 0
-        backing = len(self.skews) - against
-        if backing and against <= backing and self._agreed_at_ms is None:
+        disagreeing = len(self.disagreeing_peers) if self.far else 0
+        agreeing = len(self.skews) - disagreeing
+        if agreeing and disagreeing <= agreeing and self._agreed_at_ms is None:
             self._agreed_at_ms = self._elapsed_ms
-        stayed_put = self._agreed_at_ms is not None and not self.jump_ms
-        was_wrong, self.is_wrong = self.is_wrong, against > backing + stayed_put
+        is_stable = self._agreed_at_ms is not None and not self.jump_ms
+        was_wrong, self.is_wrong = self.is_wrong, disagreeing > agreeing + is_stable
         self.is_suspect = self.is_wrong or self.jump_ms < 0
         if self.is_wrong != was_wrong:
             self.on_change()

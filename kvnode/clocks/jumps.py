@@ -1,16 +1,17 @@
 """Tracks how far the wall clock has moved beyond what monotonic time accounts for.
 
-Peers can't expose a jump that all clocks make together, as after a bad time server. Monotonic time
-can: the wall clock has moved, and no time has passed.
+Peers cannot reveal a jump that all clocks make together, for example because of a bad time server.
+Monotonic time can: the wall clock has moved although no time has passed.
 
 Rules
 -----
-1. A jump is confirmed once it has lasted as long as it is large, or for the confirmation period if
-   that is shorter. Drift and small corrections are therefore absorbed at once.
-2. Only the part of a jump that lasted the whole time is confirmed. A further jump waits its turn.
-3. A clock that returns to where it was has no jump left.
-4. Downtime counts as a forward jump, because a process can't tell it from a clock that was set
-   while the machine was off.
+1. A jump is confirmed once it has persisted for its own size, or for the confirmation period if
+   that is shorter. Drift and small corrections are therefore absorbed quickly.
+2. Only the part of a jump that persisted throughout is confirmed. A further jump is timed
+   afterwards.
+3. If the clock returns to its previous course, the jump is cancelled.
+4. Downtime counts as a forward jump, because a process cannot distinguish it from a clock that was
+   set while the machine was off.
 """
 
 import msgspec
@@ -19,7 +20,7 @@ import msgspec
 class Jump(msgspec.Struct):
     """A jump of the wall clock that has not been confirmed yet."""
 
-    #: The wall clock minus the time that is confirmed; negative after a jump back.
+    #: The wall clock minus the confirmed time; negative after a backward jump.
     size_ms: int = 0
     #: The part of ``size_ms`` that is waiting for confirmation, and how long it has waited.
     waiting_ms: int = 0
@@ -42,6 +43,6 @@ class Jump(msgspec.Struct):
         self.waited_ms = 0
 
     def left_ms(self, period_ms: int) -> int:
-        """Return how long it takes to confirm the whole jump if the clock makes no other."""
+        """Return the time until the whole jump is confirmed, assuming no further jumps."""
         first_ms = max(0, min(abs(self.waiting_ms), period_ms) - self.waited_ms)
         return first_ms + min(abs(self.size_ms - self.waiting_ms), period_ms)

@@ -13,22 +13,24 @@ import msgspec
 
 from kvnode.topology.ids import NodeId
 
-#: Real summaries have 8 bytes.
+#: This cannot be mistaken for a real summary, which has 8 bytes.
 PROBE: Final = b"clock"
 #: The error of a reading, because clocks are read in whole milliseconds, rounded down.
 _READING_MS: Final = 1
 
 
 class ProbeReply(msgspec.Struct, frozen=True, array_like=True):
+    """A peer's response to a clock probe."""
+
     summary: bytes
     wall_ms: int
-    #: The peer's unconfirmed jump. None: the peer can't vouch for its clock. UNSET: the peer runs a
-    #: release that does not track jumps.
+    #: The peer's unconfirmed jump. It is None if the peer cannot confirm its own clock, and UNSET
+    #: if the peer's release does not track jumps.
     jump_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class Skew(NamedTuple):
-    """By how much a peer's clock is ahead of this node's, as bounds; negative if it is behind."""
+    """Lower and upper bounds on a peer's clock offset, which is positive if the peer is ahead."""
 
     low_ms: int
     high_ms: int
@@ -44,6 +46,7 @@ class Skew(NamedTuple):
 
     @property
     def least_s(self) -> float:
+        """The smallest absolute offset that is consistent with the bounds."""
         return max(self.low_ms, -self.high_ms, 0) / 1000
 
 
@@ -63,10 +66,13 @@ class ClockSkews(dict[NodeId, Skew]):
         if received_ms < sent_ms:
             # This node's own clock was set meanwhile.
             return
-        seen = Skew(theirs_ms - received_ms - _READING_MS, theirs_ms - sent_ms + _READING_MS)
-        held = self.get(peer, seen)
-        low_ms, high_ms = max(seen.low_ms, held.low_ms), min(seen.high_ms, held.high_ms)
-        self[peer] = Skew(low_ms, high_ms) if low_ms <= high_ms else seen
+        measured = Skew(theirs_ms - received_ms - _READING_MS, theirs_ms - sent_ms + _READING_MS)
+        previous = self.get(peer, measured)
+        low_ms, high_ms = (
+            max(measured.low_ms, previous.low_ms),
+            min(measured.high_ms, previous.high_ms),
+        )
+        self[peer] = Skew(low_ms, high_ms) if low_ms <= high_ms else measured
 
     def shift(self, step_ms: int) -> None:
         """Adjust all bounds after this node's own clock has stepped forward by ``step_ms``."""

@@ -14,7 +14,7 @@ from kvnode.ports import Clock
 from kvnode.replica.replica import Replica
 from kvnode.replica.reservations import Reservations
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.liveness import ANSWER_S
+from kvnode.rpc.liveness import PROBE_RESPONSE_S
 from kvnode.rpc.merges import Exceptions, Merges, Sender
 from kvnode.rpc.requests import attempt_deadline_s
 from kvnode.rpc.timers import DeadlineSweep
@@ -74,7 +74,7 @@ class RequestContext:
         A healthy node has responded by then, and a node that hangs causes no longer delay.
         """
         now_s = self.clock.monotonic_s()
-        return min(now_s + ANSWER_S, attempt_deadline_s(now_s, deadline_s))
+        return min(now_s + PROBE_RESPONSE_S, attempt_deadline_s(now_s, deadline_s))
 
     def merge_here(
         self, flat: Sequence[bytes], target: Target, sender: Sender, span: OpenSpan | None

@@ -87,7 +87,7 @@ class Coordinator:
     def may_answer(self, partition: int) -> bool:
         """Return whether this node's replica alone may serve reads of a partition."""
         context = self.context
-        is_valid = context.placement.answers[partition] and context.replica.believes(partition)
+        is_valid = context.placement.answers[partition] and context.replica.is_readable(partition)
         return is_valid and not context.clock_guard.is_wrong
 
     def batch(

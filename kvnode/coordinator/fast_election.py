@@ -83,7 +83,7 @@ class FastElection:
         if is_contested:
             self._finish(None)
         else:
-            replica.when_durable(self._send, patient=False)
+            replica.when_durable(self._send, deferrable=False)
 
     def expire(self) -> None:
         """Give up, because this node's disk or both peers are slow."""

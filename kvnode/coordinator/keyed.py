@@ -33,7 +33,7 @@ from kvnode.store import (
     ReadOptions,
     Result,
     Stored,
-    StoredAlike,
+    UniformResults,
     WriteOptions,
     first_create,
 )
@@ -99,7 +99,7 @@ class KeyedCreates:
         until_s = attempt_deadline_s(now_s(), deadline_s)
         await asyncio.wait(creates, timeout=until_s - now_s())
         durable: asyncio.Future[None] = self._context.loop.create_future()
-        self._context.replica.when_durable(partial(durable.set_result, None), patient=False)
+        self._context.replica.when_durable(partial(durable.set_result, None), deferrable=False)
         await asyncio.wait([durable], timeout=until_s - now_s())
 
     async def _create_group(
@@ -120,7 +120,7 @@ class KeyedCreates:
             results = await self._writes.start(records, options, deadline_s)
         if results is None:
             return await asyncio.gather(*(create(*pair, options, deadline_s) for pair in records))
-        if isinstance(results, StoredAlike):
+        if isinstance(results, UniformResults):
             return results
         return [
             self._checked(result, record)

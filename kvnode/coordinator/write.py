@@ -43,7 +43,7 @@ from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedForm
 from kvnode.record import merge
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.merges import Exceptions
-from kvnode.store import EncodedRecords, Result, Stored, StoredAlike, WriteOptions
+from kvnode.store import EncodedRecords, Result, Stored, UniformResults, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Target
 from kvnode.tracing import CURRENT
@@ -166,7 +166,7 @@ class Write:
                     # Cross-region replication continues the trace.
                     span.tracer.hops.keep(outbox.last, span.context, len(span.context))
         self.is_in_outbox = True
-        self.context.replica.when_durable(self._on_logged, patient=False)
+        self.context.replica.when_durable(self._on_logged, deferrable=False)
 
     def _on_logged(self) -> None:
         self.is_logged = True
@@ -209,7 +209,7 @@ class Write:
         if not (self._is_reached or is_awaited) and tally.verdict is _REACHED:
             self._is_reached = True
             context.merges.flush()
-            results = StoredAlike(self.records, tally.acked, tally.required, context.copies)
+            results = UniformResults(self.records, tally.acked, tally.required, context.copies)
             if not self._individual:
                 self._complete(results)
             else:
@@ -289,7 +289,7 @@ class DocumentWrite:
         # Nodes that the response does not wait for may defer their commit.
         urgent = len(self._plan.targets) if self._write.awaits_all else self.tally.required
         for number, target in enumerate(self._plan.targets):
-            self._send(target, patient=number >= urgent)
+            self._send(target, deferrable=number >= urgent)
         for primary in self._plan.uncovered:
             self._keep_hint(primary)
 
@@ -298,10 +298,10 @@ class DocumentWrite:
         if not self._is_complete:
             self._fail("no response in time")
 
-    def _send(self, target: Target, *, patient: bool) -> None:
+    def _send(self, target: Target, *, deferrable: bool) -> None:
         context, write, flat = self._context, self._write, [self._document_id, self._encoded]
         if target.node != context.node:
-            awaited = 0 if patient else 1
+            awaited = 0 if deferrable else 1
             context.merges.send(
                 [target], flat, write.until_s, self, awaited=awaited, span=write.span
             )
@@ -348,7 +348,7 @@ class DocumentWrite:
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
             self.tally.asked()
-            self._send(Target(fallback, hint_for=primary), patient=False)
+            self._send(Target(fallback, hint_for=primary), deferrable=False)
         elif primary != self._context.node:
             self._expect_hint()
             self._keep_hint(primary)

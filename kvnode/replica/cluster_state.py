@@ -1,31 +1,34 @@
-"""What a node's disk remembers of the cluster: incarnations, gone regions, layouts, the format.
+"""The cluster state on a node's disk: incarnations, region states, layouts and the format number.
 
-Each start of a node is an *incarnation*. Its peers remember them, so they notice a disk that was
-wiped, or restored from an old copy. Each region has a *declared state*, which is a number that only
-grows. While it is even, the region takes part. While it is odd, the region is gone.
+Each start of a node is an *incarnation*. Peers store each other's incarnations, so they detect a
+disk that was wiped or restored from an old copy. Each region has a *declared state*, a number that
+only grows: the region is active while it is even, and gone while it is odd.
 
 Rules
 -----
-1. A node gives each of its incarnations a number and a random id, and keeps them all on its disk. A
-   peer remembers the last incarnation that it met, durably before it confirms it.
-2. A peer confirms a new incarnation once the node knows all incarnations that the peer remembers:
-   from its disk, or because it has distrusted itself for them.
-3. A disk that does not know an incarnation of its own node is an old copy, or an empty one. The
-   numbers alone would not show that: an old copy that starts several times catches up with them.
-4. Peers tell each other the incarnations that they remember. One that was only heard of is kept
-   beside the last one that was met, and never in its place: it may be that of an old copy, which
-   another peer believed because it did not know better.
-5. When all disks are replaced by old copies at once, no peer remembers a later incarnation. But a
-   node finds that its files are a copy (``kvnode.storage.disk``), and is then in doubt. The doubt
-   ends when a peer that is not in doubt remembers an incarnation of the node from before that. By
-   rule 2 that peer would also name a later one. A node in doubt does not tell a peer of the peer's
-   own incarnations. When all nodes are in doubt, only an operator can decide.
-6. Nodes keep the larger of two states, so they may arrive late, twice, in another order or not at
-   all, and no operator undoes by accident what another one has said since. It is 0 at first.
-7. A state is stored in the same batch as everything that this node does because of it
+1. A node gives each of its incarnations a number and a random id, and keeps them all on disk. A
+   peer durably stores the last incarnation that checked in with it, before confirming it.
+2. A peer confirms a new incarnation once the node knows all incarnations that the peer has stored.
+   The node knows them either from its disk, or because it has fenced itself on learning of them.
+   The same incarnation may be confirmed repeatedly.
+3. A disk that lacks one of its own node's incarnations is an old copy or empty. Numbers alone would
+   not reveal that, because an old copy that restarts several times before it reaches a peer catches
+   up with them.
+4. Peers gossip the incarnations that they have stored, so a peer that was down learns of them too.
+   A gossiped incarnation is stored next to the last directly confirmed one, never in its place: it
+   may belong to an old copy that another peer accepted for lack of better information.
+5. If all disks are replaced with old copies at once, no peer knows a later incarnation. But each
+   node detects that its files were copied (``kvnode.storage.disk``), and is then *unverified*. It
+   is verified when a verified peer reports one of its incarnations from before the copy, because by
+   rule 2 that peer would also report any later one. An unverified node does not report a peer's
+   incarnations to that peer. If all nodes are unverified, only an operator can decide.
+6. A region's state starts at 0, and nodes keep the larger of two states. States may therefore
+   arrive late, twice, out of order or not at all, and one operator cannot accidentally undo
+   another's later decision.
+7. A state is stored in the same batch as all changes that follow from it
    (``kvnode.services.regions.links``).
-8. The format number only grows. It is stored in the same batch as the first record that needs it,
-   or an earlier one, so a release that opens a database can read every record in it.
+8. The format number only grows. It is stored no later than the first record that needs it, so a
+   release that can open a database can read every record in it.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -53,43 +56,47 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings
 
 INCARNATION_ID_BYTES: Final = 8
-#: The beginning of the row at ``PLACE_KEY``: ``Incarnations.copied_ms`` and
+#: The start of the row at ``PLACE_KEY``: ``Incarnations.copied_ms`` and
 #: ``Incarnations._copied_incarnation``.
 _COPIED: Final = Row(">QQ")
 _ROW: Final = Row(f">Q{INCARNATION_ID_BYTES}s")
-#: The kind of note that holds a peer's newest incarnation on a full disk: a ``_ROW``, and its name.
+#: The kind of note that records a peer's newest incarnation on a full disk: a ``_ROW`` and the
+#: peer's name.
 _PEER: Final = "peer"
 
 
 class Incarnation(NamedTuple):
+    """One start of a node: its sequence number and a random id."""
+
     number: int
     incarnation_id: bytes
 
 
 def incarnation_from_wire(field: object) -> Incarnation:
-    """Read an incarnation from a message: [number, id]. Raises TypeError or ValueError."""
+    """Decode an incarnation from a message field: [number, id]. Raises TypeError or ValueError."""
     if not isinstance(field, list):
-        raise TypeError("not an incarnation's number and id")
+        raise TypeError("an incarnation must be a number and an id")
     number, incarnation_id = field
     if not (isinstance(number, int) and isinstance(incarnation_id, bytes)):
-        raise TypeError("not an incarnation's number and id")
+        raise TypeError("an incarnation must be a number and an id")
     if not (0 <= number < 1 << 64 and len(incarnation_id) == INCARNATION_ID_BYTES):
         raise ValueError("an incarnation's number or id is out of range")
     return Incarnation(number, incarnation_id)
 
 
 class Incarnations:
+    """The stored incarnations of this node and its peers (rules 1 to 5)."""
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        #: When this disk was found to be a copy, as long as no peer has ended the doubt (rule 5);
-        #: 0 without a doubt.
+        #: When this disk was found to be a copy, while it is unverified (rule 5); otherwise 0.
         self.copied_ms = 0
-        #: The number of the incarnation at which the copy was found. A peer that remembers an
-        #: earlier one has known the files before they were copied.
+        #: The incarnation number at which the copy was detected. A peer that knows an earlier one
+        #: knew the files before they were copied.
         self._copied_incarnation = 0
 
     def detect_copy(self, place: bytes, now_ms: int, incarnation: int) -> None:
-        """Find out by the files' place whether they are a copy. To be called once, at start."""
+        """Detect whether the files were copied, given ``Disk.place``. Call once, at start-up."""
         row = self._engine.latest(PLACE_KEY)
         if row is not None:
             self.copied_ms, self._copied_incarnation = _COPIED.unpack_from(row)
@@ -103,7 +110,7 @@ class Incarnations:
         self._engine.put(PLACE_KEY, _COPIED.pack(self.copied_ms, self._copied_incarnation) + place)
 
     def vouched_for(self, remembered: Sequence[Incarnation]) -> None:
-        """Note what a peer that is not in doubt itself remembers of this node (rule 5)."""
+        """Verify this disk if a verified peer's record of its incarnations allows that (rule 5)."""
         if any(
             incarnation.number < self._copied_incarnation or not self.knows(incarnation)
             for incarnation in remembered
@@ -111,7 +118,7 @@ class Incarnations:
             self.trust()
 
     def trust(self) -> None:
-        """End the doubt: the disk is the latest one, or the node knows what it lacks."""
+        """Mark this disk as verified: it is the latest copy, or the node knows what it lacks."""
         row = self._engine.latest(PLACE_KEY)
         if self.copied_ms and row is not None:
             self.copied_ms = 0
@@ -120,14 +127,14 @@ class Incarnations:
     def meet(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
     ) -> list[Incarnation]:
-        """Confirm a peer's incarnation and remember it, if it knows all earlier ones (rule 2).
+        """Confirm and store a peer's incarnation, if the peer knows all its earlier ones (rule 2).
 
-        Otherwise these are returned.
+        Returns the incarnations that the peer does not know, which is an empty list on success.
         """
-        remembered = self._remembered(peer)
-        unknown = [one for one in remembered if one != incarnation and one not in known]
+        remembered = self._stored(peer)
+        unknown = [entry for entry in remembered if entry != incarnation and entry not in known]
         if not unknown and remembered != [incarnation]:
-            self._remember(peer, [incarnation])
+            self._store(peer, [incarnation])
         return unknown
 
     def when_remembered(self, peer: NodeId, done: Callable[[], None]) -> None:
@@ -139,7 +146,7 @@ class Incarnations:
         self._engine.barrier_or_note(note, done)
 
     def restore(self) -> None:
-        """Remember the incarnations that earlier runs met while the disk was full."""
+        """Restore the peer incarnations that earlier runs recorded while the disk was full."""
 
         def put(noted: bytes) -> None:
             self.hear(NodeId(noted[_ROW.size :].decode()), Incarnation(*_ROW.unpack_from(noted)))
@@ -147,37 +154,37 @@ class Incarnations:
         self._engine.replay_notes(_PEER, put)
 
     def hear(self, peer: NodeId, incarnation: Incarnation) -> None:
-        """Remember an incarnation of a peer that another node has met (rule 4)."""
-        remembered = self._remembered(peer)
-        if all(one.number < incarnation.number for one in remembered):
-            self._remember(peer, [*remembered[:1], incarnation])
+        """Store a peer's incarnation that a third node has reported (rule 4)."""
+        remembered = self._stored(peer)
+        if all(entry.number < incarnation.number for entry in remembered):
+            self._store(peer, [*remembered[:1], incarnation])
 
     def told(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
     ) -> list[tuple[NodeId, Incarnation]]:
-        """Return the newest incarnation that is remembered of some peers, or of all.
+        """Return the newest stored incarnation of each of ``peers``, or of all peers, for gossip.
 
-        A node in doubt leaves out that of the listener (rule 5).
+        An unverified node omits the recipient's own incarnation (rule 5).
         """
         if peers is None:
             peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
-        met = [(node, self._remembered(node)) for node in sorted(peers)]
+        met = [(node, self._stored(node)) for node in sorted(peers)]
         found = [(node, incarnations[-1]) for node, incarnations in met if incarnations]
-        return [one for one in found if one[0] != listener or not self.copied_ms]
+        return [entry for entry in found if entry[0] != listener or not self.copied_ms]
 
     def knows(self, incarnation: Incarnation) -> bool:
         return self._engine.latest(own_incarnation_key(*incarnation)) is not None
 
     def learn(self, incarnation: Incarnation) -> None:
-        """Store an incarnation of this node, in one batch with the doubts that it causes."""
+        """Store one of this node's own incarnations, in the same batch as any resulting fencing."""
         self._engine.put(own_incarnation_key(*incarnation), b"")
 
-    def _remembered(self, peer: NodeId) -> list[Incarnation]:
-        """Return the incarnation of a peer that was met last, then the newest heard of since."""
+    def _stored(self, peer: NodeId) -> list[Incarnation]:
+        """Return a peer's last confirmed incarnation, followed by any newer gossiped one."""
         row = self._engine.latest(incarnation_key(peer))
         return decode_incarnations(row) if row is not None else []
 
-    def _remember(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
+    def _store(self, peer: NodeId, incarnations: Sequence[Incarnation]) -> None:
         self._engine.put(
             incarnation_key(peer), b"".join(_ROW.pack(*incarnation) for incarnation in incarnations)
         )
@@ -186,11 +193,11 @@ class Incarnations:
 def decode_incarnations(row: bytes) -> list[Incarnation]:
     incarnations = [Incarnation(*fields) for fields in _ROW.iter_unpack(row)]
     if not incarnations:
-        raise CorruptBlock("a peer is remembered without an incarnation")
+        raise CorruptBlock("a peer's stored row has no incarnation")
     return incarnations
 
 
-#: The largest declared state that is accepted. Operators will never need so many.
+#: The limit on a declared state, far beyond what operators will reach.
 REVISION_MAX: Final = (1 << 32) - 1
 _DECLARED_ROW: Final = Row(">Q")
 
@@ -200,13 +207,15 @@ def is_gone(declared: int) -> bool:
 
 
 class RegionStates:
+    """The declared state of each region, active or gone (rules 6 and 7)."""
+
     def __init__(self, engine: Engine, own: str, others: Sequence[str]) -> None:
         self._engine = engine
         self._others = tuple(others)
         self.own = own
-        #: By region; those of which no operator has spoken are missing.
+        #: The state of each region. Regions whose state has never changed are absent.
         self.declared: dict[str, int] = {}
-        #: How often ``take`` raised any of them since this process began.
+        #: The number of times that ``take`` has raised a state since this process started.
         self.changes = 0
 
     def declared_of(self, region: str) -> int:
@@ -228,13 +237,13 @@ class RegionStates:
         return [region for region in (self.own, *self._others) if self.is_gone(region)]
 
     def take(self, declared: Mapping[str, int]) -> list[str]:
-        """Take over later states. Returns the regions whose state changed."""
-        risen = [region for region, state in declared.items() if state > self.declared_of(region)]
-        for region in risen:
+        """Merge declared states, and return the regions whose state changed."""
+        raised = [region for region, state in declared.items() if state > self.declared_of(region)]
+        for region in raised:
             self.declared[region] = declared[region]
             self._engine.put(region_state_key(region), _DECLARED_ROW.pack(declared[region]))
-        self.changes += bool(risen)
-        return risen
+        self.changes += bool(raised)
+        return raised
 
     def restore(self) -> None:
         for key, value in scan_prefix(self._engine, REGION_STATE_PREFIX):
@@ -242,7 +251,7 @@ class RegionStates:
 
 
 class ClusterFormat:
-    """The cluster's format number, as far as this node knows it (``kvnode.topology.formats``)."""
+    """The cluster's format number as this node knows it (``kvnode.topology.formats``)."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -259,12 +268,12 @@ class ClusterFormat:
             )
 
     def admit(self, encoded: bytes) -> None:
-        """Raise UpgradeNotFinalized if this database must not hold a verified record (rule 8)."""
+        """Raise UpgradeNotFinalized if a verified record needs a later format (rule 8)."""
         if not self.allows_v2 and version_of(encoded) > 1:
             self.require_v2("an erased, binary or large document, or one with attributes,")
 
     def raise_to(self, number: int) -> bool:
-        """Put a higher number in the current batch. Returns whether it is higher."""
+        """Raise the format number in the current batch. Returns False if it is not higher."""
         if number <= self.number:
             return False
         store_format(self._engine, number)
@@ -273,10 +282,10 @@ class ClusterFormat:
 
 
 def restore_layouts(engine: Engine, rings: Rings) -> None:
-    """Put stored layouts that are newer into ``rings``, before anything is derived from these."""
+    """Load newer stored layouts into ``rings``. Call this before deriving anything from them."""
     for _, encoded in scan_prefix(engine, LAYOUT_PREFIX):
         try:
             if layout := rings.newer(encoded):
                 rings.adopt(layout)
         except ValueError as error:
-            raise CorruptBlock(f"a layout is damaged: {error}") from error
+            raise CorruptBlock(f"a stored layout is corrupt: {error}") from error

@@ -1,12 +1,12 @@
-"""Remembers idempotency keys that came with two bodies, because one of the bodies is lost.
+"""Records idempotency keys that were used with two bodies, because one of the bodies is lost.
 
 Rules
 -----
-1. When a replica meets creates of two bodies under one id, ``kvnode.record.merge`` decides which
-   one stays. The replica keeps a row about the lost one, in the same batch, without content or key.
-2. Hints, repairs and comparisons bring the same two bodies again and again. They count as one
-   conflict as long as its row is kept. The newest ROWS_MAX rows are.
-3. A fingerprint would confirm a guess of a short body, so fingerprints are never logged, and are
+1. When a replica sees two different creates for one id, ``kvnode.record.merge`` picks the winner.
+   In the same batch, the replica stores a row about the loser, without its content or key.
+2. Hints, read repair and anti-entropy deliver the same two bodies repeatedly. They count as one
+   conflict for as long as its row exists. Only the newest ROWS_MAX rows are kept.
+3. A fingerprint could confirm a guess of a short body, so fingerprints are never logged, and are
    erased from the rows like dropped content. The rest of the row stays.
 """
 
@@ -29,7 +29,7 @@ _ROW: Final = Row(">16sQQ8sQ8s")
 
 
 class Conflict(msgspec.Struct, frozen=True):
-    """One row. The fingerprints are their first bytes, and empty once they are erased."""
+    """One recorded conflict. Its fingerprints are truncated, and empty once they are erased."""
 
     document_id: DocumentId
     met_at_ms: int
@@ -44,10 +44,13 @@ class Conflict(msgspec.Struct, frozen=True):
 
 
 def conflict_fields(conflict: Conflict) -> dict[str, str | int]:
+    """Return a conflict's fields in a form for JSON and the log."""
     fields = msgspec.structs.asdict(conflict)
     document = format_document_id(fields.pop("document_id"))
-    words = {name: one.hex() if isinstance(one, bytes) else one for name, one in fields.items()}
-    return {"document": document} | words
+    formatted = {
+        name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()
+    }
+    return {"document": document} | formatted
 
 
 def without_fingerprints(conflict: Conflict) -> Conflict:
@@ -55,6 +58,8 @@ def without_fingerprints(conflict: Conflict) -> Conflict:
 
 
 class Conflicts:
+    """The durable log of a replica's most recent key conflicts."""
+
     def __init__(
         self, engine: Engine, residue: Residue, clock: Clock, rows_max: int = ROWS_MAX
     ) -> None:
@@ -62,7 +67,7 @@ class Conflicts:
         self._residue = residue
         self._clock = clock
         self._rows_max = rows_max
-        #: By number, oldest first.
+        #: The conflicts by row number, oldest first.
         self._rows: dict[int, Conflict] = {}
         self._known: dict[tuple[bytes, int, int], None] = {}
         self._next = 0
@@ -72,11 +77,11 @@ class Conflicts:
         for key, value in salvage_prefix(self._engine, CONFLICT_PREFIX):
             number, conflict = number_of(key), Conflict(*_ROW.unpack(value))
             is_erased = value == _encode(number, without_fingerprints(conflict))
-            self._take(number, without_fingerprints(conflict) if is_erased else conflict)
+            self._add(number, without_fingerprints(conflict) if is_erased else conflict)
             self._next = number + 1
 
     def record(self, document_id: bytes, kept: Create, lost: Create) -> Conflict | None:
-        """Store that ``lost`` gave way to ``kept``. Returns None if that is known already."""
+        """Record that ``kept`` has won over ``lost``. Returns None if that is already recorded."""
         conflict = Conflict(
             DocumentId(document_id),
             self._clock.wall_ms(),
@@ -87,7 +92,7 @@ class Conflicts:
         )
         if conflict.bodies in self._known:
             return None
-        self._take(self._next, conflict)
+        self._add(self._next, conflict)
         self._engine.put(conflict_key(self._next), _encode(self._next, conflict))
         self._next += 1
         self.count += 1
@@ -99,7 +104,7 @@ class Conflicts:
         return conflict
 
     def erase_fingerprints(self, is_due: Callable[[Conflict], bool]) -> int:
-        """Erase the fingerprints of the conflicts that are due. Returns of how many."""
+        """Erase the fingerprints of conflicts that match ``is_due``, and return their number."""
         due = {
             number: without_fingerprints(conflict)
             for number, conflict in self._rows.items()
@@ -117,7 +122,7 @@ class Conflicts:
     def __len__(self) -> int:
         return len(self._rows)
 
-    def _take(self, number: int, conflict: Conflict) -> None:
+    def _add(self, number: int, conflict: Conflict) -> None:
         self._rows[number] = conflict
         self._known[conflict.bodies] = None
 

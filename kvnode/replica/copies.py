@@ -1,7 +1,8 @@
-"""The copies of documents that a node holds apart from its records, and how to drop their content.
+"""Lists the document copies that a node holds besides its records, and drops their content.
 
-Hints, outbox entries and quarantined copies wait for other nodes or for an operator, possibly for
-ever. No erasing delete reaches them, because their holder need not be a replica of the document.
+Hints, outbox entries and quarantined copies wait for other nodes or for an operator, possibly
+forever. An erasing delete does not reach them, because their holder need not be a replica of the
+document.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,7 +20,7 @@ from kvnode.topology.ids import DocumentId, NodeId
 _PAGE: Final = 64
 
 Place = Literal["hint", "outbox", "quarantine"]
-#: The slot of each place (``kvnode.replica.residue``).
+#: The residue slot of each kind of copy (``kvnode.replica.residue``).
 SLOTS: Final[dict[Place, bytes]] = {
     "hint": HINT_PREFIX,
     "outbox": OUTBOX_PREFIX,
@@ -28,12 +29,14 @@ SLOTS: Final[dict[Place, bytes]] = {
 
 
 class Copy(NamedTuple):
+    """A document's copy in a hint, an outbox entry or the quarantine."""
+
     place: Place
     document_id: DocumentId
-    #: The record, which has not been verified.
+    #: The encoded record, which has not been verified.
     encoded: bytes
-    #: Drops the content. It takes an erasing tombstone, which is passed on to whoever waits for the
-    #: copy, or None for a document that has expired.
+    #: Drops the content. Its argument is an erasing tombstone, which is delivered in place of the
+    #: copy, or None if the document has expired.
     drop: Callable[[Tombstone | None], None]
 
 

@@ -1,7 +1,7 @@
 """RPC handlers of this node's replica: MERGE, FETCH, VOTE, VOTE_MERGE and INSPECT.
 
-INSPECT shows operators what this node holds of a document, without its content. That includes
-records that the node itself does not trust at the moment, and the reason.
+INSPECT shows operators this node's state of a document, without its content. It also reports
+records that the node does not currently serve, and the reason.
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ from kvnode.topology.ids import NodeId, partition_of
 
 
 class ReplicaHandlers:
-    """Checks the fields of requests from peers, and passes them to the replica."""
+    """Validates requests from peers, and passes them to the replica."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -36,19 +36,21 @@ class ReplicaHandlers:
         }
 
     def _merge(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
-        hint_for, patient, sender_purged, flat = fields
+        hint_for, deferrable, sender_purged, flat = fields
         if not (hint_for is None or isinstance(hint_for, str)) or not isinstance(flat, list):
-            raise TypeError("not a hint's target and a list of records")
+            raise TypeError("expected a hint target and a list of records")
         if not (sender_purged is None or isinstance(sender_purged, int)):
-            raise TypeError("not the number of a bucket")
+            raise TypeError("sender_purged is not an integer")
         pairs = pairs_of(flat, MERGE_RECORDS_MAX)
         if hint_for is not None:
-            self._hold_all(connection, request_id, NodeId(hint_for), pairs)
+            self._store_hints(connection, request_id, NodeId(hint_for), pairs)
             return
-        merged, is_patient = partial(_merged, connection, request_id), bool(patient)
-        self._replica.merge_all(pairs, merged, sender_purged=sender_purged, patient=is_patient)
+        merged, is_deferrable = partial(_on_merged, connection, request_id), bool(deferrable)
+        self._replica.merge_all(
+            pairs, merged, sender_purged=sender_purged, deferrable=is_deferrable
+        )
 
-    def _hold_all(
+    def _store_hints(
         self,
         connection: Responder,
         request_id: int,
@@ -69,9 +71,9 @@ class ReplicaHandlers:
                 self._replica.hints.hold(target, document_id, encoded, partial(held, index))
             except StoreError as error:
                 exceptions.append([index, None, error.code, str(error)])
-        # Barriers fire in order. When this one fires, ``held`` was called for every hint.
-        answer = partial(_answer, connection, request_id, exceptions)
-        self._replica.when_durable(answer, patient=False)
+        # Barriers fire in order, so ``held`` has been called for every hint before this one fires.
+        respond = partial(_send_exceptions, connection, request_id, exceptions)
+        self._replica.when_durable(respond, deferrable=False)
 
     def _fetch(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         document_id, known_header = fields
@@ -84,15 +86,15 @@ class ReplicaHandlers:
         check_id(document_id)
         if not (isinstance(fingerprint, bytes) and len(fingerprint) == FINGERPRINT_BYTES):
             raise TypeError("fingerprint is not 16 bytes")
-        voted = partial(_voted, connection, request_id)
+        voted = partial(_on_voted, connection, request_id)
         self._replica.vote(document_id, fingerprint, voted)
 
     def _vote_merge(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
-        hint_for, _patient, sender_purged, flat = fields
+        hint_for, _deferrable, sender_purged, flat = fields
         if hint_for is not None or sender_purged is not None or not isinstance(flat, list):
             raise TypeError("VOTE_MERGE takes only a list of records")
         pairs = pairs_of(flat, MERGE_RECORDS_MAX)
-        self._replica.vote_and_merge(pairs, partial(_merged, connection, request_id))
+        self._replica.vote_and_merge(pairs, partial(_on_merged, connection, request_id))
 
     def _inspect(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (document_id,) = fields
@@ -101,22 +103,22 @@ class ReplicaHandlers:
         connection.reply(request_id, to_wire(inspect(self._replica, document_id, partition)), 256)
 
 
-def _merged(connection: Responder, request_id: int, exceptions: Exceptions) -> None:
+def _on_merged(connection: Responder, request_id: int, exceptions: Exceptions) -> None:
     rows: list[Fields] = [
-        [index, what, None, None]
-        if isinstance(what, bytes)
-        else [index, None, what.code, str(what)]
-        for index, what in exceptions.items()
+        [index, result, None, None]
+        if isinstance(result, bytes)
+        else [index, None, result.code, str(result)]
+        for index, result in exceptions.items()
     ]
-    _answer(connection, request_id, rows)
+    _send_exceptions(connection, request_id, rows)
 
 
-def _answer(connection: Responder, request_id: int, exceptions: list[Fields]) -> None:
+def _send_exceptions(connection: Responder, request_id: int, exceptions: list[Fields]) -> None:
     size_bytes = sum(len(row[1]) for row in exceptions if row[1] is not None)
     connection.reply(request_id, [exceptions or None], size_bytes)
 
 
-def _voted(connection: Responder, request_id: int, voted: bytes, held: bytes | None) -> None:
+def _on_voted(connection: Responder, request_id: int, voted: bytes, held: bytes | None) -> None:
     connection.reply(request_id, [voted, held], len(held) if held else 0)
 
 
@@ -128,21 +130,23 @@ class Held(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     checksum: bytes | None
     size_bytes: int | None
     deleted_at_ms: int | None
-    #: When the record may leave the disk, as far as this replica knows.
+    #: The tombstone's purge time, or the expiry time if there is no tombstone.
     delete_at_ms: int | None
 
 
 class Inspection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """One node's state of a document, as reported by INSPECT."""
+
     #: Whether the node is one of the document's owners.
     owner: bool
-    #: Why the node's answers don't count at the moment.
+    #: Why the node does not serve the partition; None if it does.
     doubt: Literal["fenced", "joining"] | None
     record: Held | None
-    #: Whether there is a record that fails its checksum.
+    #: Whether the stored record is unreadable.
     damaged: bool
-    #: The nodes for which a copy is kept here as a hint.
+    #: The nodes for which this node holds a hint of the document.
     hints_for: tuple[NodeId, ...]
-    #: The state of a copy in quarantine.
+    #: The state of the document's quarantined copy, if there is one.
     quarantined: Literal["asked", "orphan"] | None
 
 
@@ -158,12 +162,12 @@ def inspect(replica: Replica, document_id: bytes, partition: int) -> Inspection:
     doubt: Literal["fenced", "joining"] | None = None
     if replica.fenced[partition]:
         doubt = "fenced"
-    elif not replica.believes(partition):
+    elif not replica.is_readable(partition):
         doubt = "joining"
     return Inspection(
         owner=replica.owns(partition),
         doubt=doubt,
-        record=_held(record) if record is not None else None,
+        record=_summarize(record) if record is not None else None,
         damaged=damaged,
         hints_for=tuple(replica.hints.targets_with(document_id)),
         quarantined=replica.quarantine.state_of(document_id),
@@ -176,11 +180,11 @@ def to_wire(inspection: Inspection) -> Fields:
 
 
 def from_wire(raw: object) -> Inspection:
-    """Return the inspection from which ``to_wire`` made these fields. Raises ValueError."""
+    """Decode the fields of a response to INSPECT. Raises ValueError."""
     return msgspec.convert(raw, Inspection)
 
 
-def _held(record: Record) -> Held:
+def _summarize(record: Record) -> Held:
     create, tombstone = record.create, record.tombstone
     expires_at_ms = create.expires_at_ms if create and create.expires_at_ms != NEVER_MS else None
     return Held(

@@ -1,31 +1,31 @@
-"""The hash trees, which show whether and where the records of two replicas differ.
+"""Merkle trees, which anti-entropy uses to find where two replicas differ.
 
-Each partition has one tree. ``HashForest`` holds the trees of a node, and ``LeafLog`` stores their
-leaves. Every record changes a leaf, and hardly any two records of a batch change the same one. A
-row for each leaf would therefore mean as many rows as records, and a tenth of the CPU time of a
-create. So each batch puts all leaves that it changed in one row, and now and then all leaves are
-written.
+Each partition has one tree. ``HashForest`` holds a node's trees, and ``LeafLog`` persists their
+leaves. Every record changes a leaf, and records in one batch rarely share a leaf. A row per leaf
+would therefore double the rows written, and cost a tenth of a create's CPU time. Instead, each
+batch logs all its changed leaves in one row, and a snapshot of all leaves is written occasionally.
 
 Rules
 -----
-1. A record's digest covers its id and its whole header, and so its state and its content's
-   checksum. A leaf is the XOR of the digests of its records. So adding and removing a record cost
-   the same, in any order, and equal sets of records have equal leaves.
-2. The last 16 bits of its id (the tail) select the leaf of a LASTING record. So a leaf is one short
-   range of keys, and a partition is a range of leaves. Roots are kept up to date; the inner nodes
-   below them are computed on request.
-3. EXPIRING and DELETED records are in buckets, by the time at which they end (``kvnode.codec``). A
-   comparison names the first bucket of each family that counts. The ones before are being removed.
-4. Leaves are summed for a whole batch at once, or when somebody asks for them. Changed leaves and
-   buckets are handed out once, to be stored in the same batch as the records.
-5. Batches that change leaves are numbered. The leaves of batch n go to slot n modulo SLOTS, behind
-   the number n. Slots are overwritten, and deleted only to erase the digests in them.
-6. A batch writes all leaves, in chunks, if it would overwrite a slot that is still needed, or if
-   there have been as many changes as there are leaves. Each chunk has the number of that batch.
-7. To restore the leaves, read the chunks and then apply the changes of later batches, in order.
+1. A record's digest covers its id and its whole header, and thus its state and its content's
+   checksum. A leaf is the XOR of its records' digests. Adding and removing a record are therefore
+   the same operation, in any order, and equal sets of records have equal leaves.
+2. The last 16 bits of a LASTING record's id (the tail) select its leaf. A leaf is thus a short key
+   range, and a partition is a range of leaves. Roots are kept up to date, and inner nodes are
+   computed on demand.
+3. EXPIRING and DELETED records are grouped into time buckets (``kvnode.codec``). Each repair
+   session specifies the first bucket of each family to compare. Earlier buckets are being removed.
+4. Leaves are updated lazily, once per batch or when they are read. Each changed leaf and bucket is
+   returned once, to be stored in the same batch as the records.
+5. Batches that change leaves are numbered. Batch n writes its number and its leaves to slot n
+   modulo SLOTS. Slots are overwritten, and are deleted only to erase their digests.
+6. A batch writes a snapshot of all leaves, in chunks, if it would overwrite a slot that is still
+   needed, or once there have been as many changes as leaves. Each chunk carries that batch's
+   number.
+7. To restore the leaves, read the snapshot, then apply the changes of later batches in order.
 
-Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7 (Merkle trees, there without XOR);
-Bellare and Micciancio, "A New Paradigm for Collision-Free Hashing", EUROCRYPT 1997 (XOR of hashes).
+Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7 (Merkle trees, there without XOR); Bellare
+and Micciancio, "A New Paradigm for Collision-Free Hashing", EUROCRYPT 1997 (XOR of hashes).
 """
 
 import struct
@@ -45,13 +45,13 @@ from kvnode.storage.commit import Engine
 from kvnode.storage.keys import LEAVES, Bucket, change_key, leaves_key
 from kvnode.storage.rows import Row
 
-#: How many children an inner node has.
+#: The number of children of an inner node.
 FANOUT: Final = 16
 DIGEST_BYTES: Final = 8
 
 
 class Span(msgspec.Struct, frozen=True, order=True):
-    """A node of the tree over LASTING records, which covers ``width`` leaves from ``first`` on."""
+    """A node of the Merkle tree over LASTING records: ``width`` leaves, starting at ``first``."""
 
     first: int
     width: int
@@ -69,9 +69,9 @@ def tail_of(document_id: bytes) -> int:
     return document_id[14] << 8 | document_id[15]
 
 
-#: How many records may wait to be summed.
+#: The limit on records whose digests have not yet been applied to the leaves.
 _UNSUMMED_MAX: Final = 4096
-#: A copy of this takes a third of the time that a new hash object takes.
+#: Copying this hash object takes a third of the time of creating a new one.
 _EMPTY: Final = blake2b(digest_size=DIGEST_BYTES)
 
 
@@ -85,11 +85,11 @@ def digest_of(document_id: bytes, encoded: bytes) -> int:
 def _add_leaves(
     rows: Sequence[bytes], leaves: "array[int]", roots: "array[int]", changed: dict[int, None]
 ) -> int:
-    """Add the digests of rows to leaves and roots, and return the XOR of all of them.
+    """XOR the digests of records into leaves and roots, and return the XOR of those digests.
 
     Args:
         rows: The id and the header of each record.
-        changed: Gets the numbers of the leaves.
+        changed: Receives the numbers of the changed leaves.
     """
     copy, number_of = _EMPTY.copy, int.from_bytes
     width, total = len(leaves) // len(roots), 0
@@ -109,11 +109,11 @@ add_leaves: Final = _add_leaves if core is None else core.add_leaves
 
 
 class HashForest:
-    """The hash trees of all partitions.
+    """The Merkle trees of all partitions.
 
     Args:
-        partitions: Their number, a power of two and at most LEAVES.
-        bucket_ms: The length of a bucket.
+        partitions: The number of partitions, a power of two and at most LEAVES.
+        bucket_ms: The duration of a time bucket.
     """
 
     def __init__(self, partitions: int, bucket_ms: int) -> None:
@@ -124,31 +124,31 @@ class HashForest:
         #: The XOR of each partition's leaves.
         self._roots = array("Q", [0]) * partitions
         self._buckets: dict[Bucket, int] = {}
-        #: The numbers of the buckets that are not empty, by family and partition.
+        #: The numbers of the non-empty buckets, by family and partition.
         self._numbers: dict[tuple[Family, int], dict[int, None]] = {}
         self._changed_leaves: dict[int, None] = {}
         self._changed_buckets: dict[Bucket, None] = {}
         self._total = 0
-        #: The id and the header of each LASTING record that has come or gone since leaves were
-        #: summed.
+        #: The id and header of each LASTING record that was added or removed since the leaves were
+        #: last updated.
         self._unsummed: list[bytes] = []
 
-    # Changing -----------------------------------------------------------------------------
+    # Updating -----------------------------------------------------------------------------
 
     def toggle(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
-        """Add a record that was not in the trees, or remove one that was."""
+        """Add a record to the trees, or remove it if it is already in them."""
         if lifetime.family is LASTING:
             self.toggle_lasting([document_id + encoded[:HEADER_BYTES]])
             return
         self.toggle_in(self.bucket(document_id, lifetime), digest_of(document_id, encoded))
 
     def toggle_in(self, bucket: Bucket, digest: int) -> None:
-        """Add or remove a record of a bucket, of which only the digest is given."""
+        """Add a record's digest to a bucket, or remove it if it is already there."""
         self.restore_bucket(bucket, digest)
         self._changed_buckets[bucket] = None
 
     def restore_bucket(self, bucket: Bucket, digest: int) -> None:
-        """Do the same with a digest that the database has already."""
+        """XOR a digest that is already stored into a bucket, without marking it as changed."""
         self._total ^= digest
         digest ^= self._buckets.get(bucket, 0)
         numbers = self._numbers.setdefault((bucket.family, bucket.partition), {})
@@ -160,7 +160,7 @@ class HashForest:
             numbers.pop(bucket.number, None)
 
     def toggle_lasting(self, rows: Sequence[bytes]) -> None:
-        """Add or remove LASTING records, of which each row has the id and the header."""
+        """Add or remove LASTING records. Each row is a record's id followed by its header."""
         self._unsummed += rows
         if len(self._unsummed) >= _UNSUMMED_MAX:
             self._sum()
@@ -173,7 +173,7 @@ class HashForest:
 
     @property
     def total(self) -> int:
-        """The XOR of all digests. It shows whether the rows in the database belong together."""
+        """The XOR of all digests, used to check that the stored rows are consistent."""
         self._sum()
         return self._total
 
@@ -182,7 +182,7 @@ class HashForest:
         return Bucket(lifetime.family, partition, lifetime.ends_at_ms // self.bucket_ms)
 
     def mark(self, tail: int) -> None:
-        """Have a leaf stored in the next batch."""
+        """Mark a leaf as changed, so that the next batch stores it."""
         self._changed_leaves[tail] = None
 
     def restore_leaf(self, tail: int, digest: int) -> None:
@@ -207,12 +207,12 @@ class HashForest:
         return struct.pack(f">{count}Q", *self._leaves[first : first + count])
 
     def differing_leaves(self, first: int, digests: "array[int]") -> list[int]:
-        """Return which of the leaves from ``first`` on differ from the given digests."""
+        """Compare ``digests`` with the leaves from ``first`` on, and return those that differ."""
         self._sum()
         ours = self._leaves[first : first + len(digests)]
         if ours == digests:
             return []
-        return [first + at for at, digest in enumerate(digests) if digest != ours[at]]
+        return [first + index for index, digest in enumerate(digests) if digest != ours[index]]
 
     # Comparing ----------------------------------------------------------------------------
 
@@ -229,7 +229,7 @@ class HashForest:
         return self._buckets.get(bucket, 0)
 
     def buckets(self, family: Family, partition: int, first: int) -> Iterator[tuple[int, int]]:
-        """Yield (number, digest) of a partition's buckets from ``first`` on, without empty ones."""
+        """Yield (number, digest) for a partition's non-empty buckets, starting at ``first``."""
         for number in sorted(self._numbers.get((family, partition), ())):
             if number >= first:
                 yield number, self._buckets[Bucket(family, partition, number)]
@@ -238,21 +238,21 @@ class HashForest:
         return iter(list(self._buckets))
 
     def root(self, partition: int, first_expiring: int, first_deleted: int) -> int:
-        """Return one digest over all records of a partition that count in a comparison (rule 3)."""
+        """Return a partition's root digest, excluding buckets before the given ones (rule 3)."""
         self._sum()
         digest = self._roots[partition]
         for family, first in ((EXPIRING, first_expiring), (DELETED, first_deleted)):
-            for _, of_bucket in self.buckets(family, partition, first):
-                digest ^= of_bucket
+            for _, bucket_digest in self.buckets(family, partition, first):
+                digest ^= bucket_digest
         return digest
 
     def before(self, family: Family, partition: int, first: int) -> list[int]:
-        """Return the numbers of the buckets before ``first`` that are not empty, ascending."""
+        """Return the numbers of the non-empty buckets before ``first``, in ascending order."""
         numbers = self._numbers.get((family, partition))
         return sorted(number for number in numbers if number < first) if numbers else []
 
     def oldest(self, family: Family, partition: int) -> int | None:
-        """Return the lowest number of a bucket that is not empty."""
+        """Return the number of a partition's oldest non-empty bucket, or None."""
         return min(self._numbers.get((family, partition), ()), default=None)
 
 
@@ -262,18 +262,18 @@ def digests_to_bytes(digests: Iterable[int]) -> bytes:
 
 
 def digests_from_bytes(packed: bytes) -> list[int]:
-    """Unpack what ``digests_to_bytes`` packed. Raises ValueError if the length is impossible."""
+    """Unpack the result of ``digests_to_bytes``. Raises ValueError if the length is invalid."""
     if len(packed) % DIGEST_BYTES:
         raise ValueError("not a whole number of digests")
     return [
-        int.from_bytes(packed[at : at + DIGEST_BYTES], "big")
-        for at in range(0, len(packed), DIGEST_BYTES)
+        int.from_bytes(packed[index : index + DIGEST_BYTES], "big")
+        for index in range(0, len(packed), DIGEST_BYTES)
     ]
 
 
-#: How many batches have their changes in rows of their own (rule 5).
+#: The number of slots in the circular log of leaf changes (rule 5).
 SLOTS: Final = 4096
-#: How many leaves are in one row when all leaves are written.
+#: The number of leaves in each row of a snapshot.
 _CHUNK_LEAVES: Final = 4096
 _NUMBER: Final = Row(">Q")
 _CHUNK: Final = Row(f">{1 + _CHUNK_LEAVES}Q")
@@ -281,42 +281,42 @@ _CHANGE: Final = Row(">HQ")
 
 
 class LeafLog:
-    """Stores the leaves of a node's hash trees (rules 5 to 7)."""
+    """Persists the leaves of a node's Merkle trees as a snapshot and a log (rules 5 to 7)."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         #: The number of the last batch that changed leaves.
         self._number = 0
-        #: The number of the last batch that wrote all leaves.
-        self._written_out = 0
+        #: The number of the last batch that wrote a snapshot.
+        self._snapshot_number = 0
         self._changes_since = 0
         self._used_slots: dict[int, None] = {}
-        #: Whether the next batch is to write all leaves and delete all slots.
+        #: Whether the next batch must write a snapshot and delete all slots.
         self.drops_history = False
 
     def restore(
         self, forest: HashForest, chunks: Iterable[bytes], changes: Iterable[bytes]
     ) -> None:
-        """Put the stored leaves into a forest that has none.
+        """Load the stored leaves into an empty forest.
 
         Args:
-            chunks: The values under LEAVES_PREFIX, in the order of their keys.
+            chunks: The values under LEAVES_PREFIX, in key order.
             changes: The values under CHANGES_PREFIX.
 
         Raises:
-            CorruptBlock: one of the values was not made by ``put``.
+            CorruptBlock: A value is malformed.
         """
         first = 0
         for chunk in chunks:
             self._number, *digests = _CHUNK.unpack(chunk)
-            self._written_out = self._number
+            self._snapshot_number = self._number
             for digest in digests:
                 if digest:
                     forest.restore_leaf(first, digest)
                 first += 1
-        for number, change in sorted((_NUMBER.unpack_from(one)[0], one) for one in changes):
+        for number, change in sorted((_NUMBER.unpack_from(row)[0], row) for row in changes):
             self._used_slots[number % SLOTS] = None
-            if number <= self._written_out:
+            if number <= self._snapshot_number:
                 continue
             for tail, digest in _CHANGE.iter_unpack(change[_NUMBER.size :]):
                 forest.restore_leaf(tail, digest)
@@ -328,20 +328,20 @@ class LeafLog:
         self._number += 1
         self._changes_since += len(changed)
         if self.drops_history:
-            self._write_out(forest)
+            self._write_snapshot(forest)
             for slot in self._used_slots:
                 self._engine.delete(change_key(slot))
             self._used_slots, self.drops_history = {}, False
             return
-        if self._number - self._written_out >= SLOTS or self._changes_since >= LEAVES:
-            self._write_out(forest)
+        if self._number - self._snapshot_number >= SLOTS or self._changes_since >= LEAVES:
+            self._write_snapshot(forest)
             return
         packed = struct.pack(f">{'HQ' * len(changed)}", *chain.from_iterable(changed))
         self._used_slots[self._number % SLOTS] = None
         self._engine.put(change_key(self._number % SLOTS), _NUMBER.pack(self._number) + packed)
 
-    def _write_out(self, forest: HashForest) -> None:
-        self._written_out, self._changes_since = self._number, 0
+    def _write_snapshot(self, forest: HashForest) -> None:
+        self._snapshot_number, self._changes_since = self._number, 0
         number = _NUMBER.pack(self._number)
         for chunk, first in enumerate(range(0, LEAVES, _CHUNK_LEAVES)):
             packed = forest.pack_leaves(first, _CHUNK_LEAVES)

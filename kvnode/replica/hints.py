@@ -1,23 +1,24 @@
-"""Hints: the writes that this node keeps on its disk for nodes that could not take them.
+"""Hinted handoff storage: the writes that this node keeps for nodes that could not accept them.
 
 ``kvnode.services.repair.handoff`` delivers them.
 
 Rules
 -----
-1. There is at most one hint for each document and target. A later one is merged into it, and the
-   hint keeps its age.
-2. A hint is kept only if it fits within the caps (bytes per target, bytes overall), or erases the
+1. There is at most one hint per document and target. A later write is merged into it, and the hint
+   keeps its age.
+2. A hint is stored only if it fits within the per-target and total size limits, or if it erases the
    content of the hint that it is merged into.
-3. A hint older than the window is dropped, if an owner has the document: comparing whole ranges is
-   cheaper than delivering such a backlog.
-4. For every hint that is lost (overflow, expired, corrupt) the target's partition is *owed* a
-   comparison by anti-entropy, if this node is an owner of it too.
-5. A debt is repaid only by a comparison that began after the last loss.
-6. Its row is put in the same batch as the loss, so a crash can't take the hint and the knowledge
-   that it was lost.
-7. A damaged hint counts as lost. So do the hints that may have been where the disk can't be read.
-8. A hint is deleted only if it has not changed since it was delivered or given up.
-9. created = delivered + superseded + dropped + held, always: each hint is accounted for.
+3. A hint older than the hint window is dropped, provided that a replica has the document. After so
+   long an outage, anti-entropy is cheaper than delivering the backlog.
+4. For every lost hint (overflow, expired or corrupt), an anti-entropy repair of that partition with
+   the target is scheduled, if this node is a replica of it too. A fallback node has nothing to
+   compare, and the replicas repair each other anyway.
+5. A pending repair is completed only by a session that started after the last loss.
+6. A pending repair is stored in the same batch as the loss, so a crash cannot lose both the hint
+   and the knowledge that it was lost.
+7. A corrupt hint counts as lost, and so do hints that may have been in an unreadable block.
+8. A hint is deleted only if it has not changed since it was delivered or abandoned.
+9. Every hint is accounted for: created = delivered + superseded + dropped + held.
 """
 
 from collections.abc import Callable
@@ -51,27 +52,28 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.topology.settings import HintSettings
 
 HELD_AT_BYTES: Final = 8
-#: How often in a window a target's hints are checked for their age. So a hint may stay for this
-#: part of the window too long.
+#: The number of age checks per hint window. A hint may outlive the window by one such interval.
 _SWEEPS_PER_WINDOW: Final = 16
 
 #: Why a hint was lost.
 Loss = Literal["overflow", "expired", "corrupt"]
-#: Why a hint is no longer held. It is superseded when its document has expired.
+#: Why a hint was removed. It is superseded if its document has expired.
 Fate = Literal["delivered", "superseded"] | Loss
 
 
 class TargetHints(msgspec.Struct):
+    """The statistics of the hints for one target node."""
+
     count: int = 0
     size_bytes: int = 0
-    #: No hint for this target is older than this.
+    #: A lower bound on the creation time of this target's hints.
     oldest_ms: int | None = None
 
 
 class PendingRepair(msgspec.Struct, frozen=True):
-    """A comparison owed to a target because hints for one of its partitions were lost.
+    """An anti-entropy repair of one partition with a target for which hints were lost.
 
-    Each loss there puts another object in its place, by which ``repaid`` recognises later ones.
+    Each further loss replaces the object, so ``complete_repair`` can detect it by identity.
     """
 
     target: NodeId
@@ -88,6 +90,8 @@ def decode_hint(value: bytes) -> tuple[int, bytes]:
 
 
 class Hints:
+    """The durable store of this node's hints, and of the repairs that replace lost ones."""
+
     def __init__(
         self,
         engine: Engine,
@@ -105,9 +109,9 @@ class Hints:
         self._owned = owned
         self._window_ms = int(settings.window_s * 1000)
         self._targets: dict[NodeId, TargetHints] = {}
-        #: By (target, partition).
-        self._debts: dict[tuple[NodeId, int], PendingRepair] = {}
-        #: (target, partition) where hints may lie in a part of the disk that can't be read.
+        #: The pending repairs, by (target, partition).
+        self._pending_repairs: dict[tuple[NodeId, int], PendingRepair] = {}
+        #: The (target, partition) pairs whose hints may be in an unreadable block.
         self._unreadable: dict[tuple[NodeId, int], None] = {}
         self.created = 0
         self.delivered = 0
@@ -125,7 +129,7 @@ class Hints:
 
     def restore(self) -> None:
         for key, _ in salvage_prefix(self._engine, PENDING_REPAIR_PREFIX):
-            self._debts[parse_pending_repair_key(key)] = PendingRepair(
+            self._pending_repairs[parse_pending_repair_key(key)] = PendingRepair(
                 *parse_pending_repair_key(key)
             )
         gaps: list[tuple[bytes, bytes]] = []
@@ -133,7 +137,7 @@ class Hints:
             self._count(hint_target_of(key), None, value)
         for gap in gaps:
             for target, _ in self.targets():
-                self._lose_all_between(target, *gap)
+                self._count_unreadable(target, *gap)
 
     def hold(
         self,
@@ -144,15 +148,18 @@ class Hints:
         *,
         capped: bool = True,
     ) -> bool:
-        """Keep a hint for ``target``. Returns whether it is kept, and says when it is durable.
+        """Store a hint for ``target``, and return whether it was accepted.
 
-        Rule 2 does not hold for a record that is removed for the hint.
+        Args:
+            done: Called with True once the hint is durable, or with False if it was rejected.
+            capped: Apply the size limits (rule 2). Pass False if the hint replaces a record that is
+                being removed.
         """
         key, partition = hint_key(target, document_id), partition_of(document_id, self._partitions)
         try:
             held = self._engine.latest(key)
         except CorruptRecord:
-            self._refuse(target, partition, "corrupt")
+            self._count_lost(target, partition, "corrupt")
             done(False)
             return False
         held_at_ms, record = self._clock.wall_ms(), encoded
@@ -164,8 +171,9 @@ class Hints:
                 self.release(target, document_id, held, "corrupt")
                 held = None
             except UnsupportedFormat:
-                # A hint of a later release stays, and this release can't merge anything into it.
-                self._refuse(target, partition, "overflow")
+                # This release cannot merge into a hint that a later release wrote, and must keep
+                # it.
+                self._count_lost(target, partition, "overflow")
                 done(False)
                 return False
             else:
@@ -178,13 +186,13 @@ class Hints:
                     self._residue.mark(HINT_PREFIX)
                     capped = capped and merged.create is not None
         value = encode_hint(held_at_ms, record)
-        held_for = self._targets.get(target, TargetHints()).size_bytes
-        is_too_much = (
-            held_for + len(value) > self._settings.target_bytes_max
+        target_bytes = self._targets.get(target, TargetHints()).size_bytes
+        exceeds_limit = (
+            target_bytes + len(value) > self._settings.target_bytes_max
             or self.held_bytes + len(value) > self._settings.total_bytes_max
         )
-        if capped and (is_too_much or self._engine.full()):
-            self._refuse(target, partition, "overflow")
+        if capped and (exceeds_limit or self._engine.full()):
+            self._count_lost(target, partition, "overflow")
             done(False)
             return False
         self._count(target, held, value)
@@ -193,13 +201,13 @@ class Hints:
         return True
 
     def release(self, target: NodeId, document_id: bytes, value: bytes, fate: Fate) -> bool:
-        """Delete a hint that was delivered or lost. Returns False if it has changed since."""
+        """Delete a delivered or abandoned hint. Returns False if it has changed meanwhile."""
         key = hint_key(target, document_id)
         try:
             if self._engine.latest(key) != value:
                 return False
         except CorruptRecord:
-            # Its current value can't be read. ``page_after`` will count it as lost.
+            # The current value is unreadable. ``page_after`` will count it as lost.
             return False
         self._engine.delete(key)
         self._residue.mark(HINT_PREFIX)
@@ -213,7 +221,7 @@ class Hints:
             self.schedule_repair(target, partition_of(document_id, self._partitions))
         return True
 
-    def _refuse(self, target: NodeId, partition: int, loss: Loss) -> None:
+    def _count_lost(self, target: NodeId, partition: int, loss: Loss) -> None:
         self.created += 1
         self.dropped[loss] += 1
         self.schedule_repair(target, partition)
@@ -231,28 +239,30 @@ class Hints:
         self.held_bytes += size_bytes
         if held.count == 0:
             held.oldest_ms = None
-        assert held.count >= 0, "more hints gone than were held"
+        assert held.count >= 0, "more hints were removed than stored"
 
     def page_after(
         self, target: NodeId, after: bytes, limit: int
     ) -> list[tuple[DocumentId, bytes]]:
-        """Return a page of durable hints as (id, value), in key order, behind ``after``."""
+        """Return a page of a target's durable hints as (id, value), after the id ``after``."""
         prefix = hint_prefix(target)
         start = hint_key(target, after) + b"\x00" if after else prefix
         found = self._engine.salvage(start, prefix_stop(prefix), limit, PAGE_BYTES)
         for gap in found.gaps:
-            self._lose_all_between(target, *gap)
+            self._count_unreadable(target, *gap)
         return [(document_id_of(key), value) for key, value in found.pairs]
 
     def merged(self, document_id: bytes, held_after_ms: int) -> bytes | None:
-        """The merged record of a document's hints that are young enough. Raises CorruptRecord."""
+        """Merge a document's hints stored since ``held_after_ms``. Raises CorruptRecord."""
         found = [self._engine.get(hint_key(target, document_id)) for target, _ in self.targets()]
         hints = [decode_hint(value) for value in found if value is not None]
-        records = [decode(document_id, one) for at_ms, one in hints if at_ms >= held_after_ms]
+        records = [
+            decode(document_id, encoded) for at_ms, encoded in hints if at_ms >= held_after_ms
+        ]
         return encode(document_id, reduce(merge, records)) if records else None
 
     def targets_with(self, document_id: bytes) -> list[NodeId]:
-        """Return the targets of a document's durable hints. A hint that can't be read counts."""
+        """Return the targets that have a durable hint for a document, including unreadable ones."""
 
         def is_held(target: NodeId) -> bool:
             try:
@@ -263,14 +273,14 @@ class Hints:
         return [target for target, _ in self.targets() if is_held(target)]
 
     def holds_in(self, partition: int) -> bool:
-        """Return whether there is a durable hint, for any target, in a partition."""
+        """Return whether any target has a durable hint in a partition."""
         found = (
             self._engine.salvage(*self._range(target, partition), 1) for target, _ in self.targets()
         )
-        return any(one.pairs or one.gaps for one in found)
+        return any(page.pairs or page.gaps for page in found)
 
     def ids_in(self, target: NodeId, partition: int, after: bytes, limit: int) -> list[DocumentId]:
-        """Return ids of durable hints in a partition, in key order, behind the id ``after``."""
+        """Return the ids of a target's durable hints in a partition, after the id ``after``."""
         start, stop = self._range(target, partition)
         if after:
             start = hint_key(target, after) + b"\x00"
@@ -289,13 +299,13 @@ class Hints:
         last = stop == prefix_stop(RECORD_PREFIX)
         return prefix + start[1:], prefix_stop(prefix) if last else prefix + stop[1:]
 
-    def _lose_all_between(self, target: NodeId, start: bytes, stop: bytes) -> None:
-        """Count one lost hint for each partition whose hints may be in an unreadable range."""
+    def _count_unreadable(self, target: NodeId, start: bytes, stop: bytes) -> None:
+        """Count one lost hint for each partition whose hints may be in an unreadable key range."""
         tails = hint_tails(target, start, stop)
         for partition in dict.fromkeys(tail * self._partitions >> 16 for tail in tails):
             if (target, partition) not in self._unreadable:
                 self._unreadable[target, partition] = None
-                self._refuse(target, partition, "corrupt")
+                self._count_lost(target, partition, "corrupt")
 
     def expired(self, held_at_ms: int, now_ms: int) -> bool:
         return now_ms - held_at_ms > self._window_ms
@@ -306,7 +316,7 @@ class Hints:
         return oldest_ms is not None and self.expired(oldest_ms, now_ms - slack_ms)
 
     def start_age_check(self, target: NodeId, now_ms: int) -> None:
-        """Note that all of a target's hints are being checked. ``seen`` follows for each kept."""
+        """Start checking the age of a target's hints. Call ``seen`` for each hint that is kept."""
         self._targets[target].oldest_ms = now_ms
 
     def seen(self, target: NodeId, held_at_ms: int) -> None:
@@ -314,25 +324,25 @@ class Hints:
         held.oldest_ms = min(held_at_ms, held_at_ms if held.oldest_ms is None else held.oldest_ms)
 
     def postpone(self, target: NodeId, now_ms: int) -> None:
-        """Note that an expired hint stays for now. It is checked again later, but not at once."""
+        """Keep an expired hint for now, and check it again after one interval."""
         self.seen(target, now_ms - self._window_ms)
 
     def pending_repairs(self) -> list[PendingRepair]:
-        return list(self._debts.values())
+        return list(self._pending_repairs.values())
 
     def schedule_repair(self, target: NodeId, partition: int) -> None:
-        """Owe a target a comparison in place of records for which it gets no hint (rule 4)."""
+        """Schedule an anti-entropy repair with a target, to make up for lost hints (rule 4)."""
         if self._owned(partition):
-            if (target, partition) not in self._debts:
+            if (target, partition) not in self._pending_repairs:
                 lost_at_ms = self._clock.wall_ms().to_bytes(8, "big")
                 self._engine.put(pending_repair_key(target, partition), lost_at_ms)
-            self._debts[target, partition] = PendingRepair(target, partition)
+            self._pending_repairs[target, partition] = PendingRepair(target, partition)
 
-    def complete_repair(self, debt: PendingRepair) -> bool:
-        """Note the end of a comparison. Returns whether it began after the last loss (rule 5)."""
-        place = debt.target, debt.partition
-        if self._debts.get(place) is not debt:
+    def complete_repair(self, repair: PendingRepair) -> bool:
+        """Clear a pending repair. Returns False if hints were lost again since it started."""
+        entry = repair.target, repair.partition
+        if self._pending_repairs.get(entry) is not repair:
             return False
-        del self._debts[place]
-        self._engine.delete(pending_repair_key(*place))
+        del self._pending_repairs[entry]
+        self._engine.delete(pending_repair_key(*entry))
         return True

@@ -1,38 +1,39 @@
-"""Decides which records may still be stored, which have ended, and how far deletions are purged.
+"""Decides which records may be stored, which are obsolete, and how far tombstones are purged.
 
-A tombstone may leave the disk only when every owner has it. Otherwise a replica that has the
-document but not the tombstone would bring the document back. So the owners of a partition agree on
-the bucket that it is *purged up to*: the DELETED records in the buckets below may go
-(``kvnode.services.removal.purge``).
+A tombstone may be purged only when every replica has it. Otherwise a replica that has the document
+but not the tombstone would resurrect the document. The replicas of a partition therefore agree on a
+*purge mark*, the bucket that it is purged up to: DELETED records in earlier buckets may be removed.
+They reach agreement by comparing their records, one bucket at a time (``kvnode.codec``,
+``kvnode.services.removal.purge``).
 
 Rules
 -----
-1. A record that has ended is not stored again: an EXPIRING one whose bucket is over, or a DELETED
-   one in a purged bucket. The sender is told that it was merged, or two replicas would repair each
-   other for ever.
-2. A document that was created before the latest purged deletion may be the one that was deleted. If
-   it is unknown here, a copy of it is LATE and must not be merged before its owners were asked. A
-   co-owner that has compared the whole partition with this node may vouch for the copy, but only
-   while both are purged as far as when they compared: later the document may have been purged.
-3. A deletion may arrive when its owners have already agreed to purge its bucket. Then none of them
-   knew of it, for the node that had it was away. If the document is still alive, it is deleted as
-   of now, so that all owners learn of the deletion before it is purged. If the document is a later
-   one under the same idempotency key, the deletion is ignored. A live document and such a deletion
-   may also meet on the node that has the deletion, when an owner sends its live copy. So an
-   untrusted partition keeps its deletions until it was compared.
-4. Comparisons leave out the buckets that are over: EXPIRING ones by the clock of the node that
-   compares, DELETED ones by how far both nodes are purged. Removal waits longer, by the largest
-   error of a clock.
-5. How far a partition is purged only grows, and so do the other numbers of a ``PurgeState``.
-6. An owner *promises* a purge when it holds exactly what the asking owner holds in its buckets.
-   Once all have promised, the buckets are purged, and owners may learn that from each other.
-7. An owner that learns of a purge which it never promised was not asked. Its disk is an old copy,
-   or it was away for too long. Its documents may be deleted, so it is untrusted.
-8. Whether a record has ended is decided by confirmed time (``kvnode.clocks.guard``). A tombstone
-   whose own deadline has not passed has not ended, whatever the partition is purged up to.
+1. An obsolete record is not stored again: an EXPIRING one whose bucket has passed, or a DELETED one
+   in a purged bucket. The sender still gets a success response, or two replicas would repair each
+   other forever.
+2. A document that was created before the latest purged delete may be the one that was deleted. If
+   it is unknown here, an incoming copy is LATE, and is not merged until its replicas have been
+   consulted. A replica that has compared the whole partition with this node may vouch for the copy,
+   but only while both purge marks are unchanged since then: later, the document may have been
+   purged.
+3. A tombstone may arrive after the replicas have agreed to purge its bucket. None of them knew of
+   it, because the node that held it was down. If the document is still live, the tombstone is
+   renewed with a new purge time, so that all replicas receive it before it is purged. If the
+   document is a later one with the same idempotency key, the tombstone is ignored. The two may also
+   meet on the node that holds the tombstone, when a replica sends its live copy. A fenced partition
+   therefore keeps its tombstones until it has been repaired.
+4. Anti-entropy excludes obsolete buckets: EXPIRING ones by the initiator's clock, and DELETED ones
+   by both nodes' purge marks. Removal waits longer, by the maximum clock skew.
+5. The purge mark only grows, as do the other numbers in a ``PurgeState``.
+6. A replica *promises* a purge when its buckets match those of the proposing replica exactly. Once
+   all have promised, the buckets are purged, and replicas may learn that from each other.
+7. A replica that learns of a purge that it never promised was left out: its disk is an old copy, or
+   it was down for too long. It may hold deleted documents, so it is fenced.
+8. Obsolescence is decided by confirmed time (``kvnode.clocks.guard``). A tombstone whose own purge
+   time has not passed is not obsolete, whatever the purge mark is.
 9. The exception to rule 5 is a purge mark in the future, left by clocks that were ahead. It is
-   moved back to just after the newest purged deletion. All owners know that time, so they arrive at
-   the same mark, and an owner that missed the deletion is still caught by rule 7.
+   moved back to just after the newest purged delete. All replicas know that time, so they arrive at
+   the same mark, and a replica that missed the delete is still caught by rule 7.
 10. A deleted document keeps its content until its recovery window or its TTL has passed, whichever
     comes first. Without a window, the content is purged with the tombstone.
 """
@@ -52,14 +53,14 @@ _ROW: Final = Row(">QQQB")
 
 
 class PurgeState(msgspec.Struct, frozen=True):
-    """How far one partition is purged. All numbers are 0 before the first purge."""
+    """The purge progress of one partition. All numbers are 0 before the first purge."""
 
-    #: The first bucket that is not purged.
+    #: The purge mark: the first bucket that is not purged.
     purged_up_to: int = 0
-    #: Up to where this node has promised a purge.
+    #: The bucket up to which this node has promised to purge.
     promised: int = 0
     newest_deleted_ms: int = 0
-    #: Whether this node's records of the partition must not be trusted until they are rebuilt.
+    #: Whether this node's replica of the partition is out of service until it is rebuilt.
     fenced: bool = False
 
     def encode(self) -> bytes:
@@ -69,7 +70,7 @@ class PurgeState(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, promised=max(self.promised, bucket))
 
     def advance(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
-        """Return the state after all owners have promised a purge (rule 6)."""
+        """Return the state after all replicas have promised a purge (rule 6)."""
         return PurgeState(
             max(self.purged_up_to, bucket),
             max(self.promised, bucket),
@@ -78,7 +79,7 @@ class PurgeState(msgspec.Struct, frozen=True):
         )
 
     def meet(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
-        """Return the state after a peer's was learned, untrusted if this node never promised it."""
+        """Merge a peer's purge mark. The result is fenced if this node never promised it."""
         if bucket <= self.purged_up_to:
             return self
         learned = self.advance(bucket, newest_deleted_ms)
@@ -91,14 +92,18 @@ def decode_purge_state(encoded: bytes) -> PurgeState:
 
 
 class Admission(Enum):
+    """The decision about an incoming record of an unknown document."""
+
     STORE = auto()
-    #: The record has ended, so there is nothing to do.
+    #: The record is obsolete, so it is ignored.
     OVER = auto()
-    #: The document may have been purged, so its owners must be asked.
+    #: The document may have been purged, so its replicas must be consulted first.
     LATE = auto()
 
 
 class Lifecycle:
+    """Applies the expiry and purge rules, and holds each partition's purge state."""
+
     def __init__(self, guard: ClockGuard, settings: LifecycleSettings, partitions: int) -> None:
         self._guard = guard
         self.bucket_ms = max(1, round(settings.purge_bucket_s * 1000))
@@ -107,14 +112,19 @@ class Lifecycle:
         window_s = settings.recovery_window_s
         self.recovery_window_ms = None if window_s is None else round(window_s * 1000)
         self._purge_states = [PurgeState()] * partitions
-        #: The largest ``newest_deleted_ms`` of any partition, plus the clocks' error. Most records
-        #: are newer, and need no further check for being late.
+        #: The largest ``newest_deleted_ms`` of any partition, plus the clock skew. Most records are
+        #: newer than this, and so cannot be late.
         self.late_before_ms = -1
-        #: The first bucket of which no partition has promised the purge.
+        #: The first bucket that no partition has promised to purge.
         self.promised_up_to = 0
 
     def admit(self, partition: int, lifetime: Lifetime, *, vouched: bool) -> Admission:
-        """What to do with an unknown record. A co-owner that has compared may vouch for it."""
+        """Decide what to do with an incoming record of a document that is unknown here.
+
+        Args:
+            vouched: A replica that has compared the partition with this node vouches for it (rule
+                2).
+        """
         if lifetime.family is DELETED:
             below = (
                 lifetime.ends_at_ms // self.bucket_ms < self._purge_states[partition].purged_up_to
@@ -131,16 +141,17 @@ class Lifecycle:
             and lifetime.created_at_ms
             <= self._purge_states[partition].newest_deleted_ms + self.skew_ms
         ):
-            # If this node has just dated the document, this is the first sign of a jump back.
+            # If this node has just timestamped the document, this is the first sign of a backward
+            # clock jump.
             self._guard.wall_ms()
             return Admission.LATE
         return Admission.STORE
 
     def may_be_purged(self, partition: int, lifetime: Lifetime) -> bool:
-        """Return whether a document that the other owners lack may have been deleted and purged."""
+        """Return whether a document that the other replicas lack may have been purged by them."""
         if self.admit(partition, lifetime, vouched=False) is Admission.LATE:
             return True
-        # A document that a clock dated ahead can be deleted before the time of its creation.
+        # A document that was timestamped by a fast clock can be deleted before its creation time.
         has_purged = bool(self._purge_states[partition].purged_up_to)
         is_live = lifetime.family is not DELETED
         return has_purged and is_live and self._guard.is_future(lifetime.created_at_ms)
@@ -167,9 +178,9 @@ class Lifecycle:
         return min(ends, default=None)
 
     def erased_ms(self, create: Create, tombstone: Tombstone) -> int:
-        """Return when the content ended that an erasing tombstone drops.
+        """Return the time from which an erased document's erasure deadline counts.
 
-        The tombstone does not say whether a client erased it, or a replica applied rule 10.
+        The tombstone does not record whether a client erased it, or a replica applied rule 10.
         """
         ends_ms = self.content_ends_ms(Record(create, tombstone))
         if ends_ms is not None and ends_ms <= self._guard.latest_ms():
@@ -177,16 +188,16 @@ class Lifecycle:
         return tombstone.deleted_at_ms
 
     def last_vote_ms(self, lifetime: Lifetime) -> int:
-        """Return the time up to which a vote belongs to a document, not to the next of its key.
+        """Return the time until which a vote counts for this document, not its key's next one.
 
-        No replica removes the document before its bucket has ended. A voter's clock may be ahead of
-        the creator's by more than a short TTL.
+        No replica removes the document before the end of its bucket. A voter's clock may also be
+        ahead of the creator's by more than a short TTL.
         """
         bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
 
     def outlives_purges(self, partition: int, alive_ms: int) -> bool:
-        """Return whether a document that was not deleted at a time can't have been purged."""
+        """Return whether a document that was live at ``alive_ms`` cannot have been purged since."""
         state = self._purge_states[partition]
         return not state.purged_up_to or state.newest_deleted_ms + self.skew_ms < alive_ms
 
@@ -196,7 +207,7 @@ class Lifecycle:
         return bucket < self._purge_states[partition].purged_up_to
 
     def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
-        """Return what to store when a live record is merged with a tombstone (rule 3)."""
+        """Return the record to store when a tombstone meets a live record (rule 3)."""
         assert alive.create is not None
         assert merged.tombstone is not None
         tombstone = merged.tombstone
@@ -213,11 +224,11 @@ class Lifecycle:
         return Record(merged.create, renewed)
 
     def first_compared_expiring(self) -> int:
-        """Return the first bucket of EXPIRING records that counts in a comparison that starts."""
+        """Return the first EXPIRING bucket that a new anti-entropy session compares."""
         return first_open(self._guard.confirmed_ms(), self.bucket_ms)
 
     def first_kept(self) -> int:
-        """Return the first bucket of EXPIRING records that must not be removed yet (rule 4)."""
+        """Return the first EXPIRING bucket that must not be removed yet (rule 4)."""
         return first_open(self.safe_past_ms(), self.bucket_ms)
 
     def safe_past_ms(self) -> int:
@@ -225,17 +236,17 @@ class Lifecycle:
         return self._guard.confirmed_ms() - self.skew_ms
 
     def is_future(self, bucket: int) -> bool:
-        """Return whether no correct clock can have purged up to a bucket yet."""
+        """Return whether a purge mark is too far in the future for any correct clock."""
         return self._guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
 
     def rewound(self, state: PurgeState) -> PurgeState:
-        """Return a purge state without marks in the future (rule 9)."""
+        """Return a purge state with any marks in the future moved back (rule 9)."""
         if not self.is_future(max(state.purged_up_to, state.promised)):
             return state
         now_ms = self._guard.wall_ms()
         bucket, newest_deleted_ms = state.purged_up_to, state.newest_deleted_ms
         if newest_deleted_ms > now_ms and self.is_future(bucket):
-            # The deletion itself was dated ahead, so the owners have no past time in common. New
+            # The delete itself has a future timestamp, so the replicas share no past time. New
             # documents must not count as late.
             bucket, newest_deleted_ms = 1, now_ms - 2 * self.skew_ms - 1
         elif self.is_future(bucket):
@@ -247,16 +258,16 @@ class Lifecycle:
         return self._purge_states[partition]
 
     def purged_partitions(self) -> list[tuple[int, PurgeState]]:
-        return [one for one in enumerate(self._purge_states) if one[1].purged_up_to]
+        return [entry for entry in enumerate(self._purge_states) if entry[1].purged_up_to]
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
         before, self._purge_states[partition] = self._purge_states[partition], state
         changed = [state]
         if state.promised < before.promised:
-            # It was rewound, so the maxima may fall.
+            # The state was rewound, so recompute the maxima.
             changed, self.promised_up_to, self.late_before_ms = self._purge_states, 0, -1
-        for one in changed:
-            self.promised_up_to = max(self.promised_up_to, one.promised)
-            if one.purged_up_to:
-                late_before_ms = one.newest_deleted_ms + self.skew_ms
+        for current in changed:
+            self.promised_up_to = max(self.promised_up_to, current.promised)
+            if current.purged_up_to:
+                late_before_ms = current.newest_deleted_ms + self.skew_ms
                 self.late_before_ms = max(self.late_before_ms, late_before_ms)

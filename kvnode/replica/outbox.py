@@ -1,28 +1,30 @@
 """The outbox: a log of the writes that other regions have yet to receive.
 
-Each node has one log for all regions, and a *cursor* for each region that says how much of the log
-the region has. ``kvnode.services.regions`` sends the entries, and makes the comparisons that are
-owed in place of lost ones.
+Each node has one log for all regions, and a *cursor* per region that marks how far that region has
+acknowledged it. ``kvnode.services.regions.shipping`` sends the entries, and
+``kvnode.services.regions.repair`` runs the anti-entropy repairs that make up for lost ones.
 
 Rules
 -----
-1. The node that coordinates a write appends it, in the same batch as its own copy, and ships it to
-   every other region. Writes that come from another region, from a hint, a repair or a comparison
-   are not appended. So there are no loops.
-2. An entry names a document, and the node ships the copy that it has at that time. A coordinator
-   without a copy of its own keeps the whole record in the entry.
-3. A cursor moves only over entries that the region has acknowledged, without a gap. Entries that
-   all regions have acknowledged are deleted.
-4. The time of an entry is the wall clock, but never earlier than the entry before, and never
-   earlier than a watermark that a region was told. So a watermark is on disk before it is told.
-   Only ``rewind`` moves these times back, after a clock was ahead.
-5. The log is bounded. Beyond the bound the oldest entries are dropped. In the same batch, their
-   partitions are *owed* a comparison with each region that lacks them. A node that has lost its log
-   with its disk owes each region a comparison of all partitions.
-6. The *watermark* of a region is the time before which this node has nothing left to do for it:
-   that of the oldest entry that the region has not acknowledged, or of the oldest debt, or now.
-7. No entries are kept for a region that is gone (``kvnode.replica.cluster_state``). Once it is
-   back, it is owed a comparison of all partitions.
+1. A write's coordinator appends it, in the same batch as its own copy, and ships it to every other
+   region. Writes that come from another region, a hint, read repair or anti-entropy are not
+   appended, so there are no replication loops.
+2. An entry holds a document id, and the node ships its copy as of the time of sending. A
+   coordinator that has no copy stores the whole record in the entry.
+3. A cursor advances only over contiguous entries that the region has acknowledged. Entries that all
+   regions have acknowledged are deleted.
+4. An entry's timestamp is the wall clock, but never earlier than the previous entry or a watermark
+   that has been sent. A watermark is therefore stored before it is sent. Only ``rewind`` moves
+   these times back, after a clock was ahead.
+5. The log has a size limit, beyond which the oldest entries are dropped. In the same batch, a
+   repair of their partitions is scheduled with each region that lacks them. A node that has lost
+   its log with its disk schedules a repair of all partitions with every region.
+6. A region's *watermark* is the time before which this node has nothing left to send it. That is
+   the time of the oldest unacknowledged entry or the oldest pending repair, or else the current
+   time.
+7. No entries are kept for a region that is gone (``kvnode.replica.cluster_state``). When it
+   returns, all partitions are repaired, because it has missed those writes and may have lost
+   others.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -53,60 +55,66 @@ from kvnode.topology.ids import DocumentId, NodeId, partition_of
 ENTRY: Final = Row(">QQ16s")
 #: A cursor: sequence, written_bytes, told_ms.
 CURSOR: Final = Row(">QQQ")
-#: A debt: since_ms.
-_DEBT: Final = Row(">Q")
+#: A pending repair: since_ms.
+_REPAIR_ROW: Final = Row(">Q")
 _KEY_BYTES: Final = 9
-#: How many rows are deleted at once, and how many are read at once.
+#: The limits on rows that are deleted at once, and read at once.
 _TRIM_MAX: Final = 4096
 _READ_MAX: Final = 1024
-_SEARCHED: Final = 256
+_SCAN_ENTRIES: Final = 256
 _SEQUENCE_MAX: Final = 1 << 62
 
 
 class OutboxEntry(msgspec.Struct, frozen=True):
+    """One write in the outbox."""
+
     sequence: int
-    #: The size of all entries ever written, up to and including this one.
+    #: The cumulative size of all entries, up to and including this one.
     written_bytes: int
     coordinated_ms: int
     document_id: DocumentId
-    #: The record to ship; None for the copy that this node has.
+    #: The record to ship; None means this node's current copy.
     record: bytes | None
 
 
 class Cursor(msgspec.Struct):
+    """One region's position in the outbox."""
+
     #: The last entry that the region has acknowledged, and that entry's ``written_bytes``.
     sequence: int = 0
     written_bytes: int = 0
-    #: The last watermark that the region was told.
+    #: The last watermark that was sent to the region.
     told_ms: int = 0
 
 
 class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The watermark of a whole region (``kvnode.services.regions.watermark_tree``)."""
+    """The combined watermark of a region's nodes (``kvnode.services.regions.watermark_tree``)."""
 
     region: str
-    #: Of the layout whose members these are.
+    #: The epoch of the layout whose members are covered.
     epoch: int
-    #: When they said it, on the clock of one of them.
+    #: When it was computed, by the clock of one of the members.
     said_ms: int
-    #: Everything that they coordinated before this time has arrived.
+    #: All writes that the members coordinated before this time have been replicated.
     until_ms: int
-    #: The member that holds it back.
+    #: The member with the lowest watermark.
     slowest: NodeId
 
 
 class PendingRegionRepair(msgspec.Struct, frozen=True):
-    """A comparison of a partition that is owed to a region in place of lost entries."""
+    """An anti-entropy repair of one partition with a region, to make up for lost entries."""
 
     region: str
     partition: int
-    #: The region may lack writes of this time and later.
+    #: The region may lack writes from this time on.
     since_ms: int
-    #: The number that this process gave to the debt. When more is owed, it gets another number.
+    #: A per-process serial number. It changes if more entries are lost before the repair completes.
     number: int
 
 
 class Outbox:
+    """The durable log of writes for other regions, with their cursors and pending repairs."""
+
     def __init__(
         self,
         engine: Engine,
@@ -121,27 +129,31 @@ class Outbox:
         self._clock = clock
         self._partitions = partitions
         self._bytes_max = bytes_max
-        #: The regions that take part.
+        #: The active regions.
         self.regions = tuple(regions)
         self.cursors = {region: Cursor() for region in regions}
-        self._debts: dict[str, dict[int, PendingRegionRepair]] = {region: {} for region in regions}
-        self._debt_count = 0
-        #: The numbers of the last entry that was deleted, and of the last one, durable or not.
+        self._pending_repairs: dict[str, dict[int, PendingRegionRepair]] = {
+            region: {} for region in regions
+        }
+        self._repair_serial = 0
+        #: The sequence numbers of the last deleted entry, and of the last appended one, durable or
+        #: not.
         self._deleted = self.last = 0
-        #: No entry behind this number has a record of its own.
+        #: No entry after this sequence number contains a record.
         self._last_with_record = 0
         self._written_bytes = 0
         self._last_ms = 0
-        #: The number of the last entry before ``rewind``. The times up to there are unreliable.
+        #: The sequence number of the last entry before ``rewind``. Timestamps up to it are
+        #: unreliable.
         self._rewound = 0
-        #: Those who wait for the next entry.
-        self._awaiting: list[Callable[[], None]] = []
-        #: How many entries were dropped beyond the bound, and how many debts were repaid.
+        #: The callbacks that are waiting for the next entry.
+        self._waiters: list[Callable[[], None]] = []
+        #: The number of entries dropped at the size limit, and the number of completed repairs.
         self.dropped_count = 0
         self.completed_repair_count = 0
 
     def append(self, document_id: bytes, record: bytes | None) -> None:
-        """Append a write that this node coordinates, with its record if there is no copy here."""
+        """Append a write that this node coordinates. Pass its record if there is no local copy."""
         self.last += 1
         size_bytes = _KEY_BYTES + ENTRY.size + (len(record) if record is not None else 0)
         self._written_bytes += size_bytes
@@ -149,16 +161,16 @@ class Outbox:
         self._engine.put(outbox_key(self.last), head + record if record is not None else head)
         if record is not None:
             self._last_with_record = self.last
-        if self._awaiting:
-            awaiting, self._awaiting = self._awaiting, []
-            for call in awaiting:
+        if self._waiters:
+            waiters, self._waiters = self._waiters, []
+            for call in waiters:
                 call()
 
     def at_next_entry(self, call: Callable[[], None]) -> None:
-        self._awaiting.append(call)
+        self._waiters.append(call)
 
     def read(self, after: int, size_bytes: int) -> list[OutboxEntry]:
-        """Return durable entries behind the number ``after``, of about this size."""
+        """Return roughly ``size_bytes`` of durable entries after the sequence number ``after``."""
         limit = max(1, min(_READ_MAX, size_bytes // ENTRY.size))
         start, stop = outbox_key(after + 1), prefix_stop(OUTBOX_PREFIX)
         found = self._engine.salvage(start, stop, limit, PAGE_BYTES)
@@ -168,14 +180,14 @@ class Outbox:
         return [_entry(key, value) for key, value in found.pairs]
 
     def pages_with_records(self) -> Iterator[list[OutboxEntry]]:
-        """Yield the durable entries that have a record of their own. A page may be empty."""
+        """Yield pages of the durable entries that contain a record. A page may be empty."""
         after, last = self._deleted, self._last_with_record
-        while after < last and (entries := self.read(after, _SEARCHED * ENTRY.size)):
+        while after < last and (entries := self.read(after, _SCAN_ENTRIES * ENTRY.size)):
             after = entries[-1].sequence
             yield [entry for entry in entries if entry.record is not None]
 
     def replace_record(self, entry: OutboxEntry, record: bytes | None) -> None:
-        """Drop the content of an entry. Without a record, its partition is compared instead."""
+        """Replace or drop an entry's record. Without one, its partition is repaired instead."""
         if entry.sequence > self._deleted:
             head = ENTRY.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
@@ -207,7 +219,7 @@ class Outbox:
         return self._written_bytes - self.cursors[region].written_bytes
 
     def fullness(self, region: str) -> float:
-        """Return that size as a share of the bound. Beyond 1, the oldest entries are dropped."""
+        """Return a region's backlog as a fraction of the outbox's size limit."""
         return self.waiting_bytes(region) / max(self._bytes_max, 1)
 
     @property
@@ -229,56 +241,59 @@ class Outbox:
         self.dropped_count += len(entries)
 
     def schedule_repair(self, region: str, partition: int, since_ms: int) -> None:
-        """Note that a region may lack writes of a partition, of this time and later."""
-        self._debt_count += 1
-        before = self._debts[region].get(partition)
+        """Schedule a partition's repair with a region that may lack writes since ``since_ms``."""
+        self._repair_serial += 1
+        before = self._pending_repairs[region].get(partition)
         since_ms = min(since_ms, before.since_ms) if before is not None else since_ms
-        debt = PendingRegionRepair(region, partition, since_ms, self._debt_count)
-        self._debts[region][partition] = debt
+        repair = PendingRegionRepair(region, partition, since_ms, self._repair_serial)
+        self._pending_repairs[region][partition] = repair
         if before is None or since_ms != before.since_ms:
             self._engine.put(
-                pending_repair_key(region, partition, REGION_REPAIR_PREFIX), _DEBT.pack(since_ms)
+                pending_repair_key(region, partition, REGION_REPAIR_PREFIX),
+                _REPAIR_ROW.pack(since_ms),
             )
 
     def schedule_full_repair(self) -> None:
-        """Owe all regions all partitions, because this disk has lost its log or a part of it."""
+        """Schedule a repair of all partitions with all regions, because log entries were lost."""
         for region in self.regions:
-            self._owe_whole(region, self.cursors[region].told_ms)
+            self._schedule_all_partitions(region, self.cursors[region].told_ms)
 
-    def _owe_whole(self, region: str, since_ms: int) -> None:
+    def _schedule_all_partitions(self, region: str, since_ms: int) -> None:
         for partition in range(self._partitions):
             self.schedule_repair(region, partition, since_ms)
 
     def abandon_log(self) -> None:
-        """Begin a new log because this one can't be read, and owe all partitions."""
+        """Abandon an unreadable log, and schedule a full repair in its place."""
         self.schedule_full_repair()
         for region in self.regions:
             self._skip_log(region)
         self.trim()
 
     def pending_repairs(self, region: str) -> list[PendingRegionRepair]:
-        return list(self._debts[region].values())
+        return list(self._pending_repairs[region].values())
 
-    def complete_repair(self, debt: PendingRegionRepair) -> None:
-        """Note the end of a comparison that began when ``debt`` was owed."""
-        if self._debts[debt.region].get(debt.partition) == debt:
-            del self._debts[debt.region][debt.partition]
+    def complete_repair(self, repair: PendingRegionRepair) -> None:
+        """Clear a pending repair, unless more entries were lost since it started."""
+        if self._pending_repairs[repair.region].get(repair.partition) == repair:
+            del self._pending_repairs[repair.region][repair.partition]
             self._engine.delete(
-                pending_repair_key(debt.region, debt.partition, REGION_REPAIR_PREFIX)
+                pending_repair_key(repair.region, repair.partition, REGION_REPAIR_PREFIX)
             )
             self.completed_repair_count += 1
 
     def remove_region(self, region: str) -> None:
-        """Keep nothing for a region any more, because it is gone (rule 7)."""
-        self.regions = tuple(one for one in self.regions if one != region)
+        """Stop keeping entries for a region that has been declared gone (rule 7)."""
+        self.regions = tuple(name for name in self.regions if name != region)
         self.trim()
 
     def readd_region(self, region: str) -> None:
-        """Ship new writes to a region again, because it is back. All partitions are owed to it."""
-        self.regions = tuple(one for one in self.cursors if one == region or one in self.regions)
+        """Resume shipping to a region that has returned, and schedule a full repair with it."""
+        self.regions = tuple(
+            name for name in self.cursors if name == region or name in self.regions
+        )
         self._skip_log(region)
         self.trim()
-        self._owe_whole(region, self.cursors[region].told_ms)
+        self._schedule_all_partitions(region, self.cursors[region].told_ms)
 
     def _skip_log(self, region: str) -> None:
         cursor = self.cursors[region]
@@ -287,11 +302,11 @@ class Outbox:
 
     def watermark_ms(self, region: str) -> int:
         oldest_ms = self._oldest_ms(region)
-        debts = self._debts[region].values()
-        return min([oldest_ms, *(debt.since_ms for debt in debts)])
+        repairs = self._pending_repairs[region].values()
+        return min([oldest_ms, *(repair.since_ms for repair in repairs)])
 
     def publish_watermark(self, region: str) -> int:
-        """Store and return a region's watermark. It may be told once it is durable (rule 4)."""
+        """Store and return a region's watermark. It may be sent once it is durable (rule 4)."""
         cursor = self.cursors[region]
         watermark_ms = self.watermark_ms(region)
         if watermark_ms > cursor.told_ms:
@@ -314,7 +329,7 @@ class Outbox:
         return self._now_ms()
 
     def rewind(self, limit_ms: int) -> None:
-        """Return to the wall clock if the log is beyond a time that no clock has reached."""
+        """Reset the log's time to the wall clock if it is past ``limit_ms``, a time yet to come."""
         if self._last_ms <= limit_ms:
             return
         self._last_ms, self._rewound = self._clock.wall_ms(), self.last
@@ -324,14 +339,14 @@ class Outbox:
                 self._put_cursor(region)
 
     def _now_ms(self) -> int:
-        """Return the wall clock, but never an earlier time than before (rule 4)."""
+        """Return the wall clock, clamped so that it never decreases (rule 4)."""
         self._last_ms = max(self._last_ms, self._clock.wall_ms())
         return self._last_ms
 
     def restore(self, *, is_new: bool, gone: Sequence[str] = ()) -> None:
-        """Read the log's ends, cursors and debts from the database. To be called once, at start.
+        """Load the log's bounds, the cursors and the pending repairs. Call this once, at start-up.
 
-        Unless the database is new, a region without a cursor is, and is owed all partitions.
+        In an existing database, a region without a cursor is new, and gets a full repair.
         """
         self.regions = tuple(region for region in self.regions if region not in gone)
         rows = dict(scan_prefix(self._engine, CURSOR_PREFIX))
@@ -341,21 +356,21 @@ class Outbox:
                 cursor.sequence, cursor.written_bytes, cursor.told_ms = CURSOR.unpack(row)
                 self._last_ms = max(self._last_ms, cursor.told_ms)
         known = [region for region in self.regions if cursor_key(region) in rows]
-        self._find_ends([self.cursors[region] for region in known])
+        self._find_bounds([self.cursors[region] for region in known])
         for key, value in scan_prefix(self._engine, REGION_REPAIR_PREFIX):
             region, partition = parse_pending_repair_key(key)
-            if region in self._debts:
-                self.schedule_repair(region, partition, *_DEBT.unpack(value))
+            if region in self._pending_repairs:
+                self.schedule_repair(region, partition, *_REPAIR_ROW.unpack(value))
         for region in self.regions:
             if region not in known:
                 self._skip_log(region)
                 if not is_new:
-                    self._owe_whole(region, 0)
+                    self._schedule_all_partitions(region, 0)
 
-    def _find_ends(self, known: Sequence[Cursor]) -> None:
-        """Find the first and the last entry; the last by binary search, for there are no gaps."""
+    def _find_bounds(self, known: Sequence[Cursor]) -> None:
+        """Find the first and last entries. The log has no gaps, so binary search finds the last."""
         newest = max(known, key=lambda cursor: cursor.sequence, default=Cursor())
-        # The last entry is at ``low`` or behind it, and before ``high``.
+        # Invariant: low <= the last sequence number < high.
         low, high = newest.sequence, _SEQUENCE_MAX
         while high - low > 1:
             middle = (low + high) // 2
@@ -374,7 +389,7 @@ class Outbox:
             self.abandon_log()
 
     def _next(self, sequence: int) -> Salvage:
-        """Return the first durable entry with this number or a later one."""
+        """Return the first durable entry at or after a sequence number."""
         return self._engine.salvage(outbox_key(sequence), prefix_stop(OUTBOX_PREFIX), 1)
 
     def _put_cursor(self, region: str) -> None:

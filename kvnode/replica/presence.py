@@ -1,29 +1,29 @@
-"""Tells that the id of a new document is not stored yet, without reading the disk.
+"""Proves that a new document's id is not stored yet, without reading the disk.
 
-Every create looks for a key that is absent, on every replica. That is the most expensive read for
-LevelDB, which looks through each of its levels. It also counts each read that found nothing in the
-first table against that table, and compacts the table after 128 of them. With three nodes and W=1
-these compactions took more than half of the CPU time of a create, and even more in larger
-databases.
+Every create looks up an absent key on every replica. That is LevelDB's most expensive read, because
+it searches every level. LevelDB also charges each miss to the first table searched, and compacts
+that table after 128 misses. With three nodes and W=1, these compactions took more than half of a
+create's CPU time, and even more in larger databases.
 
 Rules
 -----
-1. The only certain answer is "surely absent". All other ids must be looked up.
-2. An id of version 7 contains the time at which it was minted. If that is later than for every
-   record that was stored when this process started, and the id was not stored since, it is absent.
-3. The ids that were stored since are remembered in two generations. When the older one is dropped,
-   the time of rule 2 moves up to that of the latest id in it.
-4. An id of another version comes from an idempotency key, and contains no time. Such ids are put in
-   a Bloom filter when they are stored. The filter counts only once it has all ids that were stored
-   when the process started.
-5. An id from beyond the *horizon*, minted by a wrong clock or made up by a client, goes into the
-   Bloom filter too. If it raised the time of rule 2, every create would be looked up until then.
-6. The time of rule 2 may still be beyond the horizon, as after a restart. It is lowered to
-   the horizon once all stored ids have been shown to ``add_stored`` again.
+1. The only definite result is "surely absent". All other ids must be looked up.
+2. A version 7 id contains the time at which it was minted. The *floor* is the latest such time
+   among the records that existed at start-up. An id above the floor is absent unless it has been
+   stored since.
+3. The ids stored since start-up are kept in two generations. When the older one is dropped, the
+   floor rises to its latest id.
+4. An id of another version is derived from an idempotency key, and contains no time. Such ids are
+   added to a Bloom filter when they are stored. The filter is used only once it contains all ids
+   that existed at start-up.
+5. An id beyond the *horizon*, minted by a wrong clock or made up by a client, also goes into the
+   Bloom filter. If it raised the floor, every create would need a lookup until that time.
+6. The floor may still be beyond the horizon, for example after a restart. It is lowered to the
+   horizon once all stored ids have been passed to ``add_stored`` again.
 
 Source: Bloom, "Space/time trade-offs in hash coding with allowable errors", CACM 13(7), 1970;
-Almeida et al., "Scalable Bloom Filters", 2007 (a row of filters, each larger than the one before);
-Putze et al., "Cache-, hash- and space-efficient Bloom filters", 2007 (all bits of an id together).
+Almeida et al., "Scalable Bloom Filters", 2007 (a series of growing filters); Putze et al., "Cache-,
+hash- and space-efficient Bloom filters", 2007 (blocked filters).
 """
 
 from array import array
@@ -32,33 +32,33 @@ from typing import TYPE_CHECKING, Final
 
 from kvnode.native import core
 
-#: The number of ids in a generation. At full speed that is several seconds, and takes about 5 MiB.
+#: The number of ids in a generation. At full speed that lasts several seconds, and takes 5 MiB.
 GENERATION_IDS: Final = 65_536
-#: The number of ids in the first filter. Each further filter has room for twice as many.
+#: The capacity of the first Bloom filter. Each further filter is twice as large.
 FILTER_IDS: Final = 65_536
 _VERSION: Final = 7
-#: The first bytes of a version-7 id are the milliseconds at which it was minted, big-endian.
+#: A version 7 id starts with its minting time in milliseconds, big-endian.
 _MINTED_BYTES: Final = 6
-#: The end of the last possible id of a millisecond.
+#: The suffix of the last possible id of a millisecond.
 _LAST: Final = b"\xff" * 10
-#: With this many bits, one absent id in 200 is looked up for nothing when a filter is full.
+#: This gives a full filter a false positive rate of 1 in 200.
 _BITS_PER_ID: Final = 16
 _WORD_BITS: Final = 64
 _BITS_SET: Final = 5
-#: Which bits of its word an id sets. A part of the id chooses one of these.
+#: The precomputed bit patterns that an id can set in its word. Part of the id selects one.
 _PATTERNS: Final = tuple(
     sum({1 << byte % _WORD_BITS for byte in bits})
     for bits in zip(*[iter(shake_128(b"").digest(4096 * _BITS_SET))] * _BITS_SET, strict=True)
 )
-#: Where that part begins: beyond the bits that choose the word.
+#: The position of the id's bits that select the pattern, above those that select the word.
 _PATTERN_AT: Final = 40
 
 
 class _Presence:
-    """Knows which ids may be stored.
+    """Tracks which ids may be stored.
 
     Args:
-        newest_ms: The latest time at which any stored id of version 7 can have been minted.
+        newest_ms: An upper bound on the minting time of all stored version 7 ids.
     """
 
     def __init__(
@@ -69,15 +69,15 @@ class _Presence:
         filter_ids: int = FILTER_IDS,
     ) -> None:
         self._generation_ids = generation_ids
-        # Whole ids are compared, for they are in the order of their minting.
+        # Whole ids are compared, because they sort by minting time.
         self._newest = self._floor = newest_ms.to_bytes(_MINTED_BYTES, "big") + _LAST
         self._horizon = b"\xff" * _MINTED_BYTES + _LAST
-        #: Whether the filters have any id of version 7.
+        #: Whether the filters contain any version 7 id.
         self._has_future = False
         self._young: set[bytes] = set()
         self._old: set[bytes] = set()
         self._filters = [_Filter(filter_ids)]
-        #: Whether all that was stored at the start has been shown to ``add_stored``.
+        #: Whether all ids that existed at start-up have been passed to ``add_stored``.
         self.complete = False
 
     @property
@@ -86,14 +86,14 @@ class _Presence:
 
     @property
     def floor_ms(self) -> int:
-        """Ids of version 7 that were minted up to this time must be looked up."""
+        """The minting time up to which version 7 ids must be looked up."""
         return int.from_bytes(self._floor[:_MINTED_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
         self._horizon = horizon_ms.to_bytes(_MINTED_BYTES, "big") + _LAST
 
     def lower_floor(self) -> None:
-        """Apply rule 6. The horizon must not have moved since the first of the ids was shown."""
+        """Lower the floor to the horizon (rule 6), which must not have moved during the scan."""
         self._floor = min(self._floor, self._horizon)
 
     def surely_absent(self, document_id: bytes) -> bool:
@@ -105,13 +105,13 @@ class _Presence:
                 return True
         elif not self.complete:
             return False
-        for known in self._filters:  # noqa: SIM110 (half the time of ``any``)
-            if known.may_hold(document_id):
+        for bloom in self._filters:  # noqa: SIM110 (half the time of ``any``)
+            if bloom.may_hold(document_id):
                 return False
         return True
 
     def add(self, document_id: bytes) -> None:
-        """Note an id under which a record is stored for the first time."""
+        """Register an id whose record is being stored for the first time."""
         if document_id[6] >> 4 != _VERSION or document_id <= self._floor:
             self.add_stored(document_id)
             return
@@ -125,13 +125,16 @@ class _Presence:
         if newest > self._horizon:
             for document_id in sorted(self._old):
                 self.add_stored(document_id)
-            newest = max((one for one in self._old if one <= self._horizon), default=self._floor)
+            newest = max(
+                (candidate for candidate in self._old if candidate <= self._horizon),
+                default=self._floor,
+            )
         # Ids arrive in any order, so the floor may already be beyond all of these.
         self._floor = max(self._floor, newest[:_MINTED_BYTES] + _LAST)
         self._young, self._old = set(), self._young
 
     def add_stored(self, document_id: bytes) -> None:
-        """Note an id that was found in the database. Rule 2 covers most ids of version 7."""
+        """Register an id that was found in the database. The floor covers most version 7 ids."""
         if document_id[6] >> 4 == _VERSION:
             if document_id <= self._horizon:
                 return
@@ -144,7 +147,7 @@ class _Presence:
 
 
 class _Filter:
-    """A Bloom filter, in which all bits of an id are in one word, so one look is enough.
+    """A blocked Bloom filter: all bits of an id are in one word, so a lookup is one access.
 
     The ids are hashes themselves, so their bits serve as hash values.
     """

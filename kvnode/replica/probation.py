@@ -1,9 +1,9 @@
-"""Partitions in which this replica may have lost a tombstone that decided a take.
+"""Tracks the partitions in which this replica may have lost a tombstone that decided a take.
 
-A take relies on a majority of the owners keeping its tombstone (``kvnode.coordinator.take``). A
-replica that lost its disk is trusted again once it is rebuilt from the co-owners that are up, and
-those may be the ones that missed the tombstone. Together they would be a majority for a second
-take. So a partition goes on *probation* when it becomes untrusted, or when a corrupt record is
+A take relies on a majority of the replicas keeping its tombstone (``kvnode.coordinator.take``). A
+replica that lost its disk is unfenced once it has been rebuilt from the replicas that are up, but
+those may be the ones that missed the tombstone. Together they would form a majority for a second
+take. A partition therefore goes on *probation* when it is fenced, or when a corrupt record is
 replaced. It serves reads and writes as usual, but has no vote in takes until
 ``kvnode.services.repair.probation`` ends the probation.
 """
@@ -14,11 +14,13 @@ from kvnode.storage.keys import PROBATION_PREFIX, number_of, probation_key, scan
 
 
 class Probation:
+    """The durable set of partitions that are on probation."""
+
     def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
         self._clock = clock
-        #: For each partition on probation, when that started or this process did, as a reading of
-        #: ``Clock.elapsed_s``.
+        #: The start of each partition's probation, or of this process if that is later, as a
+        #: reading of ``Clock.elapsed_s``.
         self.since_s: dict[int, float] = {}
 
     def __contains__(self, partition: int) -> bool:

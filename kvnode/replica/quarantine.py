@@ -1,8 +1,9 @@
-"""The quarantine for stale copies, which may be of purged documents (``kvnode.replica.lifecycle``).
+"""The quarantine for stale copies of documents that may have been purged.
 
-A copy here is never served. While the document's owners are asked, its state is ASKED
-(``kvnode.services.removal.stale_copies``). If they all have nothing, it becomes an ORPHAN: evidence
-of a restored disk or of a bug, which stays, counted and listed, until an operator decides.
+A quarantined copy is never served (``kvnode.replica.lifecycle``, rule 2). Its state is ASKED while
+``kvnode.services.removal.sweep`` consults the document's replicas. If any of them knows the
+document, the copy is merged after all. Otherwise it becomes an ORPHAN, which is evidence of a
+restored disk or of a bug. An orphan is kept, counted and listed until an operator decides.
 """
 
 from enum import IntEnum
@@ -23,13 +24,15 @@ _SCAN: Final = 1000
 
 
 class State(IntEnum):
-    """The state of a copy. The numbers are on disk."""
+    """The state of a quarantined copy. The numbers are stored on disk."""
 
     ASKED = 0
     ORPHAN = 1
 
 
 class HeldCopy(msgspec.Struct, frozen=True):
+    """A record in quarantine."""
+
     document_id: DocumentId
     held_at_ms: int
     state: State
@@ -37,6 +40,8 @@ class HeldCopy(msgspec.Struct, frozen=True):
 
 
 class Quarantine:
+    """The durable store of quarantined copies."""
+
     def __init__(self, engine: Engine, residue: Residue, clock: Clock) -> None:
         self._engine = engine
         self._residue = residue
@@ -52,19 +57,19 @@ class Quarantine:
             after = copies[-1].document_id
 
     def hold(self, document_id: bytes, encoded: bytes) -> None:
-        """Keep a copy, in the batch that is being gathered, unless the document has one already."""
+        """Quarantine a copy in the current batch, unless the document already has one."""
         if self._engine.latest(quarantine_key(document_id)) is None:
             self._put(document_id, self._clock.wall_ms(), State.ASKED, encoded)
             self.counts[State.ASKED] += 1
 
     def copies(self, after: bytes, limit: int) -> list[HeldCopy]:
-        """Return durable copies in key order, behind ``after``. Only an empty page is the last."""
+        """Return a page of durable copies after the id ``after``. An empty page marks the end."""
         start = quarantine_key(after) + b"\x00" if after else QUARANTINE_PREFIX
         found, _ = self._engine.salvage(start, prefix_stop(QUARANTINE_PREFIX), limit, PAGE_BYTES)
         return [HeldCopy(document_id_of(key), *_split(value)) for key, value in found]
 
     def state_of(self, document_id: bytes) -> Literal["asked", "orphan"] | None:
-        """Return the state of a document's durable copy; None without a readable one."""
+        """Return the state of a document's durable copy; None if there is no readable one."""
         key = quarantine_key(document_id)
         found, _ = self._engine.salvage(key, key + b"\x00", 1)
         if not found:
@@ -78,7 +83,7 @@ class Quarantine:
             self.counts[State.ORPHAN] += 1
 
     def release(self, copy: HeldCopy) -> bool:
-        """Delete a copy. Returns False if that was done already, after another decision."""
+        """Delete a copy. Returns False if another decision has already removed it."""
         key = quarantine_key(copy.document_id)
         value = self._engine.latest(key)
         if value is None:
@@ -97,5 +102,5 @@ def _split(value: bytes) -> tuple[int, State, bytes]:
     """Return (held_at_ms, state, encoded record) from a stored value. Raises CorruptBlock."""
     held_at_ms, state = _HEAD.unpack_from(value)
     if state not in (State.ASKED, State.ORPHAN):
-        raise CorruptBlock(f"a copy in quarantine has the state {state}, which does not exist")
+        raise CorruptBlock(f"a quarantined copy has the invalid state {state}")
     return held_at_ms, State(state), value[_HEAD.size :]

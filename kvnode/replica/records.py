@@ -1,15 +1,16 @@
-"""Stores records, and updates their count, the hash trees and the index of ends with them.
+"""Stores records, and keeps their counts, Merkle trees and expiry index consistent with them.
 
-``kvnode.replica.replica`` decides how records change. ``RecordStore`` makes the changes.
+``kvnode.replica.replica`` decides how records change, and ``RecordStore`` applies the changes. The
+*expiry index* lists the EXPIRING and DELETED records of each time bucket.
 
 Rules
 -----
-1. Everything that follows from the records is put in the same batch as the records themselves. That
-   is their count, the hash trees, and the index of records that end. So a crash can't separate
-   them.
-2. Sums, and the digests of leaves and buckets, are put only once, when a batch is closed.
-3. The stored hash trees are trusted only if the XOR of all digests is the stored total. Otherwise
-   they are rebuilt from the records before the node serves.
+1. All derived data (counts, Merkle trees and the expiry index) is written in the same batch as the
+   records, so a crash cannot separate them.
+2. The totals and the digests of leaves and buckets are written only once per batch, just before it
+   is committed.
+3. The stored Merkle trees are used only if the XOR of all digests equals the stored total.
+   Otherwise they are rebuilt from the records before the node serves.
 """
 
 import contextlib
@@ -47,9 +48,9 @@ from kvnode.storage.keys import (
 from kvnode.storage.rows import Row
 from kvnode.topology.ids import DocumentId, partition_of
 
-#: The sums: the number of records, the number of deleted ones, when the newest id was minted, the
-#: XOR of all digests, bucket_ms.
-_SUMS: Final = Row(">QQQQQ")
+#: The totals row: record count, tombstone count, minting time of the newest id, XOR of all digests,
+#: and bucket_ms.
+_TOTALS: Final = Row(">QQQQQ")
 _DELETED_AT: Final = struct.Struct(">Q")
 
 
@@ -57,7 +58,7 @@ class RecordStore:
     """The records in a node's database.
 
     Args:
-        bucket_ms: The length of a bucket (``kvnode.codec``).
+        bucket_ms: The duration of a time bucket (``kvnode.codec``).
     """
 
     def __init__(self, engine: Engine, residue: Residue, partitions: int, bucket_ms: int) -> None:
@@ -66,30 +67,30 @@ class RecordStore:
         self.forest = HashForest(partitions, bucket_ms)
         #: The number of records in the database, including deleted and expired ones.
         self.count = 0
-        #: The number of those with a tombstone.
+        #: The number of records that have a tombstone.
         self.deleted_count = 0
         self._presence = Presence(0)
-        #: The key up to which ``_presence`` knows the stored ids; None when it knows all.
+        #: The key up to which stored ids have been scanned into ``_presence``; None when complete.
         self._indexed_to: bytes | None = RECORD_PREFIX
-        #: Whether ``_presence`` may lack ids because a part of the disk can't be read.
+        #: Whether ``_presence`` may lack ids because part of the disk is unreadable.
         self._unreadable = False
-        #: Whether the scan in progress is to lower the floor of ``_presence``.
+        #: Whether the current scan will lower the floor of ``_presence``.
         self._lowers_floor = False
         self._leaf_log = LeafLog(engine)
-        #: How many records the batch changes that is being gathered.
+        #: The number of records that the current batch changes.
         self._changed = 0
         engine.before_commit(self._close_batch)
 
     # One record ---------------------------------------------------------------------------
 
     def durable(self, document_id: bytes) -> bytes | None:
-        """Return the durable record. Raises CorruptRecord when the engine can't read it."""
+        """Return a document's durable record. Raises CorruptRecord if it is unreadable."""
         if self._presence.surely_absent(document_id):
             return None
         return self._engine.get(record_key(document_id))
 
     def latest(self, document_id: bytes) -> bytes | None:
-        """Return the record that was put last, durable or not. Raises CorruptRecord."""
+        """Return a document's newest record, durable or not. Raises CorruptRecord."""
         if self._presence.surely_absent(document_id):
             return None
         return self._engine.latest(record_key(document_id))
@@ -104,20 +105,20 @@ class RecordStore:
         *,
         is_sound: bool,
     ) -> Sequence[int]:
-        """Have the native core merge the records of a batch about which nothing is unusual.
+        """Merge the common cases in a batch of records with the native core.
 
-        A create is stored if it is known at once that nothing is stored under its id.
-        A deletion is merged with a document that exists and lasts. That is nearly all there is.
+        The fast path handles a create whose id is known to be absent, and a delete of a stored
+        LASTING document. That covers nearly all writes.
 
         Args:
-            is_open: Returns whether a partition takes such records.
-            created_after_ms: Creates that are not newer may be of purged documents.
-            first_bucket: Deletions in the buckets before it may have been purged.
-            first_kept: Returns the first bucket of expiring documents that is not over.
-            is_sound: Whether the bytes need no check.
+            is_open: Returns whether a partition accepts writes.
+            created_after_ms: Creates up to this time may belong to purged documents.
+            first_bucket: Tombstones in earlier buckets may have been purged.
+            first_kept: Returns the first EXPIRING bucket that is not obsolete.
+            is_sound: Whether the records need no verification.
 
         Returns:
-            The positions of all other records, for which nothing was changed.
+            The positions of all other records, which are left untouched.
         """
         if core is None:
             return range(len(pairs))
@@ -150,42 +151,42 @@ class RecordStore:
     def put(
         self, document_id: bytes, encoded: bytes, lifetime: Lifetime, before: bytes | None
     ) -> None:
-        """Store a record in the place of ``before``, which ``latest`` returned."""
+        """Store a record, replacing ``before``, which must be the result of ``latest``."""
         self._changed += 1
         if before is None:
             self._presence.add(document_id)
             self.count += 1
         else:
-            self._forget(document_id, before)
-        self._remember(document_id, encoded, lifetime)
+            self._remove_derived(document_id, before)
+        self._add_derived(document_id, encoded, lifetime)
         self._engine.put(record_key(document_id), encoded)
 
-    def replace_damaged(self, document_id: bytes, encoded: bytes) -> None:
-        """Write a sound copy over a record whose bytes are damaged.
+    def replace_corrupt(self, document_id: bytes, encoded: bytes) -> None:
+        """Overwrite a corrupt record with an intact copy.
 
-        The index tells in which bucket the damaged record was. If the copy belongs there too, it is
-        most likely the same record, and the hash trees are right. Otherwise the scrub corrects them
-        later.
+        The expiry index shows which bucket the corrupt record was in. If the copy belongs in the
+        same bucket, it is most likely the same record, and the Merkle trees are still correct.
+        Otherwise the scrub corrects them later.
         """
         self._changed += 1
         self._residue.mark_record(document_id)
         lifetime = lifetime_of(encoded)
         lasting = lifetime.family is LASTING
         bucket = None if lasting else self.forest.bucket(document_id, lifetime)
-        was = self.indexed(document_id)
-        if was != bucket:
-            if was is not None:
-                self._unindex_damaged(document_id, was)
-            self._remember(document_id, encoded, lifetime)
+        previous = self.indexed(document_id)
+        if previous != bucket:
+            if previous is not None:
+                self._unindex_corrupt(document_id, previous)
+            self._add_derived(document_id, encoded, lifetime)
         elif bucket is not None:
-            # It may have been deleted at another time.
+            # The copy may have a different deletion time.
             self._index(document_id, lifetime)
         self._engine.put(record_key(document_id), encoded)
 
     def correct_leaf(self, tail: int, digest: int) -> bool:
-        """Correct a leaf's digest. Returns whether it was wrong.
+        """Correct a leaf's digest, and return whether it was wrong.
 
-        While writes are under way nothing is corrected, for they are in the digest already.
+        Nothing is corrected while writes are in flight, because the leaf already includes them.
 
         Args:
             digest: The XOR of the digests of the leaf's durable records.
@@ -195,73 +196,73 @@ class RecordStore:
         self.forest.restore_leaf(tail, digest)
         self.forest.mark(tail)
         self._changed += 1
-        # A batch is closed only if something was put.
-        self._engine.put(RECORDS_KEY, self._sums())
+        # A batch is committed only if it contains a change.
+        self._engine.put(RECORDS_KEY, self._totals())
         return True
 
     def correct_bucket(self, bucket: Bucket, digest: int) -> bool:
-        """Correct a bucket's digest, as ``correct_leaf`` does. Returns whether it was wrong."""
+        """Correct a bucket's digest unless writes are in flight. Returns whether it was wrong."""
         change = self.forest.digest_of_bucket(bucket) ^ digest
         if not self._engine.settled() or not change:
             return False
         self.forest.toggle_in(bucket, change)
         self._changed += 1
-        self._engine.put(RECORDS_KEY, self._sums())
+        self._engine.put(RECORDS_KEY, self._totals())
         return True
 
     def remove(self, document_id: bytes, encoded: bytes) -> None:
         """Delete a record that has expired, was purged, or was moved to the quarantine."""
         self._changed += 1
         self.count -= 1
-        self._forget(document_id, encoded)
+        self._remove_derived(document_id, encoded)
         self._engine.delete(record_key(document_id))
         lifetime = lifetime_of(encoded)
         if lifetime.family is LASTING:
             self._residue.mark_record(document_id)
         elif decode_verified(encoded).create is not None:
-            # The start of the bucket is early enough for all its records, and saves puts.
+            # Using the start of the bucket for all its records saves rewriting the mark.
             ended_ms = lifetime.ends_at_ms - lifetime.ends_at_ms % self.forest.bucket_ms
             self._residue.mark_record(document_id, ended_ms)
 
-    def remove_damaged(self, document_id: bytes, bucket: Bucket | None) -> None:
-        """Delete a damaged record.
+    def remove_corrupt(self, document_id: bytes, bucket: Bucket | None) -> None:
+        """Delete a corrupt record.
 
-        Its digest is unknown and stays where it was. The scrub corrects that of a leaf, and the
-        caller must correct that of a bucket when the bucket is empty.
+        Its digest is unknown, so it stays in the Merkle tree. The scrub corrects a leaf, and the
+        caller must correct a bucket once that is empty.
 
         Args:
-            bucket: Where the record is according to the index; None: in no bucket.
+            bucket: The record's bucket according to the expiry index; None if it has none.
         """
         self._changed += 1
         self.count -= 1
         if bucket is not None:
-            self._unindex_damaged(document_id, bucket)
+            self._unindex_corrupt(document_id, bucket)
         self._engine.delete(record_key(document_id))
         self._residue.mark_record(document_id)
 
     def drop_digest_history(self) -> None:
-        """Delete the rows with earlier digests of leaves (``kvnode.replica.residue``, rule 3)."""
+        """Delete the rows with earlier leaf digests (``kvnode.replica.residue``, rule 3)."""
         self._leaf_log.drops_history = True
         self._changed += 1
-        # A batch is closed only if something was put.
-        self._engine.put(RECORDS_KEY, self._sums())
+        # A batch is committed only if it contains a change.
+        self._engine.put(RECORDS_KEY, self._totals())
 
     def drop_entry(self, document_id: bytes, bucket: Bucket) -> None:
-        """Delete an entry of the index, because its record is in another bucket or is gone."""
+        """Delete an expiry index entry whose record has moved to another bucket or is gone."""
         self._engine.delete(ending_key(bucket, document_id))
 
-    def _unindex_damaged(self, document_id: bytes, bucket: Bucket) -> None:
-        """Forget that a damaged record is in a bucket, whose digest stays wrong.
+    def _unindex_corrupt(self, document_id: bytes, bucket: Bucket) -> None:
+        """Remove a corrupt record from the expiry index. Its bucket's digest stays wrong.
 
-        If the same record came back, its digest would cancel out the one that is left, and the
-        bucket would look empty: nobody would remove or correct what is in it. So something is added
-        to the digest that belongs to no record.
+        If the same record came back, its digest would cancel the leftover one. The bucket would
+        then look empty, and its content would never be removed or corrected. A digest that matches
+        no record is therefore added to the bucket.
         """
         self.deleted_count -= bucket.family is DELETED
         self.drop_entry(document_id, bucket)
         self.forest.toggle_in(bucket, digest_of(document_id, b""))
 
-    def _remember(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
+    def _add_derived(self, document_id: bytes, encoded: bytes, lifetime: Lifetime) -> None:
         self.forest.toggle(document_id, encoded, lifetime)
         self.deleted_count += lifetime.family is DELETED
         if lifetime.family is not LASTING:
@@ -271,7 +272,7 @@ class RecordStore:
         deleted_at = _DELETED_AT.pack(lifetime.deleted_at_ms)
         self._engine.put(self._ending_key(document_id, lifetime), deleted_at)
 
-    def _forget(self, document_id: bytes, encoded: bytes) -> None:
+    def _remove_derived(self, document_id: bytes, encoded: bytes) -> None:
         lifetime = lifetime_of(encoded)
         self.forest.toggle(document_id, encoded, lifetime)
         self.deleted_count -= lifetime.family is DELETED
@@ -284,30 +285,30 @@ class RecordStore:
     # Many records -------------------------------------------------------------------------
 
     def in_span(self, span: Span, after: bytes, limit: int) -> list[tuple[DocumentId, bytes]]:
-        """Return durable records whose tail is in a span, in key order, behind the id ``after``.
+        """Return a page of the durable records in a span, in key order, after the id ``after``.
 
-        Records that can't be read are left out, here and below. The page is limited in bytes too,
-        so only ``is_last_page`` or an empty page shows the end.
+        Unreadable records are skipped. The page is also limited in bytes, so only ``is_last_page``
+        or an empty page indicates the end.
         """
         start = tail_key(span.first) if not after else record_key(after) + b"\x00"
         stop = tail_key(span.first + span.width)
-        found, _ = self._engine.salvage(start, stop, limit, PAGE_BYTES)
-        return [(document_id_of(key), encoded) for key, encoded in found]
+        page, _ = self._engine.salvage(start, stop, limit, PAGE_BYTES)
+        return [(document_id_of(key), encoded) for key, encoded in page]
 
     def in_bucket(self, bucket: Bucket, after: bytes, limit: int) -> list[tuple[DocumentId, int]]:
-        """Return (id, deleted_at_ms) of a bucket's records, in key order, behind ``after``."""
+        """Return a page of (id, deleted_at_ms) for a bucket's records, after the id ``after``."""
         prefix = ending_prefix(bucket)
         start = ending_key(bucket, after) + b"\x00" if after else prefix
-        found, _ = self._engine.salvage(start, prefix_stop(prefix), limit)
-        return [(document_id_of(key), _DELETED_AT.unpack(value)[0]) for key, value in found]
+        page, _ = self._engine.salvage(start, prefix_stop(prefix), limit)
+        return [(document_id_of(key), _DELETED_AT.unpack(value)[0]) for key, value in page]
 
     def indexed(self, document_id: bytes) -> Bucket | None:
-        """Return the bucket of a record that ends from the index, even if the record is damaged."""
+        """Look up a record's bucket in the expiry index. This works for corrupt records too."""
         partition = partition_of(document_id, self.forest.partitions)
         for family in (EXPIRING, DELETED):
             for number, _ in self.forest.buckets(family, partition, 0):
                 bucket = Bucket(family, partition, number)
-                # An entry that can't be read counts as missing.
+                # An unreadable entry counts as missing.
                 with contextlib.suppress(CorruptRecord):
                     if self._engine.latest(ending_key(bucket, document_id)) is not None:
                         return bucket
@@ -318,7 +319,7 @@ class RecordStore:
         return self.in_span(self.forest.span_of(partition), b"", limit)
 
     def forget(self, ids: Iterable[DocumentId]) -> None:
-        """Delete records that this node no longer has to keep, because other nodes have them."""
+        """Delete records that have been handed over to other nodes."""
         for document_id in ids:
             stored = self.latest(document_id)
             if stored is None:
@@ -326,39 +327,39 @@ class RecordStore:
             try:
                 verify(document_id, stored)
             except CorruptRecord:
-                self.remove_damaged(document_id, self.indexed(document_id))
+                self.remove_corrupt(document_id, self.indexed(document_id))
             except UnsupportedFormat:
-                # No comparison covers a record of a later release, so it may be the only copy.
+                # Anti-entropy skips records of a later release, so this may be the only copy.
                 continue
             else:
                 self.remove(document_id, stored)
 
     async def compact(self, first: int, last: int) -> int:
-        """Give back the space of the removed records of some partitions, from first to last.
+        """Reclaim the space of removed records in the partitions ``first`` to ``last``.
 
-        Returns how many bytes were written for that. The rows that say when records end are small,
-        and not worth it.
+        Returns the number of bytes written. The expiry index is too small to be worth compacting.
         """
         partitions = self.forest.partitions
         start, _ = partition_range(first, partitions)
         _, stop = partition_range(last, partitions)
         return await self._engine.compact(start, stop)
 
-    # Start ----------------------------------------------------------------------------------
+    # Start-up -------------------------------------------------------------------------------
 
     def restore(self) -> bool:
-        """Read the sums and the hash trees from the database.
+        """Load the totals and the Merkle trees from the database.
 
-        Returns False if the trees don't match their stored total (rule 3). Then call ``rebuild``.
+        Returns False if the trees do not match their stored total (rule 3). The caller must then
+        run ``rebuild``.
 
         Raises:
-            CannotStart: the database was written with another length of buckets, so the numbers of
-                buckets in it mean other times.
+            CannotStart: The database was written with another bucket duration, so its bucket
+                numbers refer to other times.
         """
         stored = self._engine.get(RECORDS_KEY)
         if stored is None:
             return True
-        self.count, self.deleted_count, newest_ms, total, bucket_ms = _SUMS.unpack(stored)
+        self.count, self.deleted_count, newest_ms, total, bucket_ms = _TOTALS.unpack(stored)
         if bucket_ms != self.forest.bucket_ms:
             raise CannotStart(
                 f"lifecycle.purge_bucket_s is {self.forest.bucket_ms / 1000:g}, and was "
@@ -376,11 +377,11 @@ class RecordStore:
         return bool(self.forest.total == total)
 
     def rebuild(self) -> Iterator[None]:
-        """Rebuild count, trees and index from the records.
+        """Rebuild the counts, Merkle trees and expiry index from the records.
 
         Yields after each change, so that the caller can wait while the engine is full. Nothing else
-        may change records meanwhile. After a crash the trees still don't match their stored total,
-        because that is written last.
+        may change records meanwhile. The total is written last, so an interrupted rebuild is
+        detected and repeated.
         """
         self.forest = HashForest(self.forest.partitions, self.forest.bucket_ms)
         self._leaf_log = LeafLog(self._engine)
@@ -392,20 +393,20 @@ class RecordStore:
         for key, encoded in salvage_prefix(self._engine, RECORD_PREFIX):
             self.count += 1
             document_id = document_id_of(key)
-            # The scrub finds damaged records and replaces them. Those of a later release stay.
+            # The scrub replaces corrupt records later. Records of a later release are kept.
             with contextlib.suppress(CorruptRecord, UnsupportedFormat):
                 verify(document_id, encoded)
-                self._remember(document_id, encoded, lifetime_of(encoded))
+                self._add_derived(document_id, encoded, lifetime_of(encoded))
             yield
         self._changed += 1
-        # A batch is closed only if something was put.
-        self._engine.put(RECORDS_KEY, self._sums())
+        # A batch is committed only if it contains a change.
+        self._engine.put(RECORDS_KEY, self._totals())
 
     def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
-        """Tell ``kvnode.replica.presence`` from which time on ids count as from the future.
+        """Set the time beyond which ids count as being from the future (``Presence``).
 
-        Returns whether such an id slows down creates already, so that a new scan was started. The
-        caller must then wait until all is durable before it calls ``index_some``.
+        Returns True if such an id is already slowing down creates, in which case a new scan starts.
+        The caller must then wait until all writes are durable before it calls ``index_next_page``.
         """
         if self._lowers_floor:
             return False
@@ -415,27 +416,27 @@ class RecordStore:
             self._indexed_to = RECORD_PREFIX
         return self._lowers_floor
 
-    def index_some(self, limit: int) -> bool:
-        """Tell ``kvnode.replica.presence`` some more of the stored ids.
+    def index_next_page(self, limit: int) -> bool:
+        """Scan the next page of stored ids into ``Presence``, and return whether there are more.
 
-        Returns whether there are more. If a part of the disk can't be read, the ids there stay
-        unknown, and ``Presence`` never becomes complete.
+        If part of the disk is unreadable, its ids stay unknown and ``Presence`` never becomes
+        complete.
         """
         if self._indexed_to is None:
             return False
         stop = prefix_stop(RECORD_PREFIX)
-        found, gaps = self._engine.salvage(self._indexed_to, stop, limit, PAGE_BYTES)
+        page, gaps = self._engine.salvage(self._indexed_to, stop, limit, PAGE_BYTES)
         self._unreadable = self._unreadable or bool(gaps)
-        for key, _ in found:
+        for key, _ in page:
             self._presence.add_stored(document_id_of(key))
-        if is_last_page(found, limit):
+        if is_last_page(page, limit):
             self._presence.complete = not self._unreadable
             if self._lowers_floor and not self._unreadable:
                 self._presence.lower_floor()
             self._lowers_floor = False
             self._indexed_to = None
             return False
-        self._indexed_to = found[-1][0] + b"\x00"
+        self._indexed_to = page[-1][0] + b"\x00"
         return True
 
     def _close_batch(self) -> int:
@@ -450,9 +451,11 @@ class RecordStore:
                 self._engine.put(bucket_key(bucket), digest.to_bytes(8, "big"))
             else:
                 self._engine.delete(bucket_key(bucket))
-        self._engine.put(RECORDS_KEY, self._sums())
+        self._engine.put(RECORDS_KEY, self._totals())
         return changed
 
-    def _sums(self) -> bytes:
+    def _totals(self) -> bytes:
         forest, newest_ms = self.forest, self._presence.newest_ms
-        return _SUMS.pack(self.count, self.deleted_count, newest_ms, forest.total, forest.bucket_ms)
+        return _TOTALS.pack(
+            self.count, self.deleted_count, newest_ms, forest.total, forest.bucket_ms
+        )

@@ -1,20 +1,19 @@
-"""``Replica`` is the only way to the engine, for every read and every change of a record.
+"""``Replica`` is the only gateway to the engine, for every read and every change of a record.
 
 Rules
 -----
 1. A stored record changes only by ``merge``, whether it comes from a client, a hint or a repair.
 2. Nothing is acknowledged before it is durable. The engine's barrier calls ``done``.
-3. Changes that belong together, such as a record and its hint, are put in one synchronous stretch
-   of code, so they are in one batch.
-4. Only an owner that could read the key says "absent". A node that is no owner and has no hint, an
-   owner with a damaged record and an untrusted owner say "unknown".
-5. A copy that may be of a purged document is not merged. It goes into quarantine, durably, until
-   the document's owners were asked (``kvnode.replica.lifecycle``).
-6. Only records that a co-owner vouches for are merged into an untrusted partition.
-7. A partition without a lease takes records, but is not believed. No peer has confirmed that its
-   disk is in order, and that nothing was purged without it
-   (``kvnode.services.membership.checkin``).
-8. A record of a later release is never changed or removed. Its replica says "unknown".
+3. Related changes, such as a record and its hint, are made without an ``await`` between them, so
+   they are committed in one batch.
+4. Only an owner that could read the key reports "absent". A non-owner without a hint, an owner with
+   a corrupt record and a fenced owner report "unknown".
+5. A copy that may belong to a purged document is not merged. It is quarantined durably until the
+   document's owners have been consulted (``kvnode.replica.lifecycle``).
+6. A fenced partition accepts only records that another owner vouches for.
+7. A partition without a lease accepts writes but serves no reads. No peer has confirmed that its
+   disk is current, and that it has not missed a purge (``kvnode.services.membership.checkin``).
+8. A record written by a later release is never changed or removed, and reads as "unknown".
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -81,12 +80,12 @@ from kvnode.topology.layout import Layout
 from kvnode.topology.settings import ClusterSettings
 
 _CHECKPOINT: Final = Row(">qqQ")
-#: How much one batch of merges may add to one commit. A delete rewrites its document, so a small
-#: batch can write hundreds of megabytes.
+#: The limit on what one batch of merges adds to one commit. A delete rewrites its document, so a
+#: small batch can write hundreds of megabytes.
 MERGE_STEP_BYTES: Final = 4 * 1024 * 1024
 
-#: What became of the records of a batch that were not simply stored, by their places in it: the
-#: record that is held now, or why it was refused.
+#: The records of a batch that were not stored as sent, by position: the record that is now stored,
+#: or the error.
 Exceptions = dict[int, bytes | StoreError]
 #: Called when a batch is durable.
 OnAllMerged = Callable[[Exceptions], None]
@@ -99,27 +98,27 @@ class _Batch(msgspec.Struct):
     exceptions: Exceptions
     done: OnAllMerged
     sender_purged: int | None
-    patient: bool
+    deferrable: bool
     checked: bool
-    #: The size of the records in ``exceptions``, which must fit in one reply.
+    #: The total size of the records in ``exceptions``, which must fit in one reply.
     held_bytes: int = 0
 
-    def fitted(self, document_id: bytes, held: bytes) -> bytes | StoreError:
-        """Return a held record for the reply. If that is full, a tombstone alone must do."""
+    def fit_in_reply(self, document_id: bytes, held: bytes) -> bytes | StoreError:
+        """Return a stored record for the reply, or only its tombstone if the reply is full."""
         if self.held_bytes + len(held) <= RECORD_BYTES_MAX:
             self.held_bytes += len(held)
             return held
         if has_tombstone(held):
             return encode(document_id, Record(tombstone=decode_verified(held).tombstone))
-        return Overloaded("the reply has no space for the record that this replica holds")
+        return Overloaded("the stored record does not fit in the reply")
 
 
 class Replica:
-    """Everything that a node has on its disk.
+    """All of a node's durable state.
 
     Args:
-        owned: Whether this node is an owner of a partition.
-        region: The region of this node.
+        owned: Returns whether this node is an owner of a partition.
+        region: This node's region.
         regions: All other regions.
         on_conflict: Called for each new conflict (``kvnode.replica.conflicts``).
     """
@@ -157,30 +156,30 @@ class Replica:
         self.region_states = RegionStates(engine, region, regions)
         outbox_bytes_max = settings.regions.outbox_bytes_max
         self.outbox = Outbox(engine, residue, clock, regions, partitions, outbox_bytes_max)
-        #: By partition, whether its records must not be trusted until it is rebuilt.
+        #: For each partition, whether it is out of service until it is rebuilt.
         self.fenced = [False] * partitions
-        #: By partition, when its lease ends, as a reading of ``Clock.elapsed_s``
+        #: For each partition, when its lease expires, as a reading of ``Clock.elapsed_s``
         #: (``kvnode.services.membership.checkin``).
         self.leased_until_s = [inf] * partitions
-        #: Whether the disk is too full for new documents. The node sets it.
+        #: Whether the disk is too full for new documents. The node sets this.
         self.disk_low = False
-        #: How many damaged records were met. Each was answered as "unknown".
+        #: The number of corrupt records encountered. Each was reported as "unknown".
         self.corrupt_count = 0
 
     def owns(self, partition: int) -> bool:
         return self._owned(partition)
 
     def serves(self, partition: int) -> bool:
-        """Return whether this node can say which documents of a partition exist and which don't."""
-        return self._owned(partition) and self.believes(partition)
+        """Return whether this node is an authoritative replica of a partition."""
+        return self._owned(partition) and self.is_readable(partition)
 
-    def believes(self, partition: int) -> bool:
-        """Return whether this node's records of a partition may be trusted."""
+    def is_readable(self, partition: int) -> bool:
+        """Return whether a partition has a valid lease and is not fenced."""
         leased = self._clock.elapsed_s() < self.leased_until_s[partition]
         return leased and not self.fenced[partition]
 
     def get(self, document_id: bytes) -> tuple[Record, bytes] | None:
-        """Return the durable record and its bytes. Raises CorruptRecord."""
+        """Return a durable record and its encoding, or None. Raises CorruptRecord."""
         try:
             encoded = self.records.durable(document_id)
             return None if encoded is None else (decode(document_id, encoded), encoded)
@@ -191,14 +190,13 @@ class Replica:
     def fetch(
         self, document_id: bytes, known_header: bytes | None
     ) -> tuple[FetchResult, bytes | None]:
-        """Return what this node can tell a coordinator about a document."""
+        """Look up a document for a coordinator. The record is omitted if its header is known."""
         partition = partition_of(document_id, self._partitions)
-        if not self.believes(partition):
+        if not self.is_readable(partition):
             return FetchResult.UNKNOWN, None
         owned = self._owned(partition)
         try:
-            # Once a partition was taken from this node, its records here are no longer kept up to
-            # date.
+            # After a partition has moved away, its records here are no longer kept up to date.
             encoded = self.records.durable(document_id) if owned else None
             if encoded is None:
                 encoded = self.hinted(partition, document_id)
@@ -218,9 +216,9 @@ class Replica:
     def hinted(self, partition: int, document_id: bytes) -> bytes | None:
         """Return the merged record of a document's hints, unless the document may have been purged.
 
-        Such a hint must not be served, just like a copy in quarantine. A hint holds a purge up, but
-        not once its holder was silent for longer than tombstones are kept. The holder may not know
-        that yet, so it serves no hint that is older than that. Raises CorruptRecord.
+        Like a quarantined copy, such a hint must not be served. A hint blocks a purge, but not once
+        its holder has been unresponsive for longer than the tombstone retention. The holder may not
+        know that yet, so it serves no hint of that age. Raises CorruptRecord.
         """
         held_after_ms = self.clock_guard.latest_ms() - self.lifecycle.retention_ms
         hint = self.hints.merged(document_id, held_after_ms)
@@ -231,11 +229,11 @@ class Replica:
         return None if admission is Admission.LATE else hint
 
     def admit(self) -> None:
-        """Raise Overloaded when too many writes wait for the disk."""
+        """Raise Overloaded if too many writes are waiting for the disk."""
         if self._engine.full():
             self.require_space()
             raise Overloaded(
-                "the disk does not keep up with writes: try again in a moment, with fewer at once"
+                "the disk cannot keep up with writes: retry shortly, with lower concurrency"
             )
 
     def merge_all(
@@ -244,40 +242,42 @@ class Replica:
         done: OnAllMerged,
         *,
         sender_purged: int | None = None,
-        patient: bool = False,
+        deferrable: bool = False,
         checked: bool = False,
     ) -> Exceptions:
-        """Check and merge a batch of records, each with its id. ``done`` is called once.
+        """Verify and merge a batch of (id, record) pairs. ``done`` is called once, when durable.
 
-        Returns what ``done`` will be told. Records that have to wait for a later commit are listed
-        as Overloaded until then.
+        Returns the mapping that will be passed to ``done``. Records that are waiting for a later
+        commit are listed in it as Overloaded until then.
 
         Args:
-            sender_purged: What the sender is purged up to, if it vouches for the records.
-            patient: As for ``Engine.barrier``.
-            checked: Whether this node has encoded the records itself, so that they are sound.
+            sender_purged: The sender's purge mark, if it vouches for the records.
+            deferrable: See ``Engine.barrier``.
+            checked: Skip verification, because this node has encoded or verified the records.
 
         Raises:
-            Overloaded: nothing was merged.
+            Overloaded: Nothing was merged.
         """
         self.admit()
         exceptions: Exceptions = {}
         others = self._merge_plain(pairs, is_sound=checked, vouched=sender_purged is not None)
         if others:
-            batch = _Batch(pairs, exceptions, done, sender_purged, patient, checked)
+            batch = _Batch(pairs, exceptions, done, sender_purged, deferrable, checked)
             self._merge_step(batch, others)
         else:
-            self._engine.barrier(partial(done, exceptions), patient=patient)
+            self._engine.barrier(partial(done, exceptions), deferrable=deferrable)
         return exceptions
 
     def _merge_step(self, batch: _Batch, positions: Sequence[int]) -> None:
-        """Merge records until they have added MERGE_STEP_BYTES. The rest follow that commit."""
+        """Merge up to MERGE_STEP_BYTES of records now, and the rest after that commit."""
         engine, exceptions = self._engine, batch.exceptions
-        stop_bytes = engine.gathered_bytes + MERGE_STEP_BYTES
+        stop_bytes = engine.pending_bytes + MERGE_STEP_BYTES
         for number, index in enumerate(positions):
-            if engine.gathered_bytes >= stop_bytes:
+            if engine.pending_bytes >= stop_bytes:
                 rest = positions[number:]
-                exceptions |= dict.fromkeys(rest, Overloaded("it waits for a later commit"))
+                exceptions |= dict.fromkeys(
+                    rest, Overloaded("the record is waiting for a later commit")
+                )
                 engine.barrier(partial(self._resume, batch, rest))
                 return
             document_id, encoded = batch.pairs[index]
@@ -290,8 +290,8 @@ class Replica:
                 exceptions[index] = error
             else:
                 if held is not None:
-                    exceptions[index] = batch.fitted(document_id, held)
-        engine.barrier(partial(batch.done, exceptions), patient=batch.patient)
+                    exceptions[index] = batch.fit_in_reply(document_id, held)
+        engine.barrier(partial(batch.done, exceptions), deferrable=batch.deferrable)
 
     def _resume(self, batch: _Batch, positions: Sequence[int]) -> None:
         if self._engine.full() or self._engine.is_closed:
@@ -304,24 +304,25 @@ class Replica:
     def _merge_plain(
         self, pairs: list[tuple[bytes, bytes]], *, is_sound: bool, vouched: bool
     ) -> Sequence[int]:
-        """Merge at once the records about which nothing is unusual, as ``merge_verified`` would.
+        """Merge the records that qualify for the fast path, with the result of ``merge_verified``.
 
-        Returns the positions of the others, for which nothing was changed.
+        Returns the positions of the other records, which are left untouched.
         """
         if self.disk_low:
             return range(len(pairs))
-        # Who vouches for a deletion is told which record is held now, and no bucket is that late.
+        # A sender that vouches for a tombstone needs the merged record back, so use a bucket number
+        # that excludes all tombstones from the fast path.
         first_bucket = BUCKETS if vouched else self.lifecycle.promised_up_to
         return self.records.merge_plain(
             pairs,
-            self._takes_new,
+            self._accepts_writes,
             self.lifecycle.late_before_ms,
             first_bucket,
             self.lifecycle.first_kept,
             is_sound=is_sound,
         )
 
-    def _takes_new(self, partition: int) -> bool:
+    def _accepts_writes(self, partition: int) -> bool:
         return not self.fenced[partition] and self._owned(partition)
 
     def merge_verified(
@@ -332,25 +333,26 @@ class Replica:
         The result must not leave this node before ``when_durable`` has called back.
 
         Args:
-            vouched: Whether the record comes from an owner that compared this partition with this
-                node.
+            vouched: Whether the record comes from an owner that has compared this partition with
+                this node.
 
         Returns:
-            The record that is held now, if it is not the given one, nor the given deletion.
+            The record that is now stored, or None if that is the given record or has the given
+                tombstone.
 
         Raises:
-            NotOwner: this node does not keep the document.
-            CorruptRecord: the stored record is damaged, and nothing was changed. (If the given one
-                is ``vouched``, it replaces the damaged one instead.)
-            Fenced: the partition is untrusted, and nothing was changed.
-            DiskLow: there is no space for another document. Deletes and repairs are accepted.
-            StaleCopy: the record was put into quarantine.
-            UpgradeNotFinalized: the record needs a later format than this database has.
+            NotOwner: This node does not own the document's partition.
+            CorruptRecord: The stored record is corrupt, and nothing was changed. (A ``vouched``
+                record replaces the corrupt one instead.)
+            Fenced: The partition is fenced, and nothing was changed.
+            DiskLow: There is no space for another document. Deletes and repairs are accepted.
+            StaleCopy: The record was quarantined.
+            UpgradeNotFinalized: The record needs a later format than this database has.
         """
         self.format.admit(encoded)
         partition = partition_of(document_id, self._partitions)
         if not self._owned(partition):
-            raise NotOwner("this node is no owner of the partition")
+            raise NotOwner("this node is not a replica of the partition")
         if self.fenced[partition] and not vouched:
             raise Fenced("this replica is being rebuilt")
         try:
@@ -364,7 +366,7 @@ class Replica:
         except CorruptRecord:
             if not vouched:
                 raise
-            self.records.replace_damaged(document_id, encoded)
+            self.records.replace_corrupt(document_id, encoded)
             self._end_vote_if_erased(document_id, encoded)
             self.probation.start(partition)
             return None
@@ -379,12 +381,12 @@ class Replica:
                 return stored
         merged = self._merged(partition, document_id, ours, theirs, vouched=vouched)
         held = stored if merged is ours else self._replace(document_id, stored, ours, merged)
-        # Whoever deletes a document need not know what it was.
+        # The sender of a delete does not need the deleted content back.
         is_deletion = theirs.create is None and theirs.tombstone == merged.tombstone
         return None if held == encoded or (is_deletion and not vouched) else held
 
     def _replace(self, document_id: bytes, stored: bytes, ours: Record, merged: Record) -> bytes:
-        """Store a merged record in the place of ``ours``, and return its bytes."""
+        """Replace the stored record ``ours`` with a merged one, and return its encoding."""
         held = encode(document_id, merged)
         self.records.put(document_id, held, lifetime_of(held), stored)
         if ours.create is not None and merged.create is not ours.create:
@@ -402,7 +404,7 @@ class Replica:
     def _merged(
         self, partition: int, document_id: bytes, ours: Record, theirs: Record, *, vouched: bool
     ) -> Record:
-        """Return the record to store: the merged one, unless its tombstone was already purged."""
+        """Merge two records, handling key conflicts and tombstones from purged buckets."""
         merged = merge(ours, theirs)
         if ours.create is not None and theirs.create is not None:
             self._note_conflict(document_id, merged, ours.create, theirs.create)
@@ -416,10 +418,7 @@ class Replica:
     def _note_conflict(
         self, document_id: bytes, merged: Record, ours: Create, theirs: Create
     ) -> None:
-        """Note that one body under an idempotency key gives way to another one.
-
-        Two creates with the same body are no conflict.
-        """
+        """Record a conflict if two creates for one idempotency key have different bodies."""
         if (ours.checksum, ours.fingerprint) == (theirs.checksum, theirs.fingerprint):
             return
         kept, lost = (ours, theirs) if merged.create is ours else (theirs, ours)
@@ -432,14 +431,14 @@ class Replica:
     ) -> None:
         lifetime = lifetime_of(encoded)
         if self.disk_low and not vouched and lifetime.family is not DELETED:
-            raise DiskLow("the disk of this replica is below its low mark")
+            raise DiskLow("this replica's free space is below storage.disk_low_bytes")
         admission = self.lifecycle.admit(partition, lifetime, vouched=vouched)
         if admission is Admission.STORE:
             self.records.put(document_id, encoded, lifetime, None)
             self._end_vote_if_erased(document_id, encoded)
         elif admission is Admission.LATE:
             self.quarantine.hold(document_id, encoded)
-            raise StaleCopy("its document may have been purged: its owners are asked")
+            raise StaleCopy("the document may have been purged, so this copy was quarantined")
         else:
             # This replica may have voted on the document and then missed the write.
             self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
@@ -447,8 +446,8 @@ class Replica:
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
         """Apply an operator's erasing tombstone, even to a partition that is fenced or has moved.
 
-        Returns the kinds of rows that had content or a fingerprint. Copies for other nodes are left
-        to the caller (``kvnode.replica.copies``). Raises UnsupportedFormat.
+        Returns the kinds of rows that held content or a fingerprint. The caller must handle copies
+        for other nodes (``kvnode.replica.copies``). Raises UnsupportedFormat.
         """
         encoded = encode(document_id, Record(tombstone=tombstone))
         is_owner = self._owned(partition_of(document_id, self._partitions))
@@ -458,17 +457,19 @@ class Replica:
         except CorruptRecord:
             had_content = True
             if not is_owner:
-                self.records.remove_damaged(document_id, self.records.indexed(document_id))
+                self.records.remove_corrupt(document_id, self.records.indexed(document_id))
         if is_owner:
             self.merge_verified(document_id, encoded, vouched=True)
-        conflicts = self.conflicts.erase_fingerprints(lambda one: one.document_id == document_id)
+        conflicts = self.conflicts.erase_fingerprints(
+            lambda conflict: conflict.document_id == document_id
+        )
         found = {"record": had_content, "vote": had_vote, "conflict": conflicts}
-        return [place for place, was_there in found.items() if was_there]
+        return [kind for kind, was_there in found.items() if was_there]
 
     def erase_stored(self, document_id: bytes, tombstone: Tombstone) -> bool:
         """Merge an erasing tombstone into the stored record, if there is one.
 
-        Returns whether that had content. Raises CorruptRecord, UnsupportedFormat.
+        Returns whether the record had content. Raises CorruptRecord or UnsupportedFormat.
         """
         stored = self.records.latest(document_id)
         if stored is None:
@@ -480,13 +481,13 @@ class Replica:
         return ours.create is not None
 
     def drop_moved_votes(self) -> bool:
-        """Drop some votes of partitions that moved away. Returns whether there were any."""
+        """Drop a batch of votes of partitions that moved away. Returns whether it found any."""
         return self._votes.drop_moved(self._partitions, self._owned)
 
     async def expunge(self, slots: Sequence[bytes], stop: bytes) -> int:
-        """Remove dropped content from all files, from the first of some slots up to a key.
+        """Remove dropped content from all files, from the first of ``slots`` up to ``stop``.
 
-        Returns how many bytes were written. Raises NotExpunged, and then the marks stay.
+        Returns the number of bytes written. Raises NotExpunged, in which case the marks remain.
         """
         if LEAVES_PREFIX in slots:
             self.records.drop_digest_history()
@@ -499,21 +500,21 @@ class Replica:
         return self._engine.size_bytes(start, stop)
 
     def set_aside(self) -> list[str]:
-        """Return the directories with earlier databases of this node. Raises OSError."""
+        """Return the directories that hold this node's earlier databases. Raises OSError."""
         return self._engine.set_aside()
 
-    def remove_ended(
+    def remove_obsolete(
         self, document_id: bytes, bucket: Bucket, *, expiring: int, deleted: int
     ) -> bool:
-        """Delete a record that the index lists in a bucket which is over.
+        """Delete a record that the expiry index lists in an obsolete bucket.
 
-        If the record ends later, is gone or is of a later release, only the entry in the index is
-        deleted. A damaged record is deleted, because the index was written with it and says that it
-        has ended. No other node has a sound copy by now.
+        If the record has moved to a later bucket, is gone or comes from a later release, only its
+        index entry is deleted. A corrupt record is deleted, because its index entry shows that it
+        is obsolete, and no other node has an intact copy by now.
 
         Args:
-            expiring: The first bucket of EXPIRING records that is not over.
-            deleted: The first bucket of DELETED records that is not over.
+            expiring: The first EXPIRING bucket to keep.
+            deleted: The first DELETED bucket to keep.
 
         Returns:
             Whether a record was removed.
@@ -523,7 +524,7 @@ class Replica:
             if stored is not None:
                 verify(document_id, stored)
         except CorruptRecord:
-            self.records.remove_damaged(document_id, bucket)
+            self.records.remove_corrupt(document_id, bucket)
             self._votes.end(document_id, (bucket.number + 1) * self.lifecycle.bucket_ms)
             return True
         except UnsupportedFormat:
@@ -533,39 +534,39 @@ class Replica:
             return False
         lifetime = lifetime_of(stored)
         number = lifetime.ends_at_ms // self.lifecycle.bucket_ms
-        over = (lifetime.family is EXPIRING and number < expiring) or (
+        is_obsolete = (lifetime.family is EXPIRING and number < expiring) or (
             lifetime.family is DELETED and number < deleted
         )
-        if over:
+        if is_obsolete:
             self.records.remove(document_id, stored)
             self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
-        return over
+        return is_obsolete
 
     def set_purge_state(self, partition: int, state: PurgeState) -> None:
-        """Change how far a partition is purged, or whether it is trusted."""
+        """Store a partition's purge mark and fencing flag in the current batch."""
         if state != self.lifecycle.purge_state(partition):
-            self._keep_purge_state(partition, state)
+            self._apply_purge_state(partition, state)
             self._engine.put(purge_key(partition), state.encode())
             if state.fenced:
                 self.probation.start(partition)
 
     def put_layout(self, layout: Layout) -> None:
-        """Replace the stored layout of a region, in the batch that is being gathered."""
+        """Store a region's layout in the current batch."""
         self._engine.put(layout_key(layout.region), layout.encoded)
 
     def purged_up_to(self, document_id: bytes) -> int:
-        """Return the bucket that a document's partition is purged up to."""
+        """Return the purge mark of a document's partition."""
         return self.lifecycle.purge_state(partition_of(document_id, self._partitions)).purged_up_to
 
     def set_fenced(self, partition: int, fenced: bool) -> None:
-        """Say whether a partition must be rebuilt, in the batch that is being gathered."""
+        """Fence or unfence a partition in the current batch."""
         state = self.lifecycle.purge_state(partition)
         self.set_purge_state(partition, msgspec.structs.replace(state, fenced=fenced))
 
     def purges(self) -> list[list[int]]:
-        """Return [partition, purged_up_to, newest_deleted_ms] of each partition that was purged.
+        """Return [partition, purged_up_to, newest_deleted_ms] for each partition that was purged.
 
-        Promises are left out, for nothing was purged yet because of them.
+        Promises are omitted, because nothing has been purged on their account yet.
         """
         return [
             [partition, state.purged_up_to, state.newest_deleted_ms]
@@ -573,7 +574,7 @@ class Replica:
         ]
 
     def learn_purge(self, partition: int, bucket: int, newest_deleted_ms: int) -> None:
-        """Take over how far a co-owner is purged. Raises ValueError for what none can have."""
+        """Merge another owner's purge mark. Raises ValueError if a number is out of range."""
         check_bucket(bucket)
         check_time(newest_deleted_ms)
         lifecycle = self.lifecycle
@@ -582,7 +583,7 @@ class Replica:
         self.set_purge_state(partition, ours.meet(theirs.purged_up_to, theirs.newest_deleted_ms))
 
     def repair_purge_marks(self) -> int:
-        """Move back purge marks that lie in the future. Returns in how many partitions."""
+        """Move back purge marks that lie in the future, and return how many there were."""
         lifecycle, repaired = self.lifecycle, 0
         if lifecycle.is_future(lifecycle.promised_up_to):
             for partition in range(self._partitions):
@@ -593,22 +594,22 @@ class Replica:
         return repaired
 
     def store_clock_checkpoint(self) -> bool:
-        """Put the clock guard's checkpoint in the current batch. Returns whether it did."""
+        """Put the clock guard's checkpoint in the current batch. Returns whether it was stored."""
         checkpoint = self.clock_guard.checkpoint()
-        # The space that is left is for deletes. An older checkpoint only delays removals.
+        # The remaining space is reserved for deletes. An older checkpoint only delays removals.
         if checkpoint is None or self.disk_low:
             return False
         self._engine.put(CLOCK_KEY, _CHECKPOINT.pack(*msgspec.structs.astuple(checkpoint)))
         return True
 
-    def set_aside_late(self, document_id: bytes) -> bool:
-        """Move a record into quarantine if its document may have been purged.
+    def quarantine_if_late(self, document_id: bytes) -> bool:
+        """Quarantine a record if its document may have been purged, and return whether it did.
 
-        Returns whether it was moved. The record is judged as it is now, for a co-owner may have
-        sent its deletion since the caller found it.
+        The record is read again, because another owner may have sent its tombstone since the caller
+        found it.
 
         Raises:
-            CorruptRecord: the stored record is damaged, and nothing was changed.
+            CorruptRecord: The stored record is corrupt, and nothing was changed.
         """
         partition = partition_of(document_id, self._partitions)
         stored = self.records.latest(document_id)
@@ -621,37 +622,37 @@ class Replica:
         self.quarantine.hold(document_id, stored)
         return True
 
-    def _keep_purge_state(self, partition: int, state: PurgeState) -> None:
+    def _apply_purge_state(self, partition: int, state: PurgeState) -> None:
         self.lifecycle.set_purge_state(partition, state)
         self.fenced[partition] = state.fenced
 
-    def when_durable(self, done: Callable[[], None], *, patient: bool) -> None:
-        """Call ``done`` once, later, when everything put so far is durable."""
-        self._engine.barrier(done, patient=patient)
+    def when_durable(self, done: Callable[[], None], *, deferrable: bool) -> None:
+        """Call ``done`` in a later tick, when all changes so far are durable."""
+        self._engine.barrier(done, deferrable=deferrable)
 
     def vote(
         self, document_id: bytes, fingerprint: bytes, done: Callable[[bytes, bytes | None], None]
     ) -> None:
-        """Vote on the body of an idempotency key's document (``kvnode.replica.votes``).
+        """Vote on which body an idempotency key gets (``kvnode.replica.votes``).
 
         Args:
             done: Called when the vote is durable. It gets the fingerprint for which this replica
-                voted, now or before, and the record if there already is one.
+                voted, now or earlier, and the stored record if there is one.
 
         Raises:
-            Overloaded, NotOwner, CorruptRecord, Fenced: as ``merge_verified``. No vote was cast.
+            Overloaded, NotOwner, CorruptRecord, Fenced: See ``merge_verified``. No vote was cast.
         """
         self.admit()
         partition = partition_of(document_id, self._partitions)
         if not self._owned(partition):
-            raise NotOwner("this node is no owner of the partition")
-        if not self.believes(partition):
-            raise Fenced("this replica is not sure of its disk")
+            raise NotOwner("this node is not a replica of the partition")
+        if not self.is_readable(partition):
+            raise Fenced("this replica is fenced or has no lease")
         stored = self.records.latest(document_id)
         if stored is not None:
             self._decode_stored(document_id, stored)
         if stored is not None and is_erased(stored):
-            # A retry of the create must not bring the fingerprint back to the disk.
+            # A retried create must not write the erased fingerprint back to disk.
             voted = bytes(FINGERPRINT_BYTES)
         else:
             voted = self._votes.cast(document_id, fingerprint, counts=stored is None)
@@ -674,7 +675,7 @@ class Replica:
                     and self._votes.cast(document_id, fingerprint, counts=True) == fingerprint
                 )
             except CorruptRecord:
-                # The full election meets the same corruption, and reports it.
+                # The full election encounters the same corruption, and reports it.
                 has_vote = False
             if not has_vote:
                 contested.append(position)
@@ -699,7 +700,7 @@ class Replica:
         elected = [position for position in range(len(pairs)) if position not in exceptions]
 
         def merged(of_elected: Exceptions) -> None:
-            done(exceptions | {elected[at]: held for at, held in of_elected.items()})
+            done(exceptions | {elected[index]: held for index, held in of_elected.items()})
 
         self.merge_all([pairs[position] for position in elected], merged, checked=True)
 
@@ -715,23 +716,24 @@ class Replica:
 
     @property
     def commit_s(self) -> float:
-        """How long the disk takes lately to have a write for good; 0: nothing was written."""
+        """The recent average duration of a commit; 0 if there was none."""
         return self._engine.commit_s()
 
     async def durable(self) -> None:
-        """Return when everything put so far is durable."""
+        """Wait until all changes so far are durable."""
         await self._engine.durable()
 
     def restore(self) -> bool:
-        """Read what must be known of the database. To be called once, at start.
+        """Load the replica's state from the database. Call this once, at start-up.
 
-        Returns False if the hash trees don't match the records. Then call ``rebuild_trees``.
+        Returns False if the Merkle trees are inconsistent. The caller must then run
+        ``rebuild_trees``.
         """
         checkpoint = self._engine.get(CLOCK_KEY)
         if checkpoint is not None:
             self.clock_guard.restore(Checkpoint(*_CHECKPOINT.unpack(checkpoint)))
         for key, value in scan_prefix(self._engine, PURGE_PREFIX):
-            self._keep_purge_state(number_of(key), decode_purge_state(value))
+            self._apply_purge_state(number_of(key), decode_purge_state(value))
         self.residue.restore()
         self.hints.restore()
         self.incarnations.restore()
@@ -742,7 +744,7 @@ class Replica:
         return self.records.restore()
 
     async def rebuild_trees(self) -> None:
-        """Rebuild count, trees and index from the records, before anything else is served."""
+        """Rebuild the counts, Merkle trees and expiry index. Call this before serving."""
         for _ in self.records.rebuild():
             if self._engine.full():
                 await self.durable()

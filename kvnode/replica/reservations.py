@@ -4,15 +4,15 @@ Rules
 -----
 1. A replica reserves a document for one take at a time, and only while it has no tombstone for it.
 2. A replica votes for a take if its reservation has lasted until the tombstone is durable. Every
-   later RESERVE then finds the tombstone, so a replica votes for at most one take of a document.
-   It does not matter which message brought the tombstone: read repair may be faster than CONSUME.
+   later RESERVE then finds the tombstone, so a replica votes for at most one take of a document. It
+   does not matter which message brought the tombstone: read repair may be faster than CONSUME.
 3. Reservations are kept in memory and expire with their request. Losing one can cost a vote, but
-   can never give a second one.
-4. Only an owner that trusts its partition, has a lease for it and is not on probation
-   (``kvnode.replica.probation``) reserves or votes.
-5. A replica reserves nothing for a coordinator that counts votes by an older layout than its own.
-   A layout change waits for the requests of its own region only, and a coordinator may be in
-   another one. Each phase of a change outlasts the reservations of the phase before.
+   can never produce a second one.
+4. A replica reserves or votes only if its partition is not fenced, has a lease, and is not on
+   probation (``kvnode.replica.probation``).
+5. A replica reserves nothing for a coordinator that counts votes by an older layout than its own. A
+   layout change waits only for the requests of its own region, and a coordinator may be in another
+   one. Each phase of a change outlasts the reservations of the previous phase.
 
 Source of rules 1 to 3: load-linked and store-conditional; Jensen, Hagensen and Broughton, 1987.
 """
@@ -30,7 +30,7 @@ from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import FetchResult, Fields, Op, Reserved
 from kvnode.topology.ids import partition_of
 
-#: The longest that a take, and so a reservation, may last.
+#: The time limit of a take, and therefore of a reservation.
 TAKE_MAX_S: Final = 5.0
 TOKEN_BYTES: Final = 16
 RESERVATIONS_MAX: Final = 65_536
@@ -53,31 +53,31 @@ class Reservations:
         self._replica = replica
         self._now_s = clock.elapsed_s
         self._epoch = epoch
-        #: By document id, oldest first.
+        #: The reservations by document id, oldest first.
         self._held: dict[bytes, _Reservation] = {}
 
     def reserve(
         self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, for_s: float
     ) -> tuple[Reserved, bytes | None]:
-        """Reserve a document if possible. Also returns its record, unless that has ``header``.
+        """Try to reserve a document. Also returns its record, unless that matches ``header``.
 
         Raises:
-            NotOwner, Fenced, Overloaded: nothing was reserved.
+            NotOwner, Fenced, Overloaded: Nothing was reserved.
         """
         replica, partition = self._replica, self._partition_of(document_id)
         if epoch < self._epoch():
             return Reserved.BUSY, None
         if not replica.owns(partition):
-            raise NotOwner("this node is no owner of the partition")
+            raise NotOwner("this node is not a replica of the partition")
         result, encoded = replica.fetch(document_id, header)
         if result is FetchResult.UNKNOWN:
-            raise Fenced("this replica is not sure of its disk")
+            raise Fenced("this replica is fenced or has no lease")
         found = header if result is FetchResult.SAME else encoded
         if (found is not None and has_tombstone(found)) or not self._may_vote(partition):
             return Reserved.REFUSED, encoded
         if self._holder(document_id) not in (None, token):
             return Reserved.BUSY, None
-        # A replica that could not store the tombstone must say so while nothing is lost yet.
+        # A replica that could not store the tombstone must fail now, before anything is lost.
         replica.require_space()
         replica.admit()
         self._add(document_id, _Reservation(token, self._now_s() + min(for_s, TAKE_MAX_S)))
@@ -133,7 +133,7 @@ class Reservations:
             raise Overloaded(f"{RESERVATIONS_MAX} takes are in flight: try again in a moment")
         held[document_id] = reservation
 
-    # Requests of other nodes --------------------------------------------------------------------
+    # RPC handlers -------------------------------------------------------------------------------
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.RESERVE: self._reserve, Op.CONSUME: self._consume, Op.RELEASE: self._release}
@@ -143,7 +143,7 @@ class Reservations:
     ) -> None:
         document_id, token, epoch, header = fields
         if not (isinstance(epoch, int) and isinstance(header, bytes | None)):
-            raise TypeError("not an epoch and a record's header")
+            raise TypeError("expected an epoch and a record header")
         state, encoded = self.reserve(
             check_id(document_id), _check_token(token), epoch, header, timeout_s
         )

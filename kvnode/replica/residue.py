@@ -1,19 +1,21 @@
 """``Residue`` records which key ranges may still have dropped content in the database's files.
 
 LevelDB never overwrites: a deleted or replaced value stays in its log or table until that file is
-rewritten. ``kvnode.services.removal.erasure`` has the marked ranges rewritten before the deadline.
+rewritten. ``kvnode.services.removal.erasure`` compacts the marked ranges before the erasure
+deadline.
 
 Rules
 -----
-1. Whoever drops content, a checksum or a fingerprint marks its *slot* in the same batch, so a crash
-   can't lose the mark. A slot is a sixteenth of a partition's records, or all rows of another kind.
+1. Code that drops content, a checksum or a fingerprint marks its *slot* in the same batch, so a
+   crash cannot lose the mark. A slot is a sixteenth of a partition's records, or all rows of
+   another kind.
 2. A mark holds the time of the slot's oldest drop, from which the deadline counts. A drop that this
-   node learns of late is backdated by at most half the deadline, which makes it due at once.
-3. Dropping a record also marks the hash trees. An old digest may be that of a single record, and
-   would confirm a guess of its content.
+   node learns of late is backdated by at most half the deadline, which makes it due immediately.
+3. Dropping a record also marks the Merkle trees. An old digest may be that of a single record, and
+   could confirm a guess of its content.
 4. A mark is removed only by a rewrite that started after the slot's last drop.
-5. Earlier releases set no marks. Each start stores its incarnation, and marks every slot if the
-   previous start did not.
+5. Earlier releases set no marks. Each start therefore stores its incarnation, and marks every slot
+   if the previous start did not store one.
 """
 
 from collections.abc import Iterable
@@ -40,7 +42,7 @@ from kvnode.storage.keys import (
     tail_key,
 )
 
-#: The slots that hold no records. Each is named by the first key of its range, like all slots.
+#: The slots for rows other than records. Like all slots, each is named by its first key.
 ROW_SLOTS: Final = (
     CONFLICT_PREFIX,
     HINT_PREFIX,
@@ -55,6 +57,8 @@ _NUMBER_BYTES: Final = 8
 
 
 class Residue:
+    """The durable marks on key ranges that must be rewritten to complete an erasure."""
+
     def __init__(self, engine: Engine, clock: Clock, partitions: int, deadline_s: float) -> None:
         self._engine = engine
         self._clock = clock
@@ -66,7 +70,7 @@ class Residue:
         self._claimed: dict[bytes, int] = {}
 
     def mark(self, slot: bytes, dropped_ms: int | None = None) -> None:
-        """Mark a slot in the current batch. ``dropped_ms`` is when its content ended; None: now."""
+        """Mark a slot in the current batch. ``dropped_ms`` is the drop's time; None means now."""
         marked_ms = self._marks.get(slot)
         if marked_ms is not None and (dropped_ms is None or marked_ms <= dropped_ms):
             return
@@ -78,7 +82,7 @@ class Residue:
             self._store(slot)
 
     def mark_record(self, document_id: bytes, dropped_ms: int | None = None) -> None:
-        """Mark the slot of a record whose content was dropped, and the hash trees (rule 3)."""
+        """Mark the slot of a record whose content was dropped, and the Merkle trees (rule 3)."""
         tail = int.from_bytes(document_id[14:], "big")
         self.mark(tail_key(tail - tail % self._slot_tails), dropped_ms)
         self.mark(LEAVES_PREFIX, dropped_ms)
@@ -96,14 +100,14 @@ class Residue:
         return min((*self._marks.values(), *self._claimed.values()), default=None)
 
     def stop_of(self, slot: bytes) -> bytes:
-        """Return the first key behind a slot."""
+        """Return the exclusive end of a slot's key range."""
         if slot.startswith(RECORD_PREFIX):
             return tail_key(int.from_bytes(slot[1:], "big") + self._slot_tails)
         # The leaves, their changes and their total are under neighbouring prefixes.
         return prefix_stop(RECORDS_KEY if slot == LEAVES_PREFIX else slot)
 
     def claim(self, slots: Iterable[bytes]) -> None:
-        """Note that a rewrite of these slots starts. It replaces an earlier one that failed."""
+        """Record the start of a rewrite of these slots, superseding any failed earlier attempt."""
         for slot in slots:
             since_ms = self._since_ms(slot)
             if since_ms is not None:
@@ -111,13 +115,13 @@ class Residue:
                 self._marks.pop(slot, None)
 
     def clear(self, slots: Iterable[bytes]) -> None:
-        """Note that the rewrite of these claimed slots has succeeded (rule 4)."""
+        """Record that the rewrite of these claimed slots has succeeded (rule 4)."""
         for slot in slots:
             if self._claimed.pop(slot, None) is not None:
                 self._store(slot)
 
     def restore(self) -> None:
-        """Read the marks, and apply rule 5. To be called once, at start."""
+        """Load the marks, and apply rule 5. Call this once, at start-up."""
         gaps: list[tuple[bytes, bytes]] = []
         rows = {
             key.removeprefix(RESIDUE_PREFIX): int.from_bytes(value, "big")

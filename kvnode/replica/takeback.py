@@ -1,20 +1,20 @@
-"""Takes back databases that were set aside only because a power cut left a write unfinished.
+"""Merges back databases that were set aside only because a power cut had torn a write.
 
-Version 0.1.0 took that for damage, and its nodes went on with empty databases. Where all owners of
-a document did so, it exists only in the directories that were set aside.
+Version 0.1.0 mistook a torn write for corruption, and its nodes continued with empty databases. If
+all replicas of a document did so, the document exists only in the set-aside directories.
 
 Rules
 -----
-1. What such a database holds is merged into the one in use, as a replica merges what peers send. So
-   this can be interrupted at any moment, and done again.
-2. No file that was set aside is changed. LevelDB opens a copy of them, in which tables are links.
-3. If other nodes have purged since, a document that only the old database has may have been one of
-   those. It goes into quarantine until its owners were asked. A deletion there is kept although its
-   bucket is purged, because nobody else may know of it.
-4. The new database was not trusted because it was empty. Now it is, unless the old one was not, or
-   other nodes have purged since, or owners or the state of the node's region have changed, or the
-   node no longer owns the partition (``kvnode.services.layout.transfer``, rule 5).
-5. Other regions may lack what comes back, so each is owed a comparison of all partitions.
+1. The old database's content is merged into the live one, just as a replica merges records from
+   peers. The process can therefore be interrupted at any time and repeated.
+2. No set-aside file is modified. LevelDB opens a copy, in which the tables are hard links.
+3. If other nodes have purged since, a document that only the old database has may have been among
+   the purged ones. It is quarantined until its replicas have been consulted. A tombstone in the old
+   database is kept even if its bucket is purged, because no other node may know of it.
+4. The new database was fenced because it was empty. A partition is now unfenced, unless it was
+   fenced in the old database, other nodes have purged since, the layout or the region's state has
+   changed, or the node no longer owns it (``kvnode.services.layout.transfer``, rule 5).
+5. Other regions may lack the recovered writes, so a full repair is scheduled with each.
 """
 
 import asyncio
@@ -64,9 +64,9 @@ from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 
-#: Which of two rows stays, the new one or the old one. An earlier vote holds, and what operators
-#: say begins with a number that grows.
-_CHOICES: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
+#: For each key prefix, a function that chooses between the new and the old row. The earlier vote
+#: stands, and operator-managed values start with an increasing number.
+_ROW_RESOLVERS: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
     VOTE_PREFIX: lambda _, old: old,
     ACCESS_PREFIX: max,
     REGION_STATE_PREFIX: max,
@@ -78,18 +78,18 @@ _CHOICES: Final[Mapping[bytes, Callable[[bytes, bytes], bytes]]] = {
 
 
 def find(directory: Path, *, synced: bool) -> Sequence[Path]:
-    """Return the databases of a node that can be taken back, the oldest first. Raises OSError."""
+    """Return a node's set-aside databases that can be merged back, oldest first. Raises OSError."""
     found = []
     for aside in sorted(directory.glob(f"{ASIDE_PREFIX}*")):
         if (aside / "CURRENT").is_file() and not (aside / TAKEN_NAME).exists():
-            seen = inspect_files(aside, synced=synced)
-            if seen.damage is None and seen.cuts:
+            inspection = inspect_files(aside, synced=synced)
+            if inspection.damage is None and inspection.cuts:
                 found.append(aside)
     return found
 
 
 def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> None:
-    """Take back all databases that can be, while the node is stopped. Raises CannotStart."""
+    """Merge back all eligible databases. The node must be stopped. Raises CannotStart."""
     synced, copy = settings.storage.fsync == "always", directory / TAKING_NAME
     try:
         for aside in reversed(find(directory, synced=synced)):
@@ -113,7 +113,7 @@ def take_back(directory: Path, settings: ClusterSettings, own: NodeSettings) -> 
 
 def _copy(source: str, target: str) -> None:
     if source.endswith((".ldb", ".sst")):
-        # Not every file system has links.
+        # Not every file system supports hard links.
         with suppress(OSError):
             os.link(source, target)
             return
@@ -146,10 +146,10 @@ async def _merge_files(
 async def merge_databases(
     old: Engine, new: Engine, settings: ClusterSettings, own: NodeSettings, clock: Clock
 ) -> None:
-    """Merge a node's old database into the new one, durably. Raises CannotStart, CorruptRecord."""
+    """Durably merge a node's old database into its new one. Raises CannotStart or CorruptRecord."""
     known, identity = (decode_identity(engine.get(IDENTITY_KEY)) for engine in (old, new))
-    for one in (known, identity):
-        one.check(Identity(settings.cluster_id, own.id, settings.replication.partitions))
+    for stored in (known, identity):
+        stored.check(Identity(settings.cluster_id, own.id, settings.replication.partitions))
     rings = rings_of(settings)
     restore_layouts(old, rings)
     versions = rings.versions
@@ -165,15 +165,15 @@ async def merge_databases(
     is_empty, owned = new.get(REPLACED_KEY) is not None, rings.partitions_of(own.node_id)
     states = []
     for partition in range(rings.partitions):
-        since = replica.lifecycle.purge_state(partition)
+        current = replica.lifecycle.purge_state(partition)
         before = decode_purge_state(old.get(purge_key(partition)) or PurgeState().encode())
         purged = await _merge_records(old, new, replica, partition, before)
-        doubted = (since.fenced or is_empty) and (before.fenced or purged or changed)
-        state = since.advance(before.purged_up_to, before.newest_deleted_ms)
-        fenced = doubted or partition not in owned
+        stays_fenced = (current.fenced or is_empty) and (before.fenced or purged or changed)
+        state = current.advance(before.purged_up_to, before.newest_deleted_ms)
+        fenced = stays_fenced or partition not in owned
         states.append(replace(state.promise(before.promised), fenced=fenced))
     _merge_rows(old, new, replica.hints)
-    # What says that the new database was empty goes in one batch with what is trusted instead.
+    # Delete the replacement marker in the same batch as the fencing flags that supersede it.
     new.delete(REPLACED_KEY)
     for partition, state in enumerate(states):
         replica.set_purge_state(partition, state)
@@ -191,13 +191,13 @@ async def merge_databases(
 async def _merge_records(
     old: Engine, new: Engine, replica: Replica, partition: int, before: PurgeState
 ) -> bool:
-    """Merge the records of a partition. Returns whether others have purged since (rule 3)."""
-    since = replica.lifecycle.purge_state(partition)
-    # An untrusted replica may have learned of a purge that it never promised.
-    purged = since.purged_up_to > (0 if before.fenced else before.promised)
+    """Merge a partition's records. Returns whether other nodes have purged since (rule 3)."""
+    current = replica.lifecycle.purge_state(partition)
+    # A fenced replica may have learned of a purge that it never promised.
+    purged = current.purged_up_to > (0 if before.fenced else before.promised)
     if purged:
-        # This is for the merges alone, and not stored.
-        kept = PurgeState(0, since.promised, since.newest_deleted_ms)
+        # This state applies only during the merge, and is not stored.
+        kept = PurgeState(0, current.promised, current.newest_deleted_ms)
         replica.lifecycle.set_purge_state(partition, kept)
         replica.fenced[partition] = False
     for key, encoded in scan_range(old, *partition_range(partition, len(replica.fenced))):
@@ -210,7 +210,7 @@ async def _merge_records(
         except UnsupportedFormat as error:
             raise CannotStart(f"the old database can't be taken back: a {error}") from error
         except StoreError:
-            # The record is damaged, or in quarantine by now.
+            # The record is corrupt, or has been quarantined.
             continue
     return purged
 
@@ -221,9 +221,9 @@ def _merge_rows(old: Engine, new: Engine, hints: Hints) -> None:
             new.put(key, row)
         else:
             hint = hint_target_of(key), document_id_of(key), decode_hint(row)[1]
-            # A damaged one says nothing.
+            # A corrupt hint is skipped.
             with suppress(StoreError):
                 hints.hold(*hint, lambda _: None, capped=False)
-    for prefix, chosen in _CHOICES.items():
+    for prefix, resolve in _ROW_RESOLVERS.items():
         for key, row in scan_prefix(old, prefix):
-            new.put(key, chosen(new.latest(key) or row, row))
+            new.put(key, resolve(new.latest(key) or row, row))

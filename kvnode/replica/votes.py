@@ -1,18 +1,18 @@
-"""This replica's votes on the bodies of idempotency keys (``kvnode.coordinator.idempotency``).
+"""This replica's votes on which body an idempotency key gets (``kvnode.coordinator.idempotency``).
 
 Rules
 -----
-1. A replica votes for the first body that it is asked about, and does not change its vote while the
-   key's document may exist. Otherwise two bodies could both be elected.
-2. A vote ends with its document, so that the key can be reused.
-3. The record of an ended document may arrive or be removed after the next election for its key has
-   started. So a vote stays if it may have counted after the document's end. A vote counts only if
-   the replica has no record to report with it, and the last such time is stored in a second row.
-   A vote without that row, as from an older release, belongs to the document that ends.
-4. A vote is a fingerprint of the content, so it ends as soon as its document is erased. From then
-   on the tombstone decides every election.
-5. The votes of a partition that has moved away are dropped, because no delete reaches them any
-   more. If the partition returns, this node starts without votes like any new replica.
+1. A replica votes for the first body that it sees, and does not change its vote while the key's
+   document may exist. Otherwise two bodies could both be elected.
+2. A vote is dropped when its document is removed, so that the key can be reused.
+3. An obsolete record may arrive, or be removed, after the next election for its key has started. A
+   vote is therefore kept if it may have counted after the document's lifetime. A vote counts only
+   if the replica has no record to report with it, and the last such time is stored in a second row.
+   A vote without that row, such as one from an older release, belongs to the obsolete document.
+4. A vote is a fingerprint of the content, so it is dropped as soon as its document is erased. From
+   then on, the tombstone decides every election.
+5. The votes of a partition that has moved away are dropped, because deletes no longer reach them.
+   If the partition returns, this node starts without votes, like any new replica.
 """
 
 from collections.abc import Callable
@@ -31,13 +31,15 @@ _DROPPED_MAX: Final = 500
 
 
 class Votes:
+    """The durable store of this replica's votes."""
+
     def __init__(self, engine: Engine, residue: Residue, guard: ClockGuard) -> None:
         self._engine = engine
         self._residue = residue
         self._guard = guard
 
     def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
-        """Vote for a body, unless there is an earlier vote. Returns the vote that holds."""
+        """Vote for a body unless there is an earlier vote, and return the vote that stands."""
         key = vote_key(document_id)
         voted = self._engine.latest(key)
         if voted is None:
@@ -48,27 +50,27 @@ class Votes:
         return voted
 
     def drop_moved(self, partitions: int, owned: Callable[[int], bool]) -> bool:
-        """Drop some durable votes of partitions that moved away. Returns whether there were any."""
+        """Drop a batch of votes of partitions that moved away. Returns whether it found any."""
         start, stop = VOTE_PREFIX, prefix_stop(VOTE_PREFIX)
         while first := self._engine.salvage(start, stop, 1).pairs:
             partition = int.from_bytes(first[0][0][1:3], "big") * partitions // LEAVES
             tail = (partition + 1) * LEAVES // partitions
-            behind = VOTE_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else stop
+            partition_stop = VOTE_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else stop
             if not owned(partition):
-                for key, _ in self._engine.salvage(start, behind, _DROPPED_MAX).pairs:
+                for key, _ in self._engine.salvage(start, partition_stop, _DROPPED_MAX).pairs:
                     self._engine.delete(key)
                 self._residue.mark(VOTE_PREFIX)
                 return True
-            start = behind
+            start = partition_stop
         return False
 
     def end(self, document_id: bytes, until_ms: int) -> bool:
-        """Drop the vote on a document that has ended, unless it counted after ``until_ms``.
+        """Drop the vote on an obsolete document, unless the vote counted after ``until_ms``.
 
         Returns whether a vote was dropped.
         """
         if minted_ms(document_id):
-            # The id does not come from a key.
+            # The id is not derived from a key, so it has no vote.
             return False
         try:
             if self._engine.latest(vote_key(document_id)) is None:

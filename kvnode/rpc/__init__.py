@@ -1,18 +1,18 @@
-"""Messages between nodes: one connection for each pair, with requests and answers interleaved.
+"""The RPC layer: one multiplexed connection for each pair of nodes.
 
-    operations.py   the operations, and what their answers must have (PROTOCOL.md explains them)
-    frames.py       length, CRC, and an array of messages
-    handshake.py    both ends prove that they know the cluster's secret
-    connection.py   one connection              transport.py   connections to all peers
-    links.py        which links there are, and peers that need none
-    silence.py      links that say nothing, and peers that are gone
-    timers.py       one timer for all requests that wait, and coalescing of those that can wait
-    requests.py     ask one node, all nodes, or one after the other until one answers
-    merges.py       send records to their owners; many records for one peer are one request
-    batches.py      records packed in a message
-    dispatch.py     take a request to the handler of its operation
-    refusals.py     peers that refuse this node, and why
+    operations.py   operation numbers and response shapes (PROTOCOL.md documents them)
+    frames.py       framing: a length, a CRC and an array of messages
+    handshake.py    mutual authentication with the cluster secret
+    connection.py   one connection              transport.py   the connections to all peers
+    links.py        dialling and redialling peers, and closing idle links
+    liveness.py     heartbeats and probes that detect an unresponsive peer
+    timers.py       a shared timer for request deadlines, and timer coalescing
+    requests.py     sends a request to one node, to all nodes, or to each in turn
+    merges.py       sends records to replicas, batched into one request per peer
+    batches.py      packs records into a message
+    dispatch.py     routes an incoming request to the handler of its operation
+    rejections.py   recent handshake failures and their reasons
 
-The rule: the failure of a peer is a value (``kvnode.rpc.connection.Lost``), never an exception. So
-one slow replica can't cancel the requests to the others.
+Invariant: a peer's failure is a value (``kvnode.rpc.connection.Lost``), never an exception, so one
+slow replica cannot cancel the requests to the others.
 """

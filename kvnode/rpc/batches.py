@@ -1,8 +1,8 @@
 """Packs and unpacks the records in a message.
 
-They are a flat list of ids and records in turn. Between regions that is packed as a *batch*, which
-may be compressed. That takes time in the sender's event loop. It pays if the texts are alike, and
-does not if they are random. So when a batch does not shrink, the next ones are not compressed.
+Records are sent as a flat list of alternating ids and encoded records. Between regions the list is
+packed as a *batch*, which may be compressed. Compression costs time in the sender's event loop, and
+pays off only for similar texts, so it is suspended for a while when a batch does not shrink.
 """
 
 import zlib
@@ -15,64 +15,66 @@ from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 PLAIN: Final = 0
 ZLIB: Final = 1
-#: How many records a batch may have, which is as many as one read of the outbox returns.
+#: The limit on records in a batch, which equals the size of one read from the outbox.
 RECORDS_MAX: Final = 1024
-#: The largest size of a batch once it is decompressed.
+#: The limit on a batch's decompressed size.
 UNPACKED_BYTES_MAX: Final = 1024 * 1024
 #: Bucket numbers take six bytes in the database (``kvnode.storage.keys``), and times take eight.
 BUCKETS: Final = 1 << 48
 _TIMES: Final = 1 << 64
-#: If a batch shrinks to no less than this part of its size, it was not worth compressing.
-_WORTH: Final = 0.8
-#: How many batches are then sent without compression.
-_PASSED_OVER: Final = 64
+#: Compression is worthwhile only if a batch shrinks to at most this fraction of its size.
+_RATIO_MAX: Final = 0.8
+#: The number of batches that are sent uncompressed after one that did not shrink enough.
+_SKIPPED_BATCHES: Final = 64
 #: zlib's fastest level. Higher levels cost more than the bytes that they save.
 _LEVEL: Final = 1
 
 
 class Packer:
+    """Packs batches for another region, and compresses them while that pays off."""
+
     def __init__(self) -> None:
-        self._passed_over = 0
+        self._batches_to_skip = 0
 
     def pack(self, pairs: Iterable[tuple[bytes, bytes]]) -> tuple[int, bytes]:
         """Return (codec, batch) for pairs of document id and encoded record."""
         plain: bytes = msgpack.packb([part for pair in pairs for part in pair])
-        if self._passed_over:
-            self._passed_over -= 1
+        if self._batches_to_skip:
+            self._batches_to_skip -= 1
             return PLAIN, plain
         packed = zlib.compress(plain, _LEVEL)
-        if len(packed) > _WORTH * len(plain):
-            self._passed_over = _PASSED_OVER
+        if len(packed) > _RATIO_MAX * len(plain):
+            self._batches_to_skip = _SKIPPED_BATCHES
             return PLAIN, plain
         return ZLIB, packed
 
 
 def unpack(codec: object, batch: object) -> list[object]:
-    """Return the flat list of a batch. Its elements are not checked yet. Raises ValueError."""
+    """Decode a batch into a flat list, without validating its elements. Raises ValueError."""
     if not isinstance(batch, bytes) or codec not in (PLAIN, ZLIB):
-        raise ValueError("not a batch")
+        raise ValueError("the batch is not bytes, or has an unknown codec")
     if codec == ZLIB:
-        unpacking = zlib.decompressobj()
+        decompressor = zlib.decompressobj()
         try:
-            batch = unpacking.decompress(batch, UNPACKED_BYTES_MAX)
+            batch = decompressor.decompress(batch, UNPACKED_BYTES_MAX)
         except zlib.error as error:
-            raise ValueError(f"not a batch: {error}") from error
-        if not unpacking.eof:
-            raise ValueError("a batch that is cut short, or too large")
+            raise ValueError(f"malformed batch: {error}") from error
+        if not decompressor.eof:
+            raise ValueError("the batch is truncated or too large")
     try:
         flat = msgpack.unpackb(batch, max_map_len=0, max_ext_len=0)
     except (ValueError, msgpack.UnpackException) as error:
-        raise ValueError(f"not a batch: {error}") from error
+        raise ValueError(f"malformed batch: {error}") from error
     if not isinstance(flat, list):
-        raise ValueError("a batch is a list")  # noqa: TRY004 (of a peer's bytes, not of a caller's)
+        raise ValueError("the batch is not a list")  # noqa: TRY004 (bad input, not a caller's bug)
     return flat
 
 
 def pairs_of(flat: Sequence[object], records_max: int) -> list[tuple[bytes, bytes]]:
-    """Return the pairs (document id, encoded record) of a flat list, after checking all of them.
+    """Validate a flat list, and return its (document id, encoded record) pairs.
 
     Raises:
-        TypeError: ``flat`` is not such a list, or has too many records.
+        TypeError: The list is malformed, or has too many records.
     """
     if len(flat) > 2 * records_max:
         raise TypeError("too many records")
@@ -103,7 +105,7 @@ def check_time(unix_ms: object) -> None:
 
 
 def check_id(document_id: object) -> bytes:
-    """Return a document id from a message after checking it. Raises TypeError."""
+    """Validate and return a document id from a message. Raises TypeError."""
     if not (isinstance(document_id, bytes) and len(document_id) == DOCUMENT_ID_BYTES):
         raise TypeError("document id is not 16 bytes")
     return document_id

@@ -1,20 +1,19 @@
-"""The handshake, in which both sides of a new connection prove that they know the cluster's secret.
+"""The handshake, in which both ends of a connection prove that they know the cluster secret.
 
-PROTOCOL.md has the fields of its two messages, HELLO and PROOF.
+PROTOCOL.md lists the fields of its two messages, HELLO and PROOF.
 
 Rules
 -----
-1. The proof covers both nonces, so it can't be replayed. It also covers the prover's role (dialer
-   or acceptor), so it can't be reflected; and whatever later releases add to HELLO.
-2. If both sides have the same epoch of a region but different layouts, they have read different
-   cluster files. Each would send documents to nodes where the other does not look for them, so they
-   refuse each other. Different epochs are no reason to refuse, for the side with the older layout
-   will soon learn the newer one (``kvnode.services.layout.phases``).
-3. A refusal tells the other side its reason, for an operator to read. It never says more than which
-   field differed.
-4. On plain links there may be nodes of older releases, which refuse a HELLO with more fields than
-   they know. There a nonce that begins with MARK says which features its sender speaks. (TLS 1.3
-   marks downgrades in the server's random in the same way: RFC 8446, section 4.1.3.)
+1. The proof covers both nonces, so it cannot be replayed, and the prover's role (dialer or
+   acceptor), so it cannot be reflected. It also covers any fields that later releases add to HELLO.
+2. Two nodes with different layouts for the same epoch of a region have read different cluster
+   files. They would route documents differently, so they reject each other. Different epochs are
+   accepted, because the node with the older layout will soon receive the newer one
+   (``kvnode.services.layout.phases``).
+3. A rejection includes a reason for the operator, which reveals only which field differed.
+4. A link without TLS may lead to an older release, which rejects a HELLO with unknown fields. On
+   such links the nonce starts with MARK and carries the sender's feature flags. (TLS 1.3 signals
+   downgrades in the server's random in the same way: RFC 8446, section 4.1.3.)
 """
 
 import hashlib
@@ -32,36 +31,37 @@ from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.rings import Version
 
 PROTOCOL_VERSION: Final = 2
-#: What only nodes speak, and all of them do: they can be asked for signs of life, do without a link
-#: while nobody needs it, and report watermarks. So a node at rest costs the same in any cluster.
+#: The features that all nodes support and document services do not: liveness probes, closing idle
+#: links, and watermark reports. They keep an idle node's cost independent of the cluster size.
 NODE_FEATURES: Final = ("quiet", "rest", "reports")
-#: The features that say which cluster formats a process supports, beyond the oldest one.
+#: The features that advertise support for cluster formats after the oldest one.
 _FORMATS: Final = {
     f"format{number}": number for number in range(OLDEST_FORMAT + 1, NEWEST_FORMAT + 1)
 }
 #: The feature of nodes that accept the operation VOTE_MERGE.
 VOTE_MERGE_FEATURE: Final = "vote-merge"
-#: What this release speaks beyond what all releases with the same version do.
+#: The optional protocol features that this release supports.
 FEATURES: Final = ("access", *NODE_FEATURES, *_FORMATS, VOTE_MERGE_FEATURE)
 NONCE_BYTES: Final = 16
-#: The names of document services start with this. A node's id can't.
+#: The prefix of every document service's name. It is not valid in a node id.
 CLIENT_PREFIX: Final = "client/"
-#: How a nonce begins that says which features its sender speaks. A byte with their bits follows.
-#: Enough random ones are left, because a nonce need only be unique.
+#: The prefix of a nonce that carries feature flags, which are in the following byte. Enough random
+#: bytes remain, because a nonce only needs to be unique.
 MARK: Final = b"stele+"
-#: By feature, its bit in that byte. What only makes sense on encrypted links has none.
+#: Each feature's bit in the flag byte. Features that require TLS have none.
 _BITS: Final = {
-    feature: 1 << place
-    for place, feature in enumerate((*NODE_FEATURES, "format5", VOTE_MERGE_FEATURE))
+    feature: 1 << index
+    for index, feature in enumerate((*NODE_FEATURES, "format5", VOTE_MERGE_FEATURE))
 }
 _NAME_BYTES_MAX: Final = 64
 _RELEASE_LENGTH_MAX: Final = 32
-#: Where these fields are in HELLO, in all versions, so that each side can say which it refuses.
+#: The positions of these HELLO fields are fixed across protocol versions, so that a version
+#: mismatch can always be reported.
 _VERSION, _NAME, _RELEASE = 0, 2, 5
 
 
 class _Hello(msgspec.Struct, array_like=True):
-    """The fields of HELLO, behind which there may be others."""
+    """The known fields of HELLO. Later releases may append more."""
 
     version: int
     cluster_id: str
@@ -74,12 +74,13 @@ class _Hello(msgspec.Struct, array_like=True):
 
 
 class Handshake:
-    """One side of one handshake, without IO: messages in, messages out.
+    """The state machine for one end of a handshake. It performs no IO.
 
     Args:
         name: A node id, or ``client/...`` for a document service.
-        release: The release of this side. Empty on a plain link; see rule 4.
-        process: Tells this process from others with the same name; empty if there can be none.
+        release: This process's release. It is empty on a link without TLS (rule 4).
+        process: A unique id that distinguishes processes with the same name. It is empty if
+            duplicates are impossible.
     """
 
     def __init__(
@@ -102,42 +103,43 @@ class Handshake:
         self.dialer = dialer
         self.features = frozenset(features)
         if not release:
-            nonce = _marked(nonce, features)
+            nonce = _embed_features(nonce, features)
         self._own_fields = [PROTOCOL_VERSION, cluster_id, name, list(map(list, layouts)), nonce]
         if release:
             self._own_fields += [release, list(features), *([process] if process else [])]
         self._peer_fields: list[Any] | None = None
-        #: The name that the other side claims, proven or not.
+        #: The name in the peer's HELLO, which may not be authenticated yet.
         self.claimed = ""
-        #: The layouts that the other side uses.
+        #: The versions of the peer's layouts.
         self.peer_layouts: list[Version] = []
-        #: What the other side speaks beyond the protocol's version.
+        #: The optional protocol features that the peer supports.
         self.peer_features: frozenset[str] = frozenset()
-        #: The process of the other side; empty if that does not say it.
+        #: The peer's process id; empty if it sent none.
         self.peer_process = b""
 
     @property
     def peer_format(self) -> int:
-        """The newest cluster format that the other side supports."""
+        """The newest cluster format that the peer supports."""
         return max(_FORMATS.get(feature, OLDEST_FORMAT) for feature in ("", *self.peer_features))
 
     def hello(self) -> list[Any]:
         return self._own_fields
 
     def receive_hello(self, message: Message) -> bytes:
-        """Check the other side's HELLO and return this side's PROOF.
+        """Validate the peer's HELLO, and return the proof to send.
 
         Raises:
-            ProtocolError: another protocol version, another cluster, or not a HELLO.
+            ProtocolError: The message is malformed, or the protocol version, cluster or layout
+                differs.
         """
         fields = message[1:]
         if self._peer_fields is not None or not fields:
             raise ProtocolError("not a hello")
-        self.claimed = _text_at(fields, _NAME, _NAME_BYTES_MAX)
+        self.claimed = _printable_field(fields, _NAME, _NAME_BYTES_MAX)
         if isinstance(fields[_VERSION], int) and fields[_VERSION] != self._own_fields[_VERSION]:
-            # Checked first, because another version may have changed all else, even the number of
-            # fields.
-            raise ProtocolError(self._another_version(fields))
+            # Check the version first, because another version may differ in everything else, even
+            # in the number of fields.
+            raise ProtocolError(self._describe_version_mismatch(fields))
         try:
             hello = msgspec.convert(fields, _Hello)
         except msgspec.ValidationError as error:
@@ -154,33 +156,34 @@ class Handshake:
                     "different cluster files"
                 )
         self.peer_layouts = hello.layouts
-        self.peer_features = hello.features | _features_marked(hello.nonce)
+        self.peer_features = hello.features | _extract_features(hello.nonce)
         self.peer_process = hello.process if isinstance(hello.process, bytes) else b""
         self._peer_fields = fields
         return self._proof(self._own_fields, fields, dialer=self.dialer)
 
-    def _another_version(self, fields: Sequence[Any]) -> str:
-        """Say which versions and releases don't fit, and what helps; on both sides the same."""
+    def _describe_version_mismatch(self, fields: Sequence[Any]) -> str:
+        """Describe a protocol version mismatch and its fix. Both ends produce the same text."""
         sides = []
         for side in sorted((self._own_fields, fields), key=itemgetter(_VERSION)):
-            name = _text_at(side, _NAME, _NAME_BYTES_MAX) or "the other side"
-            release = _text_at(side, _RELEASE, _RELEASE_LENGTH_MAX)
+            name = _printable_field(side, _NAME, _NAME_BYTES_MAX) or "the other side"
+            release = _printable_field(side, _RELEASE, _RELEASE_LENGTH_MAX)
             sides.append(f"{name} speaks {side[_VERSION]}{release and f' (release {release})'}")
         return f"protocol version differs: {', '.join(sides)}; upgrade release by release"
 
     def receive_proof(self, message: Message) -> str:
-        """Check the other side's PROOF and return its name.
+        """Verify the peer's PROOF, and return its authenticated name.
 
         Raises:
-            ProtocolError: no HELLO came before, or the other side does not know the secret.
+            ProtocolError: PROOF arrived before HELLO, or the peer does not know the secret.
         """
         if self._peer_fields is None or len(message) != 2 or not isinstance(message[1], bytes):
             raise ProtocolError("not a proof")
-        wanted = self._proof(self._peer_fields, self._own_fields, dialer=not self.dialer)
-        if not hmac.compare_digest(wanted, message[1]):
+        expected = self._proof(self._peer_fields, self._own_fields, dialer=not self.dialer)
+        if not hmac.compare_digest(expected, message[1]):
             raise ProtocolError("cluster secret differs")
         name: str = self._peer_fields[2]
-        # The connection keeps this object, and a node may have a thousand of them.
+        # Free the memory: the connection retains this object, and a node may have a thousand
+        # connections.
         self._own_fields, self._peer_fields, self._epochs = [], [], {}
         return name
 
@@ -190,28 +193,28 @@ class Handshake:
         return hmac.new(self._secret, covered, hashlib.sha256).digest()
 
 
-def _text_at(fields: Sequence[Any], place: int, length_max: int) -> str:
-    """Return a text of a HELLO that was not checked, as it can be shown; empty if it is none."""
-    text = fields[place] if len(fields) > place else ""
+def _printable_field(fields: Sequence[Any], index: int, length_max: int) -> str:
+    """Return a printable form of a field of an unvalidated HELLO; empty if it is not a string."""
+    text = fields[index] if len(fields) > index else ""
     return "".join(filter(str.isprintable, text[:length_max])) if isinstance(text, str) else ""
 
 
-def _marked(nonce: bytes, features: Sequence[str]) -> bytes:
-    """Return a nonce that says which features its sender speaks; see rule 4."""
+def _embed_features(nonce: bytes, features: Sequence[str]) -> bytes:
+    """Embed feature flags in a nonce (rule 4)."""
     bits = sum(_BITS.get(feature, 0) for feature in features)
     return MARK + bytes([bits]) + nonce[len(MARK) + 1 :] if bits else nonce
 
 
-def _features_marked(nonce: bytes) -> frozenset[str]:
-    """Return the features that a nonce names. A random one does so once in 2 ** 48 times."""
+def _extract_features(nonce: bytes) -> frozenset[str]:
+    """Extract the feature flags from a nonce. A random nonce has MARK once in 2 ** 48 times."""
     bits = nonce[len(MARK)] if nonce.startswith(MARK) else 0
     return frozenset(feature for feature, bit in _BITS.items() if bits & bit)
 
 
 def certificate_mismatch(certificate: Mapping[str, Any] | None, cluster_id: str, peer: str) -> str:
-    """Return whose certificate a peer shows; empty if it is its own.
+    """Return the certificate's subject if it does not match the peer's name, else an empty string.
 
-    A document service may have that of anybody in the cluster.
+    A document service may use any certificate of the cluster.
     """
     subject = subject_of(certificate)
     if subject is None or subject.cluster_id != cluster_id:

@@ -26,7 +26,7 @@ from kvnode.tracing import OpenSpan
 
 #: How long a batch waits for more records. The event loop's timers resolve milliseconds.
 PAUSE_S: Final = 0.001
-PATIENT_PAUSE_S: Final = 0.004
+DEFERRED_PAUSE_S: Final = 0.004
 #: A batch of this size is sent before the tick ends.
 BATCH_BYTES_MAX: Final = 192 * 1024
 _RECORD_OVERHEAD_BYTES: Final = 32
@@ -63,7 +63,7 @@ class Awaited:
 
 
 class _Batch:
-    __slots__ = ("deadline_s", "fields", "patient", "senders", "size_bytes", "spans")
+    __slots__ = ("deadline_s", "deferrable", "fields", "senders", "size_bytes", "spans")
 
     def __init__(self) -> None:
         self.fields: Fields = []
@@ -71,16 +71,16 @@ class _Batch:
         self.senders: list[tuple[Sender, Target, int]] = []
         self.size_bytes = 0
         self.deadline_s = 0.0
-        self.patient = True
+        self.deferrable = True
         #: The spans that wait for the response.
         self.spans: list[OpenSpan] = []
 
     def trace(self, span: OpenSpan, target: Target) -> None:
         """Start a child of ``span`` that lasts until the target responds."""
-        part = span.child("rpc.merge", "client", peer=target.node)
+        child = span.child("rpc.merge", "client", peer=target.node)
         if target.hint_for is not None:
-            part.note(hint_for=target.hint_for)
-        self.spans.append(part)
+            child.note(hint_for=target.hint_for)
+        self.spans.append(child)
 
     def can_hold(self, size_bytes: int, count: int) -> bool:
         return (
@@ -103,7 +103,9 @@ class _Batch:
         for sender, target, count in self.senders:
             if exceptions:
                 positions = range(first, first + count)
-                own = {at - first: exceptions[at] for at in positions if at in exceptions}
+                own = {
+                    index - first: exceptions[index] for index in positions if index in exceptions
+                }
                 first += count
             sender.on_sent(target, own)
 
@@ -157,7 +159,7 @@ class Merges:
             if deadline_s > batch.deadline_s:  # noqa: PLR1730 (half the time of a call)
                 batch.deadline_s = deadline_s
             if awaited:
-                batch.patient = False
+                batch.deferrable = False
                 awaited -= 1
             if span is not None:
                 batch.trace(span, target)
@@ -187,7 +189,7 @@ class Merges:
         """Schedule the next flush, or move it forward for an urgent sender."""
         if self._flush_due is not None:
             self._flush_due.cancel()
-        pause_s = PAUSE_S if self._urgent else PATIENT_PAUSE_S
+        pause_s = PAUSE_S if self._urgent else DEFERRED_PAUSE_S
         if self._loop.time() - self._flushed_s <= pause_s:
             self._flush_due = self._loop.call_later(pause_s, self._flush)
         else:
@@ -203,7 +205,7 @@ class Merges:
 
     def _request(self, key: _BatchKey, batch: _Batch) -> None:
         node, hint_for, sender_purged, op = key
-        fields = [hint_for, batch.patient, sender_purged, batch.fields]
+        fields = [hint_for, batch.deferrable, sender_purged, batch.fields]
         if batch.spans:
             op, fields = traced(b"".join(span.context for span in batch.spans), op, fields)
         self._transport.request(
@@ -214,12 +216,12 @@ class Merges:
 def _parse(response: Fields) -> Exceptions:
     """Return the records that a response lists, by index. Raises TypeError or ValueError."""
     (rows,) = response
-    found: dict[int, bytes | Lost] = {}
+    exceptions: dict[int, bytes | Lost] = {}
     for index, held, code, detail in rows or ():
         if code is not None:
-            found[index] = Lost(str(code), str(detail), sent=False)
+            exceptions[index] = Lost(str(code), str(detail), sent=False)
         elif isinstance(held, bytes):
-            found[index] = held
+            exceptions[index] = held
         elif held is not None:
             raise TypeError("record is not bytes")
-    return found
+    return exceptions

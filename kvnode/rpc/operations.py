@@ -1,15 +1,16 @@
-"""The operations that messages name, their numbers, and the types of their answers.
+"""The RPC operations: their numbers, and the types of their responses.
 
-PROTOCOL.md has the fields of each operation. The module that sends one packs them, and the handler
-beside it unpacks them. The answers of coordinators are read in several places, so the functions for
-them are here.
+PROTOCOL.md lists the fields of each operation. The module that sends an operation packs its fields,
+and the handler next to it unpacks them. Coordinators' responses are read in several places, so
+their encoders and decoders are here.
 
 Rules
 -----
 1. The numbers are on the wire, so never reuse one.
-2. A peer with a bug, or of a release that nobody has tried with this one, may answer anything. The
-   connection checks each answer before anybody reads it (``fault_in``), and reports a malformed one
-   as lost. So those who ask need not be ready for it: a service that raises an error ends its node.
+2. A buggy peer, or an untested release, may respond with anything. The connection validates each
+   response before passing it on (``validate_response``), and reports a malformed one as lost.
+   Callers therefore need no checks of their own, which matters because an exception in a service
+   stops the node.
 """
 
 from collections.abc import Mapping
@@ -25,7 +26,7 @@ from kvnode.store import Fetched, Stored, Taken
 
 @unique
 class Op(IntEnum):
-    """The first element of a message. Other releases have used 43."""
+    """The first element of a message. Number 43 was used by other releases."""
 
     REPLY = 0
     FAILED = 1
@@ -46,29 +47,29 @@ class Op(IntEnum):
     CONSUME = 61
     RELEASE = 62
 
-    # Who is up (kvnode.services.membership.gossip).
+    # Membership and failure detection (kvnode.services.membership.gossip).
     GOSSIP = 18
     NEWS = 19
     SUMMARY = 41
     DOUBT = 42
 
-    # Between nodes whose link may rest (kvnode.rpc.links, kvnode.services.membership.neighbours).
+    # Idle links (kvnode.rpc.links, kvnode.services.membership.neighbours).
     REST = 44
     FOLLOW = 45
     SEEN = 46
     SILENT = 50
 
-    # Between owners of the same partitions (kvnode.services.repair.exchange).
+    # Anti-entropy (kvnode.services.repair.exchange).
     COMPARE = 21
     TREE = 22
     BUCKETS = 23
     PAGE = 24
 
-    # To purge deleted records (kvnode.services.removal.purge).
+    # Purging tombstones (kvnode.services.removal.purge).
     PROMISE = 25
     PURGED = 26
 
-    # To recognise a node's disk (kvnode.services.membership.checkin).
+    # Detecting an old or empty disk (kvnode.services.membership.checkin).
     CHECKIN = 27
 
     # Between regions (kvnode.services.regions).
@@ -78,21 +79,21 @@ class Op(IntEnum):
     COMPARED_SINCE = 30
     STANDING = 36
 
-    # Requests that ask other regions (kvnode.coordinator.regions).
+    # Client requests that involve other regions (kvnode.coordinator.regions).
     READ_HERE = 31
     WRITE_HERE = 35
 
-    # What operators have said (kvnode.services.access), on encrypted links only.
+    # The access registry (kvnode.services.access). Only over TLS.
     ACCESS = 39
     ACCESS_PAGE = 40
 
-    # Changes of layouts (kvnode.services.layout.phases).
+    # Layout changes (kvnode.services.layout.phases).
     LAYOUT = 38
 
     # The cluster's format (kvnode.services.membership.upgrade). Only to nodes with format 5.
     FORMAT = 55
 
-    # Another request, together with the spans that wait for it (kvnode.tracing).
+    # Wraps another request with its trace contexts (kvnode.tracing).
     TRACED = 37
 
     # From a document service to a coordinator.
@@ -111,12 +112,14 @@ class Op(IntEnum):
 
 @unique
 class FetchResult(IntEnum):
+    """The response to FETCH."""
+
     FOUND = 0
-    #: Its record has exactly the header that came with the request.
+    #: The stored record has exactly the header that was in the request.
     SAME = 1
-    #: It is an owner, and is sure that it has no record.
+    #: The node is an authoritative replica, and has no record.
     ABSENT = 2
-    #: It is not an owner, or is not sure.
+    #: The node is not a replica, or cannot give an authoritative response.
     UNKNOWN = 3
 
 
@@ -131,20 +134,19 @@ class Reserved(IntEnum):
     REFUSED = 2
 
 
-#: How many requests a node may have open on one connection.
+#: The limit on requests in flight on one connection.
 OPEN_REQUESTS_MAX: Final = 65_536
-#: How many records a MERGE may have. Its answer may hold another record for each, and must fit in a
-#: frame.
+#: The limit on records in a MERGE. The response may list each of them, and must fit in a frame.
 MERGE_RECORDS_MAX: Final = 256
-#: The code of a request whose answer is malformed.
+#: The error code for a malformed response.
 BAD_ANSWER: Final = "bad-answer"
 Fields = list[Any]
 
 
 def _fields(**types: object) -> type[msgspec.Struct]:
-    """The fields of an answer, in their order.
+    """Define a response type with these fields, in this order.
 
-    A tuple of types would say the same, but takes four times as long to check.
+    A tuple type would be equivalent, but takes four times as long to validate.
     """
     return msgspec.defstruct(
         "Fields", list(types.items()), array_like=True, forbid_unknown_fields=True
@@ -153,9 +155,9 @@ def _fields(**types: object) -> type[msgspec.Struct]:
 
 _STORED: Final = _fields(record=bytes, acked=int, required=int, copies=int, hints=int)
 _READ: Final = _fields(record=bytes | None, answered=int, required=int, copies=int)
-#: Missing are the operations whose answers nobody reads, and those whose readers check them: MERGE,
-#: INSPECT, TRACES, ERASE, what gossip asks, and what owners compare.
-ANSWERS: Final[Mapping[Op, type[msgspec.Struct]]] = {
+#: The response type of each operation. Omitted are those whose responses are ignored, and those
+#: whose callers validate them: MERGE, INSPECT, TRACES, ERASE, gossip and anti-entropy.
+RESPONSE_TYPES: Final[Mapping[Op, type[msgspec.Struct]]] = {
     Op.FETCH: _fields(result=int, record=bytes | None),
     Op.VOTE: _fields(fingerprint=bytes, record=bytes | None),
     Op.RESERVE: _fields(state=int, record=bytes | None),
@@ -185,16 +187,16 @@ ANSWERS: Final[Mapping[Op, type[msgspec.Struct]]] = {
 }
 
 
-def fault_in(op: Op, fields: Fields) -> str:
-    """Return what is wrong with the fields of an answer; empty if nothing is."""
-    expected = ANSWERS.get(op)
+def validate_response(op: Op, fields: Fields) -> str:
+    """Validate a response, and return a description of the problem or an empty string."""
+    expected = RESPONSE_TYPES.get(op)
     if expected is None:
         return ""
     try:
-        # Otherwise a text would be taken for the base64 of bytes.
+        # Without builtin_types, a string would be accepted as base64-encoded bytes.
         msgspec.convert(fields, expected, builtin_types=(bytes,))
     except msgspec.ValidationError as error:
-        return f"the answer is malformed: {error}"
+        return f"the response is malformed: {error}"
     return ""
 
 
@@ -203,7 +205,7 @@ def traced(contexts: bytes, op: Op, fields: Fields) -> tuple[Op, Fields]:
 
 
 def stored_to_wire(document_id: bytes, stored: Stored) -> tuple[Fields, int]:
-    """Return the fields of an answer to CREATE, DELETE or WRITE_HERE, and their size."""
+    """Return the fields of a response to CREATE, DELETE or WRITE_HERE, and their size."""
     encoded = encode(document_id, stored.record)
     fields = [encoded, stored.acked, stored.required, stored.copies, stored.hints]
     return fields, len(encoded)
@@ -215,7 +217,7 @@ def stored_from_wire(document_id: bytes, fields: Fields) -> Stored:
 
 
 def fetched_to_wire(document_id: bytes, fetched: Fetched) -> tuple[Fields, int]:
-    """Return the fields of an answer to READ or READ_HERE, and their size."""
+    """Return the fields of a response to READ or READ_HERE, and their size."""
     encoded = encode(document_id, fetched.record) if fetched.record is not None else None
     fields = [encoded, fetched.answered, fetched.required, fetched.copies]
     return fields, len(encoded) if encoded else 0

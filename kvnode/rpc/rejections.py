@@ -1,7 +1,7 @@
-"""Remembers peers with which a handshake has failed, and why.
+"""Tracks recent handshake failures and their reasons.
 
-Such a failure does not pass by itself. Without a message the node would only seem to have no peers.
-A peer dials again within seconds, so a reason that was not heard again for a while no longer holds.
+Such a failure does not resolve itself, and without a report the node would merely appear to have no
+peers. Peers redial within seconds, so a rejection that has not recurred for a while is obsolete.
 """
 
 from math import inf
@@ -9,65 +9,72 @@ from typing import Final, NamedTuple
 
 from kvnode.log import Sampler
 
-#: How reasons end that are about the other side's name. They stand behind it.
+#: The endings of rejection messages about a peer's name. Released nodes match these texts, so do
+#: not reword them.
 UNKNOWN: Final = "is no node that is known here"
 TAKEN: Final = "is connected already, by another process of that name"
 REPLACED: Final = "now, and the host that it was on is refused"
 
-#: How long a reason holds. A peer dials and is refused again in less time.
+#: How long a rejection stays current. A rejected peer redials and is rejected again sooner.
 REJECTION_TTL_S: Final = 10.0
-#: The same reason is logged once in this time.
+#: The minimum interval between log lines for the same rejection.
 LOG_AGAIN_S: Final = 60.0
-#: How many names are remembered. A stranger may claim any name.
+#: The limit on tracked names, because an unauthenticated peer can claim any name.
 _PEERS_MAX: Final = 256
 
 
 def is_name_rejection(reason: str) -> bool:
-    """Return whether a peer refuses a node because its name is another one's, or nobody's."""
+    """Return whether a node was rejected because its name is unknown or belongs to another host."""
     return reason.endswith((UNKNOWN, TAKEN, REPLACED))
 
 
 def outdated_release(peer: str, supported: int, required: int) -> str:
-    """Return the reason for refusing a peer whose release can't use the cluster's format."""
+    """Build the rejection message for a peer whose release does not support the cluster format."""
     return (
         f"cluster format is {required} since `stele upgrade finalize`, and the release of {peer} "
         f"supports only {supported}: upgrade {peer}"
     )
 
 
-class _Refused(NamedTuple):
+class _Entry(NamedTuple):
     reason: str = ""
-    noted_s: float = -inf
-    #: The reason that was logged last, and when.
-    told: str = ""
-    told_s: float = -inf
+    recorded_s: float = -inf
+    #: The reason that was last logged, and when.
+    logged: str = ""
+    logged_s: float = -inf
 
 
 class RecentRejections:
+    """The latest handshake failure of each peer, with rate-limited logging."""
+
     def __init__(self) -> None:
-        self._peers: dict[str, _Refused] = {}
-        self._lines = Sampler(per_s=1)
+        self._peers: dict[str, _Entry] = {}
+        self._log_sampler = Sampler(per_s=1)
 
     def note(self, peer: str, reason: str, now_s: float) -> bool:
-        """Note a failed handshake. Returns whether it should be logged.
+        """Record a failed handshake, and return whether it should be logged.
 
         Args:
-            peer: The node that this side has dialled, or the name that the other side claims; empty
-                if neither is known.
+            peer: The node that was dialled, or the name that the peer claims; empty if neither is
+                known.
         """
-        before = self._peers.pop(peer, _Refused())
-        is_news = reason != before.told or now_s - before.told_s >= LOG_AGAIN_S
-        is_told = is_news and self._lines.admit(now_s) is not None
-        told, told_s = (reason, now_s) if is_told else (before.told, before.told_s)
-        self._peers[peer] = _Refused(reason, now_s, told, told_s)
+        before = self._peers.pop(peer, _Entry())
+        is_new = reason != before.logged or now_s - before.logged_s >= LOG_AGAIN_S
+        is_logged = is_new and self._log_sampler.admit(now_s) is not None
+        logged, logged_s = (reason, now_s) if is_logged else (before.logged, before.logged_s)
+        self._peers[peer] = _Entry(reason, now_s, logged, logged_s)
         if len(self._peers) > _PEERS_MAX:
             del self._peers[next(iter(self._peers))]
-        return is_told
+        return is_logged
 
     def forget(self, peer: str) -> None:
         if peer in self._peers:
-            self._peers[peer] = self._peers[peer]._replace(noted_s=-inf)
+            self._peers[peer] = self._peers[peer]._replace(recorded_s=-inf)
 
     def current(self, now_s: float) -> dict[str, str]:
         known = self._peers.items()
-        return {peer: one.reason for peer, one in known if now_s - one.noted_s < REJECTION_TTL_S}
+        return {
+            peer: entry.reason
+            for peer, entry in known
+            if now_s - entry.recorded_s < REJECTION_TTL_S
+        }

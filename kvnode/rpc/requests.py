@@ -1,9 +1,9 @@
-"""Ways to ask other nodes: one node, all of them, or one after the other until one answers.
+"""Helpers that send a request to one node, to all nodes, or to each node in turn.
 
-``request_in_turn`` tries one node after the other. It ends with the first answer that says how the
-request went, even if that is a failure. It passes over a node only if that can't be reached, gives
-no answer or a malformed one, is overloaded or is no member. A node that was passed over may still
-carry out the request, so the request must be one that can safely be repeated.
+``request_in_turn`` stops at the first response that reports the request's outcome, even an error.
+It fails over to the next node only if a node is unreachable, times out, sends a malformed response,
+is overloaded or is not a member. A skipped node may still execute the request, so the request must
+be idempotent.
 """
 
 import asyncio
@@ -21,6 +21,8 @@ from kvnode.tracing import CURRENT, OpenSpan
 
 
 class Requester:
+    """Sends requests with a fixed timeout, and returns their outcomes as futures."""
+
     def __init__(self, transport: Transport, clock: Clock, timeout_s: float = 5.0) -> None:
         self._transport = transport
         self._clock = clock
@@ -41,10 +43,10 @@ class Requester:
         return [(node, await outcome) for node, outcome in sent]
 
 
-#: The share of the remaining time that one node or region gets. The rest is left for the next ones.
-_TRY_SHARE: Final = 0.6
-#: After these errors the next node is asked.
-_PASSED_OVER: Final = (
+#: The fraction of the remaining time that one node or region gets. The rest is kept for failover.
+_ATTEMPT_SHARE: Final = 0.6
+#: The error codes that cause failover to the next node.
+_FAILOVER_CODES: Final = (
     *("unreachable", "timeout", "overloaded"),
     *(BAD_ANSWER, NotMember.rpc_code),
 )
@@ -60,35 +62,35 @@ def request_in_span(
     size_bytes: int,
     on_outcome: OnOutcome,
 ) -> None:
-    """Send a request, as ``Transport.request`` does, as a part of ``span`` if there is one."""
+    """Call ``Transport.request``, and record the request as a child of ``span`` if that is set."""
     if span is not None:
-        part = span.child(f"rpc.{op.name.lower()}", "client", peer=node)
-        op, fields = traced(part.context, op, fields)
-        on_outcome = partial(_end, part, on_outcome)
+        child = span.child(f"rpc.{op.name.lower()}", "client", peer=node)
+        op, fields = traced(child.context, op, fields)
+        on_outcome = partial(_end_span, child, on_outcome)
     transport.request(node, op, deadline_s, fields, size_bytes, on_outcome)
 
 
-def _end(part: OpenSpan, on_outcome: OnOutcome, outcome: Outcome) -> None:
-    part.end(outcome.code if isinstance(outcome, Lost) else "")
+def _end_span(child: OpenSpan, on_outcome: OnOutcome, outcome: Outcome) -> None:
+    child.end(outcome.code if isinstance(outcome, Lost) else "")
     on_outcome(outcome)
 
 
 class Answer(NamedTuple):
-    """What became of a request that was sent to one node after the other."""
+    """The result of ``request_in_turn``."""
 
-    #: The first answer. If there was none, why the last node gave none.
+    #: The first response, or else the last node's failure.
     outcome: Outcome
-    #: Whether a node that was passed over may have carried out the request.
+    #: Whether a skipped node may have executed the request.
     maybe_applied: bool
 
     @property
     def is_unanswered(self) -> bool:
-        return isinstance(self.outcome, Lost) and self.outcome.code in _PASSED_OVER
+        return isinstance(self.outcome, Lost) and self.outcome.code in _FAILOVER_CODES
 
 
 def attempt_deadline_s(now_s: float, deadline_s: float) -> float:
-    """Return when to stop waiting for one answer, so that time is left to ask others."""
-    return now_s + (deadline_s - now_s) * _TRY_SHARE
+    """Return the deadline for one attempt, which leaves time to try other nodes."""
+    return now_s + (deadline_s - now_s) * _ATTEMPT_SHARE
 
 
 async def request_in_turn(
@@ -100,7 +102,7 @@ async def request_in_turn(
     fields: Fields,
     size_bytes: int,
 ) -> Answer:
-    """Ask one node after the other until one answers. Each gets a share of the remaining time."""
+    """Try each node in turn until one responds. Each attempt gets part of the remaining time."""
     loop = asyncio.get_running_loop()
     lost = Lost("unreachable", "no node can be reached", sent=False)
     maybe_applied = False
@@ -112,9 +114,9 @@ async def request_in_turn(
         outcome: asyncio.Future[Outcome] = loop.create_future()
         done = settle(outcome)
         request_in_span(CURRENT.get(), transport, node, op, until_s, fields, size_bytes, done)
-        found = await outcome
-        if not isinstance(found, Lost) or found.code not in _PASSED_OVER:
-            return Answer(found, maybe_applied)
-        maybe_applied = maybe_applied or found.sent
-        lost = found
+        result = await outcome
+        if not isinstance(result, Lost) or result.code not in _FAILOVER_CODES:
+            return Answer(result, maybe_applied)
+        maybe_applied = maybe_applied or result.sent
+        lost = result
     return Answer(lost, maybe_applied)

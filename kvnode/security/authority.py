@@ -37,13 +37,13 @@ from kvnode.security.identity import (
 AUTHORITY_DAYS: Final = 20 * 365
 #: Apple's browsers reject certificates that are valid for more than 825 days.
 CREDENTIALS_DAYS: Final = 820
-_OWN_HOST: Final = ("localhost", "127.0.0.1", "::1")
-#: The longest common name of RFC 5280.
+_LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
+#: The maximum length of a common name in RFC 5280.
 _COMMON_NAME_MAX: Final = 64
 
 
 class Authority(Redacted, msgspec.Struct, frozen=True):
-    """The certificate of a cluster's authority and the key that signs, both as PEM."""
+    """A cluster's certificate authority: its certificate and signing key, both as PEM."""
 
     certificate: str
     key: str
@@ -67,7 +67,7 @@ class Authority(Redacted, msgspec.Struct, frozen=True):
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if kind != "operator":
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-            names += map(_general_name, dict.fromkeys((*hosts, *_OWN_HOST, ANY_NODE)))
+            names += map(_general_name, dict.fromkeys((*hosts, *_LOCAL_HOSTS, ANY_NODE)))
         signer = serialization.load_pem_private_key(self.key.encode(), None)
         public = issuer.public_key()
         assert isinstance(public, ec.EllipticCurvePublicKey)
@@ -110,6 +110,7 @@ def new_authority(cluster_id: str, name: str, *, now_s: float) -> Authority:
 
 
 def subject_in(certificate: str) -> Subject | None:
+    """Return the identity in a PEM certificate, or None if it has no Stele URI."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     try:
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -120,15 +121,16 @@ def subject_in(certificate: str) -> Subject | None:
 
 
 def hosts_in(certificate: str) -> set[str]:
-    """Return the names and addresses by which clients reach the owner of a node's certificate."""
+    """Return the host names and addresses in a node's certificate, without the default ones."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    found = set(names.get_values_for_type(x509.DNSName))
-    found |= {str(one) for one in names.get_values_for_type(x509.IPAddress)}
-    return found - {*_OWN_HOST, ANY_NODE}
+    hosts = set(names.get_values_for_type(x509.DNSName))
+    hosts |= {str(address) for address in names.get_values_for_type(x509.IPAddress)}
+    return hosts - {*_LOCAL_HOSTS, ANY_NODE}
 
 
 def issued_at_s(certificate: str) -> float:
+    """Return when a certificate was issued, as Unix time."""
     parsed = x509.load_pem_x509_certificate(certificate.encode())
     return parsed.not_valid_before_utc.timestamp() + BACKDATE_S
 

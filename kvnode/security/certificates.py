@@ -39,7 +39,7 @@ class PresentedCertificates(NamedTuple):
     """The certificates that a process presents."""
 
     own: Credentials
-    #: What clients of the document API see instead, with its key; empty: the same.
+    #: A separate certificate and key for the HTTP API. If empty, ``own`` is used there too.
     certificate: str = ""
     key: str = ""
 
@@ -70,51 +70,51 @@ class Certificates:
         self._read = read
         self._save = save
         self._log = log
-        self._seen = self._stamps()
-        self._shown = read()
-        self._subject = Subject(self._shown.own.kind, cluster_id, self._shown.own.name)
-        self._check(self._shown.own)
-        self.contexts = NodeContexts(authority, *self._shown)
+        self._loaded_stamps = self._stamps()
+        self._presented = read()
+        self._subject = Subject(self._presented.own.kind, cluster_id, self._presented.own.name)
+        self._check(self._presented.own)
+        self.contexts = NodeContexts(authority, *self._presented)
         #: Returns the warning about the identity provider's keys, if there is a provider.
         self.provider_warning: Callable[[], str] = lambda: ""
         #: Why the last reload failed; empty if it succeeded.
-        self._refused = ""
+        self._reload_error = ""
 
     @property
     def fingerprint(self) -> bytes:
         """The SHA-256 of the HTTP API's certificate, which the console pins."""
-        seen = self._shown.certificate or self._shown.own.certificate
+        seen = self._presented.certificate or self._presented.own.certificate
         return x509.load_pem_x509_certificate(seen.encode()).fingerprint(SHA256())
 
     @property
     def expiry_times_s(self) -> dict[str, float]:
-        """When each certificate ends, in seconds since 1970."""
-        shown = {"node": self._shown.own.certificate, "authority": self._authority}
-        if self._shown.certificate:
-            shown["clients"] = self._shown.certificate
-        return {of: expires_s(certificate) for of, certificate in shown.items()}
+        """The expiry of each certificate, as Unix time."""
+        presented = {"node": self._presented.own.certificate, "authority": self._authority}
+        if self._presented.certificate:
+            presented["clients"] = self._presented.certificate
+        return {kind: expires_s(certificate) for kind, certificate in presented.items()}
 
     @property
     def issued_at_s(self) -> float:
-        """When the certificate was made that other nodes see, in seconds since 1970."""
-        return issued_at_s(self._shown.own.certificate)
+        """When this process's cluster certificate was issued, as Unix time."""
+        return issued_at_s(self._presented.own.certificate)
 
     def reload_if_changed(self) -> None:
         """Reload the files if they have changed."""
         seen = self._stamps()
-        if seen != self._seen:
-            self._seen = seen
+        if seen != self._loaded_stamps:
+            self._loaded_stamps = seen
             self.reload()
 
     def reload(self) -> None:
         try:
-            shown = self._read()
-            if shown != self._shown:
-                self._use(shown)
+            presented = self._read()
+            if presented != self._presented:
+                self._use(presented)
                 self._log.info("certificate.renewed", detail="new connections use it")
-            self._refused = ""
+            self._reload_error = ""
         except (OSError, ValueError) as error:
-            self._refused = str(error)
+            self._reload_error = str(error)
             detail = f"the previous certificate stays in use: {error}"
             self._log.warning("certificate.refused", detail=detail)
 
@@ -125,7 +125,7 @@ class Certificates:
             ValueError: They are invalid.
             OSError: They cannot be saved. The previous certificate then stays in use.
         """
-        before = self._shown
+        before = self._presented
         own = Credentials(before.own.kind, before.own.name, certificate, key, before.own.listen)
         try:
             self._use(before._replace(own=own))
@@ -138,33 +138,33 @@ class Certificates:
         except OSError:
             self._use(before)
             raise
-        self._seen, self._refused = self._stamps(), ""
+        self._loaded_stamps, self._reload_error = self._stamps(), ""
         self._log.info("certificate.renewed", detail="new connections use it")
 
     def ending(self, now_s: float) -> list[EndingCertificate]:
         """Return warnings about certificates that expire soon, and about a failed reload."""
-        found = []
-        for of, end_s in self.expiry_times_s.items():
-            has, warned_s = _EXPIRY_WARNINGS[of]
-            found.append(ending(of, has, end_s - now_s, warned_s))
-        if self._refused:
+        result = []
+        for kind, end_s in self.expiry_times_s.items():
+            prefix, warning_period_s = _EXPIRY_WARNINGS[kind]
+            result.append(ending(kind, prefix, end_s - now_s, warning_period_s))
+        if self._reload_error:
             what = "keeps its previous certificate, because the new files cannot be loaded: "
-            found.append(EndingCertificate("refused", what + self._refused, False))
-        return [one for one in found if one is not None]
+            result.append(EndingCertificate("refused", what + self._reload_error, False))
+        return [warning for warning in result if warning is not None]
 
     def trouble(self, now_s: float) -> str:
         """Return the certificate warnings as one text, which is empty if there are none."""
-        return ", ".join(one.what for one in self.ending(now_s))
+        return ", ".join(warning.what for warning in self.ending(now_s))
 
-    def _use(self, shown: PresentedCertificates) -> None:
-        self._check(shown.own)
-        self.contexts.renew(*shown)
-        self._shown = shown
+    def _use(self, presented: PresentedCertificates) -> None:
+        self._check(presented.own)
+        self.contexts.renew(*presented)
+        self._presented = presented
 
     def _check(self, own: Credentials) -> None:
-        shown = x509.load_pem_x509_certificate(own.certificate.encode())
+        presented = x509.load_pem_x509_certificate(own.certificate.encode())
         try:
-            shown.verify_directly_issued_by(
+            presented.verify_directly_issued_by(
                 x509.load_pem_x509_certificate(self._authority.encode())
             )
         except (ValueError, InvalidSignature) as error:
@@ -181,8 +181,8 @@ class Certificates:
         stamps = []
         for path in self._files:
             try:
-                found = path.stat()
-                stamps.append((found.st_ino, found.st_size, found.st_mtime_ns))
+                result = path.stat()
+                stamps.append((result.st_ino, result.st_size, result.st_mtime_ns))
             except OSError:
                 stamps.append((0, 0, 0))
         return stamps

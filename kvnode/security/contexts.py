@@ -18,19 +18,19 @@ from typing import Final
 from kvnode.security.identity import Credentials
 
 _HTTP: Final = ["http/1.1"]
-#: X509_V_FLAG_NO_CHECK_TIME of OpenSSL, for which the module ssl has no name.
+#: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the ``ssl`` module has no constant.
 _NO_CHECK_TIME: Final = ssl.VerifyFlags(0x200000)
 
 
 class NodeContexts:
-    """The contexts of one node, or of one document service.
+    """The TLS contexts of one node or document service.
 
     Args:
-        certificate: What it shows to clients of the document API instead, if not empty.
+        certificate: If not empty, the certificate for the HTTP API, used instead of ``own``.
 
     Raises:
-        ssl.SSLError: A certificate or a key can't be read, or they don't belong together.
-        ValueError: A key has a password.
+        ssl.SSLError: A certificate or key is invalid, or they do not match.
+        ValueError: A key is password-protected.
     """
 
     def __init__(
@@ -39,24 +39,24 @@ class NodeContexts:
         self._authority = authority
         #: The listeners' contexts for new connections, and the context for dialling other nodes.
         #: Read ``dial_nodes`` for each connection, because a renewal replaces it.
-        *self._newest, self.dial_nodes = self._made(own, certificate, key)
+        *self._newest, self.dial_nodes = self._build(own, certificate, key)
         #: The contexts to give to the listeners, once. Nodes must present a certificate, operators
         #: may present one or send a token, and clients of the HTTP API send tokens.
         self.accept_nodes, self.operations, self.clients = self._newest
-        for place, context in enumerate(self._newest):
-            context.sni_callback = partial(self._use_newest, place)
+        for index, context in enumerate(self._newest):
+            context.sni_callback = partial(self._use_newest, index)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
         """Switch to new certificates. Raises like the constructor, and then changes nothing."""
-        *self._newest, self.dial_nodes = self._made(own, certificate, key)
+        *self._newest, self.dial_nodes = self._build(own, certificate, key)
 
     def _use_newest(
-        self, place: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
+        self, index: int, connection: ssl.SSLObject, _: str | None, __: ssl.SSLContext
     ) -> None:
-        """Called at the beginning of each handshake, also if the client names no host."""
-        connection.context = self._newest[place]
+        """Switch a connection to the newest context. Runs in every handshake, even without SNI."""
+        connection.context = self._newest[index]
 
-    def _made(self, own: Credentials, certificate: str, key: str) -> tuple[ssl.SSLContext, ...]:
+    def _build(self, own: Credentials, certificate: str, key: str) -> tuple[ssl.SSLContext, ...]:
         accept, dial = map(ssl.SSLContext, (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT))
         for context in (accept, dial):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -111,9 +111,9 @@ def _load(context: ssl.SSLContext, certificate: str, key: str) -> None:
     with NamedTemporaryFile("w", prefix="stele-", encoding="utf-8") as file:
         file.write(f"{key}\n{certificate}")
         file.flush()
-        context.load_cert_chain(file.name, password=_refuse_password)
+        context.load_cert_chain(file.name, password=_reject_password)
 
 
-def _refuse_password() -> str:
+def _reject_password() -> str:
     """Reject an encrypted key. Otherwise OpenSSL would block on a password prompt."""
     raise ValueError("the key is password-protected, so a node cannot load it; remove the password")

@@ -10,11 +10,11 @@ import msgspec
 
 #: The kinds of certificate subjects. A service is a standalone document service without a disk.
 Kind = Literal["node", "service", "operator"]
-#: A name that is in the certificates of all nodes, for load balancers that can't compare the URI.
+#: A DNS name in every node's certificate, for load balancers that cannot verify the URI.
 ANY_NODE: Final = "node.stele.internal"
 #: The listen address of a node that has a host name. The name may also resolve to IPv6, so this
 #: then means all addresses of both families.
-ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes ask everybody who they are)
+ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 (such nodes authenticate every peer)
 #: Certificates are backdated by this much, to tolerate clock skew.
 BACKDATE_S: Final = 86_400
 _SCHEME: Final = "stele"
@@ -31,13 +31,13 @@ class Redacted:
 
 
 class Credentials(Redacted, msgspec.Struct, frozen=True):
-    """A certificate and its key, both as PEM, with what the certificate says."""
+    """A certificate and its private key, both as PEM, with the subject's kind and name."""
 
     kind: Kind
     name: str
     certificate: str
     key: str
-    #: Where a node listens if that is not the address at which others reach it.
+    #: The node's listen address, if it differs from its advertised address.
     listen: str = ""
 
 
@@ -54,12 +54,12 @@ def uri_of(subject: Subject) -> str:
 
 
 def is_name(text: str) -> bool:
-    """Whether a text can name a token, a tenant or an operator: 1 to 64 letters, digits or ._@-."""
+    """Return whether a text is a valid name for a token, a tenant or an operator."""
     return _NAME.fullmatch(text) is not None
 
 
 def name_of_operator(name: str) -> str:
-    """Return the name by which an operator's certificates are revoked. No token can have it."""
+    """Return the name under which an operator's certificates are revoked. No token can have it."""
     return f"operator:{name}"
 
 
@@ -73,13 +73,14 @@ def parse_subject(uri: str) -> Subject | None:
 
 
 def subject_of(peer: Mapping[str, Any] | None) -> Subject | None:
-    """Return who a peer is, from what ``getpeercert`` of its connection says.
+    """Return a peer's identity, given the verified certificate from ``getpeercert``.
 
-    The certificate has been verified. None if it names nobody, or if there is none.
+    Returns None if there is no certificate, or if it has no Stele URI.
     """
     names = (peer or {}).get("subjectAltName", ())
     return next(
-        (found for kind, text in names if kind == "URI" and (found := parse_subject(text))), None
+        (subject for kind, text in names if kind == "URI" and (subject := parse_subject(text))),
+        None,
     )
 
 
@@ -90,9 +91,9 @@ class Place(NamedTuple):
     old certificate is still valid, and only these two facts distinguish it from its successor.
     """
 
-    #: Its names and addresses. That from the cluster file comes first.
+    #: The host names and addresses. The host from the cluster file comes first.
     hosts: tuple[str, ...]
-    #: When the certificate was made.
+    #: When the certificate was issued, as Unix time.
     since_s: float
 
     def is_at(self, host: str) -> bool:
@@ -107,9 +108,9 @@ def normalize_host(host: str) -> str:
 
 
 def place_of(peer: Mapping[str, Any] | None) -> Place | None:
-    """Return where a peer is, from what ``getpeercert`` of its connection says.
+    """Return a peer's addresses and issue time, given its certificate from ``getpeercert``.
 
-    None if there is no certificate, or if it names no host.
+    Returns None if there is no certificate, or if it names no host.
     """
     if peer is None:
         return None
@@ -119,6 +120,6 @@ def place_of(peer: Mapping[str, Any] | None) -> Place | None:
 
 
 def peer_issued_at_s(peer: Mapping[str, Any]) -> int:
-    """Return when a peer's certificate was made, in seconds since 1970."""
-    begins = datetime.strptime(peer["notBefore"], "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC)
-    return int(begins.timestamp()) + BACKDATE_S
+    """Return when a peer's certificate was issued, as Unix time."""
+    not_before = datetime.strptime(peer["notBefore"], "%b %d %H:%M:%S %Y GMT").replace(tzinfo=UTC)
+    return int(not_before.timestamp()) + BACKDATE_S

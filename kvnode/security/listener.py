@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-#: The first byte of a TLS connection. Neither HTTP nor the protocol of nodes begins with it.
+#: The first byte of a TLS connection. Neither HTTP nor the RPC protocol starts with it.
 TLS_FIRST_BYTE: Final = b"\x16"
 
 #: Reasons for a failed connection, which follow the peer's name. Released nodes and commands parse
@@ -39,10 +39,12 @@ TOO_MANY: Final = "too many TLS handshakes at the same time"
 BROKEN_OFF: Final = "it broke off the TLS handshake"
 UNKNOWN_HOST: Final = "the name of its host is not known"
 
-#: By OpenSSL's number of what is wrong with a certificate (X509_V_ERR_...).
-_OF_CERTIFICATE: Final = {9: NOT_YET, 10: EXPIRED} | dict.fromkeys((2, 7, 18, 19, 20, 21), FOREIGN)
-#: By OpenSSL's name of what is wrong with a message.
-_OF_MESSAGE: Final = {
+#: The reason for each of OpenSSL's certificate verification errors (X509_V_ERR_...).
+_CERTIFICATE_ERRORS: Final = {9: NOT_YET, 10: EXPIRED} | dict.fromkeys(
+    (2, 7, 18, 19, 20, 21), FOREIGN
+)
+#: The reason for each of OpenSSL's protocol errors.
+_PROTOCOL_ERRORS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": NO_CERTIFICATE,
     "WRONG_VERSION_NUMBER": MIXED,
     "RECORD_LAYER_FAILURE": MIXED,
@@ -51,20 +53,20 @@ _OF_MESSAGE: Final = {
 HANDSHAKE_S: Final = 3.0
 HANDSHAKES_MAX: Final = 256
 _BACKLOG: Final = 1024
-#: See rule 2.
+#: At the handshake limit, a handshake of this age is aborted to admit a new one (rule 2).
 EVICTABLE_AFTER_S: Final = 1.0
 _FULL_PAUSE_S: Final = 0.01
-#: See rule 3.
+#: How long accepting pauses when there are no file descriptors left (rule 3).
 _PAUSE_S: Final = 1.0
 _READ_BYTES: Final = 64 * 1024
-#: How long to wait for the other side to end a connection too.
+#: How long to wait for the peer to close its end of a connection.
 SHUTDOWN_S: Final = 1.0
-#: In place of a host: listen on all addresses of IPv4, and on all of IPv6.
+#: The host value that means all IPv4 and IPv6 addresses.
 ANYWHERE: Final = "*"
-#: What it means that a machine has no IPv4, or no IPv6.
+#: The errors that mean that the machine lacks IPv4 or IPv6.
 _NO_SUCH_FAMILY: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 _NEEDS_TLS: Final = b"This port speaks HTTPS: use a URL that begins with https://.\n"
-#: What a listener for HTTP answers in plain text.
+#: The response of an HTTPS listener to a plaintext request.
 NEEDS_TLS: Final = (
     b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n"
     b"Content-Length: %d\r\n\r\n%b" % (len(_NEEDS_TLS), _NEEDS_TLS)
@@ -76,52 +78,54 @@ class SecureServer(msgspec.Struct, eq=False):
 
     new_protocol: Callable[[], asyncio.Protocol]
     context: ssl.SSLContext
-    #: What to send to somebody who speaks plain text.
+    #: The response to a client that does not use TLS.
     plaintext_response: bytes = b""
     on_refused: Callable[[str, str], None] = lambda *_: None
-    #: See rule 2.
+    #: The limit on concurrent handshakes (rule 2).
     handshakes_max: int = HANDSHAKES_MAX
-    #: How long the other side may take to read the rest and to close its side, once this side has
-    #: closed a connection.
+    #: After this end closes a connection, how long the peer may take to read the remaining data and
+    #: close its own end.
     shutdown_s: float = SHUTDOWN_S
     sockets: list[socket.socket] = []
     _loop: asyncio.AbstractEventLoop = msgspec.field(default_factory=asyncio.get_running_loop)
-    #: Handshakes under way, oldest first, with the time at which each began.
+    #: The handshakes in progress, oldest first, with their start times.
     _handshakes: dict[asyncio.Task[None], float] = {}
     _accepting: list[asyncio.Task[None]] = []
 
     async def start(self, host: str, port: int) -> None:
         """Bind and listen. Raises OSError if an address is not available."""
         anywhere = host == ANYWHERE
-        found = await self._loop.getaddrinfo(
+        addresses = await self._loop.getaddrinfo(
             None if anywhere else host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
         missing: OSError | None = None
         try:
-            for family, *_, address in dict.fromkeys(found):
+            for family, *_, address in dict.fromkeys(addresses):
                 try:
-                    one = socket.create_server(address, family=family, backlog=_BACKLOG)
+                    listener = socket.create_server(address, family=family, backlog=_BACKLOG)
                 except OSError as error:
                     if not (anywhere and error.errno in _NO_SUCH_FAMILY):
                         raise
                     missing = error
                     continue
-                one.setblocking(False)
-                self.sockets.append(one)
+                listener.setblocking(False)
+                self.sockets.append(listener)
             if missing and not self.sockets:
                 raise missing
         except OSError:
             self.close()
             raise
-        self._accepting = [self._loop.create_task(self._accept(one)) for one in self.sockets]
+        self._accepting = [
+            self._loop.create_task(self._accept(listener)) for listener in self.sockets
+        ]
 
     def close(self) -> None:
         for task in (*self._accepting, *self._handshakes):
             task.cancel()
-        for one in self.sockets:
+        for listener in self.sockets:
             # The task would do this later, when the descriptor may already be reused.
-            self._loop.remove_reader(one)
-            one.close()
+            self._loop.remove_reader(listener)
+            listener.close()
         self.sockets = []
 
     async def wait_closed(self) -> None:
@@ -144,8 +148,8 @@ class SecureServer(msgspec.Struct, eq=False):
             task.add_done_callback(lambda done: self._handshakes.pop(done, None))
 
     def _abort_oldest(self) -> bool:
-        oldest, began_s = next(iter(self._handshakes.items()))
-        if self._loop.time() - began_s < EVICTABLE_AFTER_S:
+        oldest, started_s = next(iter(self._handshakes.items()))
+        if self._loop.time() - started_s < EVICTABLE_AFTER_S:
             return False
         del self._handshakes[oldest]
         oldest.cancel()
@@ -186,7 +190,7 @@ class SecureServer(msgspec.Struct, eq=False):
         return MIXED if first else ""
 
     async def _first_byte(self, stream: socket.socket) -> bytes:
-        """Wait for the first byte, and leave it where it is."""
+        """Wait for the first byte, and return it without consuming it."""
         while True:
             with suppress(BlockingIOError, InterruptedError):
                 return stream.recv(1, socket.MSG_PEEK)
@@ -198,9 +202,9 @@ class SecureServer(msgspec.Struct, eq=False):
                 self._loop.remove_reader(stream)
 
     async def _respond_in_plaintext(self, stream: socket.socket) -> None:
-        """Send the plain answer, and read what still comes.
+        """Send the plaintext response, then drain the client's input.
 
-        Otherwise the kernel would reset the connection, and the answer could be lost.
+        Closing with unread input would reset the connection, and the response could be lost.
         """
         with suppress(OSError, TimeoutError):
             async with asyncio.timeout(SHUTDOWN_S):
@@ -211,7 +215,7 @@ class SecureServer(msgspec.Struct, eq=False):
 
 
 class _Handover(asyncio.Protocol):
-    """Makes the protocol of a connection once the handshake has succeeded (rule 1)."""
+    """Creates a connection's real protocol once the handshake has succeeded (rule 1)."""
 
     def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
         self._new_protocol = new_protocol
@@ -223,21 +227,24 @@ class _Handover(asyncio.Protocol):
 
 
 def permanent_failure_reason(error: BaseException) -> str:
-    """Return why a connection could not be made; empty if the other side may just be down."""
-    # Names such as ``a..b`` are not even looked up.
+    """Return the reason for a failed dial; empty if the peer may simply be down."""
+    # A name such as ``a..b`` raises UnicodeError before any lookup.
     if isinstance(error, socket.gaierror | UnicodeError):
         return UNKNOWN_HOST
     return reason_of(error) if isinstance(error, ssl.SSLError) else ""
 
 
 def reason_of(error: BaseException) -> str:
+    """Translate the exception of a failed TLS handshake into a reason for operators."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        told = f"its certificate is not valid: {error.verify_message}"
-        return _OF_CERTIFICATE.get(error.verify_code, told)
+        fallback = f"its certificate is not valid: {error.verify_message}"
+        return _CERTIFICATE_ERRORS.get(error.verify_code, fallback)
     if isinstance(error, ssl.SSLError):
         name = error.reason or "no reason"
         if "ALERT" in name and ("CERTIFICATE" in name or "UNKNOWN_CA" in name):
             return NOT_ACCEPTED
-        return _OF_MESSAGE.get(name, f"the TLS handshake failed: {name.replace('_', ' ').lower()}")
-    # uvloop reports its deadline as an aborted connection.
+        return _PROTOCOL_ERRORS.get(
+            name, f"the TLS handshake failed: {name.replace('_', ' ').lower()}"
+        )
+    # uvloop reports a handshake timeout as an aborted connection.
     return TOO_SLOW if isinstance(error, TimeoutError | ConnectionAbortedError) else BROKEN_OFF

@@ -25,10 +25,10 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from kvnode.security.tokens import Grant, PublicKey, Reason, Rejected, Unverifiable, granted
 from kvnode.topology.settings import AuthSettings
 
-#: What the library raises, beside its own errors, for keys with missing or odd fields.
+#: The exceptions that PyJWT raises, besides its own, for keys with missing or invalid fields.
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 ALGORITHMS: Final = ("RS256", "ES256", "EdDSA")
-#: A provider has one or two keys, and a few more while it changes them.
+#: A provider normally has one or two keys, and a few more during key rotation.
 KEYS_MAX: Final = 32
 _RSA_BITS_MIN: Final = 2048
 
@@ -49,21 +49,21 @@ class IdentityProvider:
     def __init__(self, settings: AuthSettings) -> None:
         self._settings = settings
         self._published = b""
-        #: Why the provider's keys could not be read lately; empty if they could.
+        #: Why the last fetch of the provider's keys failed; empty if it succeeded.
         self.trouble = "they have not been fetched yet"
         self._keys: tuple[_Key, ...] = ()
         self.changed: list[Callable[[], None]] = []
-        #: Called when a token names a key that is not known, because it may be a new one.
+        #: Called when a token names an unknown key, which may have been rotated in recently.
         self.on_unknown_key: Callable[[], None] = lambda: None
 
     def use(self, published: bytes) -> int:
-        """Use the keys that the provider has published, and no others. Returns their number.
+        """Replace the keys with a published JSON Web Key Set, and return their number.
 
         Raises:
-            UnusableKeys: There are none. The keys of before are kept.
+            UnusableKeys: The set has no usable key. The previous keys are kept.
         """
         if published != self._published:
-            self._keys = _parsed(published)
+            self._keys = _parse_key_set(published)
             self._published = published
             for changed in self.changed:
                 changed()
@@ -76,7 +76,7 @@ class IdentityProvider:
 
     @property
     def warning(self) -> str:
-        """What operators should know, as a sentence that begins with the node's name, or empty."""
+        """A warning for operators, phrased to follow the node's name; empty if all is well."""
         if not self.trouble:
             return ""
         effect = "using the cached keys" if self._keys else "its tokens cannot be verified"
@@ -87,7 +87,7 @@ class IdentityProvider:
         if algorithm not in ALGORITHMS:
             text = f"The token's algorithm is not supported. Use {', '.join(ALGORITHMS)}."
             raise Rejected(Reason.ALGORITHM, text)
-        refusal = None
+        rejection = None
         for key in self._keys:
             if key.algorithm == algorithm and (name is None or key.name in {None, name}):
                 try:
@@ -95,8 +95,8 @@ class IdentityProvider:
                 except Rejected as error:
                     if error.reason is not Reason.SIGNATURE:
                         raise
-                    refusal = error
-        if refusal is None:
+                    rejection = error
+        if rejection is None:
             self.on_unknown_key()
             if self.trouble:
                 raise Unverifiable(
@@ -104,11 +104,11 @@ class IdentityProvider:
                     "unavailable"
                 )
             text = "The token is signed with an unknown key."
-            refusal = Rejected(Reason.SIGNATURE, text)
-        raise refusal
+            rejection = Rejected(Reason.SIGNATURE, text)
+        raise rejection
 
 
-def _parsed(published: bytes) -> tuple[_Key, ...]:
+def _parse_key_set(published: bytes) -> tuple[_Key, ...]:
     try:
         keys = tuple(
             _Key(key.key_id, key.algorithm_name, key.key)

@@ -37,23 +37,23 @@ PublicKey = Ed25519PublicKey | EllipticCurvePublicKey | RSAPublicKey
 ALGORITHM: Final = "EdDSA"
 AUDIENCE: Final = "stele"
 _ISSUER: Final = "stele:"
-#: Below the longest header line that the document API reads. An identity provider names up to 200
-#: groups in a token, which has 11 KB then.
+#: This is below the HTTP API's header line limit. An identity provider may list up to 200 groups in
+#: a token, which then has 11 KB.
 TOKEN_LENGTH_MAX: Final = 14 * 1024
-#: How far the clock of whoever has signed a token may be ahead.
+#: How far the issuer's clock may be ahead.
 CLOCK_SKEW_S: Final = 60
-#: No token counts for longer, so a revocation can be forgotten after this time.
+#: No token is valid for longer, so a revocation can be dropped after this time.
 TOKEN_LIFETIME_MAX_S: Final = 400 * 86_400
 _KEY_BYTES: Final = 32
 _PURPOSE: Final = b"stele client tokens "
 #: The last second of the year 9999.
 TIME_MAX_S: Final = 253_402_300_799
 
-#: As long as the name of a revoked token may be (``kvnode.replica.access``).
+#: The limit on a revoked token's name (``kvnode.replica.access``).
 _NAME_BYTES_MAX: Final = 128
-#: Before the name of a scope, where an identity provider shares its scopes among services.
+#: An optional prefix of scope names, for identity providers that share scopes among services.
 _PREFIX: Final = "stele:"
-#: Some providers have times with fractions.
+#: Some providers use fractional timestamps.
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=TIME_MAX_S)]
 
 
@@ -63,27 +63,27 @@ class Scope(StrEnum):
     CREATE = "create"
     READ = "read"
     DELETE = "delete"
-    #: Everything on the operations listeners.
+    #: Full access to the admin API.
     OPERATE = "operate"
-    #: Only ``/metrics`` there.
+    #: Access to ``/metrics`` only.
     METRICS = "metrics"
 
 
 class Grant(msgspec.Struct, frozen=True):
     """The identity, permissions and lifetime of a token."""
 
-    #: Under this name a token is revoked.
+    #: The name by which the token is revoked.
     name: str
-    #: Whose documents these are. The default tenant has the empty name.
+    #: The tenant whose documents the token can access. The default tenant's name is empty.
     tenant: str
     scopes: frozenset[Scope]
-    #: Both in seconds since 1970.
+    #: The issue and expiry times, as Unix time.
     issued_s: int
     expires_s: int
 
 
 class Reason(StrEnum):
-    """Why a token is refused. Metrics have these as labels."""
+    """The reason for rejecting a token. The values are used as metric labels."""
 
     MALFORMED = "malformed"
     TOO_LONG = "too-long"
@@ -102,7 +102,7 @@ class Rejected(Exception):
     def __init__(self, reason: Reason, text: str, name: str = "") -> None:
         super().__init__(text)
         self.reason = reason
-        #: The name of the token, if its signature was right.
+        #: The token's name, if its signature was valid.
         self.name = name
 
 
@@ -131,7 +131,7 @@ class Signer:
     """Issues the cluster's own tokens."""
 
     def __init__(self, secret: bytes, cluster_id: str) -> None:
-        self._key = _key_of(secret, cluster_id)
+        self._key = _derive_key(secret, cluster_id)
         self._issuer = _ISSUER + cluster_id
 
     def sign(self, grant: Grant) -> str:
@@ -142,9 +142,9 @@ class Signer:
                 exceeds TOKEN_LIFETIME_MAX_S.
         """
         if not is_name(grant.name):
-            raise ValueError(f"{grant.name!r} is not a valid token name; {_NAMES}")
+            raise ValueError(f"{grant.name!r} is not a valid token name; {_NAME_RULE}")
         if grant.tenant and not is_name(grant.tenant):
-            raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {_NAMES}")
+            raise ValueError(f"{grant.tenant!r} is not a valid tenant name; {_NAME_RULE}")
         if not grant.scopes:
             raise ValueError(f"the token has no scope; choose from {', '.join(Scope)}")
         if not grant.issued_s < grant.expires_s <= grant.issued_s + TOKEN_LIFETIME_MAX_S:
@@ -172,7 +172,7 @@ class Verifier:
     """Verifies the cluster's own tokens, and passes all others to ``other``."""
 
     def __init__(self, secret: bytes, cluster_id: str, other: ExternalIssuer | None = None) -> None:
-        self._key = _key_of(secret, cluster_id).public_key()
+        self._key = _derive_key(secret, cluster_id).public_key()
         self._issuer = _ISSUER + cluster_id
         self._expected = AuthSettings(issuer=self._issuer, audience=AUDIENCE)
         self._other = other
@@ -180,11 +180,11 @@ class Verifier:
         self.changed: list[Callable[[], None]] = other.changed if other is not None else []
 
     def verify(self, token: str, now_s: float) -> Grant:
-        """Return what a token permits at a time, in seconds since 1970.
+        """Verify a token at the Unix time ``now_s``, and return its grant.
 
         Raises:
-            Rejected: The token permits nothing. Whether it was revoked is not checked here.
-            Unverifiable: The keys of another issuer are not known now.
+            Rejected: The token is invalid. Revocation is not checked here.
+            Unverifiable: The external issuer's keys are currently unavailable.
         """
         if len(token) > TOKEN_LENGTH_MAX:
             raise Rejected(
@@ -210,16 +210,16 @@ class Verifier:
 def granted(
     token: str, key: PublicKey, algorithm: str, expected: AuthSettings, now_s: float
 ) -> Grant:
-    """Return what a token permits.
+    """Verify a token with a given key, and return its grant.
 
     Args:
-        expected: Issuer and audience, and which claims have scopes and tenant.
+        expected: The required issuer and audience, and the names of the scope and tenant claims.
 
     Raises:
-        Rejected: The signature is wrong, or a claim is missing or makes no sense.
+        Rejected: The signature is invalid, or a claim is missing or invalid.
     """
-    claims, known = _read(token, key, algorithm, expected)
-    if not _can_be_revoked(known.sub):
+    claims, standard = _decode(token, key, algorithm, expected)
+    if not _can_be_revoked(standard.sub):
         raise malformed(f"its sub claim must be a string of at most {_NAME_BYTES_MAX} bytes")
     tenant = claims.get(expected.tenant_claim, "")
     if not isinstance(tenant, str) or (tenant and not is_name(tenant)):
@@ -227,24 +227,24 @@ def granted(
     named = expected.scope_claim
     names = (named,) if isinstance(named, str) else named
     scopes = frozenset[Scope]().union(*(_scopes(claims.get(name)) for name in names))
-    expires_s = int(min(known.exp, known.iat + TOKEN_LIFETIME_MAX_S))
-    begins_s = int(max(known.iat, known.nbf))
+    expires_s = int(min(standard.exp, standard.iat + TOKEN_LIFETIME_MAX_S))
+    not_before_s = int(max(standard.iat, standard.nbf))
     if now_s >= expires_s:
         text = f"The token expired at {moment(expires_s * 1000)} UTC."
-        raise Rejected(Reason.EXPIRED, text, known.sub)
-    if now_s + CLOCK_SKEW_S < begins_s:
-        text = f"The token is not valid before {moment(begins_s * 1000)} UTC."
-        raise Rejected(Reason.NOT_YET_VALID, text, known.sub)
-    return Grant(known.sub, tenant, scopes, int(known.iat), expires_s)
+        raise Rejected(Reason.EXPIRED, text, standard.sub)
+    if now_s + CLOCK_SKEW_S < not_before_s:
+        text = f"The token is not valid before {moment(not_before_s * 1000)} UTC."
+        raise Rejected(Reason.NOT_YET_VALID, text, standard.sub)
+    return Grant(standard.sub, tenant, scopes, int(standard.iat), expires_s)
 
 
-def _read(
+def _decode(
     token: str, key: PublicKey, algorithm: str, expected: AuthSettings
 ) -> tuple[dict[str, Any], _Claims]:
     issuer, audience = expected.issuer, expected.audience
     try:
         claims = jwt.decode(
-            token, key, [algorithm], issuer=issuer, audience=audience, options=_UNTIMED
+            token, key, [algorithm], issuer=issuer, audience=audience, options=_SKIP_TIME_CHECKS
         )
         return claims, msgspec.convert(claims, _Claims)
     except jwt.InvalidSignatureError as error:
@@ -269,7 +269,7 @@ def _can_be_revoked(name: str) -> bool:
 
 
 def _scopes(claim: object) -> frozenset[Scope]:
-    """Read scopes from a text with spaces, or from a list. Others are ignored."""
+    """Parse a space-separated string or a list of scopes. Unknown scopes are ignored."""
     named = claim.split() if isinstance(claim, str) else claim if isinstance(claim, list) else []
     return frozenset(scope for scope in Scope if scope in named or _PREFIX + scope in named)
 
@@ -280,12 +280,12 @@ def malformed(fault: str = "") -> Rejected:
     return Rejected(Reason.MALFORMED, text)
 
 
-_NAMES: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
-#: Times are compared by ``granted``, with the clock that the caller has.
-_UNTIMED: Final[Options] = {"verify_exp": False, "verify_iat": False, "verify_nbf": False}
+_NAME_RULE: Final = "use 1 to 64 letters, digits or ._@-, starting with a letter or digit"
+#: PyJWT's time checks are disabled, because the caller's clock is used instead.
+_SKIP_TIME_CHECKS: Final[Options] = {"verify_exp": False, "verify_iat": False, "verify_nbf": False}
 
 
-def _key_of(secret: bytes, cluster_id: str) -> Ed25519PrivateKey:
+def _derive_key(secret: bytes, cluster_id: str) -> Ed25519PrivateKey:
     purpose = _PURPOSE + cluster_id.encode()
     seed = HKDF(SHA256(), _KEY_BYTES, salt=None, info=purpose).derive(secret)
     return Ed25519PrivateKey.from_private_bytes(seed)

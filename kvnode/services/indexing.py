@@ -28,7 +28,7 @@ class Indexing(NodePart):
         horizon_ms = now_ms + guard.tolerance_ms + _HORIZON_MS
         if guard.is_reliable and records.set_horizon(now_ms, horizon_ms):
             await self._replica.durable()
-        if records.index_some(_UNIT_RECORDS):
+        if records.index_next_page(_UNIT_RECORDS):
             return Work.BUSY
         self.interval_s = _HORIZON_INTERVAL_S if guard.is_reliable else _UNRELIABLE_INTERVAL_S
         return Work.IDLE

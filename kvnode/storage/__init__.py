@@ -1,15 +1,15 @@
 """Storage on disk: one LevelDB database for each node, written by group commit.
 
-    keys.py        the layout of all keys (FORMAT.md has the values)
-    commit.py      many writes, one batch, one fsync
-    leveldb.py     the engine on LevelDB, with writer.py, the thread that writes batches
+    keys.py        the layout of all keys (FORMAT.md describes the values)
+    commit.py      group commit: many writes, one batch, one fsync
+    leveldb.py     the LevelDB engine; writer.py is the thread that writes its batches
     tables.py      lists LevelDB's files, to prove that old values have left them
     database.py    creates and opens databases
-    recovery/      files that are damaged, or that a power cut left unfinished
-    identity.py    whose database this is, and how often it was started
-    notes.py       what must be durable even while the disk is full
-    rows.py        packs rows of a fixed layout, and finds damaged ones
-    disk.py        free space, the ballast for deletes on a full disk, and copies of the files
+    recovery/      handles corrupt files, and writes torn by a power cut
+    identity.py    a database's cluster, node and start count
+    notes.py       a few bytes that must become durable even while the disk is full
+    rows.py        packs fixed-layout rows, and detects corrupt ones
+    disk.py        free space, the ballast file, and detection of copied files
 
-The rule: every acknowledged write has been through ``Engine.barrier``, and survives a power cut.
+Invariant: every acknowledged write has passed ``Engine.barrier``, and survives a power cut.
 """

@@ -11,7 +11,7 @@ Rules
    ten times as much CPU time per record as a commit of sixteen. Only writes that a client waits for
    count as load: one arrived while another was being committed, or a commit had several. So a lone
    client is never delayed. Neither is a large batch of creates, which has waited already.
-3. Commits for which no client waits start at least PATIENT_PAUSE_S apart, at any load. A replica
+3. Commits for which no client waits start at least DEFERRED_PAUSE_S apart, at any load. A replica
    whose copy is not needed for W can so put more records under one fsync. With three nodes and 32
    connections at W=1, the fsyncs of the two other replicas were half of the cost of a create.
 4. ``latest`` sees writes that are not durable yet, because read-merge-write must build on them.
@@ -44,7 +44,7 @@ Changes = dict[bytes, bytes | None]
 #: The minimum time between the starts of two commits, so that more writes can join the second. The
 #: event loop's timers resolve milliseconds.
 PAUSE_S: Final = 0.002
-PATIENT_PAUSE_S: Final = 0.008
+DEFERRED_PAUSE_S: Final = 0.008
 #: How long after a commit with several callers more writes are expected.
 _RECENT_S: Final = 0.02
 #: A batch of this size is committed without a pause.
@@ -52,7 +52,7 @@ _NO_PAUSE_BYTES: Final = 256 * 1024
 #: A batch with this many keys is committed without a pause if a client waits for it.
 _NO_PAUSE_KEYS: Final = 8
 #: Pending bytes beyond which the engine reports itself full.
-GATHERED_BYTES_MAX: Final = 16 * 1024 * 1024
+PENDING_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The weight of the latest commit in the moving average of commit durations.
 _AVERAGE_WEIGHT: Final = 0.1
 #: After this long without a commit, the average is considered out of date.
@@ -76,11 +76,11 @@ class Engine(ABC):
         self._loop = loop
         self._failed = failed
         self._before_commit: Callable[[], int] = int
-        self._gathered: Changes = {}
-        self._gathered_bytes = 0
-        self._gathered_barriers: list[Callable[[], None]] = []
+        self._pending: Changes = {}
+        self._pending_bytes = 0
+        self._pending_barriers: list[Callable[[], None]] = []
         #: The batch that is being written; empty if there is none.
-        self.under_way: Changes = {}
+        self.batch_in_flight: Changes = {}
         self._barriers_in_flight: list[Callable[[], None]] = []
         #: How many records the batch in flight changes.
         self._records_in_flight = 0
@@ -158,15 +158,15 @@ class Engine(ABC):
         """Stop waiting for anything but the disk, because a shutdown waits for the engine."""
 
     def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
-        """Call ``done`` as ``barrier`` does or, if out of space, as soon as ``note`` is durable.
+        """Call ``done`` like ``barrier``, or on a full disk as soon as ``note`` is durable.
 
-        The note must hold all of the puts that ``done`` relies on; None if it relies on none.
+        The note must capture all changes that ``done`` relies on. It is None if there are none.
         """
         del note
         self.barrier(done)
 
     def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - the same
-        """Have ``put`` add the content of each note from earlier runs to the pending batch."""
+        """Call ``put`` with each note from earlier runs, to add it to the pending batch."""
 
     # Reading.
 
@@ -184,24 +184,24 @@ class Engine(ABC):
         return pairs
 
     def latest(self, key: bytes) -> bytes | None:
-        """Return the newest value, durable or not. Raises as ``get`` if that is a durable one."""
-        for changes in (self._gathered, self.under_way):
+        """Return a key's newest value, durable or not. Raises CorruptRecord if it is unreadable."""
+        for changes in (self._pending, self.batch_in_flight):
             if key in changes:
                 return changes[key]
         return self.get(key)
 
     def settled(self) -> bool:
-        """Return whether everything put so far is durable."""
-        return not (self._gathered or self.under_way)
+        """Return whether all changes so far are durable."""
+        return not (self._pending or self.batch_in_flight)
 
     @property
-    def gathered_bytes(self) -> int:
+    def pending_bytes(self) -> int:
         """The size of the pending batch."""
-        return self._gathered_bytes
+        return self._pending_bytes
 
     def full(self) -> bool:
         """Return whether the disk is so slow, or so full, that new writes should be rejected."""
-        return self._gathered_bytes > GATHERED_BYTES_MAX or self.out_of_space
+        return self._pending_bytes > PENDING_BYTES_MAX or self.out_of_space
 
     def commit_s(self) -> float:
         """Return the recent average duration of a commit; 0 if there was none recently."""
@@ -219,52 +219,52 @@ class Engine(ABC):
 
     def put(self, key: bytes, value: bytes) -> None:
         """Add a new value to the pending batch. The last change of a key wins."""
-        self._gathered[key] = value
+        self._pending[key] = value
         self._grow(len(key) + len(value))
 
     def put_all(self, changes: Mapping[bytes, bytes]) -> None:
         """Add several new values to the pending batch."""
-        self._gathered.update(changes)
+        self._pending.update(changes)
         self._grow(sum(map(len, changes)) + sum(map(len, changes.values())))
 
     def delete(self, key: bytes) -> None:
         """Add a deletion to the pending batch. The key may be absent."""
-        self._gathered[key] = None
+        self._pending[key] = None
         self._grow(len(key))
 
     def _grow(self, size_bytes: int) -> None:
-        self._gathered_bytes += size_bytes
-        if self._start_due is None and not self.under_way:
+        self._pending_bytes += size_bytes
+        if self._start_due is None and not self.batch_in_flight:
             # The pause depends on the barriers that follow in this tick, so it is chosen later.
             self._start_due = self._loop.call_soon(self._start_or_pause)
 
-    def barrier(self, done: Callable[[], None], *, patient: bool = False) -> None:
+    def barrier(self, done: Callable[[], None], *, deferrable: bool = False) -> None:
         """Call ``done`` once, in a later tick, when everything put so far is durable.
 
-        If all callers are ``patient``, the commit waits a few milliseconds longer for more writes.
+        If all callers are ``deferrable``, the commit waits a few milliseconds for more writes.
         """
-        if self._gathered:
-            self._gathered_barriers.append(done)
-            if patient:
+        if self._pending:
+            self._pending_barriers.append(done)
+            if deferrable:
                 self._has_deferrable = True
             elif not self._urgent:
                 self._urgent = True
                 if self._is_paused:
                     self._reschedule()
-        elif self.under_way:
+        elif self.batch_in_flight:
             self._barriers_in_flight.append(done)
         elif not self.broken:
             self._loop.call_soon(done)
 
     async def durable(self) -> None:
-        """Return when everything put so far is durable."""
+        """Wait until all changes so far are durable."""
         done = self._loop.create_future()
-        # The caller may be cancelled before. That must not disturb later barriers.
+        # The caller may have been cancelled, which must not disturb later barriers.
         self.barrier(lambda: None if done.done() else done.set_result(None))
         await done
 
     async def close(self) -> None:
-        """Make everything durable that was put, then release the files."""
+        """Make all changes durable, then release the files."""
         if not self.is_closed:
             self.is_closed = True
             self.prepare_to_close()
@@ -286,8 +286,8 @@ class Engine(ABC):
         if self._urgent_in_flight and (self._urgent or had_several):
             self._concurrent_s = self._ended_s
         barriers = self._barriers_in_flight
-        self.under_way, self._barriers_in_flight = {}, []
-        if self._gathered:
+        self.batch_in_flight, self._barriers_in_flight = {}, []
+        if self._pending:
             self._start_due = self._loop.call_soon(self._start_or_pause)
         for done in barriers:
             done()
@@ -302,11 +302,11 @@ class Engine(ABC):
     def _start_or_pause(self) -> None:
         """Start the next commit, or wait for more writes by rules 2 and 3."""
         now_s, pause_s = self._loop.time(), 0.0
-        is_large = self._gathered_bytes >= _NO_PAUSE_BYTES or (
-            self._urgent and len(self._gathered) >= _NO_PAUSE_KEYS
+        is_large = self._pending_bytes >= _NO_PAUSE_BYTES or (
+            self._urgent and len(self._pending) >= _NO_PAUSE_KEYS
         )
         if not is_large and (not self._urgent or now_s - self._concurrent_s < _RECENT_S):
-            pause_s = self._began_s + (PAUSE_S if self._urgent else PATIENT_PAUSE_S) - now_s
+            pause_s = self._began_s + (PAUSE_S if self._urgent else DEFERRED_PAUSE_S) - now_s
         if pause_s > 0.0:
             self._is_paused = True
             self._start_due = self._loop.call_later(pause_s, self._start)
@@ -315,16 +315,16 @@ class Engine(ABC):
 
     def _start(self) -> None:
         self._is_paused = False
-        if self.under_way or self.broken or not self._gathered:
+        if self.batch_in_flight or self.broken or not self._pending:
             self._start_due = None
             return
         self._began_s = self._loop.time()
         self._records_in_flight = self._before_commit()
         # Cleared only now, or the puts of that callback would schedule another start.
         self._start_due = None
-        self.under_way, self._gathered = self._gathered, {}
-        self._barriers_in_flight, self._gathered_barriers = self._gathered_barriers, []
-        self._gathered_bytes = 0
+        self.batch_in_flight, self._pending = self._pending, {}
+        self._barriers_in_flight, self._pending_barriers = self._pending_barriers, []
+        self._pending_bytes = 0
         self._urgent_in_flight, self._deferrable_in_flight = self._urgent, self._has_deferrable
         self._urgent = self._has_deferrable = False
-        self._begin(self.under_way)
+        self._begin(self.batch_in_flight)

@@ -1,18 +1,19 @@
-"""Creates and opens LevelDB databases, and recognises damaged ones.
+"""Creates and opens LevelDB databases, and recognises corrupt ones.
 
-With the defaults that plyvel gives it, LevelDB loses or corrupts data silently. So this module sets
-other options. Each of these effects was measured:
+With plyvel's defaults, LevelDB can lose or corrupt data silently, so this module overrides them.
+Each of these effects was measured:
 
 - Without ``paranoid_checks``, a log with a flipped bit opens, and shows 1,828 of 2,000 records.
-- Without ``verify_checksums``, a table with a flipped bit gives a wrong value and no error.
-- With ``create_if_missing``, a missing CURRENT file EMPTIES the database. So it is on only when a
-  database is created.
-- plyvel's plain iterator takes a damaged last block for the end. Its raw iterator reports it.
+- Without ``verify_checksums``, a table with a flipped bit returns a wrong value and no error.
+- With ``create_if_missing``, a missing CURRENT file EMPTIES the database. The option is therefore
+  set only when a database is created.
+- plyvel's ordinary iterator treats a corrupt last block as the end. Its raw iterator reports it.
 
-Blocks are not compressed. Snappy took a seventh of the CPU time of bulk creates, only to save space
-for texts that are small anyway.
+Blocks are not compressed. Snappy took a seventh of the CPU time of bulk creates, and the documents
+are small anyway.
 
-``kvnode.storage.recovery.powercut`` looks for damage that LevelDB overlooks, before it is opened.
+Before a database is opened, ``kvnode.storage.recovery.powercut`` checks for corruption that LevelDB
+overlooks.
 """
 
 import errno
@@ -31,12 +32,12 @@ from kvnode.storage.disk import FULL, has_free_space
 from kvnode.storage.recovery.mapped import is_unreadable
 from kvnode.storage.recovery.powercut import inspect_files
 
-#: With a larger buffer fewer bytes are compacted: with 400,000 records of 1 KB, a fifth fewer than
-#: with 32 MiB. A node may hold two such buffers in memory.
+#: A larger buffer reduces compaction: with 400,000 records of 1 KB, by a fifth compared with 32
+#: MiB. A node may hold two such buffers in memory.
 _WRITE_BUFFER_BYTES: Final = 64 * 1024 * 1024
-#: By how much it may be smaller. Replicas get the same writes, and if all had equal buffers, all
-#: would write them out at the same moment, and no quorum would be quick then.
-_VARIES_BYTES: Final = _WRITE_BUFFER_BYTES // 4
+#: Each node shrinks its buffer by a random amount up to this. Replicas get the same writes, so with
+#: equal buffers they would all flush at the same time, and every quorum would be slow.
+_BUFFER_JITTER_BYTES: Final = _WRITE_BUFFER_BYTES // 4
 _CACHE_BYTES: Final = 64 * 1024 * 1024
 _BLOOM_BITS: Final = 10
 #: The size of one table. With 2 MiB, LevelDB's default, a node with 100 GB would have as many
@@ -44,16 +45,16 @@ _BLOOM_BITS: Final = 10
 #: is compacted in whole tables.
 _TABLE_BYTES: Final = 8 * 1024 * 1024
 #: LevelDB's maximum, so that every table stays open. With 3.2 GB and 500 open tables, a read took
-#: 100 us of CPU time instead of 20. LevelDB does not need a file descriptor for each open table. It
-#: maps 1,000 tables into memory, and uses a fifth of the limit on open files for others
-#: (``kvnode.capacity.limits``). The rest it opens again for each read, which takes 20 us. Each
-#: open table takes about 1 % of its size in memory, for its index and its filter.
+#: 100 us of CPU time instead of 20. An open table does not always need a file descriptor: LevelDB
+#: memory-maps 1,000 tables, and uses a fifth of the file limit for others
+#: (``kvnode.capacity.limits``). It reopens the rest for each read, which takes 20 us. Each open
+#: table takes about 1 % of its size in memory, for its index and its filter.
 _OPEN_TABLES_MAX: Final = 50_000
 
-#: Space for the indexes of new tables and for the next commits, when a database is opened.
+#: The extra space needed to open a database, for new table indexes and the next commits.
 _SPARE_BYTES: Final = 1024 * 1024
 
-#: LevelDB's message when the disk could not read or write a file.
+#: Matches LevelDB's message for an I/O error (EIO), and captures the file name.
 _EIO: Final = re.compile(rf"IO error: (.*): {re.escape(os.strerror(errno.EIO))}", re.DOTALL)
 
 #: Files that every database has. If any of them is there, the directory holds a database.
@@ -65,7 +66,7 @@ def _open(directory: Path, **mode: bool) -> leveldb.DB:
         str(directory),
         paranoid_checks=True,
         bloom_filter_bits=_BLOOM_BITS,
-        write_buffer_size=_WRITE_BUFFER_BYTES - _VARIES_BYTES * os.urandom(1)[0] // 256,
+        write_buffer_size=_WRITE_BUFFER_BYTES - _BUFFER_JITTER_BYTES * os.urandom(1)[0] // 256,
         lru_cache_size=_CACHE_BYTES,
         max_open_files=_OPEN_TABLES_MAX,
         max_file_size=_TABLE_BYTES,
@@ -75,38 +76,37 @@ def _open(directory: Path, **mode: bool) -> leveldb.DB:
 
 
 def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
-    """Open a database that was made by ``create_database``, unless it is found to be damaged.
+    """Check an existing database for corruption, and open it.
 
     Args:
         read_only: Write nothing, so that it works on a full disk. Needs ``can_open_read_only``.
 
     Raises:
-        DatabaseCorrupt: its files are not what was written.
-        CannotStart: there never was a database, or it can't be opened for a reason that may pass:
-            another process has it open, the disk is full, the files can't be read.
+        DatabaseCorrupt: The files are corrupt.
+        CannotStart: There is no database, or the failure may be temporary: another process has it
+            open, the disk is full, or the files cannot be read.
     """
     if not _has_database(directory):
         msg = (
-            f"no database in {directory} (its CURRENT file is missing): a node never starts "
-            "empty where it held documents; restore the directory, or remove it and run "
-            "'python -m kvnode.storage' if it is new"
+            f"no database in {directory} (its CURRENT file is missing); restore the directory, or "
+            "for a new node create the database with 'python -m kvnode.storage'"
         )
         raise CannotStart(msg)
     try:
         if not (directory / "CURRENT").is_file():
-            damage: str | None = "its CURRENT file is missing"
+            corruption: str | None = "its CURRENT file is missing"
         else:
             with locked(directory):
-                damage = inspect_files(directory).damage
-        if damage is None and read_only:
+                corruption = inspect_files(directory).corruption
+        if corruption is None and read_only:
             _sync_logs(directory)
             return _open(directory, create_if_missing=False, read_only=True)
-        if damage is None:
+        if corruption is None:
             return _open(directory, create_if_missing=False)
     except (leveldb.Error, OSError) as error:
-        msg = f"LevelDB does not open {directory}: {text_of(error)}"
+        msg = f"LevelDB cannot open {directory}: {text_of(error)}"
         raise (DatabaseCorrupt if is_corruption(error) else CannotStart)(msg) from error
-    msg = f"the database in {directory} is damaged: {damage}"
+    msg = f"the database in {directory} is corrupt: {corruption}"
     raise DatabaseCorrupt(msg)
 
 
@@ -115,16 +115,16 @@ def can_open_read_only() -> bool:
 
 
 def _sync_logs(directory: Path) -> None:
-    """Make durable what a killed process left in the page cache, because reads will return it."""
+    """Fsync the logs that a killed process left in the page cache, as reads will return them."""
     for log in directory.glob("*.log"):
         with log.open("rb") as opened:
             os.fsync(opened.fileno())
 
 
 def has_space_to_open(directory: Path) -> bool:
-    """Return whether there is space to open a database for writing. Raises OSError.
+    """Return whether there is enough free space to open a database for writing. Raises OSError.
 
-    LevelDB then copies its logs to tables, and its MANIFEST to a new one.
+    On opening, LevelDB copies its logs to tables, and its MANIFEST to a new file.
     """
     copied_bytes = 0
     for path in (*directory.glob("*.log"), *directory.glob("MANIFEST-*")):
@@ -136,12 +136,12 @@ def has_space_to_open(directory: Path) -> bool:
 
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Keep other processes from opening a database, while this process does not have it open.
+    """Take LevelDB's lock on a database, so that no other process can open it.
 
-    This takes LevelDB's own lock. A process loses its locks on a file as soon as it closes any of
-    its handles of that file, so this process must not have the database open at the same time.
+    This process must not have the database open either: a process loses its POSIX locks on a file
+    as soon as it closes any descriptor of that file.
 
-    Raises OSError when another process has the database open.
+    Raises OSError if another process has the database open.
     """
     with (directory / "LOCK").open("ab") as lock:
         try:
@@ -153,7 +153,7 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def batch_of(database: Any, changes: Changes, *, sync: bool) -> Any:  # noqa: ANN401
-    """Return a batch that makes all changes when it is written."""
+    """Build a LevelDB write batch from a set of changes."""
     batch = database.write_batch(sync=sync)
     for key, value in changes.items():
         if value is None:
@@ -164,17 +164,17 @@ def batch_of(database: Any, changes: Changes, *, sync: bool) -> Any:  # noqa: AN
 
 
 def create_database(directory: Path, first: Changes) -> None:
-    """Make a new database that holds ``first``, durably. Raises CannotStart if one is there."""
+    """Durably create a database with the rows ``first``. Raises CannotStart if one exists."""
     if _has_database(directory):
-        msg = f"cannot create a database in {directory}: it holds one already"
+        msg = f"cannot create a database in {directory}: it already contains one"
         raise CannotStart(msg)
     try:
         directory.mkdir(parents=True, exist_ok=True)
         database = _open(directory, create_if_missing=True, error_if_exists=True)
         batch_of(database, first, sync=True).write()
         database.close()
-        # When it is opened once more, LevelDB moves the content of the log to a table. A damaged
-        # log could be taken for a torn one, and a damaged table can't.
+        # Reopening makes LevelDB move the log's content to a table. A corrupt log can be mistaken
+        # for a torn write, whereas a corrupt table cannot.
         _open(directory, create_if_missing=False).close()
     except (leveldb.Error, OSError) as error:
         msg = f"cannot create a database in {directory}: {text_of(error)}"
@@ -198,33 +198,36 @@ def check_key(directory: Path, key: bytes) -> None:
 
 
 def is_corruption(error: BaseException) -> bool:
-    """Whether the files are damaged. Writes fail so after a compaction has met the damage."""
-    # EINVAL: a damaged offset in a table may point behind the table's end.
-    if isinstance(error, leveldb.CorruptionError) or _says(error, errno.EINVAL):
+    """Return whether an error means corrupt files.
+
+    Writes also fail with such an error once a compaction has encountered the corruption.
+    """
+    # EINVAL: a corrupt offset in a table may point past its end.
+    if isinstance(error, leveldb.CorruptionError) or _has_errno(error, errno.EINVAL):
         return True
-    # A file that the disk could not read is read once more, for that may pass.
-    named = _EIO.fullmatch(text_of(error)) if isinstance(error, leveldb.IOError) else None
-    return named is not None and Path(named[1]).exists() and is_unreadable(Path(named[1]))
+    # An I/O error may be transient, so read the file once more.
+    match = _EIO.fullmatch(text_of(error)) if isinstance(error, leveldb.IOError) else None
+    return match is not None and Path(match[1]).exists() and is_unreadable(Path(match[1]))
 
 
 def is_full(error: BaseException) -> bool:
-    """Return whether an error, or its cause, is a write that found no space."""
+    """Return whether an error, or its cause, means that the disk is full."""
     if isinstance(error, OSError) and error.errno in FULL:
         return True
     if error.__cause__ is not None:
         return is_full(error.__cause__)
-    return any(_says(error, number) for number in FULL)
+    return any(_has_errno(error, number) for number in FULL)
 
 
 def _has_database(directory: Path) -> bool:
     return any(next(directory.glob(files), None) for files in _DATABASE_FILES)
 
 
-def _says(error: BaseException, number: int) -> bool:
+def _has_errno(error: BaseException, number: int) -> bool:
     return isinstance(error, leveldb.IOError) and text_of(error).endswith(os.strerror(number))
 
 
 def text_of(error: BaseException) -> str:
-    """Return the message of an error as text. Errors of plyvel have it as bytes."""
-    said = error.args[0] if error.args else error
-    return said.decode(errors="replace") if isinstance(said, bytes) else str(error)
+    """Return an error's message as text. plyvel's errors hold bytes."""
+    message = error.args[0] if error.args else error
+    return message.decode(errors="replace") if isinstance(message, bytes) else str(error)

@@ -1,19 +1,20 @@
-"""The disk under a node's directory: its free space, and whether the files there are a copy.
+"""Monitors a node's disk: its free space, and whether the node's files have been copied.
 
-After a write that found no space, LevelDB must be opened again, which takes space for the content
-of its logs (``kvnode.storage.leveldb``). So creates are refused (507) while there is still space.
-If other programs fill the disk nevertheless, the ballast is released and deletes can still be
-written. When that space is used up too, the node only serves reads until there is space again.
+After a write fails for lack of space, LevelDB must be reopened, which itself needs space for the
+content of its logs (``kvnode.storage.leveldb``). Creates are therefore rejected (507) while some
+space remains. If other programs still fill the disk, the *ballast*, a preallocated file, is deleted
+so that deletes can be written. When that space is gone too, the node serves only reads until space
+is freed.
 
 Rules
 -----
-1. While less than ``low_bytes`` are free, creates are refused. Reads and deletes go on. Creates are
-   accepted again with a quarter more free space than that, so that the state does not flap.
-2. When less than half the size of the ballast is free, the ballast is released.
-3. The ballast is allocated again only if that leaves more than ``low_bytes`` free, and enough for
-   rule 2 not to release it at the next check.
-4. While the database can't be written the disk counts as low, however much space the file system
-   reports (a quota may be used up), and the ballast is not allocated.
+1. While less than ``low_bytes`` is free, creates are rejected, and reads and deletes continue.
+   Creates resume at 1.25 times that amount, so that the state does not flap.
+2. The ballast is released when the free space falls below half of its size.
+3. The ballast is reallocated only if that leaves more than ``low_bytes`` free, and enough that rule
+   2 does not release it at the next check.
+4. While the database is unwritable, the disk counts as low and the ballast is not allocated,
+   whatever the file system reports. A quota may be exhausted.
 """
 
 import ctypes
@@ -27,11 +28,10 @@ from typing import Final
 from kvnode.errors import CannotStart
 
 BALLAST_NAME: Final = "ballast"
-#: The errors of a write that finds no space: the disk is full, a quota is used up, or the process
-#: may not make a file of that size.
+#: The errors that mean no space: a full disk, an exhausted quota, or a file size limit.
 FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-#: What file systems and the devices that serve them put into a directory by themselves. A new disk
-#: or share has some of it, and is empty all the same. Nobody but their makers may move it.
+#: The entries that file systems and NAS devices create by themselves. A directory that contains
+#: only these counts as empty. They must not be moved.
 FILESYSTEM_ENTRIES: Final = frozenset(
     {
         "lost+found",  # ext4
@@ -42,11 +42,11 @@ FILESYSTEM_ENTRIES: Final = frozenset(
         ".snapshot",  # NetApp
     }
 )
-#: What shares answer that can't sync a directory, such as SMB and those of virtual machines.
+#: The errors from file systems that cannot fsync a directory, such as SMB and VM shared folders.
 _NO_SYNC: Final = (errno.EINVAL, errno.ENOTSUP)
 _AT_FDCWD: Final = -100
 _STATX_BTIME: Final = 0x800
-#: Of ``struct statx``: its mask, the inode number, and the birth time in seconds and nanoseconds.
+#: The needed fields of ``struct statx``: mask, inode number, and birth time (s and ns).
 _STATX: Final = struct.Struct("=I28xQ40xqI")
 _STATX_BYTES: Final = 256
 
@@ -61,19 +61,19 @@ class DiskGuard:
         self._low_bytes = low_bytes
         self.free_bytes = 0
         self.low = False
-        #: Whether the database waits for free space (rule 4).
+        #: Whether the database is waiting for free space (rule 4).
         self.exhausted = False
 
     def check(self) -> None:
-        """Measure free space, and apply the rules. Raises CannotStart if that can't be done."""
+        """Measure free space, and update the ballast and ``low``. Raises CannotStart on error."""
         try:
             self.free_bytes = self._measure()
-            held = self._ballast.exists()
+            has_ballast = self._ballast.exists()
             spare_bytes = 0 if self.exhausted else self.free_bytes - self._ballast_bytes
-            if held and self.free_bytes < self._ballast_bytes // 2:
+            if has_ballast and self.free_bytes < self._ballast_bytes // 2:
                 self._ballast.unlink()
                 self.free_bytes = self._measure()
-            elif not held and spare_bytes > max(self._low_bytes, self._ballast_bytes // 2):
+            elif not has_ballast and spare_bytes > max(self._low_bytes, self._ballast_bytes // 2):
                 self._allocate()
                 self.free_bytes = self._measure()
         except OSError as error:
@@ -83,23 +83,23 @@ class DiskGuard:
         self.low = self.exhausted or self.free_bytes < enough_bytes
 
     def place(self) -> bytes:
-        """Return what identifies the node's files (``kvnode.ports.Disk``). Raises CannotStart."""
+        """Return an identifier that changes when the files are copied. Raises CannotStart."""
         try:
-            # Some tools restore only files whose size or time differs from that in the backup.
-            # ``LOCK`` is always empty, so each start gives it a new time.
+            # Some tools restore only files whose size or mtime differs from the backup. ``LOCK`` is
+            # always empty, so each start updates its mtime.
             os.utime(self._directory / "LOCK")
             return place_of(self._directory)
         except OSError as error:
-            msg = f"cannot tell whether the files of {self._directory} are a copy: {error}"
+            msg = f"cannot check whether the files of {self._directory} are a copy: {error}"
             raise CannotStart(msg) from error
 
     def release(self) -> None:
-        """Delete the ballast, because a write has found no space. Raises OSError."""
+        """Delete the ballast after a write has failed for lack of space. Raises OSError."""
         self._ballast.unlink(missing_ok=True)
 
     def _measure(self) -> int:
-        found = os.statvfs(self._directory)
-        return found.f_bavail * found.f_frsize
+        stats = os.statvfs(self._directory)
+        return stats.f_bavail * stats.f_frsize
 
     def _allocate(self) -> None:
         if self._ballast_bytes == 0:
@@ -111,8 +111,7 @@ class DiskGuard:
         except OSError as error:
             if error.errno not in FULL:
                 raise
-            # Other programs took the space first. The ballast is allocated when there is some
-            # again.
+            # Another program took the space first. A later check tries again.
             self._ballast.unlink()
         finally:
             os.close(descriptor)
@@ -120,11 +119,11 @@ class DiskGuard:
 
 def has_free_space(directory: Path, size_bytes: int) -> bool:
     """Return whether this process can write a file of that size now. Raises OSError."""
-    found = os.statvfs(directory)
+    stats = os.statvfs(directory)
     # Root may use the reserved blocks too.
-    if (found.f_bavail if os.geteuid() else found.f_bfree) * found.f_frsize < size_bytes:
+    if (stats.f_bavail if os.geteuid() else stats.f_bfree) * stats.f_frsize < size_bytes:
         return False
-    # Quotas and limits show only in an attempt.
+    # Quotas and file size limits are revealed only by trying.
     try:
         with tempfile.TemporaryFile(dir=directory) as probe:
             os.posix_fallocate(probe.fileno(), 0, size_bytes)
@@ -136,34 +135,34 @@ def has_free_space(directory: Path, size_bytes: int) -> bool:
 
 
 def place_of(directory: Path) -> bytes:
-    """Return bytes that stay the same until the files of a database are copied. Raises OSError.
+    """Return an identifier that changes when a database's files are copied. Raises OSError.
 
-    A file that is restored from a backup gets a new birth time, whatever tool restores it. Its
-    inode number may be the same as before. LevelDB creates ``LOCK`` once and never replaces it. A
-    disk that is restored as a whole, from a snapshot, can't be recognised.
+    A file that is restored from a backup gets a new birth time, whichever tool restores it,
+    although its inode number may be reused. LevelDB creates ``LOCK`` once and never replaces it.
+    Restoring a whole disk from a snapshot cannot be detected.
 
-    The bytes are empty if the file system has no birth times, or a sandbox that does not know the
-    call forbids it, as older versions of Docker do.
+    The result is empty if the file system has no birth times, or if a sandbox forbids the system
+    call, as older versions of Docker do.
 
-    Source: statx(2). Python has no call for it before 3.15.
+    Source: statx(2). Python has no wrapper for it before 3.15.
     """
     statx = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)
-    found, path = ctypes.create_string_buffer(_STATX_BYTES), directory / "LOCK"
+    buffer, path = ctypes.create_string_buffer(_STATX_BYTES), directory / "LOCK"
     if statx is None:
         return b""
-    if statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, found):
+    if statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, buffer):
         number = ctypes.get_errno()
         if number in (errno.EPERM, errno.ENOSYS):
             return b""
         raise OSError(number, os.strerror(number), str(path))
-    mask, inode, born_s, born_ns = _STATX.unpack_from(found.raw)
+    mask, inode, born_s, born_ns = _STATX.unpack_from(buffer.raw)
     return struct.pack(">QqI", inode, born_s, born_ns) if mask & _STATX_BTIME else b""
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in a directory durable, after files were made or renamed there.
+    """Fsync a directory, so that newly created or renamed entries are durable.
 
-    Some shares can't do that. There, it is up to them when names are durable.
+    This does nothing on network file systems that do not support it.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -176,13 +175,14 @@ def sync_directory(directory: Path) -> None:
 
 
 def write_synced(path: Path, content: str | bytes, *, private: bool = False) -> None:
-    """Write a file, and return when its content is on the disk.
+    """Write a file and fsync it.
 
     Args:
-        private: Only the owner may read it. It must not exist yet, for an old one keeps its mode.
+        private: Make it readable only by its owner. The file must not exist yet, because an
+            existing file would keep its mode.
     """
-    only_new, mode = (os.O_EXCL, 0o600) if private else (os.O_TRUNC, 0o666)
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | only_new, mode)
+    flag, mode = (os.O_EXCL, 0o600) if private else (os.O_TRUNC, 0o666)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | flag, mode)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content.encode() if isinstance(content, str) else content)
         file.flush()
@@ -190,12 +190,12 @@ def write_synced(path: Path, content: str | bytes, *, private: bool = False) -> 
 
 
 def replace_file(path: Path, content: str | bytes, *, private: bool = False) -> None:
-    """Write a file whole or not at all, in place of the one that is there."""
-    draft = path.with_name(f"{path.name}.new")
-    draft.unlink(missing_ok=True)
+    """Atomically and durably create or replace a file."""
+    temporary = path.with_name(f"{path.name}.new")
+    temporary.unlink(missing_ok=True)
     try:
-        write_synced(draft, content, private=private)
-        draft.replace(path)
+        write_synced(temporary, content, private=private)
+        temporary.replace(path)
     finally:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     sync_directory(path.parent)

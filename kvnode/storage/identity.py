@@ -1,13 +1,13 @@
-"""The identity of a database: its cluster, its node, and how often the node was started with it.
+"""The identity of a database: its cluster, its node, and the number of times the node started.
 
-It is checked at every start, so a disk in the wrong place is noticed.
+It is checked at every start, which detects a disk that is attached to the wrong node.
 
-The incarnation is increased, durably, before a node sends anything to its peers. It is the node's
-incarnation in ``kvnode.topology.membership``. Each incarnation also has a random id, and the disk
-keeps the ids of all incarnations (``kvnode.replica.cluster_state``).
+The start count is the node's incarnation in ``kvnode.topology.membership``. It is incremented
+durably before the node contacts any peer. Each incarnation also has a random id, and the disk keeps
+the ids of all incarnations (``kvnode.replica.cluster_state``).
 
-The row starts with the cluster's format number as far as this node knows it
-(``kvnode.topology.formats``). So raising the number also locks out releases that can't read it.
+The row starts with the cluster's format number as this node knows it (``kvnode.topology.formats``),
+so raising the number also locks out releases that do not support it.
 """
 
 from collections.abc import Callable
@@ -22,12 +22,12 @@ from kvnode.storage.notes import Note
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.settings import ClusterSettings
 
-#: The kind of note that holds a start on a full disk: number(8) id(8).
+#: The kind of note that records a start on a full disk: number(8) id(8).
 _START: Final = "start"
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """What ``python -m kvnode.storage`` writes and every start checks."""
+    """The identity row, which is written when a database is created and checked at every start."""
 
     cluster_id: str
     node: str
@@ -48,24 +48,24 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     def check(self, expected: "Identity") -> None:
         """Raise CannotStart if this is the identity of another cluster's or node's database."""
         for name in ("cluster_id", "node", "partitions"):
-            found, wanted = getattr(self, name), getattr(expected, name)
-            if found != wanted:
-                what = name.replace("_", " ")
-                msg = f"the database has {what} {found!r}, the cluster file says {wanted!r}"
+            found, configured = getattr(self, name), getattr(expected, name)
+            if found != configured:
+                label = name.replace("_", " ")
+                msg = f"the database has {label} {found!r}, the cluster file says {configured!r}"
                 raise CannotStart(msg)
 
 
 class Replaced(msgspec.Struct, frozen=True, array_like=True):
-    """A note in a new database that it replaces an older one of the same node.
+    """A marker in a new database that replaces a lost or corrupt one of the same node.
 
-    The documents that it lacks were not deleted. So a node with such a database must not say that a
-    document is absent before it was rebuilt from its peers.
+    The documents that it lacks were not deleted, so the node must not report any document as absent
+    until it has been rebuilt from its peers.
     """
 
     at_ms: int
-    #: What was wrong with the old database, for people.
+    #: A human-readable description of the old database's problem.
     reason: str
-    #: The directory, within the node's, that holds the old files; empty if there is none.
+    #: The subdirectory that holds the old files; empty if there is none.
     aside: str
 
     def encode(self) -> bytes:
@@ -73,18 +73,18 @@ class Replaced(msgspec.Struct, frozen=True, array_like=True):
 
 
 def decode_replaced(encoded: bytes) -> Replaced:
-    """Return the note that ``Replaced.encode`` made these bytes from. Raises CorruptBlock."""
+    """Decode a ``Replaced`` marker. Raises CorruptBlock."""
     try:
         return msgspec.msgpack.decode(encoded, type=Replaced)
     except ValueError as error:
-        msg = f"the note that this database replaces another one can't be read: {error}"
+        msg = f"the database's replacement marker is corrupt: {error}"
         raise CorruptBlock(msg) from error
 
 
 def decode_identity(encoded: bytes | None) -> Identity:
-    """Return the stored identity. Raises CannotStart when it is missing or unreadable."""
+    """Decode the identity row. Raises CannotStart if it is missing or unreadable."""
     if encoded is None:
-        msg = "the database has no identity: it was not made by 'python -m kvnode.storage'"
+        msg = "the database has no identity: it was not created by 'python -m kvnode.storage'"
         raise CannotStart(msg)
     try:
         version, *fields = msgspec.msgpack.decode(encoded)
@@ -103,29 +103,29 @@ def decode_identity(encoded: bytes | None) -> Identity:
 def begin_incarnation(
     engine: Engine, expected: Identity, incarnation_id: bytes, done: Callable[[], None]
 ) -> Identity:
-    """Check the identity of the database, and count this start. Raises CannotStart.
+    """Check the database's identity, and increment its incarnation. Raises CannotStart.
 
-    ``done`` is called when the count is durable. The node must not serve anything before.
+    ``done`` is called once the new incarnation is durable. The node must not serve before then.
     """
     stored = decode_identity(engine.get(IDENTITY_KEY))
     stored.check(expected)
     numbers = [stored.incarnation]
 
-    def put_noted(start: bytes) -> None:
+    def replay_start(start: bytes) -> None:
         numbers.append(int.from_bytes(start[:8]))
         engine.put(own_incarnation_key(numbers[-1], start[8:]), b"")
 
-    engine.replay_notes(_START, put_noted)
-    begun = msgspec.structs.replace(stored, incarnation=max(numbers) + 1)
-    _put(engine, begun, incarnation_id)
-    engine.barrier_or_note(Note(_START, begun.incarnation.to_bytes(8) + incarnation_id), done)
-    return begun
+    engine.replay_notes(_START, replay_start)
+    started = msgspec.structs.replace(stored, incarnation=max(numbers) + 1)
+    _put(engine, started, incarnation_id)
+    engine.barrier_or_note(Note(_START, started.incarnation.to_bytes(8) + incarnation_id), done)
+    return started
 
 
 def take_replaced(engine: Engine) -> Replaced | None:
-    """Return and delete the note that the database is a replacement; None if there is none.
+    """Return and delete the ``Replaced`` marker; None if there is none.
 
-    In the same batch the caller must distrust everything that this database holds.
+    The caller must fence all partitions in the same batch.
     """
     encoded = engine.get(REPLACED_KEY)
     if encoded is None:
@@ -137,7 +137,7 @@ def take_replaced(engine: Engine) -> Replaced | None:
 def raise_incarnation(
     engine: Engine, identity: Identity, incarnation_id: bytes, count: int
 ) -> None:
-    """Store a higher incarnation, because peers remember one that this database lacks."""
+    """Store a higher incarnation, because peers know one that this database lacks."""
     # The format may have been raised since ``identity`` was read.
     raised = msgspec.structs.replace(identity, incarnation=count, format=stored_format(engine))
     _put(engine, raised, incarnation_id)

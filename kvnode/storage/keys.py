@@ -16,12 +16,12 @@ from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.storage.commit import Engine
 from kvnode.topology.ids import DocumentId, NodeId
 
-#: How many leaves a hash tree over the whole key space has.
+#: The number of Merkle tree leaves over the whole key space, one for each 16-bit id tail.
 LEAVES: Final = 1 << 16
 
 
 class Bucket(msgspec.Struct, frozen=True, order=True):
-    """Names one bucket of a partition's EXPIRING or DELETED records (``kvnode.codec``, rule 4)."""
+    """Identifies a time bucket of a partition's EXPIRING or DELETED records (``kvnode.codec``)."""
 
     family: Family
     partition: int
@@ -61,12 +61,12 @@ def record_key(document_id: bytes) -> bytes:
 
 
 def vote_key(document_id: bytes) -> bytes:
-    """Return the key of this replica's vote on the body of an idempotency key's document."""
+    """Return the key of this replica's vote on which body an idempotency key gets."""
     return VOTE_PREFIX + document_id[14:] + document_id[:14]
 
 
 def vote_time_key(document_id: bytes) -> bytes:
-    """Return the key of the time at which that vote last counted in an election."""
+    """Return the key of the time at which a document's vote was last counted."""
     return vote_key(document_id) + b"t"
 
 
@@ -76,7 +76,7 @@ def document_id_of(record_key: bytes) -> DocumentId:
 
 
 def partition_range(partition: int, partitions: int) -> tuple[bytes, bytes]:
-    """Return the keys (start, stop) between which a partition's records are."""
+    """Return the key range (start, stop) of a partition's records."""
     width = LEAVES // partitions
     return tail_key(partition * width), tail_key((partition + 1) * width)
 
@@ -106,26 +106,24 @@ def hint_tails(target: NodeId, start: bytes, stop: bytes) -> range:
     return range(first, last + 1)
 
 
-def pending_repair_key(
-    lacking: str, partition: int, prefix: bytes = PENDING_REPAIR_PREFIX
-) -> bytes:
-    """Return the key of what a node lacks, or with REGION_REPAIR_PREFIX a region."""
-    name = lacking.encode()
+def pending_repair_key(target: str, partition: int, prefix: bytes = PENDING_REPAIR_PREFIX) -> bytes:
+    """Return the key of a pending repair for a node, or with REGION_REPAIR_PREFIX for a region."""
+    name = target.encode()
     return prefix + bytes((len(name),)) + name + partition.to_bytes(2, "big")
 
 
 def parse_pending_repair_key(key: bytes) -> tuple[NodeId, int]:
-    """Return (node or region, partition) from the key of what either lacks."""
+    """Return (node or region, partition) from the key of a pending repair."""
     return hint_target_of(key), int.from_bytes(key[-2:], "big")
 
 
 def quarantine_key(document_id: bytes) -> bytes:
-    """Return the key of a copy that must not be merged before the document's owners were asked."""
+    """Return the key of a document's quarantined copy."""
     return QUARANTINE_PREFIX + document_id[14:] + document_id[:14]
 
 
 def tail_key(tail: int) -> bytes:
-    """Return the first key of a tail's records; for the tail ``LEAVES``, the one behind all."""
+    """Return the first record key with an id tail. ``LEAVES`` gives the end of all records."""
     return RECORD_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else prefix_stop(RECORD_PREFIX)
 
 
@@ -155,12 +153,12 @@ def ending_key(bucket: Bucket, document_id: bytes) -> bytes:
 
 
 def number_of(key: bytes) -> int:
-    """Return the number behind a prefix: of a purge state, of a conflict, or in the outbox."""
+    """Return the number that follows a key's one-byte prefix."""
     return int.from_bytes(key[1:], "big")
 
 
 def name_of(key: bytes) -> NodeId:
-    """Return the node or region behind a prefix."""
+    """Return the node or region name that follows a key's one-byte prefix."""
     return NodeId(key[1:].decode())
 
 
@@ -177,7 +175,7 @@ def incarnation_key(node: NodeId) -> bytes:
 
 
 def own_incarnation_key(number: int, incarnation_id: bytes) -> bytes:
-    """Return the key that exists if this disk knows a certain incarnation of its own node."""
+    """Return the key that records one of this node's own incarnations."""
     return OWN_INCARNATION_PREFIX + number.to_bytes(8, "big") + incarnation_id
 
 
@@ -210,12 +208,12 @@ def _bucket_bytes(bucket: Bucket) -> bytes:
 
 
 def prefix_stop(prefix: bytes) -> bytes:
-    """Return the first key behind all that start with ``prefix``, which must not be all 0xff."""
+    """Return the exclusive end of the key range with ``prefix``, which must not be all 0xff."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,))
 
 
-#: How many pairs are read from the engine at once.
+#: The number of pairs per page of a scan.
 _PAGE: Final = 1000
 
 
@@ -225,29 +223,29 @@ def scan_prefix(engine: Engine, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def scan_range(engine: Engine, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield every durable pair with start <= key < stop, in key order, as ``scan_prefix`` does."""
+    """Yield every durable pair with start <= key < stop, in key order. Raises CorruptRecord."""
     while True:
-        found = engine.scan(start, stop, _PAGE, PAGE_BYTES)
-        yield from found
-        if is_last_page(found, _PAGE):
+        page = engine.scan(start, stop, _PAGE, PAGE_BYTES)
+        yield from page
+        if is_last_page(page, _PAGE):
             return
-        start = found[-1][0] + b"\x00"
+        start = page[-1][0] + b"\x00"
 
 
 def salvage_prefix(
     engine: Engine, prefix: bytes, gaps: list[tuple[bytes, bytes]] | None = None
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield every durable pair with a prefix that can be read, in key order.
+    """Yield every readable durable pair with a prefix, in key order, skipping corrupt blocks.
 
     Args:
-        gaps: Filled with the ranges where others may be (``kvnode.ports.Salvage``).
+        gaps: Receives the key ranges that were skipped (``kvnode.ports.Salvage``).
     """
     start, stop = prefix, prefix_stop(prefix)
     while True:
-        found = engine.salvage(start, stop, _PAGE, PAGE_BYTES)
+        page = engine.salvage(start, stop, _PAGE, PAGE_BYTES)
         if gaps is not None:
-            gaps += found.gaps
-        yield from found.pairs
-        if is_last_page(found.pairs, _PAGE):
+            gaps += page.gaps
+        yield from page.pairs
+        if is_last_page(page.pairs, _PAGE):
             return
-        start = found.pairs[-1][0] + b"\x00"
+        start = page.pairs[-1][0] + b"\x00"

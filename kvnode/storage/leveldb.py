@@ -1,14 +1,14 @@
-"""``LevelDBEngine`` keeps a node's data in a LevelDB database.
+"""``LevelDBEngine`` stores a node's data in a LevelDB database.
 
-Reads run in the event loop, for they take microseconds from LevelDB's cache or the page cache.
-A ``Writer`` writes the batches of ``kvnode.storage.commit``, with one fsync for each.
+Reads run in the event loop, because they take microseconds from LevelDB's cache or the page cache.
+A ``Writer`` thread writes the batches of ``kvnode.storage.commit``, with one fsync for each.
 
-A batch is written again only after one error: a full disk. Any other error ends the node. LevelDB's
-handle can't write any more then, not even when space is freed, so the database must be opened
-again. All acknowledged writes are in its log, and nothing of the failed batch was acknowledged.
+A failed batch is retried only if the disk was full; any other error stops the node. After a failed
+write, LevelDB's handle stays unwritable even when space is freed, so the database must be reopened.
+All acknowledged writes are in its log, and nothing in the failed batch was acknowledged.
 
-Opening takes space too. Until there is enough, the engine serves reads from the old handle, and
-checks the disk every second. If opening finds no space, the database is opened read-only.
+Reopening needs space too. Until there is enough, the engine serves reads from the old handle, and
+checks the disk every second. If reopening runs out of space, the database is opened read-only.
 """
 
 import asyncio
@@ -41,10 +41,10 @@ SPACE_CHECK_S: Final = 1.0
 #: Parameters of mallopt(3).
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
-#: How often a step of ``expunge`` is tried: more than LevelDB has levels for tables to sink to.
+#: The number of attempts for each step of ``expunge``. It exceeds LevelDB's number of levels.
 _TRIES: Final = 10
-#: A key behind all others. Compacting it only flushes the write buffer and removes obsolete files.
-_BEYOND: Final = b"\xff" * 64
+#: A key after all others. Compacting it only flushes the write buffer and removes obsolete files.
+_PAST_ALL_KEYS: Final = b"\xff" * 64
 
 _T = TypeVar("_T")
 
@@ -54,17 +54,17 @@ class ClosedWhileFull(Exception):
 
 
 class LevelDBEngine(Engine):
-    """The engine over a database that ``create_database`` made.
+    """The storage engine for a database that was created by ``create_database``.
 
     Args:
-        fsync: "always" for an fsync with each batch; "interval" for one each FSYNC_INTERVAL_S; "os"
-            for none.
-        make_room: Called when the disk is full, before the database is opened again.
-        space_changed: Called with each new value of ``out_of_space``. Without it the engine does
-            not wait for space, but fails.
+        fsync: "always" syncs each batch, "interval" syncs every FSYNC_INTERVAL_S, and "os" never
+            syncs.
+        make_room: Called when the disk is full, before the database is reopened.
+        space_changed: Called with each new value of ``out_of_space``. If it is None, the engine
+            fails instead of waiting for space.
 
     Raises:
-        DatabaseCorrupt, CannotStart: as ``kvnode.storage.database.open_database``.
+        DatabaseCorrupt, CannotStart: See ``kvnode.storage.database.open_database``.
     """
 
     def __init__(
@@ -80,12 +80,12 @@ class LevelDBEngine(Engine):
         super().__init__(loop, failed)
         self._directory = directory
         self._make_room = make_room
-        #: Whether the batch in flight has already met a full disk once.
-        self._had_no_room = False
+        #: Whether the batch in flight has already failed once because the disk was full.
+        self._retried_when_full = False
         self._space_changed = space_changed
         self._space_check: asyncio.TimerHandle | None = None
-        #: The calls of ``barrier_or_note`` that still wait, each under a key of its own.
-        self._notable: dict[object, tuple[Note | None, Callable[[], None]]] = {}
+        #: The calls of ``barrier_or_note`` that are still waiting, each under a unique key.
+        self._waiting_notes: dict[object, tuple[Note | None, Callable[[], None]]] = {}
         self._is_closing = False
         try:
             self._database, self._is_writable = open_database(directory), True
@@ -98,12 +98,12 @@ class LevelDBEngine(Engine):
                 self._wait_for_space(error)
         self._fsync = fsync
         self._synced_s = time.monotonic()
-        #: With fsync "interval", when the last batches are synced at the latest.
+        #: With fsync "interval", the timer that syncs the most recent batches.
         self._sync_due: asyncio.TimerHandle | None = None
-        _grow_heaps_at_once()
+        _tune_malloc()
         self._written = os.eventfd(0)
         self._writer = (core if leveldb is core else writer).Writer(self._written)
-        loop.add_reader(self._written, self._hear)
+        loop.add_reader(self._written, self._on_written)
         self._compactor = ThreadPoolExecutor(1, thread_name_prefix="leveldb-compactor")
         self._compaction: Future[Any] | None = None
 
@@ -119,33 +119,33 @@ class LevelDBEngine(Engine):
         return self._database if leveldb is core else None
 
     def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
-        """Return the pairs that can be read, and the gaps between them.
+        """Return the readable pairs in a range, and the gaps that corrupt blocks leave.
 
-        LevelDB's iterator skips a damaged block, and then shows older versions of its keys from
-        deeper tables, even of deleted keys. So the first key behind the damage is looked up by
-        itself. That finds either its newest version or the damage. A new iterator goes on from
+        LevelDB's iterator skips a corrupt block, and then yields older versions of its keys from
+        deeper tables, even deleted ones. So the first key after the corruption is read with a point
+        lookup, which returns either its newest version or an error. A new iterator continues from
         there.
         """
         pairs: list[tuple[bytes, bytes]] = []
         gaps: list[tuple[bytes, bytes]] = []
-        while gap := self._read_on(start, stop, limit, bytes_max, pairs):
-            first, behind = gap
-            start = behind
-            if behind < stop:
+        while gap := self._scan_until_corruption(start, stop, limit, bytes_max, pairs):
+            first, after = gap
+            start = after
+            if after < stop:
                 start += b"\x00"
                 try:
-                    value = self.get(behind)
+                    value = self.get(after)
                 except CorruptBlock:
-                    behind = start
+                    after = start
                 else:
                     if value is not None:
                         pairs.append((gap[1], value))
             if gaps and gaps[-1][1] == first:
                 first = gaps.pop()[0]
-            gaps.append((first, behind))
+            gaps.append((first, after))
         return Salvage(pairs, gaps)
 
-    def _read_on(
+    def _scan_until_corruption(
         self,
         start: bytes,
         stop: bytes,
@@ -153,20 +153,20 @@ class LevelDBEngine(Engine):
         bytes_max: float,
         pairs: list[tuple[bytes, bytes]],
     ) -> tuple[bytes, bytes] | None:
-        """Append pairs up to ``limit``, ``bytes_max``, ``stop`` or damage.
+        """Append to ``pairs`` until ``limit``, ``bytes_max``, ``stop`` or a corrupt block.
 
         Returns:
-            The bounds of the damage; the second one is the first key behind it. None: there was
-            no damage.
+            The start of the corrupt range and the first key after it, or None if there was no
+                corruption.
         """
         bytes_max -= sum(len(value) for _, value in pairs)
         if len(pairs) >= limit or bytes_max <= 0 or start >= stop:
             return None
-        with closing(self._database.raw_iterator(verify_checksums=True)) as found:
+        with closing(self._database.raw_iterator(verify_checksums=True)) as iterator:
             try:
-                found.seek(start)
-                while found.valid():
-                    pair = found.item()
+                iterator.seek(start)
+                while iterator.valid():
+                    pair = iterator.item()
                     if pair[0] >= stop:
                         break
                     pairs.append(pair)
@@ -174,13 +174,13 @@ class LevelDBEngine(Engine):
                     bytes_max -= len(pair[1])
                     if len(pairs) == limit or bytes_max <= 0:
                         break
-                    found.next()
+                    iterator.next()
             except leveldb.Error:
-                return start, min(found.key(), stop) if found.valid() else stop
+                return start, min(iterator.key(), stop) if iterator.valid() else stop
         return None
 
     async def compact(self, start: bytes, stop: bytes) -> int:
-        """Have LevelDB rewrite all tables that overlap with the range."""
+        """Compact all tables that overlap a key range, and return the number of bytes written."""
         if self.out_of_space:
             await self.durable()
         before_bytes = self._written_bytes()
@@ -216,10 +216,10 @@ class LevelDBEngine(Engine):
     async def _flush_logs(self) -> None:
         logs = file_numbers(self._directory, ".log")
         for _ in range(_TRIES):
-            await self._compact_range(_BEYOND, _BEYOND)
+            await self._compact_range(_PAST_ALL_KEYS, _PAST_ALL_KEYS)
             if not logs & file_numbers(self._directory, ".log"):
                 return
-        raise NotExpunged("LevelDB does not flush its log: check the disk's free space")
+        raise NotExpunged("LevelDB did not flush its log: check the disk's free space")
 
     async def _rewrite_tables(self, start: bytes, stop: bytes) -> None:
         tables = old = await self._tables_in(start, stop)
@@ -227,7 +227,7 @@ class LevelDBEngine(Engine):
             if not tables:
                 return
             for table in old:
-                self._write_again(max(start, table.first_key))
+                self._rewrite_key(max(start, table.first_key))
             await self._wait_for_commits()
             deepest = max(table.level for table in tables)
             await self._compact_range(start, stop)
@@ -236,7 +236,7 @@ class LevelDBEngine(Engine):
             old = [table for table in tables if table.number in numbers]
             if not old and all(table.level <= deepest for table in tables):
                 return
-        raise NotExpunged("LevelDB does not rewrite its tables: check the disk's free space")
+        raise NotExpunged("LevelDB did not rewrite its tables: check the disk's free space")
 
     async def _remove_obsolete_tables(self) -> None:
         files = file_numbers(self._directory, ".ldb")
@@ -246,10 +246,10 @@ class LevelDBEngine(Engine):
             files &= file_numbers(self._directory, ".ldb") - {table.number for table in live}
             if not files:
                 return
-            await self._compact_range(_BEYOND, _BEYOND)
-        raise NotExpunged(f"LevelDB does not remove its table {min(files):06}.ldb")
+            await self._compact_range(_PAST_ALL_KEYS, _PAST_ALL_KEYS)
+        raise NotExpunged(f"LevelDB did not remove its table {min(files):06}.ldb")
 
-    def _write_again(self, key: bytes) -> None:
+    def _rewrite_key(self, key: bytes) -> None:
         value = self.latest(key)
         if value is None:
             self.delete(key)
@@ -286,11 +286,11 @@ class LevelDBEngine(Engine):
         return [str(path) for path in paths if path.name.startswith((ASIDE_PREFIX, TAKING_NAME))]
 
     def _written_since(self, before_bytes: int, start: bytes, stop: bytes) -> int:
-        # LevelDB counts in MiB, and the range may have less.
+        # LevelDB's statistics are in MiB, and the range may be smaller than that.
         return max(self.size_bytes(start, stop), self._written_bytes() - before_bytes)
 
     def _written_bytes(self) -> int:
-        """How much LevelDB has written to tables since the database was opened, to a MiB."""
+        """Return the bytes written to tables since the database was opened, to within a MiB."""
         head, _, levels = self._database.get_property(b"leveldb.stats").decode().rpartition("-\n")
         assert "Write(MB)" in head
         return sum(int(level.split()[-1]) for level in levels.splitlines()) << 20
@@ -316,14 +316,14 @@ class LevelDBEngine(Engine):
         self._compactor.shutdown()
 
     def _close_database(self) -> None:
-        """Close the database once no compaction uses it any more."""
+        """Wait for any running compaction, and close the database."""
         self._unthrottle()
         concurrent.futures.wait([self._compaction] if self._compaction else [])
         self._database.close()
 
     def _begin(self, changes: Changes) -> None:
         if not self._is_writable:
-            # ``_reopen`` begins this batch.
+            # ``_reopen`` will start this batch.
             return
         now_s = time.monotonic()
         sync = self._fsync == "always" or (
@@ -336,34 +336,34 @@ class LevelDBEngine(Engine):
         self._writer.write(self._database, changes, sync)
 
     def _sync(self) -> None:
-        """Sync the log, with a commit that changes nothing: no key is empty."""
+        """Force an fsync of the log by deleting the empty key, which never exists."""
         self._sync_due, self._synced_s = None, -inf
         self.delete(b"")
 
-    def _hear(self) -> None:
-        """Take the result of a write."""
+    def _on_written(self) -> None:
+        """Collect the writer thread's result."""
         os.eventfd_read(self._written)
         self.finished(self._writer.result())
 
     def finished(self, error: BaseException | None) -> None:
-        """Handle the end of a write, in the event loop."""
+        """Handle a completed write in the event loop. On a full disk, reopen and retry."""
         if error is None or not is_full(error):
-            self._had_no_room = False
+            self._retried_when_full = False
             if self.out_of_space and error is None:
                 self._set_out_of_space(False)
             super().finished(error)
             return
         self._is_writable = False
-        if self._had_no_room:
+        if self._retried_when_full:
             self._wait_for_space(error)
         else:
-            self._had_no_room = True
+            self._retried_when_full = True
             self._reopen(error)
 
-    # A full disk.
+    # Handling a full disk
 
     def _open(self) -> None:
-        """Open the database, read-only if that is all there is space for. Raises CannotStart."""
+        """Open the database, or open it read-only if the disk is full. Raises CannotStart."""
         try:
             self._database, self._is_writable = open_database(self._directory), True
         except CannotStart as error:
@@ -373,7 +373,7 @@ class LevelDBEngine(Engine):
             self._database = open_database(self._directory, read_only=True)
 
     def _reopen(self, error: BaseException) -> None:
-        """Open the database again and repeat the batch in flight, or go on waiting for space."""
+        """Reopen the database and retry the batch in flight, or keep waiting for space."""
         if self.broken:
             return
         try:
@@ -389,10 +389,10 @@ class LevelDBEngine(Engine):
             return
         if not self._is_writable:
             self._wait_for_space(error)
-        elif self.under_way:
-            # The wait says nothing about the disk's speed.
+        elif self.batch_in_flight:
+            # The time spent waiting for space must not count as disk latency.
             self._began_s = self._loop.time()
-            self._begin(self.under_way)
+            self._begin(self.batch_in_flight)
         else:
             self._set_out_of_space(False)
 
@@ -404,8 +404,8 @@ class LevelDBEngine(Engine):
         else:
             self._set_out_of_space(True)
             self._space_check = self._loop.call_later(SPACE_CHECK_S, self._reopen, error)
-            while self._notable:
-                self._note(*self._notable.pop(next(iter(self._notable))))
+            while self._waiting_notes:
+                self._note(*self._waiting_notes.pop(next(iter(self._waiting_notes))))
 
     def _set_out_of_space(self, is_out: bool) -> None:
         if self._space_changed is not None and is_out != self.out_of_space:
@@ -417,15 +417,16 @@ class LevelDBEngine(Engine):
             self._note(note, done)
             return
         key = object()
-        self._notable[key] = note, done
-        self.barrier(lambda: done() if self._notable.pop(key, None) else None)
+        self._waiting_notes[key] = note, done
+        self.barrier(lambda: done() if self._waiting_notes.pop(key, None) else None)
 
     def _note(self, note: Note | None, done: Callable[[], None]) -> None:
         try:
             if note is not None and write_note(self._directory, note):
                 self._remove_when_durable(note)
         except OSError as error:
-            # Peers can't start while they wait for this node, but can without it.
+            # Exit, because peers cannot start while they wait for this node, but can start without
+            # it.
             super().finished(error)
         else:
             self._loop.call_soon(done)
@@ -437,22 +438,22 @@ class LevelDBEngine(Engine):
 
     def _remove_when_durable(self, note: Note) -> None:
         def remove() -> None:
-            # A note that stays is replayed by the next start, which is harmless.
+            # A leftover note is replayed at the next start, which is harmless.
             with suppress(OSError):
                 note.path(self._directory).unlink()
 
         self.barrier(remove)
 
 
-def _grow_heaps_at_once() -> None:
-    """Have glibc make a thread's whole heap accessible when it begins one.
+def _tune_malloc() -> None:
+    """Make glibc map a thread's whole heap up front, instead of growing it page by page.
 
-    LevelDB allocates memory for each record by itself, in the writer thread. The heap of a thread
-    grows by a page at a time otherwise, with a system call for each, which took 3 % of the CPU
-    time of a write. Memory that is never touched stays free.
+    LevelDB allocates memory for each record separately, in the writer thread. By default a thread's
+    heap grows by one page per system call, which took 3 % of the CPU time of a write. Untouched
+    memory stays free.
 
-    To set one parameter keeps glibc from raising the other one, below which freed memory is used
-    again without the kernel.
+    Setting M_TOP_PAD stops glibc from raising M_MMAP_THRESHOLD automatically, so that is set too.
+    Below that threshold, freed memory is reused without a system call.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:

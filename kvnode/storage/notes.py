@@ -15,6 +15,8 @@ from kvnode.storage.disk import sync_directory
 
 
 class Note(NamedTuple):
+    """A few bytes that are stored in a file name."""
+
     kind: str
     content: bytes
 

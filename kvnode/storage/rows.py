@@ -1,4 +1,4 @@
-"""Packs rows of a fixed layout, and reports stored rows that don't have it as damage."""
+"""Packs fixed-layout rows, and reports a stored row of the wrong size as corruption."""
 
 import struct
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ from kvnode.errors import CorruptBlock
 
 
 class Row:
-    """A ``struct.Struct`` that raises CorruptBlock for bytes that ``pack`` can't have made."""
+    """A wrapper of ``struct.Struct`` that raises CorruptBlock if a row has the wrong size."""
 
     def __init__(self, layout: str) -> None:
         self._struct = struct.Struct(layout)
@@ -19,17 +19,17 @@ class Row:
         try:
             return self._struct.unpack(row)
         except struct.error as error:
-            raise CorruptBlock(f"a row is damaged: {error}") from error
+            raise CorruptBlock(f"a row is corrupt: {error}") from error
 
     def unpack_from(self, row: bytes) -> tuple[Any, ...]:
-        """Return the fields at the beginning of a longer row. Raises CorruptBlock."""
+        """Unpack the fields at the start of a longer row. Raises CorruptBlock."""
         try:
             return self._struct.unpack_from(row)
         except struct.error as error:
-            raise CorruptBlock(f"a row is damaged: {error}") from error
+            raise CorruptBlock(f"a row is corrupt: {error}") from error
 
     def iter_unpack(self, rows: bytes) -> Iterator[tuple[Any, ...]]:
         try:
             return self._struct.iter_unpack(rows)
         except struct.error as error:
-            raise CorruptBlock(f"a row is damaged: {error}") from error
+            raise CorruptBlock(f"a row is corrupt: {error}") from error

@@ -13,6 +13,8 @@ _ESCAPED: Final = re.compile(rb"\\x([0189a-f][0-9a-f]|7f)")
 
 
 class Table(NamedTuple):
+    """The number, level and key range of one LevelDB table (SSTable)."""
+
     number: int
     level: int
     first_key: bytes
@@ -35,7 +37,9 @@ def live_tables(database: Any) -> list[Table]:  # noqa: ANN401
 def file_numbers(directory: Path, suffix: str) -> frozenset[int]:
     """Return the numbers of LevelDB's files with a suffix, live or not. Raises OSError."""
     paths = directory.iterdir()
-    return frozenset(int(one.stem) for one in paths if one.suffix == suffix and one.stem.isdigit())
+    return frozenset(
+        int(path.stem) for path in paths if path.suffix == suffix and path.stem.isdigit()
+    )
 
 
 def _unescape(key: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""``Writer`` writes batches in a thread, where the native core with a quicker one was not built."""
+"""The pure-Python writer thread, which is used if the native core has not been built."""
 
 import os
 import queue
@@ -10,10 +10,10 @@ from kvnode.storage.database import batch_of
 
 
 class Writer:
-    """Writes one batch after the other, each when the one before is written.
+    """Writes batches to LevelDB in a thread, one at a time.
 
     Args:
-        event: An eventfd(2). 1 is added to it when a batch was written, or has failed.
+        event: An eventfd(2) that is signalled when a batch has been written or has failed.
     """
 
     def __init__(self, event: int) -> None:
@@ -24,17 +24,17 @@ class Writer:
         self._thread.start()
 
     def write(self, database: Any, changes: Changes, sync: bool) -> None:  # noqa: ANN401
-        """Begin to write a batch."""
-        # The batch is built here, in the event loop. plyvel releases the interpreter's lock for
-        # each change, and the thread would compete with the loop to get it back.
+        """Start writing a batch."""
+        # Build the batch here, in the event loop. plyvel releases the GIL for each change, so the
+        # thread would compete with the loop to reacquire it.
         self._batches.put(batch_of(database, changes, sync=sync))
 
     def result(self) -> Exception | None:
-        """Return what the last batch has failed with."""
+        """Return the last batch's error, or None if it succeeded."""
         return self._error
 
     def close(self) -> None:
-        """Return when all is written that was begun, and the thread has ended."""
+        """Finish all queued batches, and wait for the thread to exit."""
         self._batches.put(None)
         self._thread.join()
 
@@ -43,6 +43,6 @@ class Writer:
             self._error = None
             try:
                 batch.write()
-            except Exception as error:  # noqa: BLE001, whatever it was, ``result`` has to say so
+            except Exception as error:  # noqa: BLE001 (``result`` reports it)
                 self._error = error
             os.eventfd_write(self._event, 1)

@@ -1,10 +1,10 @@
-"""What every node knows of its cluster: values and decisions, without any IO.
+"""Cluster topology and settings: values and pure decisions, without IO.
 
-ids.py          names of nodes, ids of documents, and the partition in an id
-settings.py     everything that an operator can set
+ids.py          node ids, document ids, and the mapping from an id to its partition
+settings.py     the settings in the cluster file
 formats.py      the cluster's format number, which a finalized upgrade raises
-ring.py         who owns and serves a partition        rings.py     who owns it in all regions
-layout.py       the members of a region, and the four phases of a change of owners
-claim.py        which node should own what, so that few copies move
-membership.py   who is up: doubts and refutations             watching.py   who watches whom
+ring.py         a region's consistent-hashing ring     rings.py     the rings of all regions
+layout.py       a region's members, and the four phases of rebalancing
+claim.py        assigns partitions to nodes, moving as little data as possible
+membership.py   gossip-based failure detection         watching.py  which peers a node monitors
 """

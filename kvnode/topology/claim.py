@@ -1,28 +1,28 @@
-"""Assigns partitions to nodes: balanced, across zones, and moving as little data as possible.
+"""Assigns partitions to nodes: balanced, spread across zones, and with minimal data movement.
 
 Theory
 ------
-Nodes may own a partition together when at most d of them share a host and at most c a zone. d is
-the lowest bound under which ``copies`` nodes can be found at all, then c the lowest for that d:
-where there are enough zones c is 1; with fewer zones but enough hosts d is 1 and no zone holds more
-than it must; and so on down. Such groups are the independent sets of a laminar matroid, which
-splits the problem into parts that can be solved exactly, one after the other:
+Nodes may share a partition if at most d of them are on one host and at most c in one zone. d is the
+lowest limit under which ``copies`` nodes can be found at all, and c is then the lowest for that d.
+With enough zones c is 1. With fewer zones but enough hosts, d is 1 and no zone holds more than it
+must. Such groups are the independent sets of a laminar matroid, which splits the problem into three
+parts that can be solved exactly, in sequence:
 
-1. *Quotas*, the number of partitions that each node gets. One replica after another goes to the
-   node whose load per weight stays lowest, while its host and zone have room (D'Hondt's method).
-   Greedy is optimal here: no assignment that keeps the zones apart loads the most loaded node less.
-   It stays within 1.05 of the mean whenever that is possible. Where several nodes could get the
-   last replica at the same price, the choice is left to the next part.
-2. *Owners.* Every node keeps what it may of what it had, and the empty places are filled along
-   cheapest paths (``_Shares``): an empty place goes to a node that already has its
-   quota, one of that node's places goes to another node, and so on until a node is reached that is
-   below its quota. A replica in a new place costs 1, one that moves back home gains 1, so this is a
-   minimum-cost flow by successive shortest paths: no assignment of this balance moves less. (Of the
-   cheapest paths, one with the fewest steps is taken, which leaves every partition that it touches
-   valid.) In N zones, exactly the replicas of a node that leaves, or the share of one that joins,
-   are moved. In more zones some direct moves are barred, and the way around them costs a little.
-3. *First owners* are spread in the same way, each partition choosing among its owners: every node
-   is first in one N-th of its partitions, rounded up or down. No data moves.
+1. *Quotas*: the number of partitions for each node. Each replica in turn goes to the node whose
+   load per weight stays lowest, as long as its host and zone have room (the D'Hondt method). Greedy
+   is optimal here: no zone-separated assignment has a lower maximum load. The maximum stays within
+   1.05 of the mean whenever that is possible. If several nodes tie for the last replica, the choice
+   is left to the next part.
+2. *Owners.* Every node keeps as many of its partitions as it may, and the empty slots are filled
+   along cheapest paths (``_Assignment``): an empty slot goes to a node that is already at its
+   quota, one of that node's slots goes to another node, and so on until a node below its quota is
+   reached. Moving a replica to a new node costs 1, and moving one back gains 1. This is a
+   minimum-cost flow by successive shortest paths, so no equally balanced assignment moves less.
+   (Among the cheapest paths, one with the fewest steps is taken, which keeps every partition on it
+   valid.) With N zones, exactly the replicas of a leaving node, or the share of a joining one, are
+   moved. With more zones some direct moves are forbidden, and the detours cost a little more.
+3. *First owners* are balanced in the same way, with each partition choosing among its owners: every
+   node is first in one N-th of its partitions, rounded up or down. This moves no data.
 
 Rules
 -----
@@ -55,17 +55,17 @@ import msgspec
 from kvnode.topology.ring import Owners, scatter
 from kvnode.topology.settings import NodeSettings
 
-#: The holders of each partition, or its owners, as numbers of nodes.
+#: The holders of each partition, as node numbers.
 Places = tuple[tuple[int, ...], ...]
 
-#: A set of nodes.
+#: A set of nodes, as a bit mask.
 _Nodes = int
-#: From which node another one takes a place; ``_EMPTY`` if nobody has it.
+#: The node that gives up a slot; ``_EMPTY`` if the slot is vacant.
 _Source = int
 _EMPTY: Final = -1
-#: The costs of a single step.
+#: The possible costs of a single step.
 _COSTS: Final = (-1, 0, 1)
-#: By cost, the nodes that may take a place.
+#: For each cost, the nodes that may take a slot.
 _Takers = tuple[_Nodes, _Nodes, _Nodes]
 
 
@@ -83,15 +83,15 @@ def claim(
     copies: int,
     previous: Owners | None = None,
 ) -> Owners:
-    """Assign every partition to ``copies`` nodes (to all of them, where there are fewer).
+    """Assign every partition to ``copies`` nodes, or to all nodes if there are fewer.
 
     Args:
-        candidates: The nodes of one region, without those that leave; at least one.
-        previous: The present owners, whatever the candidates and the number of copies were then.
-            None for a new cluster.
+        candidates: The nodes of one region, excluding those that are leaving; at least one.
+        previous: The current owners, which may be based on other candidates and another number of
+            copies. None for a new cluster.
     """
-    nodes = sorted(candidates, key=lambda each: each.id)
-    names, shape = [each.node_id for each in nodes], _shape(nodes)
+    nodes = sorted(candidates, key=lambda member: member.id)
+    names, shape = [member.node_id for member in nodes], _shape(nodes)
     if previous is None:
         found = _first_claim(shape, partitions, copies)
     else:
@@ -104,32 +104,33 @@ def claim(
     return tuple(tuple(names[place] for place in owners) for owners in found)
 
 
-class _Place(NamedTuple):
+class _Location(NamedTuple):
     zone: int
     host: int
     weight: float
 
 
-#: By the number of each node.
-_Shape = tuple[_Place, ...]
+#: The zone, host and weight of each node, indexed by node number.
+_Shape = tuple[_Location, ...]
 
 
 def _shape(nodes: Sequence[NodeSettings]) -> _Shape:
-    zones = {zone: at for at, zone in enumerate(dict.fromkeys(each.zone for each in nodes))}
+    zones = {zone: index for index, zone in enumerate(dict.fromkeys(node.zone for node in nodes))}
     hosts = {
-        host: at for at, host in enumerate(dict.fromkeys((each.zone, each.host) for each in nodes))
+        host: index
+        for index, host in enumerate(dict.fromkeys((node.zone, node.host) for node in nodes))
     }
     return tuple(
-        _Place(zones[each.zone], hosts[each.zone, each.host], each.weight) for each in nodes
+        _Location(zones[node.zone], hosts[node.zone, node.host], node.weight) for node in nodes
     )
 
 
 @lru_cache(maxsize=8)
 def _first_claim(shape: _Shape, partitions: int, copies: int) -> Places:
-    """The owners in a new region.
+    """Return the assignment for a new region.
 
-    Names make no difference, and most regions of a cluster have the same shape. So a node that
-    starts need not compute the same for each of them.
+    It is cached by shape. Names do not affect the result, and most regions of a cluster have the
+    same shape, so a starting node computes it only once.
     """
     return _claim(shape, copies, ((),) * partitions)
 
@@ -154,7 +155,7 @@ def _claim(shape: _Shape, copies: int, before: Places) -> Places:
                 barred |= on_host[host]
         return ~barred
 
-    owners = _Shares(before, limits.owners, low, with_room)
+    owners = _Assignment(before, limits.owners, low, with_room)
     owners.fill(low)
     owners.fill(high)
     owning = [sum(1 << owner for owner in holders) for holders in owners.holders]
@@ -164,7 +165,7 @@ def _claim(shape: _Shape, copies: int, before: Places) -> Places:
 
     low = [load // limits.owners for load in owners.loads]
     high = [-(-load // limits.owners) for load in owners.loads]
-    firsts = _Shares(tuple(kept[:1] for kept in before), 1, low, is_owner)
+    firsts = _Assignment(tuple(kept[:1] for kept in before), 1, low, is_owner)
     firsts.fill(low)
     firsts.fill(high)
     return tuple(
@@ -178,7 +179,7 @@ def _in_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
 
 
 def _limits(shape: _Shape, owners: int) -> _Limits:
-    """The tightest bounds under which ``owners`` nodes can be found. Hosts are spread first."""
+    """Return the tightest limits that still allow ``owners`` nodes, spreading hosts first."""
     nodes_by_host = Counter((place.zone, place.host) for place in shape)
 
     def places(zone_max: int, host_max: int) -> int:
@@ -194,9 +195,9 @@ def _limits(shape: _Shape, owners: int) -> _Limits:
 
 
 def _quotas(shape: _Shape, partitions: int, limits: _Limits) -> tuple[list[int], list[int]]:
-    """The least and the most partitions for each node, with the lowest possible load per weight.
+    """Return each node's minimum and maximum partition count, minimising the load per weight.
 
-    The two differ by one where the last replica of one node could equally go to another.
+    The two differ by one where a node's last replica could equally well go to another node.
     """
 
     def bid(node: int, load: int) -> float:
@@ -225,7 +226,7 @@ def _quotas(shape: _Shape, partitions: int, limits: _Limits) -> tuple[list[int],
         heapreplace(bids, (bid(node, quotas[node] + 1), node))
 
     def full(node: int) -> tuple[str, int]:
-        """The smallest group (host, zone, region) without room for another replica."""
+        """Return a node's smallest group (host, zone or region) that has no room left."""
         return next(group for group in groups[node] if not left[group])
 
     won = {(group, bid(node, quotas[node])) for node in numbers for group in groups[node]}
@@ -234,19 +235,19 @@ def _quotas(shape: _Shape, partitions: int, limits: _Limits) -> tuple[list[int],
         for node, quota in enumerate(quotas)
         if quota < partitions
     }
-    at_par = set(lost.values())
+    tied = set(lost.values())
     low, high = list(quotas), list(quotas)
     for node, quota in enumerate(quotas):
-        low[node] -= any((group, bid(node, quota)) in at_par for group in groups[node])
+        low[node] -= any((group, bid(node, quota)) in tied for group in groups[node])
         high[node] += lost.get(node) in won
     return low, high
 
 
-class _Shares:
-    """Who holds which place in which partition.
+class _Assignment:
+    """An assignment of nodes to each partition's slots, improved by minimum-cost flow.
 
-    Taking a place costs 1. Taking one where the node was before costs nothing, and a place whose
-    holder was not there before is given up for -1.
+    Taking a slot costs 1, or 0 in a partition that the node held before. Giving up a slot in a
+    partition that the node did not hold before costs -1.
     """
 
     def __init__(
@@ -256,12 +257,12 @@ class _Shares:
         quotas: Sequence[int],
         joining: Callable[[int, Sequence[int]], _Nodes],
     ) -> None:
-        """Let each node keep what it may of what it held before.
+        """Start from the previous assignment, keeping as much of it as the limits allow.
 
         Args:
-            before: By partition its holders until now.
-            quotas: By node, how many partitions it keeps at most.
-            joining: The nodes that may hold a partition beside these others.
+            before: The previous holders of each partition.
+            quotas: The maximum number of partitions that each node keeps.
+            joining: Returns the nodes that may hold a partition alongside the given ones.
         """
         self._places = places
         self._joining = joining
@@ -276,27 +277,27 @@ class _Shares:
                 if fits and self.loads[node] < quotas[node]:
                     holders.append(node)
                     self.loads[node] += 1
-        #: All partitions in the order of rule 6, with the answers of ``_takers``.
+        #: All partitions in the order of rule 6, with the cached results of ``_takers``.
         self._partitions: dict[int, dict[_Source, _Takers]] = {
             partition: {} for partition in range(len(before))
         }
-        #: Those with an empty place, in the same order, with the nodes that may take it.
+        #: The partitions with an empty slot, in the same order, with the nodes that may take it.
         self._open = {
             partition: self._takers(partition, _EMPTY)
             for partition, holders in enumerate(self.holders)
             if len(holders) < places
         }
-        #: What ``_one_step_away`` has found for this cost: the nodes that have a partition to join,
-        #: by the first one, and the nodes that have none.
+        #: The cache of ``_one_step_away`` for the current cost: the nodes that can join a
+        #: partition, keyed by the first such partition, and the nodes that can join none.
         self._cost = 0
         self._first: dict[int, _Nodes] = {}
         self._near: _Nodes = 0
         self._far: _Nodes = 0
 
     def fill(self, quotas: Sequence[int]) -> None:
-        """Fill empty places until there are none left, or every node has its quota.
+        """Fill empty slots until none is left, or every node has reached its quota.
 
-        Some assignment must have these loads; then a path exists as long as one is needed.
+        The quotas must be feasible, which guarantees that a path exists whenever one is needed.
         """
         empty = self._places * len(self.holders) - sum(self.loads)
         missing = [max(0, quota - load) for quota, load in zip(quotas, self.loads, strict=True)]
@@ -309,14 +310,16 @@ class _Shares:
             # cheapest path. Most paths are found in this way.
             if found := self._one_step_away(sinks, cost):
                 end = _draw(missing if found == sinks else _among(found, missing))
-                first = next(one for one, nodes in self._first.items() if nodes >> end & 1)
-                came = {end: (_EMPTY, first)}
+                first = next(
+                    candidate for candidate, nodes in self._first.items() if nodes >> end & 1
+                )
+                last_steps = {end: (_EMPTY, first)}
             else:
-                labels, came = self._cheapest_paths(sinks)
+                labels, last_steps = self._cheapest_paths(sinks)
                 best = min(labels[node] for node in _each(sinks) if node in labels)
                 found = sum(1 << node for node in _each(sinks) if labels.get(node) == best)
                 end, cost = _draw(_among(found, missing)), best[0]
-            self._follow(came, end)
+            self._follow(last_steps, end)
             missing[end] -= 1
             if not missing[end]:
                 sinks ^= 1 << end
@@ -335,7 +338,7 @@ class _Shares:
         return known[source]
 
     def _one_step_away(self, sinks: _Nodes, cost: int) -> _Nodes:
-        """Those of the nodes that may take an empty place at this cost."""
+        """Return the nodes in ``sinks`` that can take an empty slot directly at this cost."""
         if cost not in _COSTS:
             return 0
         if cost != self._cost:
@@ -352,7 +355,7 @@ class _Shares:
         return sinks & self._near
 
     def _changed(self, partition: int) -> None:
-        """Forget what was found out about a partition, as its holders have changed."""
+        """Invalidate the cached results for a partition whose holders have changed."""
         del self._partitions[partition]
         self._partitions[partition] = {}
         self._near ^= self._first.pop(partition, 0)
@@ -364,11 +367,11 @@ class _Shares:
     def _cheapest_paths(
         self, sinks: _Nodes
     ) -> tuple[dict[_Source, tuple[int, int]], dict[int, tuple[_Source, int]]]:
-        """The cheapest paths from the empty place to the nearest sinks (Bellman, Ford).
+        """Find the cheapest paths from an empty slot to the nearest sinks (Bellman-Ford).
 
         Returns:
-            The cost and the number of steps to each node, and the last step of its path: from whom
-            it takes a place, and in which partition.
+            For each node, its path's cost and length, and its path's last step: the node whose slot
+                it takes, and the partition.
         """
         held = defaultdict[_Source, list[int]](list, {_EMPTY: list(self._open)})
         for partition in self._partitions:
@@ -377,43 +380,47 @@ class _Shares:
         every = (1 << len(self.loads)) - 1
         labels: dict[_Source, tuple[int, int]] = {_EMPTY: (0, 0)}
         labelled = defaultdict[tuple[int, int], _Nodes](int)
-        came: dict[int, tuple[_Source, int]] = {}
-        turn: list[_Source] = [_EMPTY]
-        # As many rounds as there are places, for a cheapest path visits none twice.
+        last_steps: dict[int, tuple[_Source, int]] = {}
+        frontier: list[_Source] = [_EMPTY]
+        # One round per node is enough, because a cheapest path visits no node twice.
         for _ in range(len(self.loads) + 1):
             improved: dict[_Source, None] = {}
-            for source in turn:
+            for source in frontier:
                 cost, steps = labels[source]
-                takers = [(one, self._takers(one, source)) for one in held[source]]
+                takers = [
+                    (candidate, self._takers(candidate, source)) for candidate in held[source]
+                ]
                 nearer = 0
                 for step in _COSTS:
                     label = cost + step, steps + 1
-                    left = every - sum(its for other, its in labelled.items() if other <= label)
+                    left = every - sum(
+                        nodes_at for other, nodes_at in labelled.items() if other <= label
+                    )
                     for partition, by_cost in takers if left else ():
                         if not (found := by_cost[step + 1] & left):
                             continue
                         for node in _each(found):
                             if node in labels:
                                 labelled[labels[node]] ^= 1 << node
-                            labels[node], came[node] = label, (source, partition)
+                            labels[node], last_steps[node] = label, (source, partition)
                         labelled[label] |= found
                         left ^= found
                         nearer |= found
                 improved |= dict.fromkeys(_each(nearer))
-            turn = list(improved)
-            if not self._had_holders and turn:
-                # No step costs less than nothing, so what is further away than a sink leads to none
-                # that is nearer.
+            frontier = list(improved)
+            if not self._had_holders and frontier:
+                # No step has a negative cost here, so a node that is further than a sink cannot
+                # lead to a nearer one.
                 reached = [labels[node] for node in _each(sinks) if node in labels]
-                if reached and min(reached) <= min(labels[node] for node in turn):
-                    turn = []
-        assert not turn, "moving in a circle gains something: the paths so far were not cheapest"
-        return labels, came
+                if reached and min(reached) <= min(labels[node] for node in frontier):
+                    frontier = []
+        assert not frontier, "negative cycle: an earlier path was not the cheapest"
+        return labels, last_steps
 
-    def _follow(self, came: Mapping[int, tuple[_Source, int]], end: int) -> None:
+    def _follow(self, last_steps: Mapping[int, tuple[_Source, int]], end: int) -> None:
         node = end
         while node != _EMPTY:
-            source, partition = came[node]
+            source, partition = last_steps[node]
             if source != _EMPTY:
                 self.holders[partition].remove(source)
                 self.loads[source] -= 1
@@ -431,15 +438,15 @@ def _each(nodes: _Nodes) -> Iterator[int]:
 
 
 def _among(nodes: _Nodes, missing: Sequence[int]) -> list[int]:
-    """The number of replicas that each node lacks, and 0 for those that are not in the set."""
+    """Return the number of replicas that each node lacks, or 0 if it is not in ``nodes``."""
     return [count if nodes >> node & 1 else 0 for node, count in enumerate(missing)]
 
 
 def _draw(missing: Sequence[int]) -> int:
-    """Draw one of the nodes at random, weighted by the number of replicas that it lacks.
+    """Draw a node pseudo-randomly, weighted by the number of replicas that it lacks.
 
-    If the neediest node were always chosen, the same few groups of nodes would share all
-    partitions, and two others instead of all would take over the load of a node that fails.
+    Always choosing the neediest node would make the same few groups of nodes share all partitions.
+    A failed node's load would then fall on two nodes instead of on all.
     """
-    upto = list(accumulate(missing))
-    return bisect(upto, scatter(upto[-1], "urn") % upto[-1])
+    cumulative = list(accumulate(missing))
+    return bisect(cumulative, scatter(cumulative[-1], "urn") % cumulative[-1])

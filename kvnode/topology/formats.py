@@ -18,7 +18,8 @@ OLDEST_FORMAT: Final = 4
 RECORD_V2_FORMAT: Final = 5
 NEWEST_FORMAT: Final = 5
 
-#: "ready": its release supports the newest format. "outdated": it does not. "down": unknown.
+#: Whether a process's release supports the newest format ("ready") or not ("outdated"). That is
+#: unknown for a process that is "down".
 Readiness = Literal["ready", "outdated", "down"]
 
 
@@ -34,7 +35,7 @@ class Participant(msgspec.Struct, frozen=True):
 
 
 class UpgradeView(msgspec.Struct, frozen=True):
-    """What ``/admin/upgrade`` and ``stele upgrade`` report."""
+    """The upgrade status that ``/admin/upgrade`` and ``stele upgrade`` report."""
 
     format: int
     #: The newest format that the responding node's release supports.

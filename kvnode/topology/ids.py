@@ -37,7 +37,7 @@ _RANDOM_BITS: Final = 8 * UUID7_RANDOM_BYTES
 _FREE_BITS: Final = 0x0FFF_3FFF_FFFF_FFFF_0000
 #: The version and the variant of a UUIDv7.
 _UUID7_FIXED: Final = 0x7000_8000_0000_0000_0000
-#: The header that names the cluster, in requests to operations listeners and in their answers.
+#: The HTTP header that identifies the cluster in admin API requests and responses.
 CLUSTER_HEADER: Final = "Stele-Cluster"
 _TAIL_VALUES: Final = 1 << 16
 _MASK_PURPOSE: Final = b"stele tenant "
@@ -45,7 +45,7 @@ _CANONICAL_LENGTH: Final = 36
 
 
 def partition_of(document_id: bytes, partitions: int) -> PartitionId:
-    """The partition of an id: the top bits of its uniformly random 16-bit tail.
+    """Return an id's partition, which is the top bits of its uniformly random 16-bit tail.
 
     ``partitions`` is a power of two in 1..65536.
     """
@@ -53,17 +53,17 @@ def partition_of(document_id: bytes, partitions: int) -> PartitionId:
 
 
 def partition_of_tail(tail: int, partitions: int) -> PartitionId:
-    """The partition of the ids that end with these 16 bits."""
+    """Return the partition of the ids that end with these 16 bits."""
     return PartitionId(tail * partitions >> 16)
 
 
 def uuid7(
     wall_ms: int, random: bytes, partition: PartitionId = PartitionId(0), partitions: int = 1
 ) -> DocumentId:
-    """A time-ordered id from a clock reading and 10 random bytes (74 of whose bits are used).
+    """Build a time-ordered id from a clock reading and 10 random bytes, of which 74 bits are used.
 
-    Only the top bits of the tail follow from ``partition``, so that the node that makes the id can
-    be an owner. The bits below them stay random.
+    ``partition`` sets the top bits of the tail, so that a node can mint ids in its own partitions.
+    The lower bits stay random.
     """
     width = _TAIL_VALUES // partitions
     drawn = int.from_bytes(random, "big")
@@ -100,10 +100,10 @@ def uuid8_of_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> Docume
 
 
 def mask_of_tenant(secret: bytes, tenant: str) -> int:
-    """The mask of a tenant's ids, for ``masked``. It is 0 for the default tenant, named "".
+    """Return a tenant's id mask, for ``masked``. It is 0 for the default tenant, named "".
 
     Args:
-        secret: The cluster's secret. With another one, the tenant's documents can't be found.
+        secret: The cluster secret. If it changes, the tenant's documents can no longer be found.
     """
     if not tenant:
         return 0
@@ -118,17 +118,17 @@ def masked(document_id: bytes, mask: int) -> DocumentId:
 
 
 def format_document_id(document_id: bytes) -> str:
-    """Canonical text: 8-4-4-4-12 lower-case hexadecimal digits."""
+    """Format an id as a canonical UUID: 8-4-4-4-12 lower-case hexadecimal digits."""
     text = document_id.hex()
     return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
 
 def parse_document_id(text: str) -> DocumentId | None:
-    """The id, or None if ``text`` is not a UUID in its canonical form, in upper or lower case."""
+    """Parse a canonical UUID in upper or lower case. Returns None for any other text."""
     if len(text) != _CANONICAL_LENGTH or text[8:24:5] != "----":
         return None
     try:
-        # Unlike bytes.fromhex, this takes no spaces.
+        # Unlike bytes.fromhex, a2b_hex rejects spaces.
         document_id = a2b_hex(text.replace("-", ""))
     except ValueError:
         return None

@@ -6,24 +6,24 @@ and all compute the same one. So there is no leader, and an interrupted change s
 
 Rules
 -----
-1. A change moves at most one owner of each partition at a time, from *old* to *new* owners; larger
-   changes take several steps. N is the same before and after.
-2. Each step passes through four phases, an epoch each:
+1. Each step of a change replaces at most one owner of each partition, so a larger change takes
+   several steps. N is the same before and after.
+2. Each step passes through four phases, each with its own epoch:
 
-       phase    the new owner                   writes go to       W counts     reads ask
+       phase    the new owner                   writes go to       W counts     reads go to
        FILL     is rebuilt                      old and new        old          old
-       LEVEL    compares with each old owner    old and new        W + 1        old
-       SWITCH   answers                         old and new        W + 1        new
-       RETIRE   (the old one gives what it      new                W            new
-                 has to each new one, drops it)
+       LEVEL    syncs with each old owner       old and new        W + 1        old
+       SWITCH   serves reads                    old and new        W + 1        new
+       RETIRE   (the old owner hands over       new                W            new
+                 its data, then drops it)
 
-   W + 1 acknowledgements of N + 1 holders are at least W of the old and W of the new ones.
+   W + 1 acknowledgements from N + 1 holders include at least W old and W new owners.
 3. A phase ends when every member has done its part and has *settled*: it has no request in flight
    from an earlier phase. So concurrent requests are at most one phase apart, and the quorums of
    adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and RETIRE starts only
    after all members have settled, so it covers every acknowledged write.
-4. Every member must take part, including those that leave. So a change waits for a member that is
-   down, and a member whose disk is lost must be replaced first.
+4. Every member must take part, including those that are leaving. So a change waits for a member
+   that is down, and a member whose disk is lost must be replaced first.
 5. Layouts are ordered by epoch, then by digest. Only the first member starts a change, so two
    operators cannot start two at once.
 6. Nothing is purged during a change (``kvnode.services.removal.purge``), so old and new owners have
@@ -50,11 +50,11 @@ from kvnode.topology.settings import NODES_MAX, NodeSettings
 
 _DIGEST_BYTES: Final = 8
 _OWNERS: Final = ("old", "new", "target")
-_Place = Annotated[int, Meta(ge=0)]
+_Index = Annotated[int, Meta(ge=0)]
 
 
 class Phase(IntEnum):
-    """The phases of a step (rule 2). The numbers go over the wire and onto disks."""
+    """The phases of a rebalancing step (rule 2). The numbers are used on the wire and on disk."""
 
     STABLE = 0
     FILL = 1
@@ -67,12 +67,12 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     """A region's members, and the owners of each partition.
 
     Raises:
-        ValueError: when the fields contradict each other (decoding reports it as
-            ``msgspec.ValidationError``).
+        ValueError: The fields are inconsistent. Decoding reports this as
+            ``msgspec.ValidationError``.
     """
 
     region: str
-    #: Grows with each phase; 1 is that of a new cluster.
+    #: Increases with each phase. A new cluster's layout has epoch 1.
     epoch: Annotated[int, Meta(ge=1, lt=1 << 62)]
     phase: Phase
     copies: Annotated[int, Meta(ge=1)]
@@ -80,9 +80,9 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
     #: Owners before this step and after it; equal when the phase is STABLE.
     old: Owners
     new: Owners
-    #: Owners when the whole change has ended, perhaps after further steps.
+    #: The owners at the end of the whole change, which may take further steps.
     target: Owners
-    #: Nodes that become members by this change, and nodes that cease to be members.
+    #: The nodes that this change adds to the region, and the nodes that it removes.
     joining: tuple[NodeId, ...] = ()
     leaving: tuple[NodeId, ...] = ()
 
@@ -91,19 +91,19 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         if len(ids) != len(self.members):
             raise ValueError(f"a member of region {self.region} is named twice")
         if not len(self.old) == len(self.new) == len(self.target):
-            raise ValueError("owners of different numbers of partitions")
+            raise ValueError("the owner lists have different numbers of partitions")
         for owners in (self.old, self.new, self.target):
-            for partition, own in enumerate(owners):
-                if not ids.issuperset(own):
-                    raise ValueError(f"an owner of partition {partition} is no member")
+            for partition, replicas in enumerate(owners):
+                if not ids.issuperset(replicas):
+                    raise ValueError(f"an owner of partition {partition} is not a member")
         if self.phase is Phase.STABLE and self.old != self.new:
             raise ValueError("a stable layout has one set of owners")
 
     @property
     def is_last_step(self) -> bool:
-        """Whether this step moves the last owners. Their order in ``target`` may be another one."""
+        """Whether this step reaches the target owners, ignoring their order."""
         pairs = zip(self.new, self.target, strict=True)
-        return all(frozenset(own) == frozenset(target) for own, target in pairs)
+        return all(frozenset(replicas) == frozenset(target) for replicas, target in pairs)
 
     @cached_property
     def ids(self) -> tuple[NodeId, ...]:
@@ -123,32 +123,32 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return self.phase is Phase.STABLE
 
     def order(self) -> tuple[int, bytes]:
-        """The order of layouts: the greatest is the newest (rule 5)."""
+        """Return the sort key of this layout. The newest layout has the greatest (rule 5)."""
         return self.epoch, self.digest()
 
     def digest(self) -> bytes:
-        """8 bytes, the same on every node, that differ when owners, members or the phase do.
+        """Return an 8-byte hash of the epoch, phase, members and owners.
 
-        They don't cover the addresses of members, which each node takes from its own cluster file.
+        It excludes the members' addresses, which each node takes from its own cluster file.
         """
-        told = (self.region, self.epoch, self.phase, self.copies, self.ids, self.joining)
+        header = (self.region, self.epoch, self.phase, self.copies, self.ids, self.joining)
         owners = (self.leaving, self.old, self.new, self.target)
-        encoded = msgspec.msgpack.encode((told, owners))
+        encoded = msgspec.msgpack.encode((header, owners))
         return hashlib.blake2b(encoded, digest_size=_DIGEST_BYTES).digest()
 
     @cached_property
     def encoded(self) -> bytes:
-        """The bytes for the wire and the disk, in which owners are indices into ``members``.
+        """The encoding for the wire and the disk, in which owners are indices into ``members``.
 
-        They fit into a frame between nodes, whatever the settings are.
+        It fits into an RPC frame with any valid settings.
         """
-        places = {node: place for place, node in enumerate(self.ids)}
+        indices = {node: index for index, node in enumerate(self.ids)}
 
-        def placed(owners: Owners) -> list[list[int]]:
-            return [[places[node] for node in own] for own in owners]
+        def as_indices(owners: Owners) -> list[list[int]]:
+            return [[indices[node] for node in replicas] for replicas in owners]
 
         plain = msgspec.to_builtins(self)
-        plain |= {name: placed(getattr(self, name)) for name in _OWNERS}
+        plain |= {name: as_indices(getattr(self, name)) for name in _OWNERS}
         return msgspec.msgpack.encode(plain)
 
     def gained_by(self, node: NodeId) -> tuple[PartitionId, ...]:
@@ -158,12 +158,13 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
         return _differing(self.old, self.new, node)
 
     def moves_left(self) -> int:
-        """Replicas that are yet to be moved, those of this step included."""
+        """Return the number of replicas still to be moved, including those of this step."""
         counted = self.old if self.phase in (Phase.FILL, Phase.LEVEL) else self.new
         pairs = zip(counted, self.target, strict=True)
-        return sum(len(frozenset(target) - frozenset(own)) for own, target in pairs)
+        return sum(len(frozenset(target) - frozenset(replicas)) for replicas, target in pairs)
 
     def ring(self) -> Ring:
+        """Build the ring that routes requests in this phase."""
         if self.phase in (Phase.STABLE, Phase.RETIRE):
             return Ring(self.epoch, self.partitions, self.copies, self.new)
         filling, switched = self.phase is Phase.FILL, self.phase is Phase.SWITCH
@@ -183,26 +184,27 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True, dict=True)
 def _differing(here: Owners, there: Owners, node: NodeId) -> tuple[PartitionId, ...]:
     return tuple(
         PartitionId(partition)
-        for partition, (own, others) in enumerate(zip(here, there, strict=True))
-        if node in own and node not in others
+        for partition, (replicas, others) in enumerate(zip(here, there, strict=True))
+        if node in replicas and node not in others
     )
 
 
 def decode_layout(encoded: bytes) -> Layout:
-    """The inverse of ``Layout.encoded``. Raises ValueError for bytes that it can't have made."""
+    """Decode the result of ``Layout.encoded``. Raises ValueError if it is malformed."""
     plain = msgspec.msgpack.decode(encoded, type=dict[str, Any])
     ids = [member.id for member in msgspec.convert(plain.get("members"), list[NodeSettings])]
     for name in _OWNERS:
-        owners = msgspec.convert(plain.get(name), list[list[_Place]])
-        if any(place >= len(ids) for own in owners for place in own):
-            raise ValueError("an owner is no member")
-        plain[name] = [[ids[place] for place in own] for own in owners]
+        owners = msgspec.convert(plain.get(name), list[list[_Index]])
+        if any(index >= len(ids) for replicas in owners for index in replicas):
+            raise ValueError("an owner is not a member")
+        plain[name] = [[ids[index] for index in replicas] for replicas in owners]
     return msgspec.convert(plain, Layout)
 
 
 def first_layout(
     region: str, members: Sequence[NodeSettings], partitions: int, copies: int
 ) -> Layout:
+    """Return the layout of a new region."""
     owners = claim(members, partitions, copies)
     return Layout(region, 1, Phase.STABLE, copies, tuple(members), owners, owners, owners)
 
@@ -214,52 +216,52 @@ def changed(
     remove: Sequence[NodeId] = (),
     weights: Mapping[NodeId, float] | None = None,
 ) -> Layout:
-    """Return the first layout of a change, with its first step in progress.
+    """Start a layout change, and return its first layout.
 
     Raises:
-        ValueError: the change is not possible; the message is for an operator.
+        ValueError: The change is impossible. The message is meant for an operator.
     """
     if not layout.is_stable:
-        raise ValueError(f"region {layout.region} is being changed: wait until that has ended")
+        raise ValueError(f"region {layout.region} is being changed: wait for that to finish")
     wanted = dict(weights or {})
     for node in (*remove, *wanted):
         if node not in layout.ids:
-            raise ValueError(f"{node} is no member of region {layout.region}")
+            raise ValueError(f"{node} is not a member of region {layout.region}")
     members = [
-        msgspec.structs.replace(one, weight=wanted.get(one.node_id, one.weight))
-        for one in layout.members
+        msgspec.structs.replace(member, weight=wanted.get(member.node_id, member.weight))
+        for member in layout.members
     ]
     for newcomer in add:
         if newcomer.node_id in layout.ids:
             raise ValueError(f"{newcomer.id} is a member of region {layout.region} already")
         if newcomer.region != layout.region:
-            raise ValueError(f"{newcomer.id} is of region {newcomer.region}, not {layout.region}")
+            raise ValueError(f"{newcomer.id} is in region {newcomer.region}, not {layout.region}")
         members.append(newcomer)
     if len(members) > NODES_MAX:
-        raise ValueError(f"a region has at most {NODES_MAX} nodes, those that leave included")
-    staying = [one for one in members if one.node_id not in remove]
+        raise ValueError(f"a region has at most {NODES_MAX} nodes, including leaving ones")
+    staying = [member for member in members if member.node_id not in remove]
     if len(staying) < layout.copies:
         raise ValueError(
             f"{len(staying)} nodes would be left in region {layout.region}, "
             f"which keeps {layout.copies} copies of each document"
         )
     target = claim(staying, layout.partitions, layout.copies, layout.new)
-    begun = msgspec.structs.replace(
+    started = msgspec.structs.replace(
         layout,
         members=tuple(members),
         target=target,
         joining=tuple(node.node_id for node in add),
         leaving=tuple(dict.fromkeys(remove)),
     )
-    first = _next_step(begun)
-    # A node that leaves without owning anything may still have hints and an outbox to hand on.
-    if first.is_stable and begun.leaving:
-        return msgspec.structs.replace(begun, epoch=begun.epoch + 1, phase=Phase.RETIRE)
+    first = _next_step(started)
+    # A leaving node that owns nothing may still have hints and an outbox to hand over.
+    if first.is_stable and started.leaving:
+        return msgspec.structs.replace(started, epoch=started.epoch + 1, phase=Phase.RETIRE)
     return first
 
 
 def advanced(layout: Layout, done: Container[NodeId]) -> Layout | None:
-    """The layout of the next phase; None if none is due, or some member is not done."""
+    """Return the next phase's layout; None if the layout is stable or a member is not done."""
     if layout.is_stable or not all(node in done for node in layout.ids):
         return None
     if layout.phase is Phase.RETIRE:
@@ -269,7 +271,7 @@ def advanced(layout: Layout, done: Container[NodeId]) -> Layout | None:
 
 def _next_step(layout: Layout) -> Layout:
     if layout.is_last_step:
-        staying = tuple(one for one in layout.members if one.node_id not in layout.leaving)
+        staying = tuple(member for member in layout.members if member.node_id not in layout.leaving)
         return msgspec.structs.replace(
             layout,
             epoch=layout.epoch + 1,
@@ -280,16 +282,16 @@ def _next_step(layout: Layout) -> Layout:
             joining=(),
             leaving=(),
         )
-    new = tuple(map(_one_moved, layout.new, layout.target))
+    new = tuple(map(_move_one_owner, layout.new, layout.target))
     return msgspec.structs.replace(
         layout, epoch=layout.epoch + 1, phase=Phase.FILL, old=layout.new, new=new
     )
 
 
-def _one_moved(own: tuple[NodeId, ...], target: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-    """The owners with one replaced by a new one; the target itself if only the order differs."""
-    gained = next((node for node in target if node not in own), None)
+def _move_one_owner(replicas: tuple[NodeId, ...], target: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+    """Replace one owner with a target owner. Returns the target if only the order differs."""
+    gained = next((node for node in target if node not in replicas), None)
     if gained is None:
         return target
-    lost = next(node for node in own if node not in target)
-    return tuple(gained if node == lost else node for node in own)
+    lost = next(node for node in replicas if node not in target)
+    return tuple(gained if node == lost else node for node in replicas)

@@ -1,14 +1,14 @@
 """Gossip-based membership and failure detection, after SWIM.
 
 A node notices immediately when its connection to a member breaks. If no new connection follows, it
-gossips a *doubt*, which asks whether anyone has newer news. A live member *refutes* the doubt with
-a new heartbeat. Otherwise it becomes suspect, and later dead.
+gossips a *doubt*, which asks whether any node has a newer heartbeat. A live member *refutes* the
+doubt with a new heartbeat. Otherwise it becomes suspect, and later dead.
 
 Rules
 -----
-1. Knowledge about a member is ordered by (incarnation, heartbeat, status), and the greater wins.
-   That is a join-semilattice, so messages may be late, lost, repeated or reordered. A member's ring
-   epoch changes only together with its heartbeat.
+1. A member's state is ordered by (incarnation, heartbeat, status), and the greater wins. That is a
+   join-semilattice, so messages may be late, lost, repeated or reordered. A member's ring epoch
+   changes only together with its heartbeat.
 2. At the same heartbeat, DEAD beats SUSPECT beats ALIVE, and any newer heartbeat beats them all. A
    suspicion spreads only among nodes that know nothing newer, so a node that was cut off for an
    hour and suspects everyone does no harm when it returns.
@@ -22,11 +22,11 @@ Rules
    indirectly is not suspected.
 6. A pause of this process causes no suspicion. If a check is several intervals late, the pause is
    subtracted from every member's silence.
-7. The members are those of the current layout. News about other nodes is ignored, because they
+7. The members are those of the current layout. Updates about other nodes are ignored, because they
    cannot be reached.
 
 In one exchange, A sends ``digest()``. B responds with ``news_for`` that digest and with its own
-digest. A merges the news, and sends ``news_for`` B's digest. Nodes with equal ``summary`` hashes
+digest. A merges the updates, and sends ``news_for`` B's digest. Nodes with equal ``summary`` hashes
 skip the exchange.
 
 Source: Das, Gupta, Motivala, "SWIM", DSN 2002, section 4.2 (suspicion, incarnation); van Renesse et
@@ -51,9 +51,9 @@ MEMBERS_MAX: Final = 1024
 DOUBT_INTERVALS: Final = 2.0
 SUSPECT_INTERVALS: Final = 4.0
 DEAD_INTERVALS: Final = 30.0
-#: After a refutation the others are not asked again for this long.
+#: After a refutation, the member is not doubted again for this many intervals.
 REFUTED_INTERVALS: Final = 10.0
-#: If judgements are further apart than this, this process was paused.
+#: A longer gap between checks means that this process was paused.
 PAUSE_INTERVALS: Final = 5.0
 PAUSE_S: Final = 0.5
 
@@ -62,7 +62,7 @@ _Count = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
 class Status(IntEnum):
-    """The status of a member. At one heartbeat the greater wins. The numbers go over the wire."""
+    """A member's status. At equal heartbeats the greater wins. The numbers are on the wire."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -73,9 +73,9 @@ class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unkno
     """A query whether any node has a later heartbeat of this member."""
 
     node: _Name
-    #: How often the member has started; 0 if nothing was ever heard of it.
+    #: The number of times that the member has started; 0 if it has never been seen.
     incarnation: _Count
-    #: Grows within an incarnation.
+    #: A counter that increases within an incarnation.
     heartbeat: _Count
 
     @property
@@ -84,7 +84,7 @@ class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unkno
 
 
 class Version(Doubt, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A row of a digest: how recent the sender's knowledge of a member is."""
+    """A row of a digest: the version of the sender's state of one member."""
 
     status: Status
 
@@ -93,13 +93,13 @@ class Version(Doubt, frozen=True, gc=False, array_like=True, forbid_unknown_fiel
 
 
 class Member(Version, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A row of news: all that the sender knows of a member."""
+    """A gossip update: the full state of one member."""
 
-    #: Epoch of the ring that the member uses; 0 before its first beat.
+    #: The epoch of the member's ring; 0 before its first heartbeat.
     ring_epoch: _Count
 
 
-#: What ``msgspec.convert`` makes of the result of ``to_wire``, or of what else a peer sends.
+#: The types to which ``msgspec.convert`` validates incoming gossip messages.
 Digest = Annotated[tuple[Version, ...], Meta(max_length=MEMBERS_MAX)]
 News = Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_MAX)]
 Doubts = Annotated[tuple[Doubt, ...], Meta(max_length=MEMBERS_MAX)]
@@ -115,7 +115,7 @@ class MemberChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class Membership:
-    """One node's knowledge of all members, itself included.
+    """One node's view of all members, including itself.
 
     ``now_s`` is a reading of a monotonic clock in every method that takes it.
     """
@@ -129,21 +129,21 @@ class Membership:
         interval_s: float,
         now_s: float,
     ) -> None:
-        """Begin without any knowledge: peers count as alive until they are silent for too long.
+        """Start with no state. Peers count as alive until they time out.
 
         Args:
-            incarnation: How often this node has started; at least 1.
+            incarnation: The number of times that this node has started; at least 1.
         """
         assert incarnation >= 1
         self.node = node
         self._interval_s = interval_s
-        self._judged_s = now_s
-        #: In the order of their ids. A row that is replaced keeps its place.
+        self._checked_s = now_s
+        #: The members, sorted by id. Replacing a row keeps its position.
         self._members = {
-            each: Member(each, incarnation if each == node else 0, 0, Status.ALIVE, 0)
-            for each in sorted({*peers, node})
+            name: Member(name, incarnation if name == node else 0, 0, Status.ALIVE, 0)
+            for name in sorted({*peers, node})
         }
-        #: When each disconnected member was last heard from. After a refutation this may be in the
+        #: When each disconnected member last showed activity. After a refutation this may be in the
         #: future, which postpones the next doubt.
         self._silent_since_s = {peer: now_s for peer in self._members if peer != node}
         #: By node, the heartbeat (incarnation, heartbeat) that was last doubted.
@@ -151,26 +151,26 @@ class Membership:
         #: The updates to push to the neighbours immediately.
         self._urgent: dict[NodeId, Member] = {}
         self._summary = b""
-        #: The members that are neither suspected nor dead, and this node. For ``in`` only.
+        #: The members that are alive, including this node. Use it only for membership tests.
         self.up = frozenset(self._members)
 
     def members(self) -> tuple[Member, ...]:
         return tuple(self._members.values())
 
     def own(self) -> Member:
-        """What this node tells others about itself.
+        """Return this node's own state.
 
-        If peers remember a later one, its incarnation is above the one given at the start. Then
-        this node's directory is an old copy.
+        If peers know a later incarnation, the result is above the one given at start-up, which
+        means that this node's directory is an old copy.
         """
         return self._members[self.node]
 
     def silent_s(self, node: NodeId, now_s: float) -> float:
-        """Seconds without a sign of life of a member; 0 for one that this node is connected to."""
+        """Return the seconds since a member last showed activity; 0 if it is connected."""
         return max(0.0, now_s - self._silent_since_s.get(node, now_s))
 
     def review(self, nodes: Sequence[NodeId], now_s: float) -> None:
-        """Replace the members. New ones count as alive until they are silent for too long."""
+        """Replace the set of members. New ones count as alive until they time out."""
         before = self._members
         self._members = {
             node: self._members.get(node, Member(node, 0, 0, Status.ALIVE, 0))
@@ -182,7 +182,7 @@ class Membership:
             if peer in self._silent_since_s or peer not in before
         }
         self._summary = b""
-        self._count_up()
+        self._update_up()
 
     def connected(self, node: NodeId) -> None:
         self._silent_since_s.pop(node, None)
@@ -194,32 +194,32 @@ class Membership:
 
     def beat(self, ring_epoch: int) -> None:
         own = self.own()
-        self._speak(
+        self._set_own(
             msgspec.structs.replace(own, heartbeat=own.heartbeat + 1, ring_epoch=ring_epoch)
         )
 
-    def _speak(self, own: Member) -> None:
+    def _set_own(self, own: Member) -> None:
         if own.ring_epoch != self.own().ring_epoch:
             self._urgent[self.node] = own
         self._members[self.node] = own
         self._summary = b""
 
     def summary(self) -> bytes:
-        """A hash of all that is known. Two nodes with equal ones know the same."""
+        """Return a hash of all members' versions. Nodes with equal hashes need no exchange."""
         if not self._summary:
             rows = msgspec.msgpack.encode(self.digest())
             self._summary = hashlib.blake2b(rows, digest_size=8).digest()
         return self._summary
 
     def digest(self) -> tuple[Version, ...]:
-        """The versions that this node has of all members, so that a peer can send what is newer."""
+        """Return this node's version of each member, so that a peer can send what is newer."""
         return tuple(
             Version(known.node, known.incarnation, known.heartbeat, known.status)
             for known in self.members()
         )
 
     def news_for(self, digest: Iterable[Version]) -> tuple[Member, ...]:
-        """The members of which this node knows more than the sender of ``digest``."""
+        """Return the members whose state is newer here than in a peer's ``digest``."""
         theirs = {row.node: row.order() for row in digest}
         return tuple(
             known
@@ -228,7 +228,7 @@ class Membership:
         )
 
     def newer_than(self, doubts: Iterable[Doubt]) -> tuple[Member, ...]:
-        """What is known of members after the heartbeats that are doubted."""
+        """Return the states that refute any of these doubts with a later heartbeat."""
         known = [(doubt, self._members.get(doubt.node)) for doubt in doubts]
         return tuple(
             member for doubt, member in known if member is not None and member.beat > doubt.beat
@@ -236,10 +236,12 @@ class Membership:
 
     def greeting(self, peer: NodeId) -> tuple[Member, ...]:
         """Return the rows that a new peer gets first: this node's and the peer's own."""
-        return tuple(one for one in map(self._members.get, (self.node, peer)) if one is not None)
+        return tuple(
+            member for member in map(self._members.get, (self.node, peer)) if member is not None
+        )
 
     def receive(self, news: Iterable[Member], now_s: float) -> list[MemberChanged]:
-        """Merge news into what is known. A suspicion about this node is refuted at once."""
+        """Merge gossip updates, and immediately refute any suspicion of this node."""
         changes: list[MemberChanged] = []
         for row in news:
             known = self._members.get(row.node)
@@ -249,7 +251,7 @@ class Membership:
                 self.refute(row.incarnation, row.heartbeat)
                 continue
             silent_s = self.silent_s(row.node, now_s)
-            is_refuted = self._hear_of(row, known, now_s)
+            is_refuted = self._note_heartbeat(row, known, now_s)
             if is_refuted or (row.status, row.incarnation, row.ring_epoch) != (
                 known.status,
                 known.incarnation,
@@ -259,7 +261,7 @@ class Membership:
             changes += self._replace(row, silent_s)
         return changes
 
-    def _hear_of(self, row: Member, known: Member, now_s: float) -> bool:
+    def _note_heartbeat(self, row: Member, known: Member, now_s: float) -> bool:
         """Reset a member's silence on a new heartbeat. Returns whether that refutes a doubt."""
         is_doubted = row.node in self._doubted
         is_beat = row.beat > known.beat
@@ -277,19 +279,19 @@ class Membership:
         own = self.own()
         if (incarnation, heartbeat) >= own.beat:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)
-            self._speak(own)
+            self._set_own(own)
         self._urgent[self.node] = own
 
     def urgent(self) -> tuple[Member, ...]:
-        """What was learned since the last call and must be passed on at once."""
+        """Return and clear the updates that must be forwarded immediately."""
         rows, self._urgent = tuple(self._urgent.values()), {}
         return rows
 
     def doubt(self, doubt: Doubt, now_s: float) -> bool:
-        """Take in a doubt about another node, of any region.
+        """Record a doubt about another node, in any region.
 
         Returns:
-            Whether it is news, and so must be passed on.
+            Whether the doubt is new, and so must be forwarded.
         """
         known = self._members.get(doubt.node)
         if known is not None and doubt.beat < known.beat:
@@ -302,7 +304,7 @@ class Membership:
         return True
 
     def due_doubts(self, now_s: float) -> tuple[Doubt, ...]:
-        """The members about whom the others must be asked now."""
+        """Return new doubts about the members that have been silent for too long."""
         limit_s = DOUBT_INTERVALS * self._interval_s
         return self.doubts_of(
             node
@@ -314,12 +316,12 @@ class Membership:
 
     def doubts_of(self, nodes: Iterable[NodeId]) -> tuple[Doubt, ...]:
         known = [self._members[node] for node in nodes if node in self._members]
-        return tuple(Doubt(one.node, one.incarnation, one.heartbeat) for one in known)
+        return tuple(Doubt(member.node, member.incarnation, member.heartbeat) for member in known)
 
     def judge(self, now_s: float) -> list[MemberChanged]:
-        """Suspect peers that were silent for too long: once per interval, after receiving."""
-        since_s = now_s - self._judged_s
-        self._judged_s = now_s
+        """Mark silent peers as suspect or dead. Call this once per interval, after ``receive``."""
+        since_s = now_s - self._checked_s
+        self._checked_s = now_s
         if since_s > max(PAUSE_S, PAUSE_INTERVALS * self._interval_s):
             for peer, silent_since_s in self._silent_since_s.items():
                 self._silent_since_s[peer] = min(silent_since_s + since_s, now_s)
@@ -341,17 +343,17 @@ class Membership:
         self._summary = b""
         if before == after:
             return []
-        self._count_up()
+        self._update_up()
         return [MemberChanged(member.node, before, after, silent_s)]
 
-    def _count_up(self) -> None:
+    def _update_up(self) -> None:
         self.up = frozenset(
             node for node, known in self._members.items() if known.status is Status.ALIVE
         )
 
 
 def choose_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
-    """The peers to gossip with in this round: one that is alive, sometimes one that is not.
+    """Choose this round's gossip peers: a live one, and sometimes a suspect or dead one.
 
     If no node contacted a peer that is considered dead, that peer could never refute it, and the
     halves of a healed partition would stay apart. The probability is chosen so that, on average,
@@ -361,20 +363,20 @@ def choose_peers(peers: Sequence[Member], random: float) -> tuple[NodeId, ...]:
         random: Uniform in [0, 1).
     """
     alive = [peer.node for peer in peers if peer.status is Status.ALIVE]
-    doubted = [peer.node for peer in peers if peer.status is not Status.ALIVE]
+    not_alive = [peer.node for peer in peers if peer.status is not Status.ALIVE]
     chosen: list[NodeId] = []
     if alive:
-        place = random * len(alive)
-        chosen.append(alive[int(place)])
-        # What remains of the random number after a choice is uniform again.
-        random = place % 1.0
-    place = random * max(len(alive) + 1, len(doubted))
-    if place < len(doubted):
-        chosen.append(doubted[int(place)])
+        position = random * len(alive)
+        chosen.append(alive[int(position)])
+        # The fractional part of the random number is uniform again, so it can be reused.
+        random = position % 1.0
+    position = random * max(len(alive) + 1, len(not_alive))
+    if position < len(not_alive):
+        chosen.append(not_alive[int(position)])
     return tuple(chosen)
 
 
 def to_wire(rows: Sequence[Doubt]) -> tuple[tuple[str | int, ...], ...]:
-    """A digest, news or doubts in plain types: (node, incarnation, heartbeat[, ...])."""
+    """Convert gossip rows to plain tuples: (node, incarnation, heartbeat[, ...])."""
     plain: tuple[tuple[str | int, ...], ...] = msgspec.to_builtins(tuple(rows))
     return plain

@@ -39,7 +39,7 @@ Owners = tuple[tuple[NodeId, ...], ...]
 class Move(msgspec.Struct, frozen=True):
     """The roles of a partition's owners while the partition is being moved."""
 
-    #: The owners that reads ask, in preference order: as many as there are copies.
+    #: The owners that serve reads, in preference order. There are ``copies`` of them.
     readers: tuple[NodeId, ...]
     #: New owners that are still being filled, so their acknowledgements don't count yet.
     filling: tuple[NodeId, ...]
@@ -48,20 +48,19 @@ class Move(msgspec.Struct, frozen=True):
 class Ring(msgspec.Struct, frozen=True, dict=True):
     """The owners of every partition in one region, as built from a validated layout."""
 
-    #: Grows with each change of owners; 1 is the ring of a new cluster.
+    #: Increases with each layout change. A new cluster's ring has epoch 1.
     epoch: int
     #: A power of two, the same in every ring of a cluster.
     partitions: int
-    #: Primaries of each partition (N); there are fewer where the region has fewer nodes.
+    #: The replication factor (N). A region with fewer nodes has fewer primaries.
     copies: int
-    #: The primaries of each partition. While it is moved, both its old and its new owner are among
-    #: them.
+    #: The primaries of each partition. During a move they include both the old and the new owner.
     owners: Owners
     #: The partitions that are being moved (``kvnode.topology.layout``).
     moves: Mapping[int, Move] = {}
 
     def primaries(self, partition: PartitionId) -> tuple[NodeId, ...]:
-        """The owners in preference order: as many as ``copies``, and one more while it is moved."""
+        """Return a partition's owners in preference order: ``copies``, plus one during a move."""
         return self.owners[partition]
 
     def _move(self, partition: PartitionId) -> Move:
@@ -71,7 +70,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return self._move(partition).readers
 
     def filling(self, partition: PartitionId) -> tuple[NodeId, ...]:
-        """The primaries that get writes, but whose acknowledgements don't count yet."""
+        """Return the primaries that receive writes, but whose acknowledgements do not count yet."""
         return self._move(partition).filling
 
     def voters(self, partition: PartitionId) -> tuple[NodeId, ...]:
@@ -79,9 +78,9 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return tuple(node for node in self.owners[partition] if node not in filling)
 
     def extra_acks(self, partition: PartitionId) -> int:
-        """How many acknowledgements a write needs beyond W while its partition is moved.
+        """Return how many acknowledgements a write needs beyond W while its partition moves.
 
-        With that many more, both the readers before the move and those after it have W among them.
+        The extra ones ensure that both the old and the new readers include W that have the write.
         """
         move = self.moves.get(partition)
         return 0 if move is None else len(self.voters(partition)) - len(move.readers)
@@ -98,6 +97,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return found
 
     def quorum_share(self, required: int, is_up: Callable[[NodeId], bool]) -> float:
+        """Return the fraction of partitions that have ``required`` readers up."""
         served = 0
         for partition, primaries in enumerate(self.owners):
             move = self.moves.get(partition)
@@ -106,39 +106,39 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return served / self.partitions
 
     def under_replicated(self, is_up: Callable[[NodeId], bool]) -> int:
+        """Return the number of partitions that have a primary down."""
         return sum(not all(map(is_up, primaries)) for primaries in self.owners)
 
 
 def fallback_nodes(
     ring: Ring, partition: PartitionId, zones: Mapping[NodeId, str]
 ) -> tuple[NodeId, ...]:
-    """The members that can stand in for a partition's primaries, in the order in which they do.
+    """Return the nodes that can substitute for a partition's primaries, in order of use.
 
-    The next one always comes from a zone that has the fewest primaries and fallback nodes so far,
-    so a fallback node adds a zone where it can. Within a zone the order differs from partition to
-    partition, so the load of a node that fails is spread over all others. In a large region, these
-    are an even sample of the members.
+    Each next node comes from a zone with the fewest primaries and fallback nodes so far, so it adds
+    a zone where possible. Within a zone the order differs between partitions, so a failed node's
+    load is spread over all others. In a large region the result is an even sample of the members.
 
-    Costs a hash per fallback node: callers keep the answer with the ring.
+    This costs one hash per fallback node, so callers cache the result with the ring.
     """
     primaries = ring.primaries(partition)
-    taken = Counter(zones[node] for node in primaries)
+    per_zone = Counter(zones[node] for node in primaries)
     others = [node for node in zones if node not in primaries]
     if (count := len(others)) > FALLBACKS_MAX:
         others.sort()
         start = scatter(partition, "stand-ins")
-        steps = (place * count // FALLBACKS_MAX for place in range(FALLBACKS_MAX))
+        steps = (index * count // FALLBACKS_MAX for index in range(FALLBACKS_MAX))
         others = [others[(start + step) % count] for step in steps]
     others.sort(key=lambda node: (scatter(partition, node), node))
-    places: dict[NodeId, int] = {}
+    ranks: dict[NodeId, int] = {}
     for node in others:
-        places[node] = taken[zones[node]]
-        taken[zones[node]] += 1
-    return tuple(sorted(others, key=places.__getitem__))
+        ranks[node] = per_zone[zones[node]]
+        per_zone[zones[node]] += 1
+    return tuple(sorted(others, key=ranks.__getitem__))
 
 
 class Target(msgspec.Struct, frozen=True, gc=False):
-    """One node to ask; ``hint_for`` names the primary that it stands in for, if any."""
+    """A node to contact. If it is a fallback node, ``hint_for`` is the primary that it replaces."""
 
     node: NodeId
     hint_for: NodeId | None = None
@@ -154,8 +154,8 @@ def preference_list(
     """Choose the nodes that serve a partition, with fallback nodes for primaries that are down.
 
     Args:
-        fallbacks: Those of the partition, in the order in which they are used.
-        sloppy: Whether fallback nodes may take part. If not, targets are primaries that are up.
+        fallbacks: The partition's fallback nodes, in order of use.
+        sloppy: Whether to use fallback nodes. If false, only live primaries are returned.
     """
     fallbacks_up = iter([node for node in fallbacks if node in up] if sloppy else ())
     targets: list[Target] = []
@@ -173,17 +173,17 @@ def read_order(
     zones: Mapping[NodeId, str],
     latency_s: Mapping[NodeId, float],
 ) -> tuple[Target, ...]:
-    """The targets in the order in which a read asks them: the likely fastest first.
+    """Sort the targets of a read so that the likely fastest comes first.
 
-    Primaries come before fallback nodes, because a fallback node holds only what was written since
-    the primary went down, and its "absent" proves nothing. Among each, the reader itself comes
-    first, then nodes of its zone, then those with the lowest latency. Ties keep their order; they
-    cause no hot spot, because ``kvnode.topology.claim`` spreads first owners evenly.
+    Primaries precede fallback nodes, because a fallback node holds only writes since the primary
+    went down, so its "absent" proves nothing. Within each group the order is: this node, nodes in
+    its zone, then by latency. Ties keep their order, which causes no hot spot because
+    ``kvnode.topology.claim`` spreads first owners evenly.
 
     Args:
-        self_node: The reader; None if it is no member of the region.
-        latency_s: Smoothed response time by node. A node without one was never measured, and counts
-            as fast so that it will be.
+        self_node: The reading node; None if it is not a member of the region.
+        latency_s: The smoothed response time of each node. An unmeasured node counts as fast, so
+            that it gets measured.
     """
     self_zone = None if self_node is None else zones.get(self_node)
 
@@ -200,6 +200,6 @@ def read_order(
 
 
 def scatter(partition: int, key: str) -> int:
-    """A 64-bit hash of both arguments that is the same on every node."""
+    """Return a 64-bit hash of both arguments that is the same on every node."""
     digest = hashlib.blake2b(f"{partition}/{key}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big")

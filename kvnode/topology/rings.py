@@ -28,7 +28,7 @@ class Rings:
     def __init__(self, layouts: Iterable[Layout], region_of: dict[NodeId, str]) -> None:
         self.layouts: Final = {layout.region: layout for layout in layouts}
         self.by_region: Final[dict[str, Ring]] = {}
-        #: The region of every node that was ever known: a node that has left may still be
+        #: The region of every node that was ever known, because a departed node may still be
         #: connected.
         self.region_of: Final = dict(region_of)
         self._versions: dict[str, Version] = {}
@@ -45,10 +45,10 @@ class Rings:
         self.region_of.update(dict.fromkeys(layout.ids, layout.region))
 
     def newer(self, encoded: bytes) -> Layout | None:
-        """Decode a layout. None if it is not newer, or of a region that is missing in the file.
+        """Decode a layout. Returns None if it is not newer, or its region is unknown.
 
         Raises:
-            ValueError: It is malformed, or of another cluster.
+            ValueError: The layout is malformed, or belongs to another cluster.
         """
         layout = decode_layout(encoded)
         if layout.partitions != self.partitions:
@@ -68,7 +68,7 @@ class Rings:
         return list(self.layouts[region].ids)
 
     def owners(self, partition: int) -> list[NodeId]:
-        """A partition's primaries in every region, one region after the other."""
+        """Return a partition's primaries in all regions, grouped by region."""
         rings = self.by_region.values()
         return [owner for ring in rings for owner in ring.primaries(PartitionId(partition))]
 
@@ -76,7 +76,7 @@ class Rings:
         return self.by_region[region].primaries(PartitionId(partition))
 
     def owners_first(self, region: str, partition: int) -> list[NodeId]:
-        """All nodes of a region, beginning with those that have the whole partition."""
+        """Return all nodes of a region, starting with those that serve reads of a partition."""
         readers = self.by_region[region].readers(PartitionId(partition))
         return list(dict.fromkeys([*readers, *self.nodes_of(region)]))
 
@@ -88,11 +88,12 @@ class Rings:
 
     @property
     def versions(self) -> list[Version]:
-        """The version of each region's layout: nodes with equal ones know the same owners."""
+        """The version of each region's layout. Nodes with equal versions agree on all owners."""
         return list(self._versions.values())
 
 
 def rings_of(settings: ClusterSettings) -> Rings:
+    """Build the initial layouts and rings from the cluster file."""
     replication = settings.replication
     layouts = [
         first_layout(

@@ -1,8 +1,9 @@
-"""Everything that an operator can set: one class for each table of the cluster file.
+"""The cluster's settings: one class for each table of the cluster file.
 
-``cluster.config.clusterfile`` explains each one, for these explanations are written into each new
-file. Names end in their units, and defaults are safe rather than fast. ``cluster.config.topology``
-reads and checks a whole file; it refuses unknown keys and values out of bounds, and names the key.
+Each setting is documented in ``cluster.config.clusterfile``, which writes those texts into every
+new file. Names end in their units, and defaults favour safety over speed.
+``cluster.config.topology`` reads and validates a file, and reports unknown keys and out-of-range
+values by name.
 """
 
 import ipaddress
@@ -15,7 +16,7 @@ from msgspec import Meta
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 
-#: Of all regions together; one region may have them all.
+#: The limit for all regions together. A single region may have all of these nodes.
 NODES_MAX: Final = 1000
 REGIONS_MAX: Final = 8
 PARTITIONS_MAX: Final = 4096
@@ -26,11 +27,11 @@ _Bytes = Annotated[int, Meta(ge=0)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
 _PortOrNone = Annotated[int, Meta(ge=0, le=65535)]
 _Name = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}\Z")]
-#: A number of replicas, or a name for one.
+#: A number of replicas, or a named consistency level.
 Quorum = Literal["one", "quorum", "all"] | Annotated[int, Meta(ge=1)]
 
 
-#: An origin as browsers send it: in lower case, without a path or the port that is usual.
+#: An origin as browsers send it: in lower case, without a path or a default port.
 _Origin = Annotated[
     str,
     Meta(
@@ -40,10 +41,12 @@ _Origin = Annotated[
 
 
 class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A table of the cluster file. A key that is no field is an error."""
+    """A table of the cluster file. Unknown keys are errors."""
 
 
 class ReplicationSettings(_Table, frozen=True, kw_only=True):
+    """``[replication]``: the replication factor, default quorums and partition count."""
+
     copies: Annotated[int, Meta(ge=1, le=9)] = 3
     read_quorum: Quorum = "one"
     write_quorum: Quorum = "one"
@@ -52,20 +55,26 @@ class ReplicationSettings(_Table, frozen=True, kw_only=True):
 
 
 class DocumentSettings(_Table, frozen=True, kw_only=True):
+    """``[documents]``: the content size limit, and the default TTL of objects."""
+
     #: The limits are V1_CONTENT_BYTES_MAX and CONTENT_BYTES_MAX of ``kvnode.record``.
     content_bytes_max: Annotated[int, Meta(ge=2048, le=1_000_000)] = 2048
     object_ttl_s: Annotated[int, Meta(ge=0, le=100 * 366 * 24 * 3600)] = 0
 
 
 class StorageSettings(_Table, frozen=True, kw_only=True):
+    """``[storage]``: the fsync policy and the free space thresholds."""
+
     fsync: Literal["always", "interval", "os"] = "always"
-    #: It must hold two write buffers (64 MiB each): LevelDB writes one as a table when the
-    #: database is opened again after the disk was full, and the deletes that follow need another.
+    #: The ballast must cover two write buffers of 64 MiB: LevelDB flushes one when it reopens after
+    #: a full disk, and the deletes that follow need another.
     ballast_bytes: _Bytes = 160 * 1024 * 1024
     disk_low_bytes: _Bytes = 256 * 1024 * 1024
 
 
 class HintSettings(_Table, frozen=True, kw_only=True):
+    """``[hints]``: the limits of hinted handoff."""
+
     window_s: _PositiveSeconds = 10_800.0
     target_bytes_max: _Bytes = 256 * 1024 * 1024
     total_bytes_max: _Bytes = 1024 * 1024 * 1024
@@ -73,8 +82,10 @@ class HintSettings(_Table, frozen=True, kw_only=True):
 
 
 class LifecycleSettings(_Table, frozen=True, kw_only=True):
+    """``[lifecycle]``: tombstone retention, erasure, purging and the allowed clock skew."""
+
     tombstone_retention_s: _PositiveSeconds = 2_592_000.0
-    #: None: as long as the tombstone is retained.
+    #: None keeps the content for as long as the tombstone.
     recovery_window_s: Annotated[float, Meta(ge=0)] | None = None
     erasure_deadline_s: _PositiveSeconds = 86_400.0
     purge_bucket_s: Annotated[float, Meta(ge=0.001)] = 3_600.0
@@ -83,28 +94,36 @@ class LifecycleSettings(_Table, frozen=True, kw_only=True):
 
     @property
     def clock_skew_warning_s(self) -> float:
-        """Operators are warned when clocks differ by more than this, half of what is allowed."""
+        """The clock skew above which operators are warned, which is half of the limit."""
         return self.clock_skew_max_s / 2
 
 
 class AntiEntropySettings(_Table, frozen=True, kw_only=True):
+    """``[antientropy]``: the interval and rate of repair within a region."""
+
     interval_s: _PositiveSeconds = 600.0
     rate_bytes_per_s: Annotated[int, Meta(ge=1024)] = 8 * 1024 * 1024
 
 
 class RegionSettings(_Table, frozen=True, kw_only=True):
+    """``[regions]``: replication and repair between regions."""
+
     outbox_bytes_max: _Bytes = 1024 * 1024 * 1024
-    #: Below the bound on a frame between nodes.
+    #: The maximum is below the RPC frame size limit.
     batch_bytes_max: Annotated[int, Meta(ge=4096, le=512 * 1024)] = 192 * 1024
     ship_interval_s: _PositiveSeconds = 0.2
     compare_interval_s: _PositiveSeconds = 3_600.0
 
 
 class GossipSettings(_Table, frozen=True, kw_only=True):
+    """``[gossip]``: the interval of failure detection."""
+
     interval_s: _PositiveSeconds = 1.0
 
 
 class HttpSettings(_Table, frozen=True, kw_only=True):
+    """``[http]``: the timeouts and limits for clients, CORS, and trusted proxies."""
+
     request_timeout_ms: Annotated[int, Meta(ge=1, le=60_000)] = 5_000
     header_timeout_s: _PositiveSeconds = 5.0
     body_timeout_s: _PositiveSeconds = 10.0
@@ -117,6 +136,8 @@ class HttpSettings(_Table, frozen=True, kw_only=True):
 
 
 class RedisSettings(_Table, frozen=True, kw_only=True):
+    """``[redis]``: the optional listener for the Redis protocol."""
+
     enabled: bool = False
     port_offset: Annotated[int, Meta(ge=-65534, le=65534)] = 3000
     read_consistency: Literal["one", "quorum"] = "quorum"
@@ -128,6 +149,8 @@ class RedisSettings(_Table, frozen=True, kw_only=True):
 
 
 class TraceSettings(_Table, frozen=True, kw_only=True):
+    """``[trace]``: trace sampling and export."""
+
     sample_ratio: Annotated[float, Meta(ge=0, le=1)] = 0.001
     per_s_max: Annotated[int, Meta(ge=0)] = 50
     slow_ms: Annotated[int, Meta(ge=1)] = 250
@@ -136,15 +159,21 @@ class TraceSettings(_Table, frozen=True, kw_only=True):
 
 
 class LogSettings(_Table, frozen=True, kw_only=True):
+    """``[log]``: the rate at which document events are logged."""
+
     documents_per_s: Annotated[int, Meta(ge=0)] = 10
 
 
 class TlsSettings(_Table, frozen=True, kw_only=True):
+    """``[tls]``: an optional separate certificate for the HTTP API."""
+
     certificate: str = ""
     key: str = ""
 
 
 class AuthSettings(_Table, frozen=True, kw_only=True):
+    """``[auth]``: the external identity provider, and access to metrics."""
+
     jwks: str = ""
     issuer: str = ""
     audience: str = ""
@@ -154,6 +183,8 @@ class AuthSettings(_Table, frozen=True, kw_only=True):
 
 
 class EdgeSettings(_Table, frozen=True, kw_only=True):
+    """``[edge]``: the load balancer's address, and the drain period."""
+
     host: str = "127.0.0.1"
     port: _PortOrNone = 0
     admin_port: _PortOrNone = 0
@@ -161,25 +192,27 @@ class EdgeSettings(_Table, frozen=True, kw_only=True):
 
 
 class NodeSettings(_Table, frozen=True, kw_only=True, dict=True):
+    """``[[node]]``: one node's name, location and ports."""
+
     id: _Name
     region: _Name
     zone: _Name
-    #: Share of the partitions, relative to the other nodes of the region.
+    #: The node's share of the partitions, relative to the other nodes of its region.
     weight: Annotated[float, Meta(gt=0, le=WEIGHT_MAX)] = 1.0
     host: str = "127.0.0.1"
     http_port: _Port
     rpc_port: _Port
     ops_port: _Port
-    #: Whether the node was added to an existing cluster: it owns nothing until a change of owners
-    #: lets it in.
+    #: Whether the node was added to an existing cluster. It then owns nothing until a layout change
+    #: admits it.
     joins: bool = False
 
     @property
     def cluster_id(self) -> str:
-        """Id of the cluster whose file names this node; empty where that is not known.
+        """The id of the cluster whose file lists this node; empty if unknown.
 
-        It is no key of the file and no part of the value. Requests to a node carry it, so that a
-        node of another cluster on the same port refuses them.
+        It is neither a key in the file nor a field of the struct. Requests to a node include it, so
+        that a node of another cluster on the same port rejects them.
         """
         known: str = self.__dict__.get("cluster_id", "")
         return known
@@ -194,12 +227,14 @@ class NodeSettings(_Table, frozen=True, kw_only=True, dict=True):
 
 
 class ClusterSettings(_Table, frozen=True, kw_only=True):
-    #: 32 hexadecimal digits, made once. Nodes and directories of another cluster are refused.
+    """The whole cluster file."""
+
+    #: 32 hexadecimal digits, generated once. Nodes and directories of another cluster are rejected.
     cluster_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
-    #: Whether links are encrypted, and clients and operators must show who they are. Then each node
-    #: needs credentials (``cluster.config.nodefile``).
+    #: Whether links use TLS, and clients and operators must authenticate. Each node then needs
+    #: credentials (``cluster.config.nodefile``).
     secure: bool = False
-    #: Whether nodes that are not secure may listen beyond loopback.
+    #: Whether nodes without ``secure`` may listen on addresses other than loopback.
     insecure: bool = False
     #: The format of a newly created database, until its peers report a later one. Cluster files of
     #: earlier releases lack the key, so an empty disk can't finalize their upgrade.
@@ -227,12 +262,12 @@ class ClusterSettings(_Table, frozen=True, kw_only=True):
 
     @property
     def tables(self) -> dict[str, dict[str, Any]]:
-        """By table and key, every setting that is not about one node, as JSON and TOML have it."""
+        """All cluster-wide settings as plain JSON values, by table and key."""
         found = ((name, getattr(self, name)) for name in self.__struct_fields__)
         return {
-            name: msgspec.json.decode(msgspec.json.encode(one))
-            for name, one in found
-            if isinstance(one, _Table)
+            name: msgspec.json.decode(msgspec.json.encode(table))
+            for name, table in found
+            if isinstance(table, _Table)
         }
 
     @property
@@ -244,14 +279,14 @@ class ClusterSettings(_Table, frozen=True, kw_only=True):
 
 
 def resolve_quorum(quorum: Quorum, copies: int) -> int:
-    """The number of replicas that a quorum means. It may be larger than ``copies``."""
+    """Return the number of replicas that a quorum requires. It may exceed ``copies``."""
     if isinstance(quorum, int):
         return quorum
     return {"one": 1, "quorum": copies // 2 + 1, "all": copies}[quorum]
 
 
 def host_and_port(host: str, port: int) -> str:
-    """An address as it stands in a URL, where IPv6 needs brackets."""
+    """Format an address for a URL, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

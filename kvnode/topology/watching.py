@@ -43,32 +43,35 @@ def may_rest(nodes: int) -> bool:
 
 
 def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
+    """Return the nodes before and after ``node`` in each circle (rule 1)."""
     found: dict[NodeId, None] = {}
     for circle in range(CIRCLES):
-        place = _place(node, circle)
-        ordered = sorted(others, key=lambda other: _place(other, circle))
-        after = next((at for at, other in enumerate(ordered) if _place(other, circle) > place), 0)
-        # In Python the last element comes before the first.
-        found.update(dict.fromkeys(ordered[at] for at in (after - 1, after) if ordered))
+        position = _position(node, circle)
+        ordered = sorted(others, key=lambda other: _position(other, circle))
+        after = next(
+            (index for index, other in enumerate(ordered) if _position(other, circle) > position), 0
+        )
+        # Index -1 wraps around the circle.
+        found.update(dict.fromkeys(ordered[index] for index in (after - 1, after) if ordered))
     return tuple(found)
 
 
 def counterparts(
     node: NodeId, region: Sequence[NodeId], other: Sequence[NodeId]
 ) -> Sequence[NodeId]:
-    """Return the nodes of another region in the order in which a node would watch them."""
+    """Return another region's nodes, in the order in which ``node`` prefers to monitor them."""
     if node not in region or not other:
         return ()
-    place = sorted(region).index(node) % len(other)
+    position = sorted(region).index(node) % len(other)
     ordered = sorted(other)
-    return ordered[place:] + ordered[:place]
+    return ordered[position:] + ordered[:position]
 
 
 def lookouts(region: str, nodes: Collection[NodeId]) -> Collection[NodeId]:
-    """Return which of some nodes watch another region. For each region they are different ones."""
-    return nsmallest(LOOKOUTS, nodes, key=lambda node: _place(NodeId(f"{region} {node}"), 0))
+    """Choose which of ``nodes`` monitor another region. The choice differs for each region."""
+    return nsmallest(LOOKOUTS, nodes, key=lambda node: _position(NodeId(f"{region} {node}"), 0))
 
 
 @lru_cache(maxsize=16_384)
-def _place(node: NodeId, circle: int) -> bytes:
+def _position(node: NodeId, circle: int) -> bytes:
     return hashlib.blake2b(node.encode(), digest_size=8, salt=bytes([circle])).digest()

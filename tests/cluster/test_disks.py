@@ -123,7 +123,7 @@ def test_a_node_that_ended_because_a_table_could_not_be_read_is_rebuilt(cluster)
     start(cluster, "a3")
     check_readable(cluster, documents)
     assert cluster.events("a3", "node.crashed")
-    assert "was cut short" in cluster.events("a3", "database.replaced")[-1]["reason"]
+    assert "is truncated" in cluster.events("a3", "database.replaced")[-1]["reason"]
 
 
 @pytest.fixture

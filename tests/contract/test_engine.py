@@ -10,7 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvnode.storage.commit import GATHERED_BYTES_MAX, PATIENT_PAUSE_S, PAUSE_S, Changes, Engine
+from kvnode.storage.commit import DEFERRED_PAUSE_S, PAUSE_S, PENDING_BYTES_MAX, Changes, Engine
 from tests.contract.engines import Bench, LevelDBBench, MemoryBench
 from tests.support.handcranked import HandCrankedLoop
 from tests.support.torn import memory_directory
@@ -77,7 +77,7 @@ def test_an_engine_is_full_when_too_much_waits_for_the_disk_and_recovers(bench):
     """Callers refuse new writes meanwhile: the queue has an end."""
     assert not bench.engine.full()
     for number in range(3):
-        bench.engine.put(b"%d" % number, bytes(GATHERED_BYTES_MAX // 2))
+        bench.engine.put(b"%d" % number, bytes(PENDING_BYTES_MAX // 2))
     assert bench.engine.full()
     bench.settle()
     assert not bench.engine.full()
@@ -136,8 +136,8 @@ class EngineLife(RuleBasedStateMachine):
         self.bench.engine.delete(key)
         self.histories[key].append(None)
 
-    @rule(patient=st.booleans())
-    def barrier(self, patient):
+    @rule(deferrable=st.booleans())
+    def barrier(self, deferrable):
         self.barriers += 1
         number = self.barriers
         goals = {key: len(history) - 1 for key, history in self.histories.items()}
@@ -148,7 +148,7 @@ class EngineLife(RuleBasedStateMachine):
                 self.confirmed[key] = max(self.confirmed[key], goal)
             self.values_are_durable_and_none_is_older_than_confirmed()
 
-        self.bench.engine.barrier(fire, patient=patient)
+        self.bench.engine.barrier(fire, deferrable=deferrable)
 
     @rule()
     def tick(self):
@@ -340,7 +340,7 @@ def test_the_patient_wait_longer_until_somebody_urgent_comes():
     disk.commit.finished(None)
     start_s = disk.loop.now_s
     disk.commit.put(b"e", b"v")
-    disk.commit.barrier(lambda: None, patient=True)
+    disk.commit.barrier(lambda: None, deferrable=True)
     disk.loop.run_until(start_s + 2 * PAUSE_S)
     assert len(disk.begun) == 1
     disk.put(b"f")
@@ -354,8 +354,8 @@ def test_the_patient_wait_longer_until_somebody_urgent_comes():
     disk.commit.finished(None)
     start_s = disk.loop.now_s
     disk.commit.put(b"k", b"v")
-    disk.commit.barrier(lambda: None, patient=True)
-    disk.loop.run_until(start_s + PATIENT_PAUSE_S)
+    disk.commit.barrier(lambda: None, deferrable=True)
+    disk.loop.run_until(start_s + DEFERRED_PAUSE_S)
     assert disk.begun[-1] == {b"k": b"v"}
 
 
@@ -364,20 +364,20 @@ def test_deferrable_writes_share_a_commit_at_low_load_and_delay_no_lone_client()
 
     def replicate(key):
         disk.commit.put(key, b"v")
-        disk.commit.barrier(lambda: None, patient=True)
+        disk.commit.barrier(lambda: None, deferrable=True)
 
     replicate(b"a")
     disk.loop.run_until(0.0)
     disk.commit.finished(None)
     for step, key in enumerate((b"b", b"c", b"d"), 1):
         replicate(key)
-        disk.loop.run_until(step * PATIENT_PAUSE_S / 4)
+        disk.loop.run_until(step * DEFERRED_PAUSE_S / 4)
     assert len(disk.begun) == 1
-    disk.loop.run_until(PATIENT_PAUSE_S)
+    disk.loop.run_until(DEFERRED_PAUSE_S)
     assert disk.begun[1:] == [{b"b": b"v", b"c": b"v", b"d": b"v"}]
     disk.put(b"awaited")
     disk.commit.finished(None)
-    disk.loop.run_until(PATIENT_PAUSE_S)
+    disk.loop.run_until(DEFERRED_PAUSE_S)
     assert disk.begun[2:] == [{b"awaited": b"v"}]
 
 

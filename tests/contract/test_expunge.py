@@ -80,7 +80,7 @@ def test_does_not_report_success_while_a_reader_keeps_an_old_table(bench):
     bench.reopen()
     with (
         closing(bench.engine._database.raw_iterator()),
-        pytest.raises(NotExpunged, match="does not remove"),
+        pytest.raises(NotExpunged, match="did not remove"),
     ):
         bench.run(bench.engine.expunge(b"a", b"z"))
     bench.run(bench.engine.expunge(b"a", b"z"))

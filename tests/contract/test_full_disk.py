@@ -169,7 +169,7 @@ async def test_without_a_ballast_reads_go_on_and_writes_resume_when_space_is_fre
     assert writer.engine.out_of_space
     assert writer.engine.full(), "so new writes are rejected"
     writer.check()
-    (waiting,) = writer.engine.under_way
+    (waiting,) = writer.engine.batch_in_flight
     assert writer.engine.get(waiting) is None
     (disk / "others").unlink()
     await writer.write(10)

@@ -51,7 +51,7 @@ async def test_creating_never_touches_a_database_or_what_is_left_of_one(database
     if not is_whole:
         (database / "CURRENT").unlink()
     before = files_of(database)
-    with pytest.raises(CannotStart, match="holds one already"):
+    with pytest.raises(CannotStart, match="already contains one"):
         create_database(database, {b"i": b"another"})
     assert files_of(database) == before
 

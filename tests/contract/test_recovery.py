@@ -369,7 +369,7 @@ def test_an_end_by_a_page_that_can_not_be_read_is_noted_and_the_table_found(tmp_
     assert last_fault(tmp_path) == BUS_ERROR
     damage = unreadable_table(tmp_path)
     assert damage is not None
-    assert damage.endswith("was cut short")
+    assert damage.endswith("is truncated")
 
 
 def test_only_an_end_by_a_fault_is_noted_and_only_until_the_next_start(tmp_path):

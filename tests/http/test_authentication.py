@@ -125,7 +125,7 @@ async def test_a_request_without_a_token_is_told_what_to_send(secure, value):
 )
 @given(st.text(st.characters(min_codepoint=0x20, max_codepoint=0xFF, exclude_categories=["Cc"])))
 async def test_whatever_stands_in_the_header_is_refused_properly(secure, text):
-    secure.authenticator._checks._second_from_s = float("-inf")
+    secure.authenticator._checks._window_start_s = float("-inf")
     answer = await secure.call("GET", TARGET, Authorization=f"Bearer {text}")
     assert answer.problem.code == "unauthorized"
 

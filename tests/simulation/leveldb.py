@@ -103,7 +103,7 @@ class LevelDBDisk(SimDisk):
 
     def write(self, write_batch, *, sync):
         """Write the batch that the engine has in flight. Raises IOError."""
-        changes = self._engine.under_way
+        changes = self._engine.batch_in_flight
         if self.failing is not False:
             self.on_commit(self, changes)
             if not sync and self._synced is None:
@@ -248,12 +248,12 @@ class LevelDBMachine(NodeMachine):
 
     @property
     def under_way(self):
-        return {} if self.engine is None or self.process.dead else self.engine.under_way
+        return {} if self.engine is None or self.process.dead else self.engine.batch_in_flight
 
     def write(self, write_batch, *, sync):
         """Write the batch that the engine has in flight, or a part of it. Raises IOError."""
         # There is room at first when the ballast is gone.
-        is_first = self.full_one_in is not None and not self.engine._had_no_room
+        is_first = self.full_one_in is not None and not self.engine._retried_when_full
         if is_first and self._fullness.randrange(self.full_one_in) == 0:
             self.mounted.overflow(write_batch, self._fullness)
         self.mounted.write(write_batch, sync=sync)

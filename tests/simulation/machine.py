@@ -273,7 +273,9 @@ class NodeMachine(Machine):
     @property
     def under_way(self):
         """The commit that is being written; empty if there is none."""
-        return self.engine.under_way if self.engine is not None and not self.process.dead else {}
+        return (
+            self.engine.batch_in_flight if self.engine is not None and not self.process.dead else {}
+        )
 
     def tear(self, under_way, *, begun):
         """Cut the power while the disk is written (``SimDisk.lose_power``)."""

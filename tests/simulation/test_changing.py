@@ -62,7 +62,7 @@ async def test_what_is_staged_is_planned_committed_and_followed_to_its_end(clust
     refused(lambda: first.leave("a2"), "is being changed")
     # The other nodes learn of it.
     await asyncio.sleep(1.0)
-    refused(lambda: layout_changes(cluster, "a2").replace("a2"), "wait until that has ended")
+    refused(lambda: layout_changes(cluster, "a2").replace("a2"), "wait for that to finish")
     seen = []
     while job.state is JobState.RUNNING:
         seen.append((job.done, job.detail["phase"]))
@@ -91,9 +91,9 @@ async def test_what_can_t_be_done_is_refused_before_anything_is_begun(cluster):
         with pytest.raises(Malformed):
             first.stage(decoded(body, Staged))
     for wanted, reason in (
-        ({"remove": ["a9"]}, "a9 is no member"),
+        ({"remove": ["a9"]}, "a9 is not a member"),
         ({"remove": ["a1"]}, "2 nodes would be left"),
-        ({"weights": {"a4": 2}}, "a4 is no member"),
+        ({"weights": {"a4": 2}}, "a4 is not a member"),
         ({"add": [here | {"region": "b"}]}, "another region"),
         ({"add": [there]}, "a1 is a member of region a already"),
         ({"add": [here | {"rpc_port": there["rpc_port"], "host": there["host"]}]}, "port of a1"),

@@ -17,7 +17,7 @@ async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(
     await changed(cluster)
     cluster.kill("a3", "a4")
     await asyncio.sleep(1.0)
-    node.transport._refuse("a4", UNKNOWN_HOST)
+    node.transport._record_rejection("a4", UNKNOWN_HOST)
     assert not [text for text in troubles(check(node), Weight.WARNING) if "a4" in text]
-    node.transport._refuse("a3", UNKNOWN_HOST)
+    node.transport._record_rejection("a3", UNKNOWN_HOST)
     assert refused_by(node) == {"a3": UNKNOWN_HOST}

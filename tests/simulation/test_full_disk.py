@@ -27,9 +27,9 @@ async def test_requests_of_peers_do_not_pile_up_on_a_full_node(cluster):
     await cluster.delete("a1", created.document_id, write=3)
     engine = fill_disk(cluster, "a3")
     await asyncio.sleep(PURGED_WITHIN_S)
-    waiting = len(engine._gathered_barriers)
+    waiting = len(engine._pending_barriers)
     await asyncio.sleep(PURGED_WITHIN_S)
-    assert len(engine._gathered_barriers) == waiting
+    assert len(engine._pending_barriers) == waiting
     cluster.kill("a3")
     cluster.nodes["a3"].space.low = False
     await cluster.restart("a3")

@@ -132,7 +132,7 @@ def batch_forgotten_on_a_full_disk(self, original, error):
 def written_on_after_a_full_disk(self, original, error):
     """After a write that found no space, the batch is repeated without opening the database."""
     if error is not None and is_full(error):
-        self._begin(self.under_way)
+        self._begin(self.batch_in_flight)
     else:
         original(self, error)
 

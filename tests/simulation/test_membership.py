@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvnode.rpc.links import DIAL_BACK_BACKOFF_MAX_S
-from kvnode.rpc.liveness import ANSWER_S, PROBE_S
+from kvnode.rpc.liveness import PROBE_RESPONSE_S, PROBE_S
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.membership import DEAD_INTERVALS, Status
@@ -130,7 +130,7 @@ async def test_a_link_that_only_one_side_believes_in_is_made_anew(cluster):
     dials, waits = strangers(cluster)
     cluster.loop.network.partition([dials], [waits])
     cluster.nodes[waits].serving.transport.doubt([NodeId(dials)])
-    await asyncio.sleep(PROBE_S + ANSWER_S + 0.1)
+    await asyncio.sleep(PROBE_S + PROBE_RESPONSE_S + 0.1)
     assert connected(cluster, dials, waits)
     assert not connected(cluster, waits, dials)
     cluster.loop.network.heal_all()
@@ -169,7 +169,7 @@ def large(monkeypatch):
     monkeypatch.setattr(watching, "LINKED_NODES", 8)
     monkeypatch.setattr("kvnode.services.membership.neighbours._KEPT", 2)
     monkeypatch.setattr("kvnode.rpc.links.REST_S", 2.0)
-    monkeypatch.setattr("kvnode.rpc.links.LOOK_S", 0.5)
+    monkeypatch.setattr("kvnode.rpc.links.IDLE_CHECK_S", 0.5)
 
 
 def apart(cluster):

@@ -206,7 +206,7 @@ async def test_nobody_is_rebuilt_from_a_newcomer_that_has_nothing_yet(cluster):
     missing = [
         one
         for one in way.of(documents)
-        if replica.believes(partition_of(one, _PARTITIONS)) and not lost.stored(one)
+        if replica.is_readable(partition_of(one, _PARTITIONS)) and not lost.stored(one)
     ]
     assert missing == [], f"{lost.name} believes that there is nothing"
     cluster.loop.network.heal_all()

@@ -12,7 +12,7 @@ import pytest
 from docservice.documents import DocumentDeleted, DocumentNotFound
 from kvnode.codec import HEADER_BYTES
 from kvnode.errors import StoreError, Unavailable
-from kvnode.rpc.liveness import ANSWER_S
+from kvnode.rpc.liveness import PROBE_RESPONSE_S
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HintSettings
@@ -185,7 +185,7 @@ async def test_what_a_power_cut_could_take_away_is_not_read(cluster):
         await cluster.read("a1", id_of_key("key"), read=3)
 
 
-#: Slow, but far from ANSWER_S.
+#: Slow, but far from PROBE_RESPONSE_S.
 SLOW_COMMIT_S = (0.001, 0.15)
 SLOW_LINK_S = (0.001, 0.05)
 STRUCK = "a3"
@@ -241,7 +241,7 @@ async def test_the_next_request_sees_what_was_acknowledged(cluster):
 async def test_a_node_that_is_away_takes_nothing_from_clients_of_the_others(cluster, strike):
     """From the first moment on, also before anybody has noticed; and once it has its hints, all."""
     await work(cluster, 1.0)
-    await asyncio.sleep(ANSWER_S)
+    await asyncio.sleep(PROBE_RESPONSE_S)
     strike(cluster, STRUCK)
     await work(cluster, 5.0, without=STRUCK)
     cluster.watch.violations += judge_next(cluster.history, unwell=[STRUCK])

@@ -2,7 +2,7 @@
 
 It is the same group commit as on LevelDB, over a sorted map. ``MemoryDisk`` holds what survives a
 crash, and a ``MemoryEngine`` is one process's handle on it. A commit reaches the disk when its
-latency has passed. A test that crashes a node decides how much of the commit that is ``under_way``
+latency has passed. A test that crashes a node decides how much of the commit that is in flight
 reaches the disk.
 """
 

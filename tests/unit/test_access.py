@@ -175,14 +175,14 @@ def test_operators_are_refused_when_the_book_is_full_and_peers_are_not(monkeypat
     book = AccessRegistry()
     book.revoke("a", NOW_S, SKEW_S)
     book.revoke("b", NOW_S, SKEW_S)
-    with pytest.raises(Refused, match=r"2 revoked tokens, and no more than 2 .* 400 days"):
+    with pytest.raises(Refused, match=r"2 revoked tokens, and the limit is 2 .* 400 days"):
         book.revoke("c", NOW_S, SKEW_S)
     book.revoke("a", NOW_S + DAY_S, SKEW_S)
     book.set_quota("", Quota(1), NOW_S)
-    with pytest.raises(Refused, match="1 quotas of tenants"):
+    with pytest.raises(Refused, match="1 tenant quotas"):
         book.set_quota("shop", Quota(1), NOW_S)
     book.set_address("a1", Address("10.0.0.1", 1, 2, 3), NOW_S)
-    with pytest.raises(Refused, match="1 addresses of nodes"):
+    with pytest.raises(Refused, match="1 node addresses"):
         book.set_address("a2", Address("10.0.0.2", 1, 2, 3), NOW_S)
     book.take([(b"tc", struct.pack(">Q", NOW_S))], NOW_S)
     assert book.is_revoked("c", NOW_S)
@@ -294,7 +294,7 @@ def test_a_damaged_row_is_reported_as_such():
     """The node then puts its database aside, as for any other damage."""
     disk = MemoryDisk()
     disk.apply({ACCESS_PREFIX + b"tshop": b"short"})
-    with pytest.raises(CorruptBlock, match="access book"):
+    with pytest.raises(CorruptBlock, match="access registry"):
         started(disk)
 
 

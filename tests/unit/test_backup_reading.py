@@ -192,7 +192,7 @@ async def test_a_document_is_absent_if_most_owners_say_so(silent, is_sure, absen
 
 @pytest.mark.parametrize("hinted", [False, True])
 @pytest.mark.parametrize("owns", [False, True])
-@pytest.mark.parametrize("believes", [False, True])
+@pytest.mark.parametrize("is_readable", [False, True])
 @virtually
 async def test_what_a_node_has_counts_for_as_much_as_it_can_vouch_for(believes, owns, hinted):
     cluster = Cluster()

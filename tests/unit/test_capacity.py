@@ -11,7 +11,13 @@ from hypothesis import strategies as st
 from structlog.testing import LogCapture
 
 from cluster.config.topology import plan_cluster
-from kvnode.capacity.capacity import SPARE_BYTES, TOLD_S, Capacity, MemoryReservation, Resource
+from kvnode.capacity.capacity import (
+    SPARE_BYTES,
+    WARNING_TTL_S,
+    Capacity,
+    MemoryReservation,
+    Resource,
+)
 from kvnode.capacity.limits import (
     MemoryMonitor,
     connections_within,
@@ -49,7 +55,7 @@ def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
     ((missing, why),) = capacity.troubles.items()
     assert why == "refused new clients lately: all 7 connections were in use"
     assert "connections_max" in describe(found(missing.value, "a1", why=why)).do
-    now_s[0] += TOLD_S
+    now_s[0] += WARNING_TTL_S
     assert capacity.trouble == ""
     assert capacity.view().refused == {"connections": 1, "memory": 0}
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.clocks.guard import CONFIRMATION_S, READING_LIFE_MS, SETTLE_MS, ClockGuard
+from kvnode.clocks.guard import CONFIRMATION_S, READING_TTL_MS, SETTLE_MS, ClockGuard
 from kvnode.clocks.skew import ProbeReply
 from kvnode.topology.settings import LifecycleSettings
 
@@ -132,7 +132,7 @@ def test_a_node_that_jumps_alone_knows_without_a_message_and_never_confirms_it()
     machine.ahead_ms = 20_000
     assert machine.guard.confirmed_ms() == 0
     assert machine.guard.trouble == "its clock is 20 s ahead of those of most peers"
-    machine.run(READING_LIFE_MS - 1000)
+    machine.run(READING_TTL_MS - 1000)
     assert (machine.guard.is_wrong, machine.guard.jump_ms) == (True, 20_000)
     machine.run(1000)
     assert not machine.guard.is_wrong, "peers that are gone have no vote"

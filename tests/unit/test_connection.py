@@ -19,7 +19,7 @@ from kvnode.log import process_log
 from kvnode.record import Create, Record
 from kvnode.rpc import connection as connection_module
 from kvnode.rpc import links as links_module
-from kvnode.rpc import silence as silence_module
+from kvnode.rpc import liveness
 from kvnode.rpc import transport as transport_module
 from kvnode.rpc.connection import FLUSH_BYTES, Connection
 from kvnode.rpc.frames import FRAME_BYTES_MAX, HELLO_BYTES_MAX, ProtocolError, encode_frame
@@ -345,7 +345,7 @@ async def test_a_call_that_was_given_up_leaves_the_connection_to_the_others():
 
 async def test_a_faulty_answer_does_not_end_what_a_document_service_follows(monkeypatch):
     """Layouts, and what operators have said. It asks again, and uses the next good answer."""
-    for name in ("_FOLLOW_EVERY_S", "_FIRST_EVERY_S"):
+    for name in ("_POLL_INTERVAL_S", "_INITIAL_POLL_INTERVAL_S"):
         monkeypatch.setattr(client_module, name, 0.01)
     acceptor = Peer("a1", release="1.0.0")
     address = await acceptor.listen()
@@ -380,7 +380,7 @@ async def test_a_document_service_looks_for_a_new_node_where_it_has_moved_since(
     rings = rings_with({"a": [(A1,)]})
     client = document_service(rings, address)
     client.access.set_address("a2", Address(address[0], 1, address[1], 1), 1)
-    client._take(A1, [changed(rings.layouts["a"], add=[member("a2")]).encoded])
+    client._adopt_layouts(A1, [changed(rings.layouts["a"], add=[member("a2")]).encoded])
     assert client._transport._addresses[A2] == address
     await client.close()
     await acceptor.transport.close()
@@ -585,8 +585,8 @@ async def test_an_idle_side_gives_signs_of_life_and_one_that_hears_nothing_close
     listening, monkeypatch
 ):
     """Empty frames. So a blackholed link is noticed without a request on it."""
-    monkeypatch.setattr(silence_module, "HEARTBEAT_S", 0.01)
-    monkeypatch.setattr(silence_module, "SILENCE_S", 0.2)
+    monkeypatch.setattr(liveness, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(liveness, "SILENCE_S", 0.2)
     peer = listening.peer
     friend = await listening.introduce("a1")
     assert await friend.rest() == []

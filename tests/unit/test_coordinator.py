@@ -35,7 +35,7 @@ from kvnode.errors import (
     WriteTimeout,
 )
 from kvnode.record import Create, Record, SeenCreate, Tombstone, merge
-from kvnode.rpc.liveness import ANSWER_S
+from kvnode.rpc.liveness import PROBE_RESPONSE_S
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.store import (
@@ -43,7 +43,7 @@ from kvnode.store import (
     Fetched,
     ReadOptions,
     Stored,
-    StoredAlike,
+    UniformResults,
     WriteOptions,
     stored_in,
 )
@@ -71,7 +71,7 @@ DEADLINE_S = 2.0
 #: Far less than the deadline: a request that takes longer has waited for a node that hangs.
 SOON_S = 0.3
 #: What a request takes at most that waits for nodes that hang, and could do without them.
-PATIENT_S = ANSWER_S + 0.06
+PATIENT_S = PROBE_RESPONSE_S + 0.06
 CASES = 300
 
 
@@ -417,7 +417,7 @@ async def test_a_read_shows_what_a_quorum_has(region, random):
 async def test_what_one_slow_owner_has_is_not_absent(here):
     """A majority has nothing, and says so first, perhaps after a while."""
     region = Region(here)
-    first_s = [0.001] if here in OWNERS else [0.001, ANSWER_S + 0.1]
+    first_s = [0.001] if here in OWNERS else [0.001, PROBE_RESPONSE_S + 0.1]
     for slow, others_s in product(OWNERS, first_s):
         for quorum in (1, 2, 3):
             region.begin()
@@ -737,7 +737,7 @@ async def test_what_goes_as_usual_takes_the_short_way(monkeypatch):
     for kind, options in enumerate(kinds):
         keys = [(bytes([3 * kind + number] * 16), LIVE) for number in range(3)]
         found = await region.coordinator.create(keys, options, region._deadline_s)
-        assert isinstance(found, StoredAlike), "they are one write"
+        assert isinstance(found, UniformResults), "they are one write"
 
 
 @heres

@@ -23,12 +23,12 @@ from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.dispatch import Dispatch, OpenRequests
 from kvnode.rpc.frames import FRAME_BYTES_MAX, ProtocolError, encode_frame
 from kvnode.rpc.operations import (
-    ANSWERS,
     MERGE_RECORDS_MAX,
+    RESPONSE_TYPES,
     Op,
-    fault_in,
     fetched_from_wire,
     stored_from_wire,
+    validate_response,
 )
 from kvnode.services.access import AccessNews
 from kvnode.services.layout.phases import Layouts
@@ -42,7 +42,7 @@ from kvnode.services.removal.purge import Purge
 from kvnode.services.removal.receipts import EraseRequests
 from kvnode.services.repair.ledger import ComparisonLedger
 from kvnode.services.repair.tree_reader import TreeReader
-from kvnode.storage.commit import GATHERED_BYTES_MAX
+from kvnode.storage.commit import PENDING_BYTES_MAX
 from kvnode.store import Fetched, ReadOptions, Stored, Taken, WriteOptions
 from kvnode.system import SystemClock, SystemEntropy
 from kvnode.topology.ids import NodeId
@@ -385,11 +385,11 @@ OPTIONAL = {Op.FETCH: [1], Op.VOTE: [1], Op.PROMISE: [0], Op.READ: [0], Op.READ_
 OPTIONAL |= {Op.RESERVE: [1], Op.TAKE: [0, 1]}
 
 
-@pytest.mark.parametrize("op", ANSWERS, ids=lambda op: op.name)
+@pytest.mark.parametrize("op", RESPONSE_TYPES, ids=lambda op: op.name)
 def test_an_answer_with_other_fields_is_none(op):
     """Those who asked would fail by it, and a service that fails ends its node."""
     _, answer = RECORDED[op]
-    assert not fault_in(op, answer)
+    assert not validate_response(op, answer)
     wrong = [answer[:-1], [*answer, 0], []]
     for at in range(len(answer)):
         if at not in OPTIONAL.get(op, ()):
@@ -398,7 +398,7 @@ def test_an_answer_with_other_fields_is_none(op):
         if isinstance(answer[at], bytes):
             wrong += [[*answer[:at], "text", *answer[at + 1 :]]]
     for fields in wrong:
-        assert fault_in(op, fields).startswith("the answer is malformed: "), fields
+        assert validate_response(op, fields).startswith("the response is malformed: "), fields
 
 
 def test_an_inspection_is_answered_at_once_with_what_is_durable():
@@ -527,6 +527,6 @@ def test_only_owners_with_the_same_purge_vouch_for_records():
     merge(answers, 7, 1.0, ["a3", True, None, [ID, ENCODED[:-1]]])
     loop.run_all()
     assert answers.sent[0][2][0][:3] == [0, None, "corrupt-record"]
-    engine.put(b"much", bytes(GATHERED_BYTES_MAX))
+    engine.put(b"much", bytes(PENDING_BYTES_MAX))
     with pytest.raises(Overloaded):
         merge(answers, 7, 1.0, [None, True, 3, [ID, ENCODED]])

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvnode.clocks.guard import ClockGuard
 from kvnode.replica.cluster_state import Incarnation
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.liveness import ANSWER_S, HEARTBEAT_S, PROBE_S
+from kvnode.rpc.liveness import HEARTBEAT_S, PROBE_RESPONSE_S, PROBE_S
 from kvnode.rpc.operations import Op
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.gossip import Gossip
@@ -26,7 +26,7 @@ from tests.support.rings import member, rings_with
 
 A1, A2, A3 = (NodeId(name) for name in ("a1", "a2", "a3"))
 _LATENCY_S = 0.001
-_DOUBTED_S = HEARTBEAT_S + ANSWER_S
+_DOUBTED_S = HEARTBEAT_S + PROBE_RESPONSE_S
 #: Enough for everybody to have compared with somebody.
 ROUNDS_S = 5
 

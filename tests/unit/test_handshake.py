@@ -92,7 +92,9 @@ def test_a_length_above_the_cap_is_refused_from_the_header_alone(size):
     decoder = FrameDecoder()
     decoder.feed(struct.pack(">II", size, 0))
     if size > HELLO_BYTES_MAX:
-        with pytest.raises(ProtocolError, match=f"{size} bytes, allowed are {HELLO_BYTES_MAX}"):
+        with pytest.raises(
+            ProtocolError, match=f"{size} bytes exceeds the limit of {HELLO_BYTES_MAX}"
+        ):
             decoder.next_frame()
     elif size > 0:
         assert decoder.next_frame() is None

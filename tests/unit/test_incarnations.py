@@ -157,7 +157,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         self.messages_left -= 1
         return self.messages_left >= 0
 
-    @precondition(lambda self: self.replica.believes(0))
+    @precondition(lambda self: self.replica.is_readable(0))
     @rule()
     def is_written_to(self):
         """Others have it as well, so it can be rebuilt."""

@@ -35,7 +35,7 @@ class Voter:
         return self.replica.merge_verified(ID, encode(ID, record))
 
     async def sweep(self):
-        self.replica.remove_ended(ID, self.replica.records.indexed(ID), expiring=1, deleted=0)
+        self.replica.remove_obsolete(ID, self.replica.records.indexed(ID), expiring=1, deleted=0)
         await self.replica.durable()
 
 

@@ -40,7 +40,7 @@ async def test_the_replica_neither_merges_serves_nor_removes_it():
         replica.merge_verified(ID, encode(ID, LIVE), vouched=True)
     assert replica.fetch(ID, None) == (FetchResult.UNKNOWN, None)
     (bucket,) = replica.records.forest.all_buckets()
-    assert not replica.remove_ended(ID, bucket, expiring=1 << 40, deleted=1 << 40)
+    assert not replica.remove_obsolete(ID, bucket, expiring=1 << 40, deleted=1 << 40)
     replica.records.forget([ID])
     await replica.durable()
     assert replica.records.in_bucket(bucket, b"", 9) == [], "or the sweep would never get past it"

@@ -135,7 +135,7 @@ def test_an_owner_that_is_no_member_is_refused():
     assert (first.epoch, first.is_stable) == (1, True)
     plain = msgspec.msgpack.decode(first.encoded)
     plain["new"][5][1] = 3
-    with pytest.raises(ValueError, match="an owner is no member"):
+    with pytest.raises(ValueError, match="an owner is not a member"):
         decode_layout(msgspec.msgpack.encode(plain))
 
 
@@ -146,9 +146,9 @@ THREE = first_layout("a", [A1, A2, A3], PARTITIONS, 3)
 @pytest.mark.parametrize(
     ("add", "remove", "why"),
     [
-        ([], ["a9"], "a9 is no member"),
+        ([], ["a9"], "a9 is not a member"),
         ([A1], [], "a1 is a member of region a already"),
-        ([member("b1", "b")], [], "b1 is of region b, not a"),
+        ([member("b1", "b")], [], "b1 is in region b, not a"),
         ([], ["a2"], "2 nodes would be left in region a, which keeps 3 copies"),
         ([member(f"a{n}", number=n) for n in range(10, 1008)], [], "at most 1000 nodes"),
     ],
@@ -166,7 +166,7 @@ def test_a_layout_that_contradicts_itself_is_none():
         ({"old": (), "new": ()}, "different numbers of partitions"),
         ({"target": ()}, "different numbers of partitions"),
         ({"old": ()}, "different numbers of partitions"),
-        *(({name: stranger}, "is no member") for name in ("old", "new", "target")),
+        *(({name: stranger}, "is not a member") for name in ("old", "new", "target")),
         ({"old": (THREE.old[0][:2], *THREE.old[1:])}, "one set of owners"),
     ]
     for wrong, why in wrongs:

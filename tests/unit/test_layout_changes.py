@@ -330,7 +330,7 @@ def test_what_is_staged_together_is_planned_together():
     assert changes.planned_of == staged
     weights = {one.id: one.weight for one in changes.first_of(staged).members}
     assert weights == {"a1": 1, "a2": 1, "a3": 2, "a4": 1, "a9": 1}
-    with pytest.raises(Refused, match="a9 is no member"):
+    with pytest.raises(Refused, match="a9 is not a member"):
         changes.first_of(Staged(remove=(NodeId("a9"),)))
     changes.impossible = "too few nodes would be left"
     with pytest.raises(Refused, match="too few"):

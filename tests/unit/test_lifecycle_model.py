@@ -303,7 +303,7 @@ class Lives(RuleBasedStateMachine):
             for number in replica.records.forest.before(family, 0, first):
                 bucket = Bucket(family, 0, number)
                 for document_id, _ in replica.records.in_bucket(bucket, b"", len(IDS)):
-                    replica.remove_ended(document_id, bucket, expiring=expiring, deleted=deleted)
+                    replica.remove_obsolete(document_id, bucket, expiring=expiring, deleted=deleted)
 
     # What always holds --------------------------------------------------------------------
 
@@ -395,7 +395,7 @@ def _exchange(here, there):
         if held is not None and pull:
             here.merge_verified(document_id, held, vouched=True)
     for document_id in found.aside:
-        here.set_aside_late(document_id)
+        here.quarantine_if_late(document_id)
     for document_id in found.pull:
         result, known = there.fetch(document_id, None)
         if result is FetchResult.FOUND and known is not None:
@@ -431,7 +431,7 @@ ABLATIONS = {
     "untrusted owners push": {
         (Difference, "add"): lambda *pages, push, pull: _ADD(*pages, push=True, pull=pull)
     },
-    "what only an untrusted owner has stays": {(Replica, "set_aside_late"): lambda *_: False},
+    "what only an untrusted owner has stays": {(Replica, "quarantine_if_late"): lambda *_: False},
     "stale copies merged": {(Lifecycle, "admit"): lambda *one, vouched: _ADMIT(*one, vouched=True)},
     "promised whatever is held": {(Agreement, "_digest"): lambda *_: 0},
     "purged without promises": {

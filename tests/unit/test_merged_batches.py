@@ -88,7 +88,7 @@ class Merged:
             else:
                 if held is not None:
                     exceptions[index] = held
-        self.replica.when_durable(lambda: self.answered(exceptions), patient=False)
+        self.replica.when_durable(lambda: self.answered(exceptions), deferrable=False)
 
     def answered(self, exceptions):
         """Errors are compared by their text."""
@@ -212,7 +212,7 @@ def test_what_may_be_where_the_disk_can_not_be_read_is_never_said_to_be_absent(s
         life.join(document_id, LIVE)
     life.restart()
     life.disk.damaged = {record_key(document_id) for document_id in damaged & stored}
-    while life.replica.records.index_some(2):
+    while life.replica.records.index_next_page(2):
         pass
     for document_id in IDS:
         if document_id in damaged & stored:
@@ -253,7 +253,7 @@ def test_a_damaged_record_that_has_ended_goes_by_what_the_index_says(was):
     assert bool(life.indexed()) == ends
     for bucket in list(life.replica.records.forest.all_buckets()):
         for document_id, _ in life.replica.records.in_bucket(bucket, b"", len(IDS)):
-            assert life.replica.remove_ended(document_id, bucket, expiring=LATER, deleted=LATER)
+            assert life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
     life.loop.run_all()
     assert (record_key(IDS[0]) in life.disk.values) != ends
     assert life.replica.records.count == (0 if ends else 1)
@@ -281,7 +281,7 @@ def test_deletions_are_counted_and_endings_indexed_once_whatever_a_damaged_recor
     assert life.indexed() == lifetime
     for bucket in list(life.replica.records.forest.all_buckets()):
         for document_id, _ in life.replica.records.in_bucket(bucket, b"", len(IDS)):
-            life.replica.remove_ended(document_id, bucket, expiring=LATER, deleted=LATER)
+            life.replica.remove_obsolete(document_id, bucket, expiring=LATER, deleted=LATER)
     life.loop.run_all()
     assert (life.replica.records.deleted_count, life.indexed()) == (0, [])
     assert life.replica.records.count == len(records) - len(lifetime)

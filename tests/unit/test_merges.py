@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.rpc.connection import Lost
-from kvnode.rpc.merges import BATCH_BYTES_MAX, PATIENT_PAUSE_S, PAUSE_S, Merges
+from kvnode.rpc.merges import BATCH_BYTES_MAX, DEFERRED_PAUSE_S, PAUSE_S, Merges
 from kvnode.rpc.operations import MERGE_RECORDS_MAX, Op
 from kvnode.topology.ids import NodeId
 from kvnode.topology.ring import Target
@@ -21,11 +21,11 @@ class Wire:
         self.patience = []
 
     def request(self, node, op, deadline_s, fields, size_bytes, on_outcome):
-        hint_for, patient, _, flat = fields
+        hint_for, deferrable, _, flat = fields
         assert op is Op.MERGE
         assert size_bytes >= sum(map(len, flat)) / 2
         pairs = list(zip(flat[::2], flat[1::2], strict=True))
-        self.patience.append(patient)
+        self.patience.append(deferrable)
         self.requests.append((node, hint_for, pairs, deadline_s, on_outcome))
 
 
@@ -43,10 +43,10 @@ class Sending:
         self.wire = Wire()
         self.merges = Merges(self.loop.as_loop, self.wire)
 
-    def send(self, target, record=b"r", deadline_s=1.0, *, patient=True):
+    def send(self, target, record=b"r", deadline_s=1.0, *, deferrable=True):
         """Send one record, whose bytes are also its id."""
         told = Told()
-        self.merges.send([target], [record, record], deadline_s, told, awaited=not patient)
+        self.merges.send([target], [record, record], deadline_s, told, awaited=not deferrable)
         return told
 
     def outcomes(self, answer, count):
@@ -165,12 +165,12 @@ def test_a_lone_record_leaves_at_once_and_what_follows_waits_for_company():
 
     for number in (b"1", b"2", b"3"):
         sending.send(TARGETS[0], number)
-        sending.loop.run_until(sending.loop.now_s + PATIENT_PAUSE_S / 4)
+        sending.loop.run_until(sending.loop.now_s + DEFERRED_PAUSE_S / 4)
     assert len(sending.wire.requests) == 1
     sending.loop.run_all()
     assert [len(pairs) for _, _, pairs, *_ in sending.wire.requests] == [1, 3]
 
-    sending.loop.run_until(sending.loop.now_s + 2 * PATIENT_PAUSE_S)
+    sending.loop.run_until(sending.loop.now_s + 2 * DEFERRED_PAUSE_S)
     sending.send(TARGETS[0], b"4")
     sending.loop.run_until(sending.loop.now_s)
     assert len(sending.wire.requests) == 3
@@ -180,8 +180,8 @@ def test_a_lone_record_leaves_at_once_and_what_follows_waits_for_company():
 def test_a_batch_is_as_patient_as_its_least_patient_record(patience):
     """One create that needs this replica must not wait for those that don't."""
     sending = Sending()
-    for patient in patience:
-        sending.send(TARGETS[0], patient=patient)
+    for deferrable in patience:
+        sending.send(TARGETS[0], deferrable=deferrable)
     sending.loop.run_all()
     assert sending.wire.patience == [all(patience)]
 
@@ -191,8 +191,8 @@ def test_an_impatient_record_takes_the_waiting_ones_along():
     sending = Sending()
     sending.send(TARGETS[0])
     sending.loop.run_until(sending.loop.now_s)
-    sending.send(TARGETS[0], b"patient")
-    sending.send(TARGETS[1], b"urgent", patient=False)
+    sending.send(TARGETS[0], b"deferrable")
+    sending.send(TARGETS[1], b"urgent", deferrable=False)
     sending.loop.run_until(sending.loop.now_s + PAUSE_S)
     assert len(sending.wire.requests) == 3
 

@@ -224,7 +224,7 @@ def test_a_reader_that_has_gone_is_no_reason_to_fail():
     log = LogFile(writer)
     os.close(reader)
     log.write("nobody hears this\n")
-    assert log.reopen() == "it is no file"
+    assert log.reopen() == "the log is not a regular file"
     os.close(writer)
 
 

@@ -90,9 +90,9 @@ class Store:
             how = self.random.randrange(3)
             if how == 0:
                 self.held[document_id] = self.drawn(document_id)
-                self.records.replace_damaged(document_id, self.held[document_id])
+                self.records.replace_corrupt(document_id, self.held[document_id])
             elif how == 1 and bucket is not None:
-                self.records.remove_damaged(document_id, bucket)
+                self.records.remove_corrupt(document_id, bucket)
             else:
                 forgotten.append(document_id)
             self.restart()
@@ -231,10 +231,10 @@ def test_a_new_document_costs_no_look_at_the_disk(stored):
             with pytest.raises(CorruptRecord):
                 look(unsure)
     pages = 1
-    while store.records.index_some(2):
+    while store.records.index_next_page(2):
         pages += 1
     assert pages == stored // 2 + 1
-    assert not store.records.index_some(2)
+    assert not store.records.index_next_page(2)
     for look in looks:
         assert look(keyed) is None
 
@@ -253,7 +253,7 @@ def test_trees_that_are_rebuilt_leave_out_damaged_records():
     store.disk.apply({change_key(0): b"\xff" * 18})
     assert not store.records.restore(), "no batch has such a number"
     for _ in store.records.rebuild():
-        assert len(store.engine._gathered) <= 1, "it waits in time if the disk is slow"
+        assert len(store.engine._pending) <= 1, "it waits in time if the disk is slow"
         store.loop.run_all()
         interrupted = RecordStore(store.engine, residue_of(store.engine), PARTITIONS, BUCKET_MS)
         assert not interrupted.restore(), "the next start begins again"
@@ -277,6 +277,6 @@ def test_a_deletion_is_not_overlooked_that_comes_back_after_it_was_damaged():
     store.records.put(document_id, deleted, lifetime_of(deleted), None)
     store.loop.run_all()
     store.disk.apply({record_key(document_id): b"damaged"})
-    store.records.replace_damaged(document_id, live)
+    store.records.replace_corrupt(document_id, live)
     store.records.put(document_id, deleted, lifetime_of(deleted), live)
     assert store.records.indexed(document_id) == Bucket(Family.DELETED, 0, 2)

@@ -86,7 +86,7 @@ class Regions:
     def ask(self, node, op, fields):
         assert (op, node != A1) == (Op.COMPARED_SINCE, True)
         engine = self.replica._engine
-        assert outbox_key(self.outbox.last) not in {**engine._gathered, **engine.under_way}
+        assert outbox_key(self.outbox.last) not in {**engine._pending, **engine.batch_in_flight}
         region, rows = fields
         answer = asyncio.get_running_loop().create_future()
         said = [self.incarnations[node], *self.ledgers[node].answer(region, rows)]

@@ -20,7 +20,7 @@ from kvnode.replica.hints import decode_hint
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineSweep
-from kvnode.storage.commit import GATHERED_BYTES_MAX, PATIENT_PAUSE_S, PAUSE_S
+from kvnode.storage.commit import DEFERRED_PAUSE_S, PAUSE_S, PENDING_BYTES_MAX
 from kvnode.storage.keys import (
     HINT_PREFIX,
     RECORD_PREFIX,
@@ -277,12 +277,12 @@ def test_an_acknowledgement_brings_what_is_held_where_that_is_not_what_was_sent(
     holds = merged == second or (is_deletion and not vouched)
     assert held == (None if holds else encode(ID, merged))
     life.merge(ID, first)
-    assert life.engine._gathered == {}, "what adds nothing is not written"
+    assert life.engine._pending == {}, "what adds nothing is not written"
 
 
 @pytest.mark.parametrize("in_batch", [False, True])
-@pytest.mark.parametrize("patient", [False, True])
-def test_who_is_patient_leaves_time_for_more_writes(monkeypatch, patient, in_batch):
+@pytest.mark.parametrize("deferrable", [False, True])
+def test_who_is_patient_leaves_time_for_more_writes(monkeypatch, deferrable, in_batch):
     """After a batch of several writes, more are expected."""
     monkeypatch.setattr(f"{__name__}.COMMIT_S", 0.0)
     life = Life()
@@ -292,12 +292,14 @@ def test_who_is_patient_leaves_time_for_more_writes(monkeypatch, patient, in_bat
     ended_s, called_s = life.loop.now_s, list[float]()
     pair = ID, encode(ID, DELETED)
     if in_batch:
-        life.replica.merge_all([pair], lambda _: called_s.append(life.loop.now_s), patient=patient)
+        life.replica.merge_all(
+            [pair], lambda _: called_s.append(life.loop.now_s), deferrable=deferrable
+        )
     else:
         life.replica.merge_verified(*pair)
-        life.replica.when_durable(lambda: called_s.append(life.loop.now_s), patient=patient)
+        life.replica.when_durable(lambda: called_s.append(life.loop.now_s), deferrable=deferrable)
     life.loop.run_all()
-    pause_s = PATIENT_PAUSE_S if patient else PAUSE_S
+    pause_s = DEFERRED_PAUSE_S if deferrable else PAUSE_S
     assert called_s == [pytest.approx(ended_s + pause_s)]
 
 
@@ -334,7 +336,7 @@ def test_a_replica_whose_disk_is_behind_refuses_and_keeps_only_what_it_owes(life
 
     That a hint was refused takes a row, once for each target and partition.
     """
-    life.engine.put(b"much", bytes(GATHERED_BYTES_MAX))
+    life.engine.put(b"much", bytes(PENDING_BYTES_MAX))
     with pytest.raises(Overloaded):
         life.merge(ID, LIVE)
     with pytest.raises(Overloaded):
@@ -437,7 +439,7 @@ def test_a_replica_that_may_have_forgotten_something_neither_answers_nor_votes(l
         life.replica._owned = lambda _: False
     sure = doubt == "none"
     assert life.replica.serves(0) == sure
-    assert life.replica.believes(0) == (doubt in {"none", "no owner"})
+    assert life.replica.is_readable(0) == (doubt in {"none", "no owner"})
     assert life.replica.fetch(ID, None)[0] is (FetchResult.FOUND if sure else FetchResult.UNKNOWN)
     encoded = encode(ID, DELETED)
     if doubt == "fenced":
@@ -481,7 +483,7 @@ def test_what_the_index_lists_is_removed_if_it_has_ended(written, expiring, dele
         lifetime.ends_at_ms
         < {Family.LASTING: 0, Family.EXPIRING: expiring, Family.DELETED: deleted}[lifetime.family]
     )
-    assert replica.remove_ended(ID, bucket, expiring=expiring, deleted=deleted) == over
+    assert replica.remove_obsolete(ID, bucket, expiring=expiring, deleted=deleted) == over
     loop.run_all()
     assert ending_key(bucket, ID) not in disk.values
     assert (record_key(ID) in disk.values) == (lifetime is not None and not over)

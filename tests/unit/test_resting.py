@@ -90,7 +90,7 @@ def play(scenario, seed=1):
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch):
     monkeypatch.setattr(links, "REST_S", REST_S)
-    monkeypatch.setattr(links, "LOOK_S", LOOK_S)
+    monkeypatch.setattr(links, "IDLE_CHECK_S", LOOK_S)
 
 
 @pytest.mark.parametrize("asker", [0, 1], ids=["the one that dials", "the one that knocks"])
@@ -112,7 +112,7 @@ def test_a_link_that_nobody_uses_is_closed_until_one_side_needs_it(asker):
 def ask_all_the_time(seed, monkeypatch):
     """Both sides ask while the link is closed, is about to be, or is made by the other one."""
     monkeypatch.setattr(links, "REST_S", 0.05)
-    monkeypatch.setattr(links, "LOOK_S", 0.03)
+    monkeypatch.setattr(links, "IDLE_CHECK_S", 0.03)
     random = Random(seed)
 
     async def scenario(*peers):

@@ -218,7 +218,7 @@ async def test_owners_that_have_purged_more_ask_before_they_serve_a_document():
 @virtually
 async def test_disks_keep_up_with_a_restore(monkeypatch):
     """However long a batch is, few records wait in memory, and a busy owner gets them later."""
-    monkeypatch.setattr(commit, "GATHERED_BYTES_MAX", 0)
+    monkeypatch.setattr(commit, "PENDING_BYTES_MAX", 0)
     cluster, written = Cluster(), []
     for owner in cluster.owners.values():
         owner.commit_s = 0.1

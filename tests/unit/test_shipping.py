@@ -73,7 +73,7 @@ def test_what_is_no_batch_is_refused_as_such(codec, batch):
         zlib.compress(msgpack.packb({})),
         b"",
     ],
-    ids=["a bomb", "cut short", "no list", "nothing"],
+    ids=["a bomb", "truncated", "no list", "nothing"],
 )
 def test_a_compressed_batch_is_bounded_and_whole(batch):
     """Some bytes must not become gigabytes, nor half a batch a whole one."""

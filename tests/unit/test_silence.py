@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvnode.rpc.connection import Connection, Lost
 from kvnode.rpc.frames import FrameDecoder, encode_frame
 from kvnode.rpc.handshake import FEATURES
-from kvnode.rpc.liveness import ANSWER_S, FRAME_S, HEARTBEAT_S, PROBE_S, SILENCE_S
+from kvnode.rpc.liveness import FRAME_S, HEARTBEAT_S, PROBE_RESPONSE_S, PROBE_S, SILENCE_S
 from kvnode.rpc.operations import Op
 from kvnode.rpc.timers import COALESCING_S, Coalescing, DeadlineSweep
 from tests.support.handcranked import HandCrankedLoop
@@ -282,9 +282,9 @@ def test_who_hangs_is_doubted_and_then_given_up(hangs_s):
     other.hangs = True
     loop.run_until(10.0)
     (silent_at_s,) = one.silent_at_s
-    assert ANSWER_S - 0.1 <= silent_at_s - hangs_s <= HEARTBEAT_S + ANSWER_S + 0.1
+    assert PROBE_RESPONSE_S - 0.1 <= silent_at_s - hangs_s <= HEARTBEAT_S + PROBE_RESPONSE_S + 0.1
     assert one.closed_at_s - silent_at_s == pytest.approx(PROBE_S, abs=0.02)
-    assert one.closed_for == f"no sign of life for {PROBE_S:g} s"
+    assert one.closed_for == f"no response to a probe for {PROBE_S:g} s"
 
 
 def test_a_watched_peer_that_owes_an_answer_is_told_of_as_soon_as_others():
@@ -298,7 +298,7 @@ def test_a_watched_peer_that_owes_an_answer_is_told_of_as_soon_as_others():
         one.connection.request(Op.MERGE, loop.now_s + 5.0, [], 0, lambda _: None)
     loop.run_until(20.0)
     (silent_at_s,) = one.silent_at_s
-    assert silent_at_s <= 10.0 + HEARTBEAT_S + ANSWER_S + 0.1
+    assert silent_at_s <= 10.0 + HEARTBEAT_S + PROBE_RESPONSE_S + 0.1
     assert one.closed_at_s <= 10.0 + 3.7
 
 
@@ -313,7 +313,7 @@ def test_a_doubt_ends_a_dead_link_and_no_other():
     one.connection.doubt()
     one.connection.doubt()
     loop.run_until(40.0 + PROBE_S)
-    assert (one.sent, one.closed_for) == (4, f"no sign of life for {PROBE_S:g} s")
+    assert (one.sent, one.closed_for) == (4, f"no response to a probe for {PROBE_S:g} s")
 
 
 def test_a_watched_peer_that_hangs_right_after_a_doubt_is_given_up_in_time():
@@ -401,7 +401,7 @@ def test_a_frame_that_takes_others_for_its_own_content_is_given_up(later):
         return
     one.connection.request(Op.MERGE, 3.0, [], 0, lambda _: None)
     loop.run_until(3.0 + FRAME_S)
-    assert other.closed_for == f"a frame has not ended for {FRAME_S:g} s"
+    assert other.closed_for == f"a frame is still incomplete after {FRAME_S:g} s"
 
 
 @pytest.mark.parametrize(("one_speaks", "other_speaks"), [((), ()), (FEATURES, ()), ((), FEATURES)])
@@ -425,7 +425,7 @@ def test_peers_of_earlier_releases_get_and_send_heartbeats(one_speaks, other_spe
     assert not any(seen)
     other.is_cut = True
     loop.run_until(21.0 + SILENCE_S)
-    assert one.closed_for == f"nothing heard for {SILENCE_S:g} s"
+    assert one.closed_for == f"nothing received for {SILENCE_S:g} s"
 
 
 def test_all_kinds_of_sides_understand_each_other():

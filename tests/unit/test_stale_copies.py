@@ -238,7 +238,7 @@ def test_what_is_put_aside_is_judged_as_it_is_by_then(told_first):
     """A co-owner may have told its end since it was listed: it is not stale, and must stay."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
-    assert not replica.set_aside_late(_ID), "it was removed since it was listed"
+    assert not replica.quarantine_if_late(_ID), "it was removed since it was listed"
     live = encode(_ID, Record(Create(b"x", 1, 0, b"c" * 32, b"f" * 16)))
     replica.merge_verified(_ID, live, vouched=True)
     bucket = 1 + _DELETED_MS // replica.lifecycle.bucket_ms
@@ -249,7 +249,7 @@ def test_what_is_put_aside_is_judged_as_it_is_by_then(told_first):
         delete_at_ms = (bucket + 1) * replica.lifecycle.bucket_ms
         end = encode(_ID, Record(tombstone=Tombstone(_DELETED_MS, delete_at_ms)))
         replica.merge_verified(_ID, end, vouched=True)
-    assert replica.set_aside_late(_ID) is not told_first
+    assert replica.quarantine_if_late(_ID) is not told_first
     assert (replica.records.latest(_ID) is not None) is told_first
 
 
@@ -272,10 +272,10 @@ def test_a_damaged_record_is_not_judged():
     replica = new_replica(memory_engine(clock), clock, partitions=1)
     replica._engine.put(record_key(_ID), encode(_ID, Record(tombstone=Tombstone(1, 2)))[:-1] + b"x")
     with pytest.raises(CorruptRecord):
-        replica.set_aside_late(_ID)
+        replica.quarantine_if_late(_ID)
 
 
-LATE = Lost(StaleCopy.code, "its owners are asked", sent=False)
+LATE = Lost(StaleCopy.code, "was quarantined", sent=False)
 UNTRUSTED = Lost(Fenced.code, "it is being rebuilt", sent=False)
 
 

@@ -102,7 +102,7 @@ class Reading(NodePart):
     def _tree(self, partition: int, *, leaves: bool) -> Tree:
         check_partition(partition, self._reader.partitions)
         replica, forest = self._replica, self._replica.records.forest
-        believed, hinted = replica.believes(partition), replica.hints.holds_in(partition)
+        believed, hinted = replica.is_readable(partition), replica.hints.holds_in(partition)
         if not replica.serves(partition):
             doubted = not believed and (hinted or replica.owns(partition))
             return Tree(partition, serves=False, doubted=doubted, hinted=believed and hinted)
@@ -185,7 +185,7 @@ class Reading(NodePart):
             if replica.serves(partition) and (found := replica.get(document_id)) is not None:
                 held.append(found[1])
         with contextlib.suppress(CorruptRecord):
-            if replica.believes(partition) and (hint := replica.hinted(partition, document_id)):
+            if replica.is_readable(partition) and (hint := replica.hinted(partition, document_id)):
                 held.append(hint)
         return held
 

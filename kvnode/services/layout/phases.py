@@ -268,7 +268,7 @@ class Layouts(NodePart):
         # The answer says what this node knows, so that must be on its disk first.
         heard = partial(connection.reply, request_id, *self._fields(now))
         self._replica.require_space()
-        self._replica.when_durable(heard, patient=False)
+        self._replica.when_durable(heard, deferrable=False)
 
     def _send(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
         now, later = _split(layouts)
@@ -335,7 +335,7 @@ class Layouts(NodePart):
         self._adopted(before, layout)
         self._context.allow_writes(self.takes_part)
         self._transport.review()
-        self._replica.when_durable(self._now_durable, patient=False)
+        self._replica.when_durable(self._now_durable, deferrable=False)
 
     def _now_durable(self) -> None:
         self.versions = self._rings.versions

@@ -293,7 +293,7 @@ class Purge(NodePart):
             veto = self._agreement.holder_veto(proposal)
         promised = partial(connection.reply, request_id, [veto, self.absent()], 0)
         self._replica.require_space()
-        self._replica.when_durable(promised, patient=False)
+        self._replica.when_durable(promised, deferrable=False)
 
     def _purged(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         partition, bucket, newest_deleted_ms = fields

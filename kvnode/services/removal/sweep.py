@@ -114,7 +114,7 @@ class Sweep(NodePart):
         found = records.in_bucket(bucket, b"", limit)
         removed = 0
         for document_id, _ in found:
-            removed += self._replica.remove_ended(
+            removed += self._replica.remove_obsolete(
                 document_id,
                 bucket,
                 expiring=firsts[EXPIRING],

@@ -268,7 +268,7 @@ class Exchange(NodePart):
                 raise PeerLost("this side was untrusted meanwhile")
             whole &= await self._push(batch, pull=pull)
         for document_id in found.aside:
-            self.outcomes.quarantined += self._replica.set_aside_late(document_id)
+            self.outcomes.quarantined += self._replica.quarantine_if_late(document_id)
         # Reads see the disk, and the partition may be trusted next.
         if found.aside:
             await self._replica.durable()

@@ -67,7 +67,7 @@ class TreeReader:
             self._replica.learn_purge(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
             ours = self.root(partition, first_expiring)
-            doubted = not self._replica.believes(partition)
+            doubted = not self._replica.is_readable(partition)
             if doubted or state.purged_up_to != bucket or root != ours:
                 answer.append(
                     [partition, state.purged_up_to, state.newest_deleted_ms, ours, doubted]
@@ -75,7 +75,7 @@ class TreeReader:
         # The answer waits until everything that it calls equal is on this disk.
         compared = partial(connection.reply, request_id, [answer], 32 * len(answer))
         self._replica.require_space()
-        self._replica.when_durable(compared, patient=True)
+        self._replica.when_durable(compared, deferrable=True)
 
     def _tree(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         (spans,) = fields

@@ -1,9 +1,9 @@
-"""Handles database files that were damaged, or that a power cut left unfinished.
+"""Handles corrupt database files, and writes that were torn by a power cut.
 
-    logcheck.py      finds damage that LevelDB overlooks, and where an unfinished record begins
-    powercut.py      mends what a power cut leaves
-    mapped.py        reads all tables as files after one could not be read in memory
-    replacement.py   puts a damaged database aside and starts an empty one
+    logcheck.py      finds corruption that LevelDB overlooks, and the start of a torn batch
+    powercut.py      truncates torn writes
+    mapped.py        checks all tables after a crash with SIGBUS
+    replacement.py   sets a corrupt database aside, and creates an empty one
 
-The rule: only writes that were never acknowledged are cut off, and nothing is ever deleted.
+Invariant: only unacknowledged writes are truncated, and no file is ever deleted.
 """

@@ -1,25 +1,25 @@
-"""Reads LevelDB's logs as LevelDB does, and tells whether they are whole, torn or damaged.
+"""Parses LevelDB's log files, and determines whether they are intact, torn or corrupt.
 
-The write-ahead log (``*.log``) and the list of tables (``MANIFEST-*``) are both *logs*:
+The write-ahead log (``*.log``) and the manifest (``MANIFEST-*``) share the *log* format:
 
     log     := block of 32 KiB ...          the last one may be shorter
     block   := record ...                   a record never crosses into the next block
     record  := crc(4) length(2) type(1) payload(length)       little-endian
     crc     := masked CRC-32C of type and payload
 
-LevelDB appends a *batch* at once. It is either one record, or it has one record in each block that
-it touches: a FIRST one, MIDDLE ones and a LAST one. Behind the last batch there may be zeros, over
-which the next ones would have been written (``kvnode/native/env.h``).
+LevelDB appends one *batch* at a time. A batch is either a single record, or one record in each
+block that it spans: FIRST, any number of MIDDLE, and LAST. The last batch may be followed by
+preallocated zeros (``kvnode/native/env.h``).
 
 Rules
 -----
-1. A batch is *torn* if it is not whole and nothing valid was written behind it. That is what a
-   power cut leaves of a write in flight. Its 512-byte sectors may have reached the disk in any
-   order, or not at all. So later records of the same batch may be intact.
-2. Otherwise the log is *damaged* there. If a valid batch stands behind, it was written later, so
-   the broken one was whole once. The same holds if a change of a single bit, or another length,
-   makes the broken batch whole, unless that bit is in a sector that reads as never written.
-3. A last batch with more damage than that can't be told from a torn one.
+1. A batch is *torn* if it is invalid and no valid batch follows it. A power cut leaves a write in
+   flight in this state. Its 512-byte sectors may have reached the disk in any order, or not at all,
+   so later records of the same batch may be intact.
+2. Otherwise the log is *corrupt*. A valid batch after the invalid one was written later, so the
+   invalid one was once intact. The same applies if flipping a single bit or changing the length
+   makes the batch valid, unless that bit is in a sector that appears never to have been written.
+3. A last batch with more extensive corruption cannot be distinguished from a torn one.
 
 Source: LevelDB 1.23, doc/log_format.md, db/log_reader.cc and db/version_edit.cc. The formats are
 the same in 1.22, which plyvel bundles.
@@ -36,207 +36,219 @@ from crc32c import crc32c
 _BLOCK_BYTES: Final = 32 * 1024
 _PAGE_BYTES: Final = 4096
 #: The smallest unit that a disk writes atomically. A commit that overwrites preallocated zeros can
-#: be torn at any sector, because no change of the file's size waits for all of its data.
+#: be torn at any sector, because there is no file size update that waits for all of its data.
 _SECTOR_BYTES: Final = 512
-#: So many zeros at the end of a page mean that the page is missing. Texts and records have no such
-#: run of zeros just there.
+#: This many zeros at the end of a page mean that the page was not fully written. Real records have
+#: no such run of zeros at exactly that position.
 _ZEROS: Final = bytes(64)
 _HEADER: Final = struct.Struct("<IHB")
 #: The polynomial of CRC-32C, reflected.
 _POLYNOMIAL: Final = 0x82F63B78
 _FULL, _FIRST, _LAST = 1, 2, 4
-#: A batch of the write-ahead log begins with the number of its first change, and their count.
+#: A batch in the write-ahead log starts with its first sequence number and its count of changes.
 _BATCH: Final = struct.Struct("<QI")
-#: Finds the type of a record that may begin a batch. The batch's number follows the type, and its
-#: last byte is 0 because it has 56 bits.
+#: Matches the type byte of a record that may start a batch. The sequence number follows the type,
+#: and its last byte is 0 because it has only 56 bits.
 _BATCHES: Final = re.compile(rb"[\x01\x02](?=.{7}\x00)", re.DOTALL)
-#: The fields of a change in the list of tables, by tag: "v" is a number, "s" a string.
+#: The fields of a manifest entry (version edit), by tag: "v" is a varint, and "s" a string.
 _FIELDS: Final = {1: "s", 2: "v", 3: "v", 4: "v", 5: "vs", 6: "vv", 7: "vvvss", 9: "v"}
 _LOG_NUMBER_TAG, _REMOVED_TAG, _ADDED_TAG = 2, 6, 7
 
 
 class Break(NamedTuple):
-    #: Where the broken batch begins.
+    """The first invalid batch in a log."""
+
+    #: The offset at which the invalid batch starts.
     at: int
-    #: Whether the batch is damaged (rule 2); otherwise it is torn.
+    #: Whether the batch is corrupt (rule 2) rather than torn.
     is_corruption: bool
-    #: Whether the batch is broken because a part of it never reached the disk, and is zeros.
+    #: Whether part of the batch never reached the disk, and reads as zeros.
     has_missing_sector: bool
 
 
 def find_broken_batch(log: BinaryIO) -> Break | None:
-    """Return where a log stops being whole; None if it is whole. Reads a block at a time."""
-    offset, begun = 0, None
+    """Return the first invalid batch of a log; None if it is intact. Reads a block at a time."""
+    offset, batch_start = 0, None
     earlier = latest = b""
     while block := log.read(_BLOCK_BYTES):
-        place, size_bytes, view = 0, len(block), memoryview(block)
-        while place + _HEADER.size <= size_bytes:
-            crc, length, kind = _HEADER.unpack_from(block, place)
-            start = place + _HEADER.size
-            found = crc32c(view[start - 1 : start + length])
+        position, size_bytes, view = 0, len(block), memoryview(block)
+        while position + _HEADER.size <= size_bytes:
+            crc, length, kind = _HEADER.unpack_from(block, position)
+            start = position + _HEADER.size
+            computed = crc32c(view[start - 1 : start + length])
             if (
-                ((found >> 15 | found << 17) + 0xA282EAD8) & 0xFFFFFFFF != crc
+                ((computed >> 15 | computed << 17) + 0xA282EAD8) & 0xFFFFFFFF != crc
                 or start + length > size_bytes
                 or not _FULL <= kind <= _LAST
-                or (kind <= _FIRST) != (begun is None)
+                or (kind <= _FIRST) != (batch_start is None)
             ):
-                if begun is None and _is_room(block[place:], log):
+                if batch_start is None and _is_preallocated(block[position:], log):
                     return None
-                at = offset + place if begun is None else begun
-                if _has_other_length(block, place) or _has_flipped_bit(block, place):
+                at = offset + position if batch_start is None else batch_start
+                if _has_other_length(block, position) or _has_flipped_bit(block, position):
                     return Break(at, is_corruption=True, has_missing_sector=False)
-                is_followed = _goes_on(block, place, log, _next_number(earlier, latest), at)
-                return Break(at, is_followed, _lacks_sector(block, place))
-            if begun is None:
+                is_followed = _has_later_batch(
+                    block, position, log, _next_number(earlier, latest), at
+                )
+                return Break(at, is_followed, _lacks_sector(block, position))
+            if batch_start is None:
                 earlier, latest = latest, block[start : start + min(length, _BATCH.size)]
-                begun = offset + place
+                batch_start = offset + position
             if kind in (_FULL, _LAST):
-                begun = None
-            place = start + length
-        if begun is None and size_bytes < _BLOCK_BYTES and any(block[place:]):
-            begun = offset + place
+                batch_start = None
+            position = start + length
+        if batch_start is None and size_bytes < _BLOCK_BYTES and any(block[position:]):
+            batch_start = offset + position
         offset += size_bytes
     return (
-        Break(begun, is_corruption=False, has_missing_sector=False) if begun is not None else None
+        Break(batch_start, is_corruption=False, has_missing_sector=False)
+        if batch_start is not None
+        else None
     )
 
 
-def _is_room(rest: bytes, log: BinaryIO) -> bool:
-    """Return whether there are only zeros up to the end of a log."""
-    behind = log.tell()
+def _is_preallocated(rest: bytes, log: BinaryIO) -> bool:
+    """Return whether the rest of a log consists only of preallocated zeros."""
+    saved_offset = log.tell()
     while rest and not rest.strip(b"\0"):
         rest = log.read(_BLOCK_BYTES)
-    log.seek(behind)
+    log.seek(saved_offset)
     return not rest
 
 
 def _next_number(earlier: bytes, latest: bytes) -> int | None:
-    """Return the number that follows the latest batch; None if these batches have no numbers."""
+    """Return the sequence number that follows the latest batch; None if the log has none."""
     if len(earlier) < _BATCH.size or len(latest) < _BATCH.size:
         return None
     number, count = _BATCH.unpack(latest)
     return number + count if sum(_BATCH.unpack(earlier)) == number else None
 
 
-def _goes_on(block: bytes, place: int, log: BinaryIO, number: int | None, at: int) -> bool:
-    """Return whether a later batch stands behind the place where a log stops being whole.
+def _has_later_batch(
+    block: bytes, position: int, log: BinaryIO, number: int | None, at: int
+) -> bool:
+    """Return whether a valid batch follows the invalid record at ``position``.
 
-    It begins where the broken record ends, or anywhere if the length of that record is damaged too.
-    Text in a document, or old content of the disk, may look like a batch. So the batch must also
-    have a plausible number. The broken batch began ``at`` an offset, and each of its changes took
-    one number and at least one byte.
+    Such a batch starts where the invalid record ends, or anywhere if that record's length is
+    corrupt too. A document's content or stale disk content may look like a batch, so the batch must
+    also have a plausible sequence number: each change in the invalid batch used one number and at
+    least one byte.
 
     Args:
-        number: The lowest number that a later batch can have; None if this log has no numbers.
+        number: The lowest sequence number that a later batch can have; None if this log has none.
+        at: The offset in the log at which the invalid batch starts.
     """
-    while len(block) >= place + _HEADER.size:
-        _, length, _ = _HEADER.unpack_from(block, place)
-        start = place + _HEADER.size
-        places = [place, start + length]
-        places += (found.start() - _HEADER.size + 1 for found in _BATCHES.finditer(block, start))
-        for behind in places:
-            start = behind + _HEADER.size
+    while len(block) >= position + _HEADER.size:
+        _, length, _ = _HEADER.unpack_from(block, position)
+        start = position + _HEADER.size
+        candidates = [position, start + length]
+        candidates += (
+            match.start() - _HEADER.size + 1 for match in _BATCHES.finditer(block, start)
+        )
+        for candidate in candidates:
+            start = candidate + _HEADER.size
             numbered = int.from_bytes(block[start : start + 8], "little")
-            if (number is None or number <= numbered <= number + log.tell() - at) and _begins_batch(
-                block, behind
+            if (number is None or number <= numbered <= number + log.tell() - at) and _starts_batch(
+                block, candidate
             ):
                 return True
-        block, place = log.read(_BLOCK_BYTES), 0
+        block, position = log.read(_BLOCK_BYTES), 0
     return False
 
 
-def _begins_batch(block: bytes, place: int) -> bool:
-    if place + _HEADER.size > len(block):
+def _starts_batch(block: bytes, position: int) -> bool:
+    if position + _HEADER.size > len(block):
         return False
-    crc, length, kind = _HEADER.unpack_from(block, place)
-    end = place + _HEADER.size + length
+    crc, length, kind = _HEADER.unpack_from(block, position)
+    end = position + _HEADER.size + length
     if kind not in (_FULL, _FIRST) or end > len(block):
         return False
-    return _masked(crc32c(memoryview(block)[place + _HEADER.size - 1 : end])) == int(crc)
+    return _masked(crc32c(memoryview(block)[position + _HEADER.size - 1 : end])) == int(crc)
 
 
-def _has_flipped_bit(block: bytes, place: int) -> bool:
-    """Return whether a record is broken because of a single bit.
+def _has_flipped_bit(block: bytes, position: int) -> bool:
+    """Return whether a record is invalid because of a single flipped bit.
 
-    Each bit of the payload changes the CRC in its own way, whatever the other bits are. So the
-    difference between the two CRCs names the bit.
+    Each payload bit changes the CRC in a unique way, independently of the other bits, so the
+    difference between the stored and the computed CRC identifies the bit.
 
-    A missing sector may have held only one bit of the record that was set. So a sector of zeros
-    does not count as a flipped bit.
+    A missing sector may have contained only one set bit of the record, so a sector of zeros does
+    not count as a flipped bit.
     """
-    crc, length, _ = _HEADER.unpack_from(block, place)
-    end = place + _HEADER.size + length
+    crc, length, _ = _HEADER.unpack_from(block, position)
+    end = position + _HEADER.size + length
     if end > len(block):
         return False
-    found = crc32c(memoryview(block)[place + _HEADER.size - 1 : end])
-    if (difference := _masked(found) ^ crc).bit_count() == 1:
-        return _is_written(block, place, place + (difference.bit_length() - 1) // 8)
+    computed = crc32c(memoryview(block)[position + _HEADER.size - 1 : end])
+    if (difference := _masked(computed) ^ crc).bit_count() == 1:
+        return _is_written(block, position, position + (difference.bit_length() - 1) // 8)
     rotated = crc - 0xA282EAD8 & 0xFFFFFFFF
-    changed = found ^ (rotated >> 17 | rotated << 15) & 0xFFFFFFFF
-    # The change by the last bit; the loop goes on with the bit before it, and so on.
+    changed = computed ^ (rotated >> 17 | rotated << 15) & 0xFFFFFFFF
+    # Start with the last bit's effect on the CRC, and work backwards.
     change = _POLYNOMIAL
     for bit in range(8 * (length + 1)):
         if change == changed:
-            return _is_written(block, place, end - 1 - bit // 8)
+            return _is_written(block, position, end - 1 - bit // 8)
         change = change >> 1 ^ (_POLYNOMIAL if change & 1 else 0)
     return False
 
 
-def _is_written(block: bytes, place: int, offset: int) -> bool:
-    """Return whether the sector with ``offset`` has any data from the record at ``place`` on."""
+def _is_written(block: bytes, position: int, offset: int) -> bool:
+    """Return whether the sector with ``offset`` has nonzero bytes at or after ``position``."""
     sector = offset - offset % _SECTOR_BYTES
-    return any(block[max(sector, place) : sector + _SECTOR_BYTES])
+    return any(block[max(sector, position) : sector + _SECTOR_BYTES])
 
 
-def _has_other_length(block: bytes, place: int) -> bool:
-    crc, length, kind = _HEADER.unpack_from(block, place)
+def _has_other_length(block: bytes, position: int) -> bool:
+    """Return whether a record would be valid with a different length field."""
+    crc, length, kind = _HEADER.unpack_from(block, position)
     if not _FULL <= kind <= _LAST:
         return False
-    start = place + _HEADER.size
-    found = crc32c(bytes((kind,)))
+    start = position + _HEADER.size
+    computed = crc32c(bytes((kind,)))
     for end in range(start, len(block) + 1):
-        if _masked(found) == crc:
+        if _masked(computed) == crc:
             return bool(end != start + length)
-        found = crc32c(block[end : end + 1], found)
+        computed = crc32c(block[end : end + 1], computed)
     return False
 
 
-def _lacks_sector(block: bytes, place: int) -> bool:
-    """Return whether a broken record has a sector of zeros, or zeros up to the end of a page.
+def _lacks_sector(block: bytes, position: int) -> bool:
+    """Return whether an invalid record has a sector of zeros, or zeros up to the end of a page.
 
     The kernel may write a page back while the record is being copied into it.
     """
-    _, length, _ = _HEADER.unpack_from(block, place)
-    end = min(place + _HEADER.size + length, len(block))
-    sectors = range(place - place % _SECTOR_BYTES, end, _SECTOR_BYTES)
-    pages = range(place - place % _PAGE_BYTES, end, _PAGE_BYTES)
-    return not all(_is_written(block, place, sector) for sector in sectors) or any(
+    _, length, _ = _HEADER.unpack_from(block, position)
+    end = min(position + _HEADER.size + length, len(block))
+    sectors = range(position - position % _SECTOR_BYTES, end, _SECTOR_BYTES)
+    pages = range(position - position % _PAGE_BYTES, end, _PAGE_BYTES)
+    return not all(_is_written(block, position, sector) for sector in sectors) or any(
         block[: page + _PAGE_BYTES].endswith(_ZEROS) for page in pages
     )
 
 
 class Tables(NamedTuple):
-    """The files that a list of tables names at its end."""
+    """The set of files that a manifest lists after all its edits."""
 
-    #: The number of the first log whose writes are not in tables; None if the list names none.
+    #: The number of the oldest log that has not been flushed to tables; None if there is none.
     log_number: int | None
     #: The numbers of the tables.
     live: frozenset[int]
 
 
 def read_tables(manifest: bytes) -> Tables | None:
-    """Read a list of tables, as far as it is whole; None if the file is something else."""
+    """Parse the intact part of a manifest. Returns None if the file is not a manifest."""
     log_number, live = None, set()
     try:
         for change in _payloads(manifest):
-            place = 0
-            while place < len(change):
-                tag, place = _varint(change, place)
+            position = 0
+            while position < len(change):
+                tag, position = _varint(change, position)
                 values = []
                 for field in _FIELDS[tag]:
-                    value, place = _varint(change, place)
+                    value, position = _varint(change, position)
                     if field == "s":
-                        place += value
+                        position += value
                     values.append(value)
                 if tag == _LOG_NUMBER_TAG:
                     log_number = values[0]
@@ -250,47 +262,47 @@ def read_tables(manifest: bytes) -> Tables | None:
 
 
 class Changes(NamedTuple):
-    """The numbers of the changes in a write-ahead log."""
+    """The range of sequence numbers in a write-ahead log."""
 
     first: int
-    #: The number behind the last one.
+    #: The sequence number after the last one.
     stop: int
 
 
 def changes_in(log: bytes) -> Changes | None:
-    """Return the numbers of a log's changes, as far as it is whole; None without any batch."""
+    """Return the sequence numbers in the intact part of a log; None if it has no batch."""
     numbered = [_BATCH.unpack_from(batch) for batch in _payloads(log) if len(batch) >= _BATCH.size]
     return Changes(numbered[0][0], sum(numbered[-1])) if numbered else None
 
 
 def _payloads(log: bytes) -> Iterator[bytes]:
-    """Yield the batches of a log, joined from their records, up to the first broken one."""
+    """Yield a log's batches, reassembled from their records, up to the first invalid one."""
     found = find_broken_batch(io.BytesIO(log))
     end = found.at if found is not None else len(log)
-    whole = b""
+    batch = b""
     for first in range(0, end, _BLOCK_BYTES):
         block = log[first : min(first + _BLOCK_BYTES, end)]
-        place = 0
-        while place + _HEADER.size <= len(block):
-            _, length, kind = _HEADER.unpack_from(block, place)
-            place += _HEADER.size + length
-            payload = block[place - length : place]
-            whole = payload if kind in (_FULL, _FIRST) else whole + payload
+        position = 0
+        while position + _HEADER.size <= len(block):
+            _, length, kind = _HEADER.unpack_from(block, position)
+            position += _HEADER.size + length
+            payload = block[position - length : position]
+            batch = payload if kind in (_FULL, _FIRST) else batch + payload
             if kind in (_FULL, _LAST):
-                yield whole
+                yield batch
 
 
 def _masked(crc: int) -> int:
     return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
 
 
-def _varint(encoded: bytes, place: int) -> tuple[int, int]:
-    """Return a number with seven bits in each byte, and the place behind it."""
+def _varint(encoded: bytes, position: int) -> tuple[int, int]:
+    """Decode a varint, and return its value and the position after it."""
     value = 0
     for shift in range(0, 64, 7):
-        byte = encoded[place]
-        place += 1
+        byte = encoded[position]
+        position += 1
         value |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return value, place
-    raise ValueError("a number of more than 64 bits")
+            return value, position
+    raise ValueError("varint exceeds 64 bits")

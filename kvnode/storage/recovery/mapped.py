@@ -1,17 +1,18 @@
-"""Finds tables that can't be read, after such a table has ended the node's process with SIGBUS.
+"""Finds unreadable tables after the node's process has been killed by SIGBUS.
 
-LevelDB maps up to 1,000 tables into memory, and has no option against that. If the disk can't read
-a page of such a table, or the table was cut short, the process gets no error. It gets the signal
-SIGBUS, which ends it. The next process would read the same page and end as well.
+LevelDB memory-maps up to 1,000 tables, and has no option to disable that. If the disk cannot read a
+page of a mapped table, or the table is truncated, the process is killed by SIGBUS instead of
+getting an error. The next process would read the same page and be killed too.
 
 Rules
 -----
-1. Python's fault handler writes the signal that ends a process to a file beside the database.
-2. If a node finds SIGBUS there at its start, it first reads all tables as ordinary files, which
-   gives errors instead of signals. It leaves out tables that the database does not name: the signal
-   may have ended a compaction, and then the table that it was writing has no end.
-3. After any other end it reads none, because that would take minutes with a large database.
-4. An input/output error may pass, for example if a cable was loose. It is damage if it comes again.
+1. Python's fault handler records a fatal signal in a file next to the database.
+2. If a node finds SIGBUS there at start-up, it first reads all tables as ordinary files, which
+   yields errors instead of signals. It skips tables that the MANIFEST does not list: the signal may
+   have interrupted a compaction, whose output is then incomplete.
+3. After any other exit the tables are not read, because that takes minutes for a large database.
+4. An I/O error may be transient, for example from a loose cable. It counts as corruption only if it
+   recurs.
 
 Source: LevelDB, util/env_posix.cc (``NewRandomAccessFile``); mmap(2), "Errors".
 """
@@ -24,46 +25,46 @@ from typing import Final
 
 from kvnode.storage.recovery.powercut import manifest_tables
 
-#: The file to which the fault handler writes. It is empty as long as there was no fault.
+#: The fault handler's output file. It is empty unless there was a fault.
 FAULT_NAME: Final = "FAULT"
 #: The fault handler's name for SIGBUS.
 BUS_ERROR: Final = "Bus error"
-#: A whole table ends with these bytes.
-_TABLE_END: Final = 0xDB4775248B80FB57.to_bytes(8, "little")
+#: The magic number at the end of a complete table.
+_TABLE_MAGIC: Final = 0xDB4775248B80FB57.to_bytes(8, "little")
 _READ_BYTES: Final = 1024 * 1024
 
 
 def watch_for_faults(directory: Path) -> None:
-    """Have a signal that ends this process written down for the next start. Raises OSError."""
-    with (directory / FAULT_NAME).open("wb") as noted:
+    """Record any fatal signal in a file, for the next start to find. Raises OSError."""
+    with (directory / FAULT_NAME).open("wb") as fault_file:
         # The fault handler needs only a descriptor, and never closes it.
-        faulthandler.enable(os.dup(noted.fileno()), all_threads=False)
+        faulthandler.enable(os.dup(fault_file.fileno()), all_threads=False)
 
 
 def last_fault(directory: Path) -> str:
-    """Return the signal that ended the last process, such as BUS_ERROR; empty if there was none.
+    """Return the signal that killed the previous process, such as BUS_ERROR, or an empty string.
 
-    ``watch_for_faults`` deletes that information. Raises OSError.
+    Call this before ``watch_for_faults``, which clears the record. Raises OSError.
     """
-    noted = directory / FAULT_NAME
-    said = noted.read_text(encoding="utf-8", errors="replace") if noted.exists() else ""
-    return said.partition("\n")[0].removeprefix("Fatal Python error: ")
+    fault_file = directory / FAULT_NAME
+    text = fault_file.read_text(encoding="utf-8", errors="replace") if fault_file.exists() else ""
+    return text.partition("\n")[0].removeprefix("Fatal Python error: ")
 
 
 def unreadable_table(directory: Path) -> str | None:
-    """Say which table is damaged and how; None if all are whole. Raises OSError if it may pass."""
+    """Describe the first corrupt table; None if all are intact. Raises OSError on other errors."""
     for table in manifest_tables(directory):
         if is_unreadable(table):
             return f"{table.name} can't be read: {os.strerror(errno.EIO)}"
         with table.open("rb") as opened:
-            opened.seek(max(0, table.stat().st_size - len(_TABLE_END)))
-            if opened.read() != _TABLE_END:
-                return f"{table.name} was cut short"
+            opened.seek(max(0, table.stat().st_size - len(_TABLE_MAGIC)))
+            if opened.read() != _TABLE_MAGIC:
+                return f"{table.name} is truncated"
     return None
 
 
 def is_unreadable(path: Path) -> bool:
-    """Return whether reading a file ends with an input/output error. Raises OSError for others."""
+    """Return whether reading a file fails with EIO. Raises OSError on other errors."""
     buffer = bytearray(_READ_BYTES)
     try:
         with path.open("rb", buffering=0) as opened:

@@ -1,24 +1,25 @@
-"""Mends what a power cut leaves in the files of a database, before LevelDB opens them.
+"""Truncates writes that a power cut has torn, before LevelDB opens the database.
 
-It also finds damage that LevelDB overlooks: a length that leads past the end of a log, zeros
+It also detects corruption that LevelDB overlooks: a length that points past the end of a log, zeros
 between batches, and a missing log.
 
-LevelDB itself removes other remains of a power cut: tables and logs that no list names, and a new
-list of tables or ``CURRENT`` file (``*.dbtmp``) that was not yet in use. It syncs each of these
-before it names it. An empty log is whole.
+LevelDB itself removes the other remains of a power cut: tables and logs that no manifest lists, and
+a new manifest or ``CURRENT`` file (``*.dbtmp``) that was not yet in use. It syncs each file before
+referring to it. An empty log is intact.
 
 Rules
 -----
-1. The last batch of the newest log may be torn (``kvnode.storage.recovery.logcheck``). It is cut
-   off, because LevelDB would otherwise call the whole database corrupt. This batch was acknowledged
-   to nobody, for its sync never ended. Nor was a later one written, for that waits for the sync.
-2. If batches are not synced one by one (``storage.fsync`` is "interval" or "os"), several may have
-   been in flight, in two logs. The first one that is torn or lacks a sector is cut off, with all
-   that follow. So no later write stays without an earlier one. For the same reason the newer log is
-   emptied if the older one is whole but ends too early: LevelDB numbers all changes.
-3. The last change of the list of tables may be torn. It is cut off if all files are there that the
-   list names without this change, for LevelDB removes them only after it has synced the change.
-4. Anything else that is not whole is damage. Then no file is changed.
+1. The last batch of the newest log may be torn (``kvnode.storage.recovery.logcheck``). It is
+   truncated, because LevelDB would otherwise report the whole database as corrupt. That batch was
+   never acknowledged, because its fsync never returned. No later batch exists, because it would
+   have waited for that fsync.
+2. If batches are not synced individually (``storage.fsync`` is "interval" or "os"), several may
+   have been in flight, in two logs. The first one that is torn or lacks a sector is truncated along
+   with all later ones, so that no write survives without its predecessors. For the same reason, the
+   newer log is emptied if the older one is intact but its sequence numbers end too early.
+3. The last edit in the manifest may be torn. It is truncated if all files that the manifest lists
+   without it still exist, because LevelDB deletes files only after it has synced the edit.
+4. Anything else that is invalid is corruption, in which case no file is changed.
 
 Source: LevelDB 1.23, db/db_impl.cc (Open, MakeRoomForWrite, Write), db/version_set.cc
 (LogAndApply), db/filename.cc (SetCurrentFile), util/env_posix.cc (Sync).
@@ -40,6 +41,8 @@ from kvnode.storage.recovery.logcheck import (
 
 
 class Cut(NamedTuple):
+    """The truncation of a file of ``size_bytes`` at the offset ``at``."""
+
     file: Path
     at: int
     size_bytes: int
@@ -48,25 +51,24 @@ class Cut(NamedTuple):
         return f"{self.size_bytes - self.at} bytes at the end of {self.file.name}"
 
 
-class Found(NamedTuple):
-    """What ``inspect_files`` found in the files of a database."""
+class Inspection(NamedTuple):
+    """The result of ``inspect_files``."""
 
-    #: Why the database must not be opened, in words; None if no damage was found.
+    #: A description of the corruption; None if there is none.
     damage: str | None
-    #: What a power cut left unfinished, in the order in which it must be cut off. Empty if there is
-    #: damage.
+    #: The torn writes, in the order in which they must be truncated. Empty if there is corruption.
     cuts: Sequence[Cut] = ()
 
 
-def inspect_files(directory: Path, *, synced: bool = True) -> Found:
-    """Check the files of a database that no process has open. Raises OSError.
+def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
+    """Check a closed database for corruption and torn writes. Raises OSError.
 
     Args:
         synced: Whether each batch was synced before the next one was written (rule 2).
     """
     manifest = _manifest(directory)
     if manifest is None:
-        return Found("its CURRENT file names no list of tables")
+        return Inspection("its CURRENT file does not name a manifest")
     content = manifest.read_bytes()
     cuts = []
     if broken := find_broken_batch(BytesIO(content)):
@@ -74,29 +76,29 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Found:
     tables = read_tables(content[: broken.at] if broken else content)
     damaged = f"{manifest.name} is damaged at byte {broken.at if broken else 0}"
     if tables is None or tables.log_number is None or (broken and broken.is_corruption):
-        return Found(damaged)
+        return Inspection(damaged)
     missing = _missing(directory, tables)
     if missing is not None:
-        return Found(damaged if broken else f"{missing} is missing")
+        return Inspection(damaged if broken else f"{missing} is missing")
     logs = _logs(directory, tables.log_number)
-    for place, log in enumerate(logs):
+    for index, log in enumerate(logs):
         with log.open("rb") as opened:
             broken = find_broken_batch(opened)
-        if broken is None and (synced or _is_followed(log, logs[place + 1 :])):
+        if broken is None and (synced or _is_followed(log, logs[index + 1 :])):
             continue
         if broken and not _is_unfinished(broken, is_last=log == logs[-1], synced=synced):
-            return Found(f"{log.name} is damaged at byte {broken.at}")
-        # The newest log is cut first. If that is interrupted, the next start finds the rest.
-        sizes = [(later, later.stat().st_size) for later in reversed(logs[place + 1 :])]
+            return Inspection(f"{log.name} is damaged at byte {broken.at}")
+        # Truncate the newest log first, so that the next start can finish after an interruption.
+        sizes = [(later, later.stat().st_size) for later in reversed(logs[index + 1 :])]
         cuts += [Cut(later, 0, size_bytes) for later, size_bytes in sizes if size_bytes]
         if broken:
             cuts.append(Cut(log, broken.at, log.stat().st_size))
         break
-    return Found(None, cuts)
+    return Inspection(None, cuts)
 
 
 def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Cut]:
-    """Cut off what ``inspect_files`` finds unfinished, and return what that was. Raises OSError."""
+    """Truncate a database's torn writes, and return the cuts. Raises OSError."""
     cuts = inspect_files(directory, synced=synced).cuts
     for cut in cuts:
         with cut.file.open("r+b") as opened:
@@ -106,9 +108,9 @@ def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Cut]:
 
 
 def manifest_tables(directory: Path) -> Sequence[Path]:
-    """Return the tables that belong to a database, as far as its list of tables is whole.
+    """Return the table files that the intact part of the manifest lists. Raises OSError.
 
-    Others may lie beside them, which were being written when the process ended. Raises OSError.
+    The directory may hold further tables that were being written when the process died.
     """
     manifest = _manifest(directory) if (directory / "CURRENT").is_file() else None
     tables = read_tables(manifest.read_bytes()) if manifest is not None else None
@@ -127,15 +129,15 @@ def _is_unfinished(broken: Break, *, is_last: bool, synced: bool) -> bool:
 
 
 def _is_followed(log: Path, later: Sequence[Path]) -> bool:
-    """Return whether no write is missing between a whole log and the next one (rule 2)."""
+    """Return whether an intact log is followed by the next one without a gap (rule 2)."""
     if not later:
         return True
-    before, since = changes_in(log.read_bytes()), changes_in(later[0].read_bytes())
-    return before is not None and (since is None or since.first == before.stop)
+    before, after = changes_in(log.read_bytes()), changes_in(later[0].read_bytes())
+    return before is not None and (after is None or after.first == before.stop)
 
 
 def _manifest(directory: Path) -> Path | None:
-    """Return the list of tables that ``CURRENT`` names; None if it names none."""
+    """Return the manifest that ``CURRENT`` refers to; None if there is no such file."""
     name = (directory / "CURRENT").read_bytes().decode(errors="replace")
     known = name.startswith("MANIFEST-") and name.endswith("\n")
     manifest = directory / name.rstrip("\n")
@@ -143,7 +145,7 @@ def _manifest(directory: Path) -> Path | None:
 
 
 def _missing(directory: Path, tables: Tables) -> str | None:
-    """Return the name of a missing file that a list of tables names; None if all are there."""
+    """Return the name of a file that the manifest lists but that is missing, or None."""
     log = f"{tables.log_number:06d}.log"
     if tables.log_number and not (directory / log).exists():
         return f"the log {log}"
@@ -154,7 +156,7 @@ def _missing(directory: Path, tables: Tables) -> str | None:
 
 
 def _logs(directory: Path, first: int) -> Sequence[Path]:
-    """The logs whose writes are not in tables, the oldest first, without empty ones at the end."""
+    """Return the unflushed logs, oldest first, omitting empty ones at the end."""
     numbered = {int(log.stem): log for log in directory.glob("*.log") if log.stem.isdecimal()}
     later = [numbered[number] for number in sorted(numbered) if number >= first]
     while later and not later[-1].stat().st_size:

@@ -155,7 +155,7 @@ async def elected_in_one_region_only(self, document_id, fingerprint, deadline_s)
     return await hold_election(self._context, ring, document_id, fingerprint, deadline_s)
 
 
-@instead(Replica, "believes", "DID NOT RAISE", first_failing(_UNTRUSTED))
+@instead(Replica, "is_readable", "DID NOT RAISE", first_failing(_UNTRUSTED))
 def untrusted_copies_elsewhere_count(self, partition):
     """A replica that is being rebuilt vouches for what it has when other regions ask."""
     return True
@@ -193,7 +193,7 @@ def believed_after_its_region_was_given_up(self, original, context, fence_all):
     original(self, context, fence_all=lambda: None)
 
 
-@instead(Outbox, "_owe_whole", "assert 0 == 16", first_failing(_BACK))
+@instead(Outbox, "_schedule_all_partitions", "assert 0 == 16", first_failing(_BACK))
 def nothing_owed_to_a_region_that_is_back(self, region, since_ms):
     """A region that is back is told that it has everything that was written meanwhile."""
 

@@ -24,7 +24,7 @@ from kvnode.errors import Unavailable
 from kvnode.record import merge
 from kvnode.replica.hints import Hints
 from kvnode.replica.replica import Replica
-from kvnode.rpc import silence
+from kvnode.rpc import liveness
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.rpc.transport import Transport
@@ -58,7 +58,7 @@ from tests.unit import test_silence
 
 
 @instead(Engine, "barrier", "I18: ", played(random_history, 0))
-def acknowledged_before_it_is_durable(self, done, *, patient=False):
+def acknowledged_before_it_is_durable(self, done, *, deferrable=False):
     """A write is acknowledged at the end of the tick, and not after its commit."""
     self._loop.call_soon(done)
 
@@ -140,7 +140,7 @@ def hints_forgotten_at_restart(*_):
 )
 def reads_of_what_is_not_durable(self, key):
     """A read returns what a crash can still destroy."""
-    changes = self._disk.values | self.under_way | self._gathered
+    changes = self._disk.values | self.batch_in_flight | self._pending
     return changes.get(key)
 
 
@@ -304,7 +304,7 @@ def incarnations_not_counted(*arguments):
 )
 def own_pause_not_excused(patch):
     """A node that was paused takes all others for silent."""
-    patch.setattr(silence, "_STOOD_STILL_S", inf)
+    patch.setattr(liveness, "_PAUSE_THRESHOLD_S", inf)
 
 
 @instead(

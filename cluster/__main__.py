@@ -1,9 +1,8 @@
-"""The ``stele`` command: lists all commands, and turns errors into sentences.
+"""The ``stele`` command: registers all subcommands, and reports their errors.
 
-Exit codes: 0 done; 1 not done, or degraded; 2 what was typed or a file's content is wrong; 3 no
-node can be reached; 130 interrupted. An error is one sentence on standard error. With ``-o json``
-standard output has nothing but the result; for commands that change processes, that is the state
-after the change.
+Exit codes: 0 success; 1 failed or degraded; 2 invalid arguments or input; 3 no node is reachable;
+130 interrupted. Errors go to standard error. With ``-o json``, standard output has only the result.
+For commands that start or stop processes, the result is the state after the change.
 """
 
 import signal
@@ -138,7 +137,7 @@ _SHORT_HELP_CHARS: Final = 1_000
 
 class _Sections(TyperGroup):
     def format_commands(self, _: object, formatter: Any) -> None:  # noqa: ANN401 (of click)
-        """List the commands by section, each with its whole first sentence; typer cuts it off."""
+        """List the commands by section with their full first sentence, which typer truncates."""
         sections: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
         width = max(map(len, self.commands))
         for name, command in self.commands.items():
@@ -212,7 +211,7 @@ def _load(command: str) -> Callable[..., None]:
 
 
 def _command_in(arguments: Sequence[str]) -> str | None:
-    """Return the command that is to run; None for help, completion and typos, which need all."""
+    """Return the command to run, or None for help, completion and typos, which need them all."""
     first, *_ = *arguments, ""
     if first.startswith("--cluster"):
         return _command_in(arguments[1 if "=" in first else 2 :])
@@ -230,7 +229,7 @@ def main() -> None:
     """Entry point of ``stele`` and ``python -m cluster``."""
     streams.attach()
     for number in (signal.SIGTERM, signal.SIGHUP):
-        # What nohup, or a shell in the background, has the command ignore stays ignored.
+        # Keep ignoring signals that nohup or a background shell has set to be ignored.
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     try:

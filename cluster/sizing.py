@@ -1,15 +1,15 @@
-"""How large a cluster must be for a given load, and what limits it.
+"""Estimates how many nodes a workload needs, and which resource limits them.
 
 Rules
 -----
-1. A node is one process, and serves requests on one core. All nodes of all regions have the same
-   load, and every region has every document.
-2. A cluster is large enough when each node stays within all bounds. Where one cluster can't be
-   large enough, the documents are divided among several.
-3. Every coefficient was measured on one machine, and says where. Another machine, and documents of
-   another size, need other ones: ``make bench`` and ``make growth`` measure them.
+1. A node is one process, and serves requests on one core. The load is spread evenly over all nodes
+   of all regions, and every region stores every document.
+2. A cluster is large enough if each node stays within all resource limits. If the largest possible
+   cluster is too small, the documents are sharded over several clusters.
+3. The coefficients were measured on one machine with small documents. For other hardware or
+   document sizes, measure them again with ``make bench`` and ``make growth``.
 
-docs/capacity.md explains the laws.
+docs/capacity.md explains the model.
 """
 
 from itertools import count
@@ -18,27 +18,29 @@ from typing import Final, NamedTuple
 from kvnode.topology.settings import NODES_MAX
 from kvnode.topology.watching import LINKED_NODES
 
-#: With the unit, and where it was measured: rows of ``make bench``, ``make growth`` (12 nodes less
-#: 3) and ``make repair-cost``, and docs/internals/performance.md on large databases.
+#: Each coefficient has its unit and its source: a row of ``make bench``, ``make growth`` (the
+#: difference between 12 and 3 nodes) or ``make repair-cost``, or the section on large databases in
+#: docs/internals/performance.md.
 COEFFICIENTS: Final = {
-    "read": 52.0,  # us of CPU for a read by an owner; bench: read, R=1
-    "hop": 249.0,  # us to ask another node; growth
-    "create": 225.0,  # us for a create, all copies; bench: create, W=1
+    "read": 52.0,  # us of CPU for a read on a replica; bench: read, R=1
+    "hop": 249.0,  # us to forward a read to another node; growth
+    "create": 225.0,  # us for a create, on all replicas together; bench: create, W=1
     "ship": 108.0,  # us for a write from another region; growth
-    "rest": 0.007,  # cores of a node at rest; growth
-    "link": 5.9e-05,  # cores of a link at rest; growth
-    "process": 67e6,  # bytes of memory of a node; growth
-    "index": 0.01,  # share of the database that its indexes take in memory; large databases
-    "engine": 192 * 2**20,  # bytes of write buffers and cache of LevelDB, as they are set
-    "overhead": 135,  # bytes on disk for a document beside its text; large databases
-    "compressed": 0.51,  # size of text between regions; bench: regions
-    "answer": 620,  # bytes of an answer beside its text
-    "rebuilt": 4_400,  # documents a second that a new node receives; repair-cost
-    "repair rate": 8 * 2**20,  # bytes a second for repair of a node, as [antientropy] sets it
+    "rest": 0.007,  # cores used by an idle node; growth
+    "link": 5.9e-05,  # cores used by an idle connection to a peer; growth
+    "process": 67e6,  # bytes of memory for the node's process; growth
+    "index": 0.01,  # memory for table indexes, as a fraction of the database; large databases
+    "engine": 192 * 2**20,  # bytes of LevelDB's write buffers and cache, as configured
+    "overhead": 135,  # bytes on disk per document, besides its content; large databases
+    "compressed": 0.51,  # compression ratio of text between regions; bench: regions
+    "answer": 620,  # bytes of a response, besides the content
+    "rebuilt": 4_400,  # documents per second that a replacement node receives; repair-cost
+    "repair rate": 8 * 2**20,  # bytes per second; the default of antientropy.rate_bytes_per_s
 }
 
-#: What a node may use. These are choices: room for peaks and for a region that fails, for other
-#: traffic on a link of 10 Gbit/s, and a day in which a second host had better not be lost.
+#: A node's resource limits. They are chosen, not measured: they leave CPU for peaks and for a
+#: regional failover, and bandwidth for other traffic on a 10 Gbit/s link. A rebuild may take a day,
+#: during which a second host should not fail.
 BUSY_MAX: Final = 0.6
 NETWORK_BYTES_MAX: Final = 0.6 * 10e9 / 8
 REBUILD_S_MAX: Final = 86_400.0
@@ -47,13 +49,13 @@ DISK_BYTES_MAX: Final = 400e9
 
 
 class Demand(NamedTuple):
-    """What clients want of all regions together."""
+    """A workload, summed over all regions."""
 
     reads_per_s: float
     writes_per_s: float
     documents: float
     regions: int
-    #: In each region.
+    #: The replication factor in each region.
     copies: int = 3
     text_bytes: int = 1024
 
@@ -66,17 +68,19 @@ class Demand(NamedTuple):
 
 
 class Use(NamedTuple):
+    """The resources that one node uses."""
+
     cores: float
     memory_bytes: float
     disk_bytes: float
-    #: What it sends each second.
+    #: Bytes sent per second.
     network_bytes: float
-    #: How long a new node in its place takes to receive its documents.
+    #: The time that it takes to rebuild the node from its peers.
     rebuild_s: float
 
     @property
     def shares(self) -> dict[str, float]:
-        """How much of each bound that is, the highest share first. Memory has no bound."""
+        """The fraction of each limit that is used, highest first. Memory has no limit."""
         found = {
             "CPU": self.cores / BUSY_MAX,
             "disk": self.disk_bytes / DISK_BYTES_MAX,
@@ -91,27 +95,30 @@ class Use(NamedTuple):
 
 
 class Plan(NamedTuple):
+    """A deployment that is large enough for a workload."""
+
     clusters: int
-    #: In each region of each cluster.
+    #: Nodes per region, in each cluster.
     nodes: int
-    #: Of one node.
+    #: The resources that each node uses.
     use: Use
 
 
 def plan(demand: Demand) -> Plan:
-    """Return the fewest clusters that are large enough, with the fewest nodes."""
+    """Return the smallest deployment for a workload: fewest clusters, then fewest nodes."""
     most = NODES_MAX // demand.regions
     fullest = max(use(demand, most).shares.values())
-    # The load at rest is not divided, so it may take a few more than the share says.
+    # Sharding does not divide the idle load, so a few more clusters may be needed.
     for clusters in count(max(1, int(fullest))):
         part = demand.divided(clusters)
         for nodes in range(demand.copies, most + 1):
             if (used := use(part, nodes)).fits:
                 return Plan(clusters, nodes, used)
-    raise AssertionError("there are always more clusters")
+    raise AssertionError("count() never ends")
 
 
 def use(demand: Demand, nodes: int) -> Use:
+    """Return the resources that each node uses, given the number of nodes per region."""
     documents = demand.documents * demand.copies / nodes
     disk_bytes = documents * (demand.text_bytes + _of("overhead"))
     reads, created, _ = _rates(demand, nodes)
@@ -126,10 +133,11 @@ def use(demand: Demand, nodes: int) -> Use:
 
 
 def cores(demand: Demand, nodes: int) -> float:
-    """Return how busy a node is.
+    """Return the CPU cores that each node uses.
 
-    A request reaches any node. The more there are, the fewer reads reach an owner at once. At rest
-    a node costs more with each other one, but only until links between regions may rest.
+    Requests are spread over all nodes, so in a larger cluster more reads are forwarded. A node's
+    idle cost grows with the number of peers, up to the size at which idle cross-region connections
+    are closed.
     """
     reads, created, arriving = _rates(demand, nodes)
     work_us = (
@@ -142,7 +150,7 @@ def cores(demand: Demand, nodes: int) -> float:
 
 
 def sent_bytes(demand: Demand, nodes: int) -> float:
-    """Return what a node sends each second to others: what they ask for, copies, and shipments."""
+    """Return the bytes per second that a node sends to peers, for reads and replication."""
     reads, created, arriving = _rates(demand, nodes)
     asked = reads * _far(demand, nodes)
     copies = (created + arriving) * (demand.copies - 1)
@@ -151,14 +159,14 @@ def sent_bytes(demand: Demand, nodes: int) -> float:
 
 
 def _rates(demand: Demand, nodes: int) -> tuple[float, float, float]:
-    """Reads, creates, and writes that arrive from other regions, for each node and second."""
+    """Return a node's reads, creates and writes from other regions, each per second."""
     everywhere = nodes * demand.regions
     created = demand.writes_per_s / everywhere
     return demand.reads_per_s / everywhere, created, created * (demand.regions - 1)
 
 
 def _far(demand: Demand, nodes: int) -> float:
-    """The share of reads that reach a node which is no owner."""
+    """Return the fraction of reads that reach a node without a replica of the document."""
     return max(0.0, 1 - demand.copies / nodes)
 
 

@@ -1,4 +1,4 @@
-"""The module ``compression.zstd`` of Python 3.14, also for older ones."""
+"""Provides Python 3.14's ``compression.zstd``, from a backport on older versions."""
 
 import sys
 

@@ -13,6 +13,6 @@
     restoring.py   sends documents to a cluster
     exporting.py   writes documents as files that ``stele load`` reads
 
-The rule: no file changes once it is written, except the manifest. The manifest names only durable
+Invariant: no file changes once it is written, except the manifest. The manifest names only durable
 files, so a run that fails at any point leaves a usable backup.
 """

@@ -56,58 +56,58 @@ from kvnode.views.backup import (
 )
 
 _DIGEST_BYTES: Final = 8
-#: Places that one question names.
+#: The limit on places per request.
 _PLACES_MAX: Final = 1024
-#: By how much the times in records may be off: they come from the clocks of nodes.
+#: The allowance for clock error in the timestamps of records, which nodes assign.
 CLOCKS_MS: Final = 10_000
-#: Stands for "alive at some time" when the backup has no complete layer. It is later than 1970 by
-#: more than any request timeout, and earlier than any deletion.
+#: The time at which documents count as known to be alive if the backup has no complete layer. It is
+#: later than 1970 by more than any request timeout, and earlier than any deletion.
 _LONG_AGO_MS: Final = 86_400_000
-#: Partitions of a live cluster that are compared at once.
+#: The number of partitions that ``compare`` processes at a time.
 _GROUP: Final = 16
-#: How many missing documents are named.
+#: The limit on missing documents that are listed by id.
 _NAMED_MAX: Final = 10
 
 
 @dataclass
 class Comparison:
-    """What a backup has of some partitions, while it is brought up to date."""
+    """Brings a backup's state of some partitions up to date with their replicas."""
 
     nodes: Nodes
-    #: What the backup had before.
+    #: The backup's index before this run.
     index: Index
     partitions: Sequence[int]
-    #: Takes each new line, with its partition.
+    #: Receives the partition and the JSON of each new line.
     write: Callable[[int, bytes], None]
 
     def __post_init__(self) -> None:
         self._about = self.nodes.about
         self._digests = {one: self.index.digests(one) for one in self.partitions}
         self._loaded: dict[Place, Records] = {}
-        #: Ids of deletions in the places that were loaded.
+        #: The ids of the tombstones in the loaded places.
         self._deleted: set[bytes] = set()
-        #: Those of them that are erasures.
+        #: The subset of ``_deleted`` that was erased.
         self._erased: set[bytes] = set()
         self._changed: set[Place] = set()
-        #: The first buckets that are not over, by partition and family.
+        #: By partition and family, the first bucket that has not ended.
         self._first: Counter[tuple[int, int]] = Counter()
-        #: By partition, the nodes that were read to the end.
+        #: By partition, the nodes that were read completely.
         self.read: dict[int, list[str]] = {}
-        #: Nodes that were not, and why.
+        #: The nodes that could not be read completely, each with the reason.
         self.unread: dict[str, str] = {}
-        #: By place of the backup, the ids that nodes lack there, and how many nodes do.
+        #: By place, the ids that the backup has and nodes lack, with the number of such nodes.
         self._lacked: defaultdict[Place, Counter[bytes]] = defaultdict(Counter)
-        #: What has expired and was not taken over; see rule 5.
+        #: The ids of expired documents that were not added to the backup (rule 5).
         self._expired: set[bytes] = set()
-        #: Where records belong that were taken over in this run.
+        #: The place of each record that nodes returned in this run.
         self._found: dict[bytes, Place] = {}
-        #: Documents that are lost; see rule 4.
+        #: The ids of documents that the cluster has lost (rule 4).
         self.lost: set[bytes] = set()
-        #: Partitions with ids of which nobody could say what became of them.
+        #: The partitions with documents whose state the replicas could not determine.
         self.unsettled: set[int] = set()
 
     async def run(self) -> None:
-        """Compare with all nodes that answer, and write what is new. It may be repeated."""
+        """Compare with all responding nodes, and write the new lines. May be called again."""
         self.read = {partition: [] for partition in self._digests}
         self.unsettled.clear()
         self._lacked.clear()
@@ -117,7 +117,7 @@ class Comparison:
         for node, found in (await self._trees(leaves=True)).items():
             trees[node] = [tree for tree in found if tree.serves]
             if any(tree.doubted for tree in found):
-                self.unread[node] = "it is not sure of its copies, and has them compared"
+                self.unread[node] = "its replicas are suspect and are being repaired"
         self._drop_what_is_over([tree for found in trees.values() for tree in found])
         await self._read_new(trees)
         for node, found in trees.items():
@@ -131,7 +131,7 @@ class Comparison:
                 await self._settle(node, [row.id for row in rows if not self._has(row)])
 
     def doubtful(self) -> list[int]:
-        """Return the partitions that are; see rule 7."""
+        """Return the partitions in which the backup may be incomplete (rule 7)."""
         about = self.nodes.about
 
         def is_sure(read: Sequence[str]) -> bool:
@@ -143,7 +143,7 @@ class Comparison:
         ]
 
     def changed(self) -> dict[Place, Records]:
-        """The places that have changed, in order, each with all its records."""
+        """Return the changed places in order, each with all its records."""
         return {
             place: {
                 one: digest
@@ -153,11 +153,11 @@ class Comparison:
             for place in sorted(self._changed)
         }
 
-    # Asking -------------------------------------------------------------------------------------
+    # Querying nodes -------------------------------------------------------------------------------
 
     @contextmanager
     def _noting(self, node: str) -> Iterator[None]:
-        """Note that a node has fallen silent, and go on without it."""
+        """Record a node as unread if it fails inside this context, and continue without it."""
         try:
             yield
         except Silent as error:
@@ -175,7 +175,7 @@ class Comparison:
         return found
 
     async def _hinted(self) -> dict[str, list[Row]]:
-        """By node, what it keeps for others and does not have itself."""
+        """Return, by node, the records that it holds only as hints for other nodes."""
         found: defaultdict[str, list[Row]] = defaultdict(list)
         for node, trees in (await self._trees(leaves=False)).items():
             for tree in trees:
@@ -186,7 +186,7 @@ class Comparison:
         return found
 
     async def _pages(self, node: str, question: AskHinted | AskPage) -> AsyncIterator[list[Row]]:
-        """Ask a question until it is answered in full. Raises Silent."""
+        """Yield all pages of the response to a request. Raises Silent."""
         while True:
             answer = await self.nodes.ask(node, question, Rows)
             yield answer.rows
@@ -200,7 +200,7 @@ class Comparison:
     # Comparing ----------------------------------------------------------------------------------
 
     def _drop_what_is_over(self, trees: Iterable[Tree]) -> None:
-        """Forget the buckets that any owner says are over; see rule 5."""
+        """Drop the buckets that any replica reports as ended (rule 5)."""
         for tree in trees:
             for family, first in ((EXPIRING, tree.first_expiring), (DELETED, tree.first_deleted)):
                 bucket = tree.partition, family
@@ -215,10 +215,11 @@ class Comparison:
                     self._changed.add(marks)
 
     def _counts(self, place: Place) -> bool:
+        """Return whether a place is still compared, because its bucket has not ended."""
         return place.number >= self._first[place.partition, place.family]
 
     async def _read_new(self, trees: dict[str, list[Tree]]) -> None:
-        """Read partitions of which nothing is known, each from another owner in turn."""
+        """Read partitions that the backup lacks entirely, spreading them over their replicas."""
         owners: defaultdict[int, list[tuple[str, Tree]]] = defaultdict(list)
         for node, found in trees.items():
             for tree in found:
@@ -243,7 +244,7 @@ class Comparison:
             differing += [
                 one for one in sorted({**theirs, **ours}) if theirs.get(one, 0) != ours.get(one, 0)
             ]
-        # What is deleted must be known before the node's living documents are looked at.
+        # Load the tombstones first, so that a stale live copy on this node cannot undo a delete.
         for place in differing:
             if place.family == DELETED:
                 self._records(place)
@@ -261,8 +262,8 @@ class Comparison:
             await self._settle(node, unlike)
 
     async def _drop_what_is_gone(self) -> None:
-        """Find out what became of records that no node has where the backup has them."""
-        #: By node, and by the time until which the backup has every deletion.
+        """Resolve the records that the backup has in a place where no node has them."""
+        #: The ids to query, by node and by the time up to which the backup has every deletion.
         asked: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
         gone: defaultdict[bytes, list[Place]] = defaultdict(list)
         for place, lacked in self._lacked.items():
@@ -295,7 +296,7 @@ class Comparison:
                     self._put(place, document_id, None)
 
     def _places(self, tree: Tree) -> dict[Place, int]:
-        """The digests of all places in a tree that are compared and not empty."""
+        """Return the digests of a tree's non-empty places, except for ended buckets."""
         width = len(tree.leaves) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaves)
         leaves = enumerate(digests, tree.partition * width)
@@ -307,12 +308,9 @@ class Comparison:
         return found
 
     async def _settle(self, node: str, unlike: Sequence[bytes], alive_ms: int = 0) -> set[bytes]:
-        """Take over what all owners together have of some ids; see rule 3. Raises Silent.
+        """Fetch and add the merged records of all replicas for some ids (rule 3). Raises Silent.
 
-        Args:
-            alive_ms: As in ``AskRecords``.
-
-        Returns the ids of which there is nothing any more.
+        Returns the ids that no replica has any more. ``AskRecords`` explains ``alive_ms``.
         """
         absent: set[bytes] = set()
         start = 0
@@ -329,7 +327,7 @@ class Comparison:
             self.unsettled |= {self._partition(one) for one in ids if one not in told}
         return absent
 
-    # What the backup has --------------------------------------------------------------------------
+    # The backup's state ---------------------------------------------------------------------------
 
     def _partition(self, document_id: bytes) -> int:
         return partition_of(document_id, self._about.partitions)
@@ -338,7 +336,7 @@ class Comparison:
         return Place(self._partition(row.id), row.family, row.number)
 
     def _records(self, place: Place) -> Records:
-        """The records of a place, which may be changed."""
+        """Return a place's records, loading them on first use. The caller may modify them."""
         if place not in self._loaded:
             self._loaded[place] = self.index.records(place)
             if place.family == DELETED:
@@ -350,7 +348,7 @@ class Comparison:
         return self._records(self._place(row)).get(row.id) == row.digest
 
     def _take(self, row: Row) -> None:
-        """Write a record, unless the backup has it."""
+        """Add a record to the backup, unless the backup has it or a state that supersedes it."""
         place = self._place(row)
         if place.family != DELETED and row.id in self._deleted:
             return
@@ -362,7 +360,7 @@ class Comparison:
         if is_known:
             return
         if place.family == EXPIRING and self._has_expired(row):
-            # Its digest is still needed, for the other owners have it as well.
+            # Keep its digest for this run, because the other replicas have the record too.
             self._expired.add(row.id)
             self._put(place, row.id, row.digest, changed=False)
             return
@@ -375,7 +373,7 @@ class Comparison:
                 self._changed.add(_marks_of(place))
 
     def _has_expired(self, row: Row) -> bool:
-        """Whether a document that the backup does not have can no longer be read by clients."""
+        """Return whether a document has expired and is not in the backup yet."""
         now_ms = self._about.now_ms
         if row.number > now_ms // self._about.bucket_ms or row.id in self._records(
             self._place(row)
@@ -386,10 +384,10 @@ class Comparison:
     def _put(
         self, place: Place, document_id: bytes, digest: int | None, *, changed: bool = True
     ) -> None:
-        """Note that a place has a record in another state, or no longer.
+        """Set a record's digest in a place, or remove the record if ``digest`` is None.
 
         Args:
-            changed: Whether the backup will have it so.
+            changed: Whether the place must be written to the backup's index.
         """
         records, known = self._records(place), self._digests[place.partition]
         before = records.pop(document_id, 0)
@@ -408,16 +406,18 @@ def _marks_of(bucket: Place) -> Place:
 
 
 class Compared(msgspec.Struct):
-    #: Documents that were created or deleted since, and those that were forgotten.
+    """The differences between a backup and the live cluster."""
+
+    #: The numbers of documents that were created or deleted, and purged, since the backup.
     changed: int = 0
     purged: int = 0
-    #: Documents that are gone from the cluster, though nobody can have deleted them.
+    #: Documents that are gone from the cluster although they were not deleted.
     lost: int = 0
-    #: Documents that are older than the backup, and not in it as they are.
+    #: Documents that predate the backup, but are missing from it or differ there.
     missing: int = 0
-    #: The ids of the first of them.
+    #: The ids of the first missing documents.
     first: list[str] = []
-    #: How many partitions were compared with too few owners, and why nodes could not be read.
+    #: The number of partitions with too few replicas read, and the error of each unread node.
     doubtful: int = 0
     unread: dict[str, str] = {}
 
@@ -425,17 +425,17 @@ class Compared(msgspec.Struct):
 async def compare(
     nodes: Nodes, backup: Backup, report: Callable[[int], None] = lambda _: None
 ) -> Compared:
-    """Compare a backup with the live cluster, and change neither.
+    """Compare a backup with the live cluster, without changing either.
 
-    What differs was changed after the backup, or it is missing there. The times in the records say
+    A record that differs was either changed after the backup or missed by it. Its timestamps decide
     which.
 
     Args:
-        report: Told how many more partitions were compared.
+        report: Called with the number of partitions after each group.
     """
     manifest, found = backup.manifest, Compared()
     if reason := of_another_cluster(backup.storage, manifest, nodes.about):
-        raise BackupError(f"{reason}; name the one that was backed up, with --cluster.")
+        raise BackupError(f"{reason}. Choose the cluster that was backed up with --cluster.")
     index = Index(backup.storage, manifest.layers)
     known_to_ms = manifest.complete_to_ms - CLOCKS_MS
 

@@ -101,7 +101,7 @@ class _Erasure:
     def _find_superseded(
         self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[Place]
     ) -> None:
-        """Note the index files that list these documents with other digests than those to keep."""
+        """Find the index files that list these documents with digests other than those to keep."""
         leaves = {Place(partition, LASTING, tail_of(document_id)) for document_id in keep}
         for place in [*leaves, *buckets] if keep else ():
             for name, records in self._index.history(place):
@@ -111,7 +111,7 @@ class _Erasure:
                         self._listing.add(name)
 
     def _review(self, part: Part) -> None:
-        """Read a part, and note the documents that have expired or were purged."""
+        """Read a part, and collect its documents that have expired or were purged."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
         for partition, rows in groupby(lines, key=itemgetter(0)):
@@ -136,11 +136,11 @@ class _Erasure:
         self._reviewed[part.data.name] = review_at_ms
 
     def _find_purged(self, partition: int, purged: set[bytes]) -> None:
-        """Note the records from before the deletion of documents whose tombstones were purged."""
+        """Find the earlier live records of documents whose tombstones were purged."""
         buckets = self._index.buckets(partition)
         leaves = {Place(partition, LASTING, tail_of(document_id)) for document_id in purged}
         for place in [*leaves, *buckets]:
-            # The key of such a document has been used again.
+            # A document that is still in the index has a key that was reused.
             purged.difference_update(self._index.records(place))
         self._find_superseded(partition, dict.fromkeys(purged, _NOTHING), buckets)
 
@@ -155,7 +155,7 @@ class _Erasure:
                             self._rewrite.add(name)
 
     def _has_ended(self, partition: int, line: Line) -> bool:
-        """Whether a line's document has expired, or its tombstone was purged."""
+        """Return whether a line's document has expired, or its tombstone was purged."""
         if not 0 < line.ends_at_ms <= self._now_ms:
             return False
         bucket = line.ends_at_ms // self._manifest.bucket_ms
@@ -251,7 +251,9 @@ def _digest(line: Line) -> int:
     try:
         return digest_of(*record_of(line))
     except ValueError as error:
-        raise BackupError(f"The backup has an invalid line: {error}.") from error
+        raise BackupError(
+            f"the backup has an invalid line: {error}. Check it with `stele backup verify`."
+        ) from error
 
 
 def _without_content(line: Line) -> bytes:

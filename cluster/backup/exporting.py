@@ -1,12 +1,13 @@
-"""Writes the living documents of a backup as files that ``stele load`` reads back.
+"""Writes the live documents of a backup as files that ``stele load`` can read.
 
 Rules
 -----
-1. What is read back is equal: the text, and the rest of the time to live. A text that a format
-   can't hold so is left out and counted.
-2. Two documents with the same text stay two, because each gets an idempotency key from its id,
-   unless its record has the original key.
-3. With ids, a line is that of the backup. ``stele load --with-ids`` makes the same record from it.
+1. Loading an export restores the same content and the remaining TTL. A document that the format
+   cannot represent exactly is skipped and counted.
+2. Two documents with the same content stay separate, because each gets an idempotency key derived
+   from its id, unless its record has the original key.
+3. With ids, the lines are those of the backup, and ``stele load --with-ids`` recreates the same
+   records.
 """
 
 import csv
@@ -33,19 +34,22 @@ _BYTE_ORDER_MARK: Final = "\ufeff"
 
 
 class Form(StrEnum):
+    """The export formats: the values of ``--format``."""
+
     JSONL = "jsonl"
     CSV = "csv"
-    #: A directory with a file for each document. It has no times to live.
+    #: A directory with one file per document. TTLs are not preserved.
     TEXT = "text"
 
 
-#: Writes a document, unless the format can't hold it. Returns whether it did.
+#: Writes a document and returns True, or returns False if the format cannot hold it.
 Write = Callable[[Line], bool]
 
 
 def living(
     lines: Iterable[Line], now_ms: int, since_ms: int = 0, until_ms: int | None = None
 ) -> Iterator[Line]:
+    """Yield the live documents that were created from ``since_ms`` to before ``until_ms``."""
     for line in lines:
         if not exists(line, now_ms) or line.created_at_ms < since_ms:
             continue
@@ -54,14 +58,14 @@ def living(
 
 
 def exists(line: Line, now_ms: int) -> bool:
-    """Whether clients can read a document: it was not deleted, and has not expired."""
+    """Return whether a document is readable: neither deleted nor expired."""
     if line.deleted_at_ms is not None or line.content is None:
         return False
     return not line.expires_at_ms or line.expires_at_ms > now_ms
 
 
 def read_back(sources: Iterable[Source]) -> Iterator[Line]:
-    """Read what ``stele export --with-ids`` has written. Raises Unreadable."""
+    """Yield the lines of files from ``stele export --with-ids``. Raises Unreadable."""
     decode = msgspec.json.Decoder(Line).decode
     for source in sources:
         for number, text in read_lines(source):
@@ -75,22 +79,23 @@ def read_back(sources: Iterable[Source]) -> Iterator[Line]:
                 if parse_document_id(line.id) and line.content is not None:
                     yield line
                     continue
-                reason = "it lacks an id or a content"
+                reason = "the id or the content is missing"
             place = Place(source.name, number)
-            raise Unreadable(f"{place} is no line of `stele export --with-ids`: {reason}")
+            raise Unreadable(f"{place} is not a line from `stele export --with-ids`: {reason}")
 
 
 @contextmanager
 def writing_to(
     target: Path, form: Form, now_ms: int, *, with_ids: bool = False, marked: bool = False
 ) -> Iterator[Write]:
-    """Give what writes a document. The target appears only when everything is written.
+    """Yield a function that writes one document. The target appears only once it is complete.
 
     Args:
-        target: A new file or, for texts, a directory. "-" is standard output.
-        with_ids: Whether JSON has all that the backup has, in place of what ``stele load`` reads.
-        marked: Whether a table begins with a byte-order mark. Without it Excel takes the table for
-            one in an old encoding.
+        target: A new file, a new directory for the text format, or "-" for standard output.
+        with_ids: Whether to write the backup's full lines instead of the input format of ``stele
+            load``.
+        marked: Whether CSV starts with a byte-order mark. Without one, Excel assumes a legacy
+            encoding.
     """
     if str(target) == "-":
         if isinstance(sys.stdout, TextIOWrapper):
@@ -154,7 +159,7 @@ def _fields(line: Line, now_ms: int) -> dict[str, object]:
 
 
 def _is_text(line: Line) -> bool:
-    """Whether a document can be loaded from a format without escapes and attributes."""
+    """Return whether a document survives a format that has no escapes or attributes."""
     if line.encoding or decode_attributes(line.attributes).public != NO_ATTRIBUTES:
         return False
     content = line.content or ""

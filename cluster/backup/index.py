@@ -1,21 +1,21 @@
 """The index lists a backup's records by *place*: a leaf or a bucket of the nodes' hash trees.
 
 A run compares the nodes' digests with the index. That finds the few places that differ, and the new
-records in them, without reading the data of earlier runs. Only ``stele backup`` needs
-it; all documents can be read without.
+records in them, without reading the data of earlier runs. Only ``stele backup`` needs the index;
+all documents can be read without it.
 
 Rules
 -----
-1. An index file has an entry for each place that its part of a layer has changed, with the whole
-   list of the records there. So the newest entry of a place counts, and older ones are void.
+1. An index file has an entry for each place that its part of a layer changed, with the complete
+   list of that place's records. A place's newest entry supersedes its older ones.
 2. The digest of a place is the XOR of the digests of its records (``kvnode.replica.hashtree``).
-3. A place without records says that it has none any more.
+3. An entry without records means that the place has become empty.
 4. Places of the family ERASED exist in backups only. They list the erased documents of the DELETED
    bucket with the same number, so that a stale replica can't bring their content back.
 
     file    := count(4) place*count record*
     place   := family(1) partition(2) number(8) digest(8) records(4)
-    record  := id(16) digest(8)             those of the first place first
+    record  := id(16) digest(8)             in the order of their places
 """
 
 import struct
@@ -28,7 +28,7 @@ from cluster.backup.manifest import File, Layer, known_until
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, Place
 
-#: See rule 4.
+#: The family of places that list erased documents (rule 4).
 ERASED: Final = 3
 _COUNT: Final = struct.Struct(">I")
 _PLACE: Final = struct.Struct(">BHQQI")
@@ -116,7 +116,7 @@ class Index:
             entry = entry.previous
 
     def counts(self, first_expiring: int = 0) -> tuple[int, int]:
-        """Count the documents, of expiring ones those from this bucket on, and the deletions."""
+        """Count documents and tombstones, ignoring expiring buckets before ``first_expiring``."""
         documents = deletions = 0
         for places in self._partitions.values():
             for place, entry in places.items():
@@ -164,10 +164,13 @@ def _read_records(storage: Storage, entry: _Entry) -> Records:
 
 
 def digest_of(records: Records) -> int:
+    """Return a place's digest: the XOR of its records' digests."""
     return reduce(xor, records.values(), 0)
 
 
 class IndexWriter:
+    """Builds the content of an index file. Its length is the number of places."""
+
     def __init__(self) -> None:
         self._places = bytearray()
         self._records = bytearray()

@@ -1,6 +1,7 @@
-"""``manifest.json``: what a backup consists of. It is replaced last, so it names only whole files.
+"""Reads and writes ``manifest.json``, which lists the files of a backup.
 
-Times are milliseconds since 1970, and counts are numbers of lines unless they say otherwise.
+The manifest is replaced last, so it names only complete files. Times are milliseconds since 1970,
+and counts are numbers of lines unless stated otherwise.
 """
 
 import hashlib
@@ -22,7 +23,9 @@ VERSION: Final = 2
 
 
 class File(msgspec.Struct, frozen=True):
-    #: Its path below the directory of the backup.
+    """A file of a backup, with the size and checksum for verifying it."""
+
+    #: The path relative to the backup's directory.
     name: str
     bytes: int
     #: In hexadecimal digits.
@@ -30,7 +33,7 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """The changes in some partitions, in the order of the partitions."""
+    """The files that hold one layer's changes to a range of partitions, in partition order."""
 
     first_partition: int
     last_partition: int
@@ -47,30 +50,28 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Layer(msgspec.Struct, frozen=True):
-    """What had changed since the layer before."""
+    """The changes since the previous layer."""
 
-    #: The backup up to this layer has everything that was acknowledged before this time.
+    #: Up to this layer, the backup has every write that was acknowledged before this time.
     complete_to_ms: int
     finished_ms: int
-    #: "deletions": it only says which documents were deleted, without their content. Older releases
-    #: have made such layers.
+    #: Older releases also wrote "deletions" layers, which have only tombstones without content.
     kind: Literal["records", "deletions"] = "records"
     parts: list[Part] = []
-    #: Nodes that were not read, and why.
+    #: The nodes that could not be read, each with the reason.
     unread: dict[str, str] = {}
-    #: Partitions of which less than a majority of the owners in some region was read, or where they
-    #: could not say what became of a document, or which the run did not get to. Something that was
-    #: acknowledged may be missing.
+    #: The partitions in which acknowledged writes may be missing: less than a majority of some
+    #: region's replicas was read, a document's state was undetermined, or the run stopped early.
     doubtful: list[int] = []
-    #: How many documents are gone from the cluster though nobody can have deleted them. They stay
-    #: in the backup.
+    #: The number of documents that are gone from the cluster although they were not deleted. They
+    #: stay in the backup.
     lost: int = 0
     #: Whether the content that this layer makes obsolete was removed from the earlier layers.
     erasure_applied: bool = False
 
     @property
     def is_sure(self) -> bool:
-        """Whether the backup up to this layer has everything."""
+        """Whether the backup is known to be complete up to this layer."""
         return self.kind == "records" and not (self.unread or self.doubtful)
 
     def files(self) -> list[File]:
@@ -78,32 +79,34 @@ class Layer(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True):
+    """The content of ``manifest.json``: the cluster's identity, and the layers, oldest first."""
+
     version: int
     cluster_id: str
-    #: The number of partitions of the cluster, by which lines are ordered
+    #: The cluster's number of partitions, which determines the order of lines
     #: (``kvnode.topology.ids``).
     partitions: int
-    #: The length of a bucket of records that end.
+    #: The duration of an expiry or purge bucket.
     bucket_ms: int
-    #: Recognises the cluster's secret, on which the ids of tenants depend.
+    #: A fingerprint of the cluster secret, on which the ids of tenants' documents depend.
     secret_id: str
-    #: Documents that were not deleted, and deletions that are remembered, in all layers together.
+    #: The numbers of live documents and of tombstones, over all layers.
     documents: int = 0
     deletions: int = 0
     layers: list[Layer] = []
-    #: What operators have said of tokens and tenants (``kvnode.views.backup``). None: a release
-    #: that did not ask for it has made the backup.
+    #: Token revocations and tenant quotas (``kvnode.views.backup``). None in backups from releases
+    #: that did not save them.
     access: list[Entry] | None = None
 
     @property
     def complete_to_ms(self) -> int:
-        """All that was acknowledged before this time is in the backup; 0: nothing is sure."""
+        """The time before which all acknowledged writes are in the backup; 0 if there is none."""
         whole = [one for one in self.layers if one.kind == "records" and not one.doubtful]
         return max((one.complete_to_ms for one in whole), default=0)
 
     @property
     def newest(self) -> list[Layer]:
-        """The last layer of each kind. What it could not read, the backup may lack."""
+        """The last layer of each kind. Its gaps are the gaps of the whole backup."""
         return list({one.kind: one for one in self.layers}.values())
 
     def files(self) -> list[File]:
@@ -111,13 +114,13 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 def of_another_cluster(storage: Storage, manifest: Manifest, about: About) -> str:
-    """Say that a backup is not one of this cluster, as part of a sentence; "" if it is."""
+    """Return a message if a backup belongs to a different cluster, or "" if it matches."""
     ours = (manifest.cluster_id, manifest.partitions, manifest.bucket_ms, manifest.secret_id)
     if ours == (about.cluster_id, about.partitions, about.bucket_ms, about.secret_id):
         return ""
     return (
-        f"{storage} has a backup of cluster {manifest.cluster_id}, and this is cluster "
-        f"{about.cluster_id} or was created anew"
+        f"{storage} has a backup of cluster {manifest.cluster_id}, whose id, secret or "
+        f"partitioning differs from this cluster's ({about.cluster_id})"
     )
 
 
@@ -131,7 +134,10 @@ def describe_file(name: str, file: IO[bytes]) -> File:
 
 
 def known_until(layers: Sequence[Layer]) -> Callable[[int], int]:
-    """Tell until when the backup has every deletion in a partition; 0: it may lack any."""
+    """Return a function that gives the time up to which a partition's deletions are complete.
+
+    The function returns 0 if the backup may lack any deletion in that partition.
+    """
     whole = [
         (one.complete_to_ms, frozenset(one.doubtful))
         for one in layers
@@ -150,11 +156,11 @@ def read_manifest(location: Location) -> Manifest | None:
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BackupError(f"{path} is no manifest of a backup: {error}.") from error
+        raise BackupError(f"{path} is not a valid backup manifest: {error}.") from error
     if not 1 <= found.version <= VERSION:
         raise BackupError(
-            f"{path} has version {found.version} of the format, and this release reads {VERSION}; "
-            "use a newer stele."
+            f"{path} has format version {found.version}, but this release reads only up to "
+            f"version {VERSION}. Use a newer stele."
         )
     for file in found.files():
         if file.name.startswith("/") or ".." in Path(file.name).parts:

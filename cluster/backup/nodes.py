@@ -27,21 +27,21 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.backup import About, Batch, Question, Restored, joined
 
 _PATH: Final = "/admin/backup"
-#: A node that rests between pages may take a while, and more so under load.
+#: Nodes pause between pages, so a response may be slow, especially under load.
 _TIMEOUT_S: Final = 30.0
 _LEFT_ALONE_S: Final = 10.0
 _ABOUT_WITHIN_S: Final = 5.0
-#: Questions under way at once, to all nodes together.
+#: The limit on concurrent requests, over all nodes.
 _AT_ONCE: Final = 16
 _Answer = TypeVar("_Answer")
 
 
 class Silent(Exception):
-    """A node does not answer, or refuses. The message says why."""
+    """A node did not respond or rejected the request. The message has the reason."""
 
 
 class Nodes(AbstractContextManager["Nodes"]):
-    """The nodes of a cluster. Use it as a context. Raises Unreachable if none answers."""
+    """A context manager for connections to all nodes. Raises Unreachable if none responds."""
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}
@@ -56,13 +56,13 @@ class Nodes(AbstractContextManager["Nodes"]):
             now_ms=median_low(about.now_ms for about in given),
             record_version=max(about.record_version for about in given),
         )
-        #: Why nodes gave no answer, by name.
+        #: The error of each node that did not respond.
         self.failed = {name: str(error) for name, error in answers.missing.items()}
         for name in self.about.members.keys() - self._nodes.keys():
-            self.failed[name] = "the file that names the nodes does not know it"
+            self.failed[name] = "the node is not in the cluster file"
         now_s = time.monotonic()
         self._alone_until_s = dict.fromkeys(answers.missing, now_s + _LEFT_ALONE_S)
-        #: Open connections that nobody uses now.
+        #: By node, the idle keep-alive connections.
         self._idle: dict[str, list[http.client.HTTPConnection]] = {one: [] for one in self._nodes}
         self._threads = ThreadPoolExecutor(_AT_ONCE)
 
@@ -73,27 +73,28 @@ class Nodes(AbstractContextManager["Nodes"]):
                 connections.pop().close()
 
     def up(self) -> list[str]:
+        """Return the nodes that have not failed recently."""
         now_s = time.monotonic()
         return [name for name in self._nodes if self._alone_until_s.get(name, 0.0) <= now_s]
 
     async def restore(self, node: str, batch: Batch) -> Restored:
-        """Have a node bring documents to their owners. Raises RestoreError."""
+        """Send a batch to a node, which writes it to all replicas. Raises RestoreError."""
         try:
             found = await self._exchange(node, "/admin/restore", msgspec.json.encode(batch))
             return msgspec.json.decode(found, type=Restored)
         except Declined as error:
-            raise RestoreError(f"{node} does not take it: {error}") from error
+            raise RestoreError(f"{node} rejected the documents: {error}") from error
         except (NoAnswer, msgspec.MsgspecError) as error:
-            reason = f"{node} does not answer ({error})"
+            reason = f"{node} does not respond ({error})"
             return Restored(missed=len(batch.lines), reason=reason)
 
     async def ask(self, name: str, question: Question, answer: type[_Answer]) -> _Answer:
-        """Ask a node for digests or records. Raises Silent."""
+        """Query a node for digests or records. Raises Silent."""
         try:
             found = await self._exchange(name, _PATH, msgspec.msgpack.encode(question))
             return msgspec.msgpack.decode(found, type=answer)
         except Declined as error:
-            # It is there, and does not serve this now.
+            # The node is up and may accept the next request, so it is not skipped.
             raise Silent(f"{name}: {error}") from error
         except (NoAnswer, msgspec.MsgspecError) as error:
             self.failed[name] = str(error)
@@ -105,7 +106,7 @@ class Nodes(AbstractContextManager["Nodes"]):
         return await loop.run_in_executor(self._threads, self._send, name, path, body)
 
     def _send(self, name: str, path: str, body: bytes) -> bytes:
-        """Ask a node over a connection that is free, or a new one. Runs in a thread."""
+        """Send a request on an idle connection or a new one. Runs in a thread."""
         node, idle = self._nodes[name], self._idle[name]
         try:
             connection = idle.pop()
@@ -128,4 +129,5 @@ class Nodes(AbstractContextManager["Nodes"]):
 
 
 def ask_about(node: NodeSettings, timeout_s: float) -> About:
+    """Fetch the cluster's identity, clock and limits from a node."""
     return admin.get(_PATH, About)(node, min(timeout_s, _ABOUT_WITHIN_S))

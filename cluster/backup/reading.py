@@ -1,12 +1,13 @@
-"""``Backup`` reads a backup: the newest state of each document, and whether all files are sound.
+"""``Backup`` reads the newest state of each document in a backup, and verifies its files.
 
 Rules
 -----
-1. Each layer is in partition order, so layers are read side by side, a partition at a time. Memory
-   holds the ids of one partition and a limited amount of its content; the rest is spooled to disk.
+1. Each layer is in partition order, so all layers are read in parallel, one partition at a time.
+   Memory holds the ids of one partition and a limited amount of its content; the rest is spooled to
+   disk.
 2. The last line of an id wins. A line marked ``purged`` removes the document.
 3. Readers take no lock, and a backup run deletes the files that it has replaced. A reader that
-   misses a file continues with the new manifest.
+   finds a file missing continues with the new manifest.
 """
 
 import heapq
@@ -179,9 +180,9 @@ def open_backup(location: Location) -> Backup:
 
 
 def unpack(stream: BufferedReader, directory: Path) -> Backup:
-    """Write a backup that comes as a tar stream to an empty directory, and open it.
+    """Extract a backup from a tar stream into an empty directory, and open it.
 
-    The stream may be compressed, and the backup in a folder there. Raises BackupError.
+    The stream may be compressed, and the backup may be in a subdirectory. Raises BackupError.
     """
     packed = stream.peek(len(_ZSTD)).startswith(_ZSTD)
     try:
@@ -192,21 +193,25 @@ def unpack(stream: BufferedReader, directory: Path) -> Backup:
             for member in members:
                 _write(members, member, directory)
     except (tarfile.TarError, EOFError, zlib.error, LZMAError, zstd.ZstdError) as error:
-        raise BackupError(f"What comes in is no whole backup: {error}.") from error
+        raise BackupError(
+            f"the input is not a complete tar archive of a backup: {error}."
+        ) from error
     found = [path.parent for path in directory.rglob(MANIFEST)]
     if not found:
-        raise BackupError(f"What comes in has no {MANIFEST}: it is no backup, or was cut short.")
+        raise BackupError(f"the input has no {MANIFEST}: it is not a backup, or it is truncated.")
     if len(found) > 1:
-        raise BackupError(f"There are {len(found)} backups in there; unpack them, and name one.")
+        raise BackupError(
+            f"the input contains {len(found)} backups. Unpack it, and pass one of them."
+        )
     return open_backup(found[0])
 
 
 def _write(members: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> None:
-    """Write a file of an archive. A backup has nothing else than files."""
-    # Before 3.11.4, Python's own way follows any name and link out of the directory.
+    """Extract an archive member if it is a regular file. Backups contain nothing else."""
+    # Before Python 3.11.4, ``tarfile`` follows names and links out of the target directory.
     name = member.name.lstrip("/")
     if ".." in Path(name).parts:
-        raise BackupError(f"What comes in has a file outside the backup: {member.name!r}.")
+        raise BackupError(f"the input has a path outside the backup: {member.name!r}.")
     source = members.extractfile(member) if member.isreg() else None
     if source is not None:
         path = directory / name

@@ -27,30 +27,32 @@ from kvnode.views.backup import LINES_MAX, Batch, Line, Restored
 
 #: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
 _BATCH_BYTES: Final = 256 * 1024
-#: Batches on their way to one node. While one is on its way to the disk, the next one is read.
+#: Batches in flight per node. The next batch is read while the previous one is being synced.
 _AHEAD: Final = 2
 _AT_ONCE_MAX: Final = 16
-#: For how long a node that could not take a batch is left alone, if there is another owner.
+#: How long a node is avoided after a failed batch, if there is another replica.
 _LEFT_ALONE_S: Final = 2.0
 _AGAIN_AFTER_S: Final = 0.5
 
-#: Sends a batch to a node. Without an answer, all of it is missed.
+#: Sends a batch to a node. If there is no response, all its lines count as missed.
 Send = Callable[[str, Batch], Awaitable[Restored]]
 
 
 class RestoreError(Exception):
-    """A restore can't go on. The message is one whole sentence without its full stop."""
+    """A restore cannot continue. The message is a sentence without a full stop."""
 
 
 class Item(msgspec.Struct, frozen=True):
+    """A line to restore, and the time up to which the backup has its partition's deletions."""
+
     line: Line
     complete_to_ms: int
 
 
 def items(backup: Backup) -> tuple[Iterator[Item], Iterator[Item]]:
-    """The living documents of a backup, and its deletions; see rule 2.
+    """Return iterators over a backup's live documents and over its tombstones (rule 2).
 
-    The backup is read twice, so that nothing has to be remembered.
+    Each iterator reads the backup separately, so nothing is held in memory.
     """
     until = known_until(backup.manifest.layers)
 
@@ -65,17 +67,17 @@ def items(backup: Backup) -> tuple[Iterator[Item], Iterator[Item]]:
 def _partition(line: Line, partitions: int) -> int:
     document_id = parse_document_id(line.id)
     if document_id is None:
-        raise RestoreError(f"{line.id!r} is no id")
+        raise RestoreError(f"{line.id!r} is not a document id")
     return partition_of(document_id, partitions)
 
 
 def batches(
     found: Iterable[Item], owners: Sequence[Sequence[str]]
 ) -> Iterator[tuple[Sequence[str], Batch]]:
-    """Put documents that follow each other and have the same owners into one batch.
+    """Group consecutive documents that have the same replicas into batches.
 
     Args:
-        owners: Of each partition, in one region.
+        owners: The replicas of each partition, in one region.
     """
     lines: list[Line] = []
     last: tuple[Sequence[str], int] = (), 0
@@ -100,24 +102,24 @@ def batches(
 
 @dataclass
 class Sending:
-    """Sends documents, and counts what became of them."""
+    """Sends documents to their replicas with retries, and counts the results."""
 
-    #: As ``batches`` takes them.
+    #: The replicas of each partition, in one region.
     owners: Sequence[Sequence[str]]
     send: Send
-    #: Told how many documents have arrived.
+    #: Called with the number of documents in each delivered batch.
     advance: Callable[[int], None]
-    #: Give up after so long without any progress.
+    #: The restore fails after this long without progress.
     patience_s: float
-    #: The part of the time for which a node is kept busy; 1: all of it.
+    #: The fraction of the time for which a node is kept busy (1 = no throttling).
     share: float = 1.0
     total: Restored = field(default_factory=Restored)
-    #: Until when nodes are left alone that could not take a batch.
+    #: By node, the time until which it is avoided after a failed batch.
     _left_alone: dict[str, float] = field(default_factory=dict)
     _moved_s: float = 0.0
 
     async def run(self, *phases: Iterable[Item]) -> None:
-        """Send one phase after the other, until all documents have arrived. Raises RestoreError."""
+        """Send all documents, finishing each phase before the next. Raises RestoreError."""
         nodes = len({node for one in self.owners for node in one})
         at_once = min(_AHEAD * nodes, _AT_ONCE_MAX) if self.share == 1 else 1
         for found in phases:
@@ -125,11 +127,11 @@ class Sending:
             await side_by_side(self._deliver, batches(found, self.owners), at_once)
 
     async def _deliver(self, addressed: tuple[Sequence[str], Batch]) -> None:
-        """Send a batch to one owner after the other until all of it has arrived; see rule 3."""
+        """Send a batch to its replicas in turn, until one of them has stored all of it (rule 3)."""
         owners, batch = addressed
         while True:
             began_s = time.monotonic()
-            # The first one, unless others are to be preferred.
+            # Prefer the first replica, unless it has failed recently.
             node = min(owners, key=lambda one: max(self._left_alone.get(one, 0.0), began_s))
             answer = await self.send(node, batch)
             now_s = time.monotonic()
@@ -137,7 +139,7 @@ class Sending:
                 self._moved_s = now_s
                 self.total.add(answer)
                 self.advance(len(batch.lines))
-                # The nodes are to have as much time for others.
+                # Throttle, to leave the nodes time for clients.
                 await asyncio.sleep((now_s - began_s) * (1 / self.share - 1))
                 return
             if answer.is_full:

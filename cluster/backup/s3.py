@@ -9,8 +9,8 @@ Rules
    one sees the other, and backs off.
 2. The holder renews its lock object. One that is older than LOCK_EXPIRES_S, by the server's clock,
    was left by a process that died.
-3. A holder that could not renew for half of that time writes and deletes nothing any more, because
-   another writer may have taken over.
+3. A holder that could not renew for half of that time stops writing and deleting, because another
+   writer may have taken over.
 """
 
 import errno

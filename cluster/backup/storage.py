@@ -80,7 +80,7 @@ class Storage(ABC):
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[object]:
-        """Exclude other writers. Entering the context raises Locked in place of waiting."""
+        """Exclude other writers. Entering the context raises Locked instead of waiting."""
 
     def retention_warning(self) -> str:
         """Return a sentence if this storage is known to retain removed files, or else ""."""

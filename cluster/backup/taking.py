@@ -1,18 +1,18 @@
-"""``take`` makes one run: it reads all partitions, a group at a time, and adds a layer.
+"""``take`` performs one backup run: it reads all partitions in groups, and adds a layer.
 
 Rules
 -----
-1. The time of the run is noted before anything is read. What was acknowledged before is on some
-   owner or in a hint by then, and so it is found. Only a document that is deleted during the run
-   may be missing, with its deletion. The clock of this host may be ahead of those of the nodes,
-   which have written the times of deletions. So the earlier time counts.
-2. Several groups are read at once, from different nodes. They are written in their order.
-3. The layer names the partitions that are doubtful (``cluster.backup.comparing``).
-4. What a run has written belongs to the backup as soon as it is durable, and the partitions that
-   the run has yet to read are doubtful. So a run that was broken off needs no mending: the next
-   one finds what the backup lacks, as ever.
+1. The run's time is recorded before anything is read. Every write that was acknowledged earlier is
+   on a replica or in a hint by then, so it is found. Only a document that is deleted during the run
+   may be missing, along with its tombstone. This host's clock may be ahead of the nodes' clocks,
+   which timestamp the deletes, so the earlier of the two times is used.
+2. Several groups are read concurrently, from different nodes. They are written in order.
+3. The layer lists the partitions that may be incomplete (``cluster.backup.comparing``).
+4. Each part joins the backup as soon as it is durable, with the unread partitions marked as
+   doubtful. An interrupted run therefore needs no cleanup: the next run finds what is missing, as
+   usual.
 5. A run ends by removing the content that the cluster no longer holds (``cluster.backup.erasing``).
-6. Files that the manifest does not name may hold such content, so a run removes them at once:
+6. Files that the manifest does not name may hold such content, so a run removes them promptly:
    before it starts, and after each step that replaces files.
 """
 
@@ -45,17 +45,17 @@ from cluster.backup.storage import LAYER_ENDING, LAYER_ENDINGS, BackupError, Loc
 from cluster.backup.writing import Group, LayerWriter, merge, mergeable
 from kvnode.views.backup import TREES_MAX, V1_CONTENT_BYTES_MAX, About, joined
 
-#: Groups that are read at the same time.
+#: The number of groups that are read concurrently.
 _AT_ONCE: Final = 4
-#: Records of a group, about. So memory does not depend on how many there are.
+#: The approximate number of records per group, which limits memory use.
 _GROUP_RECORDS: Final = 40_000
-#: In how many groups a run is divided at least, so that its progress can be seen.
+#: The minimum number of groups in a run, so that the progress bar moves.
 _GROUPS_MIN: Final = 16
-#: How often a group is compared if too few owners were read.
+#: The number of attempts for a group in which too few replicas were read.
 _TRIES: Final = 2
-#: For so long a run waits for another one, which is over soon unless it has much to write.
+#: How long a run waits for the lock. Another run finishes quickly unless much has changed.
 _WAIT_S: Final = 300.0
-#: What an interrupted first run may leave behind, also one of an older release.
+#: The files that an interrupted first run may leave, including runs of older releases.
 _LEFTOVERS: Final = (*LAYER_ENDINGS, "unfinished.json", f"{MANIFEST}.new")
 
 
@@ -118,7 +118,7 @@ async def _read(
     writer: LayerWriter,
     report: Callable[[int, int], None],
 ) -> None:
-    """Read all partitions; see rule 2."""
+    """Read groups of partitions concurrently, and write them in order (rule 2)."""
     total = nodes.about.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
     records = _GROUP_RECORDS * V1_CONTENT_BYTES_MAX // nodes.about.content_bytes_max
@@ -229,7 +229,8 @@ async def _locked(storage: Storage) -> AsyncIterator[None]:
             except Locked as error:
                 if loop.time() >= deadline_s:
                     raise BackupError(
-                        f"Another backup to {storage} is in progress; try again when it is done."
+                        f"another backup to {storage} is in progress. Try again when it has "
+                        "finished."
                     ) from error
             # In S3, two runs that try at the same moment both back off.
             await asyncio.sleep(1.0 + secrets.randbelow(1000) / 1000)

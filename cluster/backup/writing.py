@@ -1,17 +1,17 @@
-"""``LayerWriter`` writes what a run finds as a layer of a backup; ``merge`` makes one of several.
+"""``LayerWriter`` writes a run's changes as a layer, and ``merge`` combines several layers.
 
 Rules
 -----
-1. Lines stand in the order of their partitions, and those of one partition in the order in which
-   they were found. ``Group`` brings them into that order, for a few partitions at a time.
-2. A part is closed when it is large enough, and when the run ends, however it does. It is durable
-   then, and belongs to the backup. Until then nobody sees its files.
-3. A backup that is continued for years has few files. There are at most LAYERS_MAX layers, unless
-   each is far larger than the next one. When there are more, the newest are merged with all before
-   them that are not larger than they are together. So a line is written again only a few times,
-   however many runs there are.
-4. The merged layer vouches for what the last of the old ones did. So those behind the last one that
-   vouches for everything are merged with each other only.
+1. Lines are in partition order, and within a partition in the order in which they were found.
+   ``Group`` sorts them, a few partitions at a time.
+2. A part is closed when it is large enough, and when the run ends, even by an error. It is then
+   durable and part of the backup. Until then, readers ignore its files.
+3. A backup stays at few files even after years. It has at most LAYERS_MAX layers, unless each is
+   far larger than the next. Beyond that, the newest layers are merged with every preceding layer
+   that is not larger than their sum. A line is thus rewritten only a few times, however many runs
+   there are.
+4. A merged layer inherits the completeness of its newest input. The layers after the last complete
+   one are therefore merged only with each other.
 5. A layer has one line for each id. If a run finds a stale copy first and its erasure later, the
    content is never written to the backup.
 """
@@ -35,12 +35,12 @@ from cluster.backup.storage import INDEX_ENDING, LINES_ENDING, Storage
 from cluster.zstd import zstd
 from kvnode.views.backup import Place
 
-#: A part is closed when its compressed lines are as long.
+#: A part is closed once its compressed lines reach this size.
 PART_BYTES: Final = 32 * 1024 * 1024
 LAYERS_MAX: Final = 16
-#: Lines that are compressed together. More of a group are kept on disk.
+#: How much is compressed into one frame. A group that is larger is spooled to disk.
 _FRAME_BYTES: Final = 2 * 1024 * 1024
-#: Into how many groups the partitions are divided, each of which needs memory.
+#: The number of groups into which a merge divides the partitions, to limit memory use.
 _GROUPS: Final = 64
 
 
@@ -54,13 +54,13 @@ class Group:
     next_partition: int
     #: The places that have changed, each with all its records.
     places: Mapping[Place, Records] = field(default_factory=dict)
-    #: See ``Layer``.
+    #: As in ``Layer``: incomplete partitions, unread nodes and lost documents.
     doubtful: Sequence[int] = ()
     unread: Mapping[str, str] = field(default_factory=dict)
     lost: int = 0
     #: The number of lines, not counting superseded ones.
     count: int = 0
-    #: See ``Part``.
+    #: As in ``Part``: the newest record version, and the earliest expiry or purge.
     record_version: int = 1
     review_at_ms: int = 0
 
@@ -166,7 +166,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
 
     def add(self, group: Group) -> None:
         """Add the next group of partitions."""
-        # If the group is written only in part, nothing is left to commit.
+        # Detach the file while writing, so that a partly written group is never committed.
         data, self._data = self._data, None
         try:
             if group.count or group.places:
@@ -232,7 +232,7 @@ def earliest(a_ms: int, b_ms: int) -> int:
 
 
 def mergeable(layers: Sequence[Layer]) -> list[Layer]:
-    """Choose which layers are to be merged, if any; see rules 3 and 4."""
+    """Return the layers that should be merged, or an empty list (rules 3 and 4)."""
     sure = [at for at, one in enumerate(layers, 1) if one.is_sure]
     behind = sure[-1] if sure else 0
     return _mergeable(layers[:behind]) or _mergeable(layers[behind:])
@@ -253,7 +253,7 @@ def _mergeable(layers: Sequence[Layer]) -> list[Layer]:
 
 
 def merge(storage: Storage, manifest: Manifest, layers: Sequence[Layer], name: str) -> Layer:
-    """Write one layer, in a new directory, that says what several say that follow each other."""
+    """Merge consecutive layers into one, which is written to the new directory ``name``."""
     index, backup = Index(storage, layers), Backup(storage, replace(manifest, layers=[*layers]))
     size = max(1, manifest.partitions // _GROUPS)
     states = groupby(backup.by_partition(), key=lambda found: found[0] // size)

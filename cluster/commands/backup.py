@@ -1,7 +1,7 @@
-"""The command ``backup``, which takes and verifies backups.
+"""``stele backup``: takes and verifies backups.
 
-The rule, also for ``restore`` and ``export``: a command whose result may be incomplete reports that
-and does not exit with 0.
+If the result may be incomplete, this command, ``restore`` and ``export`` all report that and exit
+with a non-zero code.
 """
 
 import asyncio
@@ -35,11 +35,11 @@ from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import backup_entry
 from kvnode.views.formatting import moment, size
 
-#: In place of a directory: standard output.
+#: The target that means standard output.
 _STREAM: Final = "-"
 _VERIFY: Final = "verify"
 _GOES_ON: Final = "run the same command to continue"
-#: The remedy when temporary files can't be written.
+#: The advice when temporary files cannot be written.
 TEMPORARY: Final = "free some space there, or set TMPDIR to another directory"
 
 
@@ -64,7 +64,9 @@ def backup(
     """
     verifying = len(words) == 2 and words[0] == _VERIFY
     if not verifying and (len(words) != 1 or live):
-        raise UsageError("write `stele backup TARGET`, or `stele backup verify TARGET [--live]`.")
+        raise UsageError(
+            "invalid arguments. Use `stele backup TARGET` or `stele backup verify TARGET [--live]`."
+        )
     if verifying:
         _verify(call, storage_at(words[-1]), live=live)
         return
@@ -79,24 +81,24 @@ def backup(
             taken = run(settings, target, call.screen, told=_GOES_ON)
     layer = taken.layer
     if layer.is_sure:
-        # The doctor says when the latest whole backup is old.
+        # Record the backup in the cluster, so that `stele doctor` can warn when it is old.
         bring = admin.bring_access([backup_entry(layer.complete_to_ms)])
         try:
             admin.first_answer(settings.node, bring)
         except (admin.Declined, admin.Unreachable) as error:
-            note(f"stele: `stele doctor` will not know of this backup: {error}")
+            note(f"stele: cannot record this backup for `stele doctor`: {error}")
     if taken.erased and (warning := target.retention_warning()):
         note(f"stele: {warning}.")
     _tell(call, taken, str(target) if words[-1] == _STREAM else words[-1], began_s)
 
 
 def _stream(settings: ClusterSettings, screen: Console) -> tuple[Storage, Taken]:
-    """Write a whole backup to standard output, as a tar file."""
+    """Write a full backup to standard output, as a tar file."""
     if sys.stdout.isatty():
-        raise UsageError("standard output is a terminal; write `stele backup - > FILE`.")
+        raise UsageError("standard output is a terminal. Redirect it: `stele backup - > FILE`.")
     try:
         with (
-            # ``sys.stdout`` would not tell that its reader has gone (``cluster.commands.streams``).
+            # ``sys.stdout`` would hide a broken pipe (``kvnode.streams``).
             open(sys.stdout.fileno(), "wb", closefd=False) as pipe,
             writing(Path(gettempdir()), TEMPORARY),
             tarfile.open(fileobj=pipe, mode="w|") as archive,
@@ -155,16 +157,16 @@ def _tell(call: Invocation, taken: Taken, target: str, began_s: float) -> None:
         f"{target} has {manifest.documents:,} documents",
     ]
     if not layer.doubtful:
-        said.append(f"and everything from before {moment(layer.complete_to_ms)} UTC")
+        said.append(f"and all writes from before {moment(layer.complete_to_ms)} UTC")
     if taken.erased:
         said.append(f"removed {taken.erased:,} copies of erased, expired or purged content")
     call.finish(value, *said)
     incomplete = tell_doubts([layer], call.screen)
     if layer.lost:
         note(
-            f"stele: {layer.lost:,} documents are gone from the cluster, and nobody has deleted "
-            "them; were its disks put back from old copies? The backup keeps them, and "
-            f"`stele restore {_shown(target)}` brings them back."
+            f"stele: {layer.lost:,} documents are missing from the cluster although they were not "
+            "deleted. Its disks may have been restored from old copies. The backup keeps these "
+            f"documents; restore them with `stele restore {_shown(target)}`."
         )
     if incomplete or layer.lost:
         raise typer.Exit(EXIT_DEGRADED)
@@ -197,28 +199,33 @@ def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
     }
     said = [f"{name} {fault}" for name, fault in faults.items()]
     if not faults:
-        said += [f"{len(found.manifest.files())} files are sound, with {alive:,} documents"]
+        said += [f"{len(found.manifest.files())} files are intact, with {alive:,} documents"]
         said += [until(found.manifest)]
     if compared is not None:
         value["live"] = compared
-        said += [f"since then {compared.changed:,} documents were created or deleted"]
-        said += [f"{name} is older, and not in the backup as it is" for name in compared.first]
+        said += [f"{compared.changed:,} documents were created or deleted since then"]
+        said += [
+            f"{name} predates the backup, but is missing or differs there"
+            for name in compared.first
+        ]
     call.finish(value, *said)
     incomplete, wrong = tell_doubts(found.manifest.newest, call.screen), ""
     if faults:
-        wrong = "the backup is damaged; take a new one to another directory"
+        wrong = "the backup is corrupt; take a new one in another location"
     elif compared and compared.missing:
-        wrong = f"the backup lacks {compared.missing:,} documents or deletions; run it again"
+        wrong = (
+            f"the backup lacks {compared.missing:,} documents or deletions; run the backup again"
+        )
     elif compared and compared.doubtful:
         silent = ", ".join(f"{node}: {why}" for node, why in sorted(compared.unread.items()))
         wrong = (
-            f"{compared.doubtful} partitions were compared with too few nodes ({silent}); see "
-            "`stele status`, and run it again"
+            f"{compared.doubtful} partitions were compared with too few nodes ({silent}); check "
+            "`stele status`, and verify again"
         )
     elif compared and compared.lost:
         wrong = (
-            f"the cluster lacks {compared.lost:,} documents that were not deleted there; "
-            f"`stele restore {_shown(str(storage))}` brings them back"
+            f"the cluster lacks {compared.lost:,} documents that were not deleted; restore them "
+            f"with `stele restore {_shown(str(storage))}`"
         )
     if wrong:
         note(f"stele: {wrong}.")
@@ -227,9 +234,10 @@ def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
 
 
 def until(manifest: Manifest) -> str:
+    """Return a sentence that states up to which time a backup is complete."""
     if not manifest.complete_to_ms:
-        return "no run to this backup has read enough of the cluster"
-    return f"the backup has everything until {moment(manifest.complete_to_ms)} UTC"
+        return "no run of this backup has reached enough nodes to be complete"
+    return f"the backup is complete up to {moment(manifest.complete_to_ms)} UTC"
 
 
 def vouched(manifest: Manifest) -> dict[str, object]:
@@ -245,14 +253,14 @@ def tell_doubts(layers: Sequence[Layer], screen: Console) -> bool:
     """Print the nodes that could not be read. Returns whether the backup may be incomplete."""
     for layer in layers:
         for node, why in layer.unread.items():
-            say(screen, f"{node} was not read to the end: {why}")
+            say(screen, f"{node} was not read completely: {why}")
         if not layer.doubtful:
             continue
         what = "deletions" if layer.kind == "deletions" else "documents and deletions"
         note(
             f"stele: the backup is incomplete: {what} from before {moment(layer.complete_to_ms)} "
-            f"UTC may be missing, because too few owners of {len(layer.doubtful):,} partitions "
-            "were read. If that cluster still runs, back up again when `stele status` shows all "
-            "nodes."
+            f"UTC may be missing, because too few replicas of {len(layer.doubtful):,} partitions "
+            "were read. If that cluster still runs, back it up again once `stele status` shows "
+            "all nodes as ready."
         )
     return any(layer.doubtful for layer in layers)

@@ -26,7 +26,7 @@ def clocks(
     nodes = call.chosen(names=None)
     answers = Answers(nodes, admin.get("/admin/clock", ClockView))
     views = answers.given
-    # A node whose clock is wrong would reject it.
+    # A node whose clock is wrong would reject the confirmation.
     able = [node for node in nodes if node.id in views and not views[node.id].trouble]
     confirmed: dict[str, ClockView] = {}
     if confirm and able:

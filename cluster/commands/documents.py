@@ -1,12 +1,4 @@
-"""The commands that create, read and delete single documents: put, get, take, rm.
-
-Rules, also for ``load``
-------------------------
-1. Nodes are asked first whether they are there. So another cluster on the same ports gets no
-   document, and nobody waits for a node that hangs.
-2. A secure cluster takes only requests with a token of an application. An operator, who may make
-   such tokens, gets one that ends soon.
-"""
+"""Commands for single documents: ``put``, ``get``, ``take`` and ``rm``."""
 
 import base64
 import logging
@@ -64,21 +56,21 @@ _ACKS: Final = re.compile(
     r"(?P<acknowledged>\d+)/(?P<required>\d+); n=(?P<copies>\d+); hints=(?P<hints>\d+)"
 )
 _KEY_BYTES: Final = 16
-#: More than a document has in any encoding.
+#: How much of the input is read to check whether it is blank.
 _READ_BYTES: Final = 64 * 1024
-#: Statuses for mistakes in the request itself, which has been typed wrong.
+#: HTTP statuses that mean that the command's arguments or input are invalid.
 _AT_FAULT: Final = (400, 413, 415, 422)
-#: Time for one try at least.
+#: Enough time for one attempt.
 _PATIENCE_S_MIN: Final = 1.0
-#: The longest text that is repeated in an advice.
+#: A file name in an error message is truncated to this length.
 _SHOWN_CHARS: Final = 60
 _TRY_TIMEOUT_S: Final = 8.0
 _ASK_WITHIN_S: Final = 1.0
 _TOKEN_DAYS: Final = 1 / 24
 _OUTCOMES: Final[Mapping[Outcome, str]] = {
     "not_applied": "nothing was changed",
-    "unknown": "it may or may not have been done",
-    "applied": "it was done",
+    "unknown": "the request may or may not have been applied",
+    "applied": "the request was applied",
 }
 
 
@@ -94,7 +86,7 @@ KeyOption = Annotated[
     str | None,
     typer.Option(
         metavar="KEY",
-        help="The key that it was created with, in place of the id.",
+        help="The document's key, instead of an id.",
         callback=_utf_8_key,
     ),
 ]
@@ -125,24 +117,24 @@ def content_limit(var: VarDirectory) -> int:
 
 
 def client_options(patience_s: float) -> Options:
-    """The options of a client that repeats each request for so long while that may help."""
-    # A command sends few requests at the same time, and each waits before it is repeated. So
-    # repetitions need no budget. Nor has it seen anything that could be newer than an answer.
+    """Return the options for a client that retries each request for up to ``patience_s``."""
+    # A command has few requests in flight and backs off between attempts, so retries need no
+    # budget. It needs no session either, because it has made no earlier requests.
     retrying = Retrying(try_timeout_s=_TRY_TIMEOUT_S, budget_max=math.inf)
-    # The command itself tells what became of its requests.
+    # The command reports failures itself.
     logging.getLogger("stele.client").addHandler(logging.NullHandler())
     return {"deadline_s": patience_s, "retrying": retrying, "session": False}
 
 
 def reached(var: VarDirectory, tenant: str, patience_s: float) -> tuple[dict[str, str], Options]:
-    """The names of nodes by their URLs, and the options of a client for them.
+    """Probe the nodes, and return the usable ones (ids by URL) and the options for a client.
 
-    Of a large cluster, some nodes from all parts of it stand for the others.
+    In a large cluster, only an evenly spaced sample of the nodes is probed.
     """
     settings, chosen = var.settings(), client_options(patience_s)
     if tenant and not settings.secure:
         raise UsageError(
-            f"{var.root} is no secure cluster, so it has no tenants; leave out --tenant."
+            f"{var.root} is not a secure cluster, so it has no tenants. Omit --tenant."
         )
     some = settings.node[:: -(-len(settings.node) // MANY)]
     there = Answers(some, lambda node, _: readiness(node, _ASK_WITHIN_S)).given
@@ -156,7 +148,7 @@ def reached(var: VarDirectory, tenant: str, patience_s: float) -> tuple[dict[str
 
 
 class Access(Invocation):
-    """The same for a command that sends single documents."""
+    """An ``Invocation`` with the options of commands that send requests for single documents."""
 
     def __init__(
         self,
@@ -165,12 +157,15 @@ class Access(Invocation):
         consistency: Annotated[
             str | None,
             typer.Option(
-                "-c", "--consistency", help="one, two, quorum or all; else the cluster's default."
+                "-c",
+                "--consistency",
+                help="Consistency level: one, two, quorum or all (default: the cluster's).",
             ),
         ] = None,
         tenant: TenantOption = "",
         patience_s: Annotated[
-            float, typer.Option("--patience", help="Seconds for trying again while it may help.")
+            float,
+            typer.Option("--patience", help="Seconds to keep retrying after temporary errors."),
         ] = 10.0,
     ) -> None:
         super().__init__(var, output)
@@ -178,7 +173,7 @@ class Access(Invocation):
         self._tenant, self._patience_s = tenant, max(patience_s, _PATIENCE_S_MIN)
 
     def answers(self, operations: Iterable[Operation]) -> Iterator[tuple[str, Answer]]:
-        """Carry out operations one after the other, and give each answer with its node's name."""
+        """Send operations in order, and yield each response with the id of its node."""
         nodes, options = reached(self.var, self._tenant, self._patience_s)
         with closing(BlockingCore(list(nodes), **options)) as client:
             for operation in operations:
@@ -189,7 +184,10 @@ class Access(Invocation):
 def put(
     call: Access,
     file: Annotated[
-        Path | None, typer.Argument(metavar="[FILE]", help="Standard input otherwise.", parser=path)
+        Path | None,
+        typer.Argument(
+            metavar="[FILE]", help="File to store (default: standard input).", parser=path
+        ),
     ] = None,
     encoding: EncodingOption = None,
     binary: Annotated[
@@ -197,26 +195,31 @@ def put(
         typer.Option("--binary", help="Store the bytes unchanged, without reading them as text."),
     ] = False,
     media_type: MediaTypeOption = None,
-    empty: Annotated[bool, typer.Option("--empty", help="An empty document is meant.")] = False,
-    ttl: Annotated[int | None, typer.Option(metavar="SECONDS", help="How long it lives.")] = None,
+    empty: Annotated[
+        bool, typer.Option("--empty", help="Allow an empty or blank document.")
+    ] = False,
+    ttl: Annotated[
+        int | None, typer.Option(metavar="SECONDS", help="TTL: seconds until the document expires.")
+    ] = None,
     key: Annotated[
         str | None,
         typer.Option(
-            help="Idempotency key: repeating it makes no second document.", callback=_utf_8_key
+            help="Idempotency key. Repeating the command with it creates no duplicate.",
+            callback=_utf_8_key,
         ),
     ] = None,
 ) -> None:
     """Create a document, and print its id.
 
-    If the outcome is unknown, its key is printed: repeat the command with --key.
+    If the outcome is unknown, the error includes the idempotency key. Retry with that --key.
     """
     key = key or secrets.token_hex(_KEY_BYTES)
     if binary and encoding:
-        raise UsageError("--binary never converts the input; leave out --encoding.")
+        raise UsageError("--binary never converts the input. Omit --encoding.")
     asked = Asked(Form.BINARY if binary else Form.TEXT, encoding)
     content = _content(file, asked, call.var, empty=empty)
     document = stele.NewDocument(content, ttl, key, attributes=attributes_of(media_type))
-    with _telling(f"the same command with --key {_quoted(key)} can't make a second one"):
+    with _telling(f"retrying with --key {_quoted(key)} cannot create a duplicate"):
         create = creating(document, InvalidHeader)
         [(node, answer)] = call.answers([create])
     created: dict[str, Any] = msgspec.json.decode(answer.body)
@@ -228,12 +231,13 @@ def put(
 
 def get(
     call: Access,
-    document: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="The document's id.")
-    ] = None,
+    document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
     key: KeyOption = None,
 ) -> None:
-    """Read a document, and print its content. With -o json all its fields."""
+    """Read a document, and print its content.
+
+    With -o json, all its fields are printed.
+    """
     _check_one_given(document, key)
     with _telling():
         read = about("get", document, key)
@@ -245,9 +249,7 @@ def get(
 
 def take(
     call: Access,
-    document: Annotated[
-        str | None, typer.Argument(metavar="[ID]", help="The document's id.")
-    ] = None,
+    document: Annotated[str | None, typer.Argument(metavar="[ID]", help="Document id.")] = None,
     key: KeyOption = None,
 ) -> None:
     """Read a document once: print it, and erase it.
@@ -260,13 +262,13 @@ def take(
         [(_, answer)] = call.answers([operation])
         found = cast("stele.Document", result_in(answer, operation)[0])
     if not _print_document(call, answer, found):
-        # It is erased already, so an error would lose it.
+        # The document is already erased, so failing here would lose it.
         note("The document is binary, so it is shown in Base64.")
         typer.echo(base64.b64encode(found.data).decode())
 
 
 def _print_document(call: Access, answer: Answer, document: stele.Document) -> bool:
-    """Print a document. Returns False in place of sending binary content to a terminal."""
+    """Print a document. Returns False without printing if it is binary and stdout is a terminal."""
     if call.is_json:
         print_json(msgspec.json.decode(answer.body))
         return True
@@ -292,21 +294,23 @@ def _is_text(data: bytes) -> bool:
 def rm(
     call: Access,
     documents: Annotated[
-        list[str] | None, typer.Argument(metavar="[ID]...", help="Documents' ids.")
+        list[str] | None, typer.Argument(metavar="[ID]...", help="Document ids.")
     ] = None,
     key: KeyOption = None,
     erase: Annotated[
-        bool, typer.Option("--erase", help="Drop the content too, so that it can't be recovered.")
+        bool,
+        typer.Option("--erase", help="Also erase the content, so that it cannot be recovered."),
     ] = False,
 ) -> None:
-    """Delete documents. It is no error if one is unknown or deleted already.
+    """Delete documents.
 
-    Deleting a key that was never used blocks that key for 30 days.
+    An unknown or already deleted document is not an error. Deleting a key that was never used
+    blocks that key for 30 days.
     """
     from cluster.commands.tables import printable  # noqa: PLC0415 (rich would slow down `get`)
 
     _check_one_given(documents, key)
-    with _telling("the same command may be repeated"):
+    with _telling("it is safe to repeat the command"):
         deletes = {one: about("delete", one) for one in documents or []}
         if key:
             deletes = {key: about("delete", None, key)}
@@ -326,14 +330,14 @@ def rm(
 
 @contextmanager
 def _telling(again: str = "") -> Iterator[None]:
-    """End the command with a sentence when a request fails.
+    """Turn a client error into a CommandError with the appropriate exit code.
 
-    ``again`` says what to do when the outcome is unknown; it is empty if nothing was to change.
+    ``again`` is the advice for an unknown outcome. It is empty for requests that only read.
     """
     try:
         yield
     except stele.SteleError as error:
-        what, code = f"no node answers ({error})", EXIT_UNREACHABLE
+        what, code = f"no node responds ({error})", EXIT_UNREACHABLE
         if isinstance(error, stele.TakeOutcomeUnknown):
             what = str(error)
         if isinstance(error, stele.ProblemError):
@@ -349,7 +353,7 @@ def _telling(again: str = "") -> Iterator[None]:
 
 
 def _quoted(key: str) -> str:
-    """Quote a key for a shell, with escapes for characters that a terminal must not get."""
+    """Quote a key for a shell, escaping any control characters."""
     if key.isprintable():
         return shlex.quote(key)
     return "$'" + "".join(f"\\x{byte:02x}" for byte in key.encode()) + "'"
@@ -357,11 +361,11 @@ def _quoted(key: str) -> str:
 
 def _check_one_given(document: object, key: str | None) -> None:
     if bool(key) == bool(document):
-        raise UsageError("type either the id of a document or --key KEY.")
+        raise UsageError("specify either a document id or --key KEY.")
 
 
 def how(consistency: str | None, *, sloppy: bool | None = None) -> stele.How:
-    """The consistency of requests, from the value of ``--consistency``. Raises UsageError."""
+    """Return the client's request options for the value of ``--consistency``. Raises UsageError."""
     try:
         return stele.How(cast("stele.Consistency | None", consistency), sloppy)
     except ValueError as error:
@@ -372,19 +376,19 @@ def _content(file: Path | None, asked: Asked, var: VarDirectory, *, empty: bool)
     """Return the content of a file or of standard input, read as ``stele load`` reads it."""
     try:
         if file is not None and file.is_dir():
-            raise UsageError(f"{file} is a folder; `stele load` stores the files in it.")
+            raise UsageError(f"{file} is a directory. Use `stele load` to store the files in it.")
         # When the shell has closed standard input (<&-), Python has none.
         given = getattr(sys.stdin, "buffer", None) or BytesIO()
         [source] = find_sources([file or Path(STANDARD_INPUT)], given)
     except (SourceError, OSError) as error:
         raise UsageError(
-            f"there is no file {str(file)[:_SHOWN_CHARS]}; to store these words themselves, pipe "
-            "them into `stele put`."
+            f"file {str(file)[:_SHOWN_CHARS]} does not exist. To store this text itself, pipe it "
+            "into `stele put`."
         ) from error
     with closing(source):
         [item] = read_items([source], asked)
         if not isinstance(item, Document):
-            # Only now is the cluster's limit worth a request.
+            # Query the cluster's size limit only if the default limit may have been the problem.
             larger = msgspec.structs.replace(asked, content_bytes_max=content_limit(var))
             [item] = read_items([source], larger)
         if isinstance(item, Document):
@@ -393,9 +397,7 @@ def _content(file: Path | None, asked: Asked, var: VarDirectory, *, empty: bool)
             if not (text := stream.read(_READ_BYTES)).strip():
                 if empty:
                     return text.decode()
-                raise UsageError(
-                    f"{source.name} is empty; type --empty if that is to be a document."
-                )
+                raise UsageError(f"{source.name} is empty. Pass --empty to store it anyway.")
     assert isinstance(item, Refusal), item
     is_final = asked.form is Form.BINARY or "content_bytes_max" in item.reason
     advice = "" if is_final else "; to store the bytes unchanged, add --binary"
@@ -403,10 +405,9 @@ def _content(file: Path | None, asked: Asked, var: VarDirectory, *, empty: bool)
 
 
 def _acks(answer: Answer) -> dict[str, int]:
-    """The counts of a write's ``Stele-Acks``.
+    """Parse the ``Stele-Acks`` header of a write.
 
-    They are the nodes that have it on disk, those that had to, the copies that there should be, and
-    the hints that stand in for some.
+    It counts the acknowledgements received and required, the replicas, and the hints.
     """
     found = _ACKS.fullmatch(answer.headers["stele-acks"])
     assert found is not None, answer.headers["stele-acks"]
@@ -417,4 +418,4 @@ def _replicas(answer: Answer) -> str:
     acks = _acks(answer)
     words = f"{acks['acknowledged']} of {acks['copies']} replicas had it on disk"
     words += f" ({acks['required']} required)"
-    return f"{words}; {acks['hints']} keep it for one that is away" if acks["hints"] else words
+    return f"{words}; {acks['hints']} stored as a hint" if acks["hints"] else words

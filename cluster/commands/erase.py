@@ -17,9 +17,9 @@ from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 from kvnode.views.formatting import size
 
 _POLL_S: Final = 0.2
-#: A node may take this long for the delete and for the responses of the others.
+#: The time that a node may need for the delete and for its peers' responses.
 _REQUEST_S: Final = 15.0
-#: For how long an unreachable node is polled again, in case it was only slow.
+#: How long an unreachable node keeps being polled, in case it was only slow.
 _UNREACHABLE_S: Final = 2.0
 _DONE: Final = ("confirmed", "partial")
 
@@ -141,7 +141,7 @@ def _shown(receipt: Receipt, pending: Sequence[str]) -> list[Shown]:
         "",
         FittingTable(columns, rows, ("rewritten", "removed from")),
         "",
-        f"{confirmed} of {len(rows)} nodes confirmed that no file of theirs has the content.",
+        f"{confirmed} of {len(rows)} nodes confirmed that the content is gone from their files.",
         "",
         "Pending:",
         *(f"- {printable(line)}" for line in pending),

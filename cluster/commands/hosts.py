@@ -41,10 +41,10 @@ from kvnode.views.formatting import listed
 from kvnode.views.nodes import AccessView, Quota
 
 DEFAULT_FILE: Final = Path("/etc/stele/node.stele")
-#: Where the service has its databases.
+#: The data directory of the systemd service.
 DATA: Final = Path("/var/lib/stele")
 _UNIT: Final = Path(members.__file__).with_name("stele.service")
-#: What the unit names where other hosts may have something else.
+#: The program path in the unit's template, which ``unit_text`` replaces.
 _PROGRAM: Final = "/opt/stele/bin/stele"
 _PREPARED: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 _Answer = TypeVar("_Answer")
@@ -118,7 +118,7 @@ def new(
     """
     places = [read_place(one) for one in node or ()]
     if same_ca and like is None:
-        raise UsageError("--same-ca needs the cluster whose authority to keep; add --like OLD.")
+        raise UsageError("--same-ca needs the cluster whose CA to keep. Add --like OLD.")
     signing = ClusterFiles(VarDirectory(like)).signing() if same_ca and like else None
     if source is not None:
         if per_host != 1 or config is not None or like is not None:
@@ -136,7 +136,7 @@ def new(
         )
         secret = identity.secret
     else:
-        raise UsageError("say which hosts there are: --node a1=10.0.0.1 --node a2=10.0.0.2.")
+        raise UsageError("no hosts given. Pass them as --node a1=10.0.0.1 --node a2=10.0.0.2.")
     files = create(directory, settings, hosts, secret, read_names(name or ()), signing)
     made = [
         {"file": str(file), "host": host.nodes[0].host, "nodes": [one.id for one in host.nodes]}
@@ -156,12 +156,12 @@ def new(
 def _welcome(
     directory: Path, files: Sequence[Path], hosts: Sequence[Host], served: Path | None
 ) -> list[Shown]:
-    """What was made, and what to type next.
+    """Describe a new cluster's files, and the commands to run next.
 
-    ``served`` is the local cluster whose nodes are to go on where they are.
+    ``served`` is the local cluster that was converted, if its nodes stay on this host.
     """
     pairs = list(zip(files, hosts, strict=True))
-    # One host stands for hundreds, and `-o json` lists all.
+    # For a large cluster, show one host as an example. `-o json` lists them all.
     more = len(pairs) - 1 if len(pairs) > MANY else 0
     pairs = pairs[: len(pairs) - more]
     made = [
@@ -174,23 +174,23 @@ def _welcome(
         ),
     ]
     if served is None:
-        how = "Bring each host its file, and start its nodes:"
+        how = "Copy each file to its host, and start the nodes:"
         steps = [line for file, host in pairs for line in _to_host(file, host.nodes[0].host)]
     else:
-        how = "Stop the cluster, then run each node where it is, in a terminal of its own:"
+        how = "Stop the cluster, then run each node in its own terminal:"
         program, databases = stele_program(), shown_path(served / "nodes")
         steps = [f"{program} down --var {shown_path(served)}"]
         steps += (f"{program} run {shown_path(file)} --directory {databases}" for file, _ in pairs)
     said = [f"\n{how}\n", *(f"  {line}" for line in steps)]
-    said += [f"\nand the same for each of the {more:,} others."] * bool(more)
+    said += [f"\nand the same for each of the other {more:,} hosts."] * bool(more)
     said += [f"\n{_PREPARED}"] * (served is None)
     status = VarDirectory(directory).command("stele status").strip("`")
     table = FittingTable(("file", "what it does"), made, more=more)
-    return [table, *said, f"\nThen look at it:\n\n  {status}"]
+    return [table, *said, f"\nThen check the cluster:\n\n  {status}"]
 
 
 def _to_host(file: Path, host: str) -> tuple[str, str]:
-    """The two lines that bring a host its file, and run its nodes there from now on."""
+    """Return the two commands that copy a node file to its host and start the service there."""
     target = f"'root@[{host}]'" if ":" in host else f"root@{host}"
     return (
         f"scp {shown_path(file)} {target}:{DEFAULT_FILE}",
@@ -199,13 +199,13 @@ def _to_host(file: Path, host: str) -> tuple[str, str]:
 
 
 def _show_steps(call: Invocation, file: Path, host: str) -> None:
-    call.say("\nRun this to bring the host its file and to start it:\n")
+    call.say("\nCopy the node file to its host, and start the service:\n")
     for line in _to_host(file, host):
         call.say(f"  {line}")
     settings = read_cluster_file(file)
     named = (settings.tls.certificate, settings.tls.key, settings.auth.jwks)
     if beside := [one for one in named if one and "://" not in one]:
-        call.say(f"\nThe file names {', '.join(beside)}: copy that from another host before.")
+        call.say(f"\nThe file refers to {', '.join(beside)}: copy that from another host first.")
     call.say(f"\n{_PREPARED}\n")
 
 
@@ -235,7 +235,7 @@ def add(
         file, names = members.add(call.var, where, per_host, call.screen)
     _show_steps(call, file, where.host)
     if not wait:
-        call.say("`stele layout commit` lets it in when it runs")
+        call.say("once the node runs, admit it with `stele layout commit`")
         call.finish({"file": str(file), "nodes": names, "state": "staged"})
         return
     view = members.let_in(call.var, names, call.screen)
@@ -244,7 +244,7 @@ def add(
 
 
 def replace(call: Invocation, typed: Sequence[str], *, wait: bool) -> None:
-    """Do the work of ``stele replace`` for hosts that were lost, typed as a2 or a2=10.0.0.9."""
+    """Implement ``stele replace`` for lost hosts, given as a2 or a2=10.0.0.9."""
     replaced: list[str] = []
     for one in typed:
         place = read_place(one if "=" in one else f"{one}=[{named(call.var, [one])[0].host}]")
@@ -277,7 +277,7 @@ def renew(
     if nodes and region:
         raise UsageError("--region cannot be combined with NODE arguments. Omit one of them.")
     if region and region not in (regions := call.var.settings().region_names):
-        raise UsageError(f"There is no region {region}. Choose one of {', '.join(regions)}.")
+        raise UsageError(f"there is no region {region}. Choose one of {', '.join(regions)}.")
     names = None if name is None else read_names(name)
     if not nodes:
         own.renew_operator()
@@ -306,14 +306,14 @@ def new_operator(call: Invocation, name: OperatorArgument) -> None:
     """Create an operator file for another person."""
     path = ClusterFiles(call.var).new_operator(name)
     status = VarDirectory(path).command("stele status")
-    said = f"{path} lets {name} operate the cluster, as in {status}"
+    said = f"{path} gives {name} operator access; try it with {status}"
     call.finish({"file": str(path), "name": name}, said)
 
 
 def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
     """Revoke all operator files issued under a name so far."""
     found = _asked(call, admin.revoke(name_of_operator(name)))
-    call.finish(found, f"files of operator {name} are refused from now on")
+    call.finish(found, f"the files of operator {name} are now revoked")
 
 
 def run(
@@ -358,8 +358,8 @@ def unit(
     """
     if not file.is_absolute() or file.parent.name != DEFAULT_FILE.parent.name:
         raise UsageError(
-            f"{file}: the service owns the directory of its file, so that must have nothing else; "
-            f"put it where a directory called stele is, as {DEFAULT_FILE}."
+            f"{file} must be an absolute path in a directory named stele, such as {DEFAULT_FILE}, "
+            "because the service takes ownership of that directory."
         )
     disks = [path for path in (DATA, *sorted(DATA.glob("*"))) if path.is_mount()]
     text = unit_text(str(Path(sys.executable).with_name("stele")), file, disks)
@@ -367,7 +367,7 @@ def unit(
 
 
 def unit_text(program: str, file: Path = DEFAULT_FILE, mounted: Sequence[Path] = ()) -> str:
-    """The text of the unit. Nothing starts without the disks that are mounted now."""
+    """Return the systemd unit. The service will not start without the ``mounted`` disks."""
     names = {
         _PROGRAM: program,
         str(DEFAULT_FILE): str(file),
@@ -376,7 +376,7 @@ def unit_text(program: str, file: Path = DEFAULT_FILE, mounted: Sequence[Path] =
     text = re.sub("|".join(names), lambda name: names[name[0]], _UNIT.read_text(encoding="utf-8"))
     checks = "".join(f"ExecStartPre=+mountpoint {disk}\n" for disk in mounted)
     if checks:
-        checks = f"# Without its disk, a node would be rebuilt on that of the system.\n{checks}"
+        checks = f"# Without its data disk, a node would be rebuilt on the system disk.\n{checks}"
     return re.sub("(?m)^ExecStartPre=.*\n", lambda line: line[0] + checks, text)
 
 
@@ -396,7 +396,7 @@ def new_token(
     try:
         scopes = [Scope(one.strip()) for one in allow.split(",")]
     except ValueError as error:
-        raise UsageError(f"--allow {allow}: {error}; there are {', '.join(Scope)}.") from None
+        raise UsageError(f"--allow {allow}: {error}. The scopes are {', '.join(Scope)}.") from None
     if days <= 0:
         raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
     made = _asked(call, admin.new_token(name, scopes, tenant, days))
@@ -417,7 +417,7 @@ def list_tokens(call: Invocation) -> None:
 def revoke_token(call: Invocation, name: TokenArgument) -> None:
     """Revoke all tokens issued under a name so far, on every node."""
     found = _asked(call, admin.revoke(name))
-    said = f"tokens of {name} are refused from now on; a new one may have the same name"
+    said = f"the tokens of {name} are now revoked; the name can be used for a new token"
     call.finish(found, said)
 
 
@@ -441,16 +441,18 @@ def limit_tenant(
 
 
 def _asked(call: Invocation, ask: Ask[_Answer]) -> _Answer:
+    """Send a request about tokens or tenants. Raises UsageError if the cluster is not secure."""
     settings = call.settings
     if not settings.secure:
         raise UsageError(
-            f"{call.var.root} is open to whoever can reach it, so it has no tokens and no tenants; "
-            "`stele cluster new` makes a secure cluster."
+            f"{call.var.root} is not a secure cluster, so it has no tokens or tenants. Create a "
+            "secure cluster with `stele cluster new`."
         )
     return first_answer(settings.node, ask)
 
 
 def _finish(call: Invocation, found: AccessView) -> None:
+    """Print the issued tokens, revocations and quotas."""
     issued = [
         (
             *(one.name, ", ".join(one.allow), one.tenant or "-"),
@@ -465,9 +467,9 @@ def _finish(call: Invocation, found: AccessView) -> None:
     ]
     shown: list[Shown] = []
     if issued:
-        shown += [FittingTable(("token", "may", "tenant", "made", "ends"), issued), ""]
+        shown += [FittingTable(("token", "scopes", "tenant", "issued", "expires"), issued), ""]
     none = "no token is revoked"
-    shown.append(FittingTable(("revoked", "tokens made until"), revoked) if revoked else none)
+    shown.append(FittingTable(("revoked", "tokens issued until"), revoked) if revoked else none)
     if quotas:
         numbers = ("requests/s", "bytes/s")
         shown += ["", FittingTable(("tenant", *numbers), quotas, numbers)]

@@ -46,7 +46,7 @@ from kvnode.views.layout import (
 from kvnode.views.nodes import JobView, RegionsView
 
 _WATCH_S: Final = 1.0
-#: Connected nodes spread a region's new state among themselves within this time.
+#: Connected nodes gossip a region's new state within this time.
 _SPREAD_WITHIN_S: Final = 5.0
 _POLL_S: Final = 0.2
 _Share = TypeVar("_Share", bound=MemberShare)
@@ -66,7 +66,7 @@ def show_layout(
     Exit code 1: a layout change has stalled.
     """
     if context.invoked_subcommand is not None:
-        # The cluster may be named before the rest of the command, too.
+        # Pass ``--cluster`` on, in case it was given before the subcommand.
         context.obj = call.var.root
         return
     settings, still_s = call.settings, 0.0
@@ -351,7 +351,7 @@ def _shares(
 
 
 def _who_moves(its: Sequence[_Share]) -> str:
-    """Such as ``joins``, or ``a7 joins; a1, a2, a3 and 4 more leave`` in a zone."""
+    """Describe who joins or leaves, such as ``a7 joins; a1, a2, a3 and 4 more leave``."""
     words = []
     for does, names in (
         ("join", [one.id for one in its if one.joining]),
@@ -441,6 +441,7 @@ def _nodes_of(settings: ClusterSettings, region: str) -> Sequence[NodeSettings]:
 
 
 def _speak(settings: ClusterSettings, region: str, *, gone: bool) -> Answers[RegionsView]:
+    """Tell the nodes of all other regions that a region is gone, or back."""
     others = [node for node in settings.node if node.region != region]
     path = f"/admin/{'gone' if gone else 'back'}/{region}"
     return Answers(others, admin.post(path, RegionsView))

@@ -44,7 +44,7 @@ _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 class _Line(NamedTuple):
-    """A line of a log. Lines are ordered by time, then by node, then by their place in the log."""
+    """A log line. Lines sort by time, then by node, then by position in the log."""
 
     at_s: float
     node: str
@@ -190,7 +190,7 @@ def show_logs(
 
 
 class _Reading(NamedTuple):
-    """A node's traffic, up to a moment or within an interval, and its document and hint counts."""
+    """A node's traffic, cumulative or for an interval, and its document and hint counts."""
 
     at_s: float
     traffic: Traffic
@@ -288,7 +288,7 @@ def _table(nodes: Sequence[NodeSettings], measured: _Readings, *, every: bool) -
         lambda node: (node.id, node.region, node.zone),
         {name: cell(at) for at, name in enumerate(columns)},
         every=every,
-        # The table fits a terminal of 80 columns.
+        # Columns to drop, in this order, so that the table fits a narrow terminal.
         spare=("zone", "hints", "docs", "deletes", "creates", "reads", "p50"),
     )
 

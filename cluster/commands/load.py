@@ -1,7 +1,7 @@
-"""The command ``load``, which stores the documents of files in a cluster.
+"""``stele load``: stores documents from files in a cluster.
 
-All files are read once before anything is stored, so that a wrong format or encoding costs nothing.
-What can't be a document is left out and listed.
+All files are scanned before anything is stored, so a wrong format or encoding does no harm. Invalid
+input is skipped and listed.
 """
 
 import asyncio
@@ -36,19 +36,19 @@ from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.views.formatting import LISTED_MAX
 
 _SEPARATORS: Final = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";"}
-#: What people read beside the counts.
+#: The explanations that are printed next to the counts.
 _REMARKS: Final = {
-    "duplicates": "--keep-equal stores equal texts each for itself",
-    "expired": "their time to live has passed",
+    "duplicates": "pass --keep-equal to store them separately",
+    "expired": "their TTL has passed",
     "refused": "listed above",
-    "read_back": "and equal, byte for byte",
+    "read_back": "and verified byte for byte",
 }
 
 
 def _separator(given: str | None) -> str | None:
     sign = None if given is None else _SEPARATORS.get(given.lower(), given)
     if sign is not None and (len(sign) != 1 or sign in '"\r\n' or sign.isalnum()):
-        raise UsageError(f"--separator {given} parts no cells; write ',', ';', '|' or tab.")
+        raise UsageError(f"--separator {given} is not a valid separator. Use ',', ';', '|' or tab.")
     return sign
 
 
@@ -58,7 +58,7 @@ SeparatorOption = Annotated[
 ]
 ColumnOption = Annotated[
     str | None,
-    typer.Option(help="Column or field with the content. Unknown ones are listed and ignored."),
+    typer.Option(help="Column or field with the content. Unknown columns are then ignored."),
 ]
 IdsOption = Annotated[
     Path | None,
@@ -69,7 +69,7 @@ IdsOption = Annotated[
 WithIdsOption = Annotated[
     bool,
     typer.Option(
-        "--with-ids", help="Load files of `stele export --with-ids`, keeping ids and times."
+        "--with-ids", help="Load the output of `stele export --with-ids`, keeping ids and times."
     ),
 ]
 
@@ -118,22 +118,26 @@ def load(
 ) -> None:
     """Load documents from files and verify them. Safe to repeat.
 
-    JSON, one object a line or an array: {"content": "...", "idempotency_key": "...",
-    "ttl_seconds": 60}, the last two optional, and also accepted as "key" and "ttl". CSV and TSV
-    with columns of these names. Fortune files: texts separated by lines of %. With --format text
-    or binary each file is a document, and with --format lines each line. Except with binary, gzip
-    and zstd files are decompressed. Directories are loaded recursively, without hidden files.
+    JSON: an array of objects, or one object per line, such as {"content": "...", "idempotency_key":
+    "...", "ttl_seconds": 60}. The last two fields are optional, and may be named "key" and "ttl".
+    CSV and TSV: columns with the same names. Fortune: texts separated by lines of %. With --format
+    text or binary each file is one document, and with --format lines each line is.
 
-    Exit code 0: all documents were stored and read back. 1: some were not, and they are
-    listed. 2: there was nothing to store, or an option is wrong.
+    Files compressed with gzip or zstd are decompressed, except with --format binary. Directories
+    are loaded recursively, without hidden files.
+
+    Exit code 0: all documents were stored and read back. 1: some were not, and they are listed. 2:
+    there was nothing to store, or an option is invalid.
     """
     if with_ids and (url or ids or dry_run or keep_equal):
-        raise UsageError("--with-ids goes with none of --url, --ids, --dry-run and --keep-equal.")
+        raise UsageError(
+            "--with-ids cannot be combined with --url, --ids, --dry-run or --keep-equal."
+        )
     _check_writable(ids, dry_run=dry_run)
     if media_type is not None and form not in (Form.TEXT, Form.BINARY):
-        raise UsageError("--media-type applies to whole files; add --format text or binary.")
+        raise UsageError("--media-type applies only to whole files. Add --format text or binary.")
     if encoding and form is Form.BINARY:
-        raise UsageError("--format binary never converts files; leave out --encoding.")
+        raise UsageError("--format binary never converts files. Omit --encoding.")
     limit = max_bytes or content_limit(call.var)
     asked = Asked(form, encoding, separator, column, keep_equal, limit, attributes_of(media_type))
     with interruptible("nothing was stored"), ExitStack() as opened:
@@ -160,19 +164,19 @@ def load(
 
 
 def _check_writable(ids: Path | None, *, dry_run: bool) -> None:
-    """Refuse a file for ids now, and not when all is stored. Raises UsageError."""
+    """Check that the ``--ids`` file is writable before anything is stored. Raises UsageError."""
     if ids is None:
         return
     if dry_run:
-        raise UsageError("--dry-run stores nothing, so there are no --ids to write.")
+        raise UsageError("--dry-run stores nothing, so there are no ids to write. Omit --ids.")
     try:
         ids.open("a").close()
     except OSError as error:
-        raise UsageError(f"--ids {ids} can't be written ({error.strerror}).") from error
+        raise UsageError(f"cannot write --ids {ids} ({error.strerror}).") from error
 
 
 def _show(call: Invocation, survey: Survey) -> int:
-    """Do what ``--dry-run`` asks for: print the documents, store nothing. Returns the exit code."""
+    """Print the documents for ``--dry-run`` without storing them. Returns the exit code."""
     escape = sys.stdout.encoding.lower() != "utf-8"
     for document in survey.look():
         if not call.is_json:
@@ -196,7 +200,7 @@ def _store(
     clients: sending.Clients,
     ids: Path | None,
 ) -> int:
-    """Store what the survey has found, and say what became of it. Returns the exit code."""
+    """Store the scanned documents, and print the result. Returns the exit code."""
     began_s = time.monotonic()
     why, code = "", 0
     try:
@@ -213,13 +217,13 @@ def _store(
         why = str(error).rstrip(".")
         code = error.exit_code
     except OSError as error:
-        why, code = f"--ids {ids} can't be written ({error.strerror})", EXIT_DEGRADED
+        why, code = f"cannot write --ids {ids} ({error.strerror})", EXIT_DEGRADED
     _print_result(call, survey, loaded, time.monotonic() - began_s, why)
     if why:
         stored = loaded.created + loaded.replayed
         note(
-            f"stele: {why}; {stored:,} of {survey.documents:,} documents are stored, and the same "
-            "command again continues."
+            f"stele: {why}; {stored:,} of {survey.documents:,} documents are stored. Run the same "
+            "command to continue."
         )
         return code
     missing = survey.refused.count + loaded.refused.count + loaded.lost.count
@@ -227,23 +231,24 @@ def _store(
 
 
 def _exit_code(survey: Survey, stored: int, missing: int) -> int:
-    """The exit code. If something is not stored, or would not be, it also says what to do."""
+    """Return the exit code, and print advice if any input was rejected."""
     if not survey.documents and survey.refused.count == survey.unread:
         note("stele: there is no document to store" + (", see above." if missing else "."))
         return EXIT_USAGE
     if not missing:
         return 0
     note(
-        f"stele: {missing:,} refused for the reasons above, {stored:,} taken. Correct what is "
-        "wrong and load it again: what is stored already is recognised."
+        f"stele: {missing:,} refused for the reasons above, {stored:,} accepted. Correct the "
+        "input and load it again; stored documents are not duplicated."
     )
     return EXIT_DEGRADED
 
 
 def _tell(what: str, refusals: Refusals, tell: Callable[[str], None]) -> None:
+    """Print rejections with the prefix ``what``, listing only the first few for each reason."""
     more, alike = refusals.count, Counter[str]()
     for refusal in refusals.first:
-        # What is wrong with one line of a file is often wrong with all of them.
+        # All lines of a file often fail for the same reason.
         alike[refusal.reason] += 1
         if alike[refusal.reason] <= LISTED_MAX:
             tell(f"{what} {refusal.place}: {refusal.reason}")
@@ -253,6 +258,7 @@ def _tell(what: str, refusals: Refusals, tell: Callable[[str], None]) -> None:
 
 
 def _ids(survey: Survey, loaded: sending.Load) -> Iterator[str]:
+    """Yield a JSON line with the id, position and key of each stored document."""
     for document in survey.read_all():
         if document_id := loaded.id_of(document.idempotency_key):
             file, line, item = document.place
@@ -263,7 +269,7 @@ def _ids(survey: Survey, loaded: sending.Load) -> Iterator[str]:
 def _print_result(
     call: Invocation, survey: Survey, loaded: sending.Load, seconds: float, why: str
 ) -> None:
-    """Print what was stored, or ``why`` the load was broken off."""
+    """Print the counts of a load. ``why`` is the error if it was aborted."""
     counts = {
         "created": loaded.created,
         "already_there": loaded.replayed,
@@ -275,7 +281,7 @@ def _print_result(
     if call.is_json:
         value = {**counts, "seconds": round(seconds, 3), **_as_json(**refusals, lost=loaded.lost)}
         value |= {"error": why} if why else {}
-        # The ids, which may be millions, are never in memory together.
+        # Stream the ids, because there may be millions.
         typer.echo(json.dumps(value, indent=2).removesuffix("\n}"), nl=False)
         between = ',\n  "stored": ['
         for line in () if why else _ids(survey, loaded):
@@ -300,7 +306,7 @@ def _print_result(
 
 
 def _as_json(**refusals: Refusals) -> dict[str, object]:
-    """The number of refusals of each kind, and the first of them, as a value for JSON."""
+    """Return the count and the first rejections of each kind, for JSON output."""
     return {
         name: {
             "count": of_kind.count,

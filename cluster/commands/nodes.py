@@ -321,9 +321,9 @@ def recover(
 
 
 def _recover_databases(call: Invocation) -> None:
-    """Take back databases that were put aside only for an unfinished write, and start the cluster.
+    """Take back databases that were set aside after an incomplete write, and start the cluster.
 
-    What the nodes have stored since is kept, and nothing is removed.
+    Data that the nodes have stored since then is kept, and nothing is deleted.
     """
     var, screen, settings = call.var, call.screen, call.settings
     asides = {
@@ -349,6 +349,7 @@ def _recover_databases(call: Invocation) -> None:
 
 
 def _tell(call: Invocation, late: Sequence[Starting], ready: str) -> None:
+    """Report each node that is not ready yet, or print ``ready`` if all are."""
     for one in late:
         why = f"{one.id} is running, but is not ready yet: {one.unready}"
         call.say(f"{why}; check again with `stele status`")
@@ -357,7 +358,7 @@ def _tell(call: Invocation, late: Sequence[Starting], ready: str) -> None:
 
 
 def _refuse_remote(call: Invocation, verb: str, nodes: Sequence[str]) -> None:
-    """Raise UsageError if the processes of the cluster are on other hosts, or have other names."""
+    """Raise UsageError if a node is unknown, or if the cluster runs on other hosts."""
     launch.named(call.var, nodes)
     call.var.refuse_remote(f"stele {verb} {' '.join(nodes)}")
 

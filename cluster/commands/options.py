@@ -29,15 +29,15 @@ from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.pasting import wrapped
 
-# rich and the launcher take longer to import than `stele get` takes to run, so the functions that
-# need them import them.
+# rich and the launcher take longer to import than `stele get` takes to run, so they are imported on
+# demand.
 # ruff: noqa: PLC0415
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
     from cluster.commands.tables import Shown
 
-#: In a pipe or a file, no column has to be left out, and no line wrapped.
+#: Output to a pipe or a file needs no omitted columns or wrapped lines.
 _WIDTH_WITHOUT_TERMINAL: Final = 1_000
 
 
@@ -199,6 +199,7 @@ def as_typed(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def complete_node(context: typer.Context, incomplete: str) -> list[str]:
+    """Return the node ids that start with ``incomplete``, for shell completion."""
     typed = context.params.get("var") or context.find_root().params.get("cluster")
     try:
         nodes = VarDirectory(typed or DEFAULT_ROOT).settings().node
@@ -273,6 +274,7 @@ EncodingOption = Annotated[
 
 
 def check_id(document: str) -> None:
+    """Raise UsageError if the argument is not a document id."""
     if parse_document_id(document) is None:
         raise UsageError(f"{document} is not a document id. Use the UUID that the create returned.")
 
@@ -353,6 +355,7 @@ def print_json(value: object, *, one_line: bool = False) -> None:
 
 
 def note(sentence: str) -> None:
+    """Print a message to standard error."""
     from rich.console import Console
 
     screen = Console(stderr=True, emoji=False)

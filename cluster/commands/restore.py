@@ -32,16 +32,16 @@ from kvnode.views.backup import ENTRIES_MAX, About, Entry, Restored
 
 #: Standard input or output.
 _STREAM: Final = Path("-")
-#: The part of the time for which ``--gently`` keeps a node busy.
+#: The fraction of the time for which ``--gently`` keeps a node busy.
 _GENTLE_SHARE: Final = 0.25
-#: What the counts of ``Restored`` mean.
+#: The labels for the counts in ``Restored``.
 _WORDS: Final = {
     "restored": "documents restored",
-    "known": "documents were there already",
+    "known": "documents were already present",
     "deletions": "deletions",
-    "still_deleted": "documents stay away, because they were deleted here",
-    "ended": "documents or deletions have ended since",
-    "held_back": "documents held back: they may have been deleted here after the backup",
+    "still_deleted": "documents not restored, because they were deleted in this cluster",
+    "ended": "documents or deletions have expired since the backup",
+    "held_back": "documents held back: this cluster may have deleted them after the backup",
 }
 
 
@@ -100,7 +100,7 @@ def restore(
         _check_identity(about, manifest, secure=settings.secure, accepted=new_identity)
         _check_format(about, manifest.version)
         refuse_damaged(backup)
-        # Nobody whose token was revoked may read what comes now.
+        # Restore revocations first, so that a revoked token cannot read the restored documents.
         has_access = _bring_access(settings, manifest.access)
         phases, count = items(backup), manifest.documents + manifest.deletions
         share = _GENTLE_SHARE if gently else 1.0
@@ -111,7 +111,7 @@ def restore(
 
 
 def load_with_ids(call: Invocation, sources: Sequence[Source], *, patience_s: float) -> int:
-    """Load files of ``stele export --with-ids``, once all were read. Returns the exit code."""
+    """Validate and then load the output of ``stele export --with-ids``. Returns the exit code."""
     began_s = time.monotonic()
     try:
         versions = Counter(line.record_version for line in read_back(sources))
@@ -133,7 +133,7 @@ def opened(given: str | Path) -> Iterator[Backup]:
         return
     piped: Any = getattr(sys.stdin, "buffer", None)
     if source == _STREAM and (piped is None or sys.stdin.isatty()):
-        raise UsageError("nothing comes from standard input; pipe a backup into it.")
+        raise UsageError("there is no input. Pipe a backup into the command, or pass its path.")
     with tempfile.TemporaryDirectory(prefix="stele-restore-") as directory:
         packed = nullcontext(piped) if source == _STREAM else source.open("rb")
         with packed as stream, writing(Path(directory), TEMPORARY):
@@ -142,12 +142,12 @@ def opened(given: str | Path) -> Iterator[Backup]:
 
 
 def refuse_damaged(backup: Backup) -> None:
-    """Read all files once, so that nothing is restored of a backup that has a damaged one."""
+    """Verify all data files first, so that nothing is restored from a corrupt backup."""
     for file, fault in backup.faults():
         if fault and not file.name.endswith(INDEX_ENDING):
             raise UsageError(
-                f"{backup.storage}/{file.name} {fault}, so nothing was restored; use another "
-                "copy of the backup, or take this part out of manifest.json to restore the rest."
+                f"{backup.storage}/{file.name} {fault}, so nothing was restored. Use another copy "
+                "of the backup, or remove this part from manifest.json to restore the rest."
             )
 
 
@@ -165,22 +165,22 @@ def _check_format(about: About, record_version: int) -> None:
 
 
 def _check_identity(about: About, manifest: Manifest, *, secure: bool, accepted: bool) -> None:
-    """Say what clients will miss if the cluster is not the one that was backed up."""
+    """Warn or fail if the cluster's id or secret differs from those of the backup."""
     if about.secret_id != manifest.secret_id:
         lost = (
-            "the cluster has another secret than the one that was backed up, so clients can't find "
-            "the documents of tenants"
+            "the cluster's secret differs from the backup's, so clients cannot find tenants' "
+            "documents"
         )
         if secure and not accepted:
             raise UsageError(
-                f"{lost}; `stele cluster new --like OLD` makes one with the same secret, and "
-                "--new-identity restores all the same."
+                f"{lost}. Create a cluster with the same secret (`stele cluster new --like OLD`), "
+                "or pass --new-identity to restore anyway."
             )
-        note(f"{lost}, if it had any.")
+        note(f"{lost}, if the backup has any.")
     if about.cluster_id != manifest.cluster_id:
         note(
-            "the cluster has another id than the one that was backed up, so it does not recognise "
-            "idempotency keys that were used there."
+            "the cluster's id differs from the backup's, so it will not recognise the "
+            "idempotency keys of restored documents."
         )
 
 
@@ -189,9 +189,8 @@ def _bring_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> 
     if access is None:
         if settings.secure:
             note(
-                "an older release has made this backup, so it does not say which tokens were "
-                "revoked and which quotas tenants had; say it again with `stele token revoke` and "
-                "`stele tenant limit`."
+                "this backup is from an older release, and has no token revocations or tenant "
+                "quotas. Set them again with `stele token revoke` and `stele tenant limit`."
             )
         return True
     for start in range(0, len(access), ENTRIES_MAX):
@@ -200,8 +199,8 @@ def _bring_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> 
             first_answer(settings.node, admin.bring_access(entries))
         except (Declined, Unreachable) as error:
             note(
-                "stele: the nodes don't take over which tokens were revoked and which quotas "
-                f"tenants had ({str(error).rstrip('.')}); if their release is older than this "
+                "stele: cannot restore token revocations and tenant quotas "
+                f"({str(error).rstrip('.')}). If the nodes run an older release than this "
                 "command, upgrade them and restore again."
             )
             return False
@@ -216,7 +215,7 @@ def bring(
     patience_s: float,
     share: float = 1.0,
 ) -> Restored:
-    """Send ``count`` documents to a cluster under their ids, one phase after the other."""
+    """Send ``count`` documents to a cluster with their original ids, one phase at a time."""
     owners = first_answer(call.settings.node, admin.ring).owners
     told = "restored documents are kept; run the same command to continue"
     with interruptible(told), Nodes(call.settings) as nodes, bars(call.screen) as begin:
@@ -281,13 +280,17 @@ def export(
     """
     chosen = form or _form_of(target)
     if with_ids and chosen is not Form.JSONL:
-        raise UsageError("--with-ids needs --format jsonl: the other formats have no place for it.")
+        raise UsageError(
+            "--with-ids needs --format jsonl, because the other formats cannot hold ids."
+        )
     if excel and chosen is not Form.CSV:
-        raise UsageError(f"--excel is for tables, and {chosen} is none; add --format csv.")
+        raise UsageError(f"--excel applies only to CSV, not to {chosen}. Add --format csv.")
     if target != _STREAM and target.exists():
-        raise UsageError(f"{target} exists already; name a new one.")
+        raise UsageError(f"{target} already exists. Choose a new name.")
     if target == _STREAM and chosen is Form.TEXT:
-        raise UsageError("texts are written to a directory; name a new one in place of -.")
+        raise UsageError(
+            "--format text writes one file per document. Pass a new directory instead of -."
+        )
     at_ms = now_ms()
     # Standard output may carry the documents, so messages go to standard error.
     call.screen = console(beside=True)
@@ -304,10 +307,9 @@ def export(
         note(f"{written:,} documents written")
     if left_out:
         note(
-            f"stele: {left_out:,} documents are blank or binary, or have characters or "
-            f"attributes that {chosen} can't hold, and "
-            ""
-            "were left out; --format jsonl takes all."
+            f"stele: {left_out:,} documents were left out, because they are blank or binary, or "
+            f"have characters or attributes that {chosen} cannot hold. Use --format jsonl to "
+            "export all."
         )
     if left_out or incomplete:
         raise typer.Exit(EXIT_DEGRADED)
@@ -320,13 +322,14 @@ def _form_of(target: Path) -> Form:
         return Form(target.suffix.removeprefix("."))
     except ValueError:
         raise UsageError(
-            f"{target} does not say what to write; end it with .jsonl or .csv, or add --format."
+            f"cannot tell the format from the name {target}. End it with .jsonl or .csv, or add "
+            "--format."
         ) from None
 
 
 @contextmanager
 def _backup(call: Invocation, source: str | None) -> Iterator[Backup]:
-    """The backup to be read, or one that is taken of the cluster now."""
+    """Open the backup at ``source``, or take a temporary backup of the cluster if it is None."""
     if source is not None:
         with opened(source) as backup:
             yield backup
@@ -336,7 +339,8 @@ def _backup(call: Invocation, source: str | None) -> Iterator[Backup]:
             taken = run(call.settings, Directory(Path(directory)), call.screen)
         if taken.layer.doubtful:
             raise UsageError(
-                "less than a majority of the owners of some documents can be read; try again when "
-                "`stele status` shows all nodes, or name a backup with --from."
+                "some documents have fewer than a majority of their replicas available. Try "
+                "again once `stele status` shows all nodes as ready, or export a backup with "
+                "--from."
             )
         yield open_backup(Path(directory))

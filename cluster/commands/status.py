@@ -142,7 +142,7 @@ def print_state(call: Invocation, *shown: Shown, is_late: bool = False) -> None:
 
 
 def _watch(call: Invocation, nodes: Sequence[NodeSettings] | None, *, every: bool) -> ClusterState:
-    # The page has a console of its own: the live one would draw itself into what is captured.
+    # Render on a separate console, or the live display would be captured along with the page.
     page, state = console(), ClusterState.OK
     with redrawn() as draw:
 
@@ -162,7 +162,7 @@ def _watch(call: Invocation, nodes: Sequence[NodeSettings] | None, *, every: boo
 
 
 def status_shown(var: VarDirectory, seen: Look, *, every: bool = False) -> list[Shown]:
-    """A table of the nodes, or of the zones if there are many, and what needs attention."""
+    """Return the output of ``stele status``: a table of nodes or zones, and any problems."""
     views = seen.views
     shown: list[Shown] = [_nodes(var, views, every=every)]
     if not var.remote and all(view.state is NodeState.DOWN for view in views):
@@ -189,7 +189,7 @@ def status_shown(var: VarDirectory, seen: Look, *, every: bool = False) -> list[
 
 
 def _nodes(var: VarDirectory, views: Sequence[NodeView], *, every: bool) -> FittingTable:
-    # Processes on other hosts can't be seen from here, and empty columns are left out.
+    # Remote processes cannot be inspected. Their cells stay empty, so the columns are omitted.
     none = "" if var.remote else "-"
 
     def told(show: Callable[[list[NodeStatus]], str]) -> Callable[[Sequence[NodeView]], str]:
@@ -248,6 +248,7 @@ def _members(view: NodeView, shows_alive: bool) -> str:
 
 
 def status_value(var: VarDirectory, seen: Look) -> dict[str, object]:
+    """Return the JSON output of ``stele status``."""
     nodes = [
         {
             "id": view.node.id,

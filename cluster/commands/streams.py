@@ -1,13 +1,12 @@
-"""Makes the standard streams safe to use when they are closed, or when their reader has gone.
+"""Keeps the standard streams usable when they are closed or their pipe is broken.
 
 Rules
 -----
-1. When the reader goes (``stele status | head -1``), a command still does its work to the end, and
-   its exit code tells how that went. What it prints then is dropped.
-2. A command that never ends by itself asks ``is_read`` now and then, and ends when the reader has
-   gone.
-3. A stream that the caller has closed (``>&-``) becomes the null device. Otherwise the next file or
-   socket that is opened would get its number, and all that is printed.
+1. After a broken pipe (``stele status | head -1``), a command still finishes its work, and its exit
+   code reports the result. Further output is dropped.
+2. A command that runs until it is stopped polls ``is_read``, and exits once the pipe is broken.
+3. A stream that the caller has closed (``>&-``) is opened on the null device. Otherwise the next
+   file or socket would get its descriptor, and with it all output.
 """
 
 import io
@@ -25,10 +24,10 @@ _ERRORS: Final = "backslashreplace"
 
 
 class _Patient(io.FileIO):
-    """A file that accepts and drops what is written when its reader has gone.
+    """A file that silently drops writes once its pipe is broken.
 
-    Any other failure, such as a full disk, is raised once only. Otherwise the text that is left in
-    buffers would raise it again at the end of the process, after it has been reported.
+    Any other failure, such as a full disk, is raised only once. Otherwise flushing the buffers at
+    exit would raise it again after it has been reported.
     """
 
     _has_failed = False
@@ -46,9 +45,9 @@ class _Patient(io.FileIO):
 
 
 def attach() -> None:
-    """Make the standard streams follow the module's rules. Each entry point calls this first.
+    """Protect the standard streams against closing and broken pipes. Entry points call this first.
 
-    Streams that were replaced before, such as by a test, stay as they are.
+    Streams that were already replaced, for example by a test, are left alone.
     """
     for number in (_STDIN, _STDOUT, _STDERR):
         try:
@@ -76,7 +75,7 @@ def _attached(before: TextIO | None, number: int) -> TextIO:
 
 
 def is_read() -> bool:
-    """Whether standard output still has a reader, as far as that can be known."""
+    """Return whether standard output still has a reader, as far as that can be detected."""
     try:
         number = sys.stdout.fileno()
     except (OSError, ValueError):

@@ -31,29 +31,29 @@ from kvnode.views.findings import Finding, Severity, describe, grouped
 from kvnode.views.pasting import CommandStyle, wrapped
 
 _REMARKS_WIDTH_MIN: Final = 24
-#: Between two columns.
+#: The number of spaces between columns.
 _GAP: Final = 2
-#: With more zones than fit a screen, there is a row for each region only.
+#: With more zones than this, the table has one row per region.
 _GROUPS_MAX: Final = 24
 
 _LEVELS: Final = {"error": "red", "warning": "yellow"}
 #: Event fields that are shown as the line's prefix or colour.
 _FRONT: Final = ("node", "event", "level", "timestamp")
 
-#: As wide as the column of severities, which stands before each finding.
+#: The width of the severity column in front of each finding.
 _INDENT: Final = " " * 9
 _SEVERITIES: Final = {
     Severity.CRITICAL: "red",
     Severity.WARNING: "yellow",
     Severity.NOTE: "dim",
 }
-#: What can be printed.
+#: Anything that ``show`` can print.
 Shown = RenderableType | tables.Table
 _Item = TypeVar("_Item")
 
 
 def printable(text: str) -> str:
-    """Escape the unprintable characters of a text; see rule 4."""
+    """Escape control characters, so that untrusted text is safe to print on a terminal."""
     if text.isprintable():
         return text
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
@@ -77,7 +77,7 @@ class FittingTable:
             self.add_row(*row)
 
     def add_row(self, *cells: str | Text) -> None:
-        """Add a row. Markup in a string is shown, not obeyed."""
+        """Add a row. Markup in strings is not interpreted."""
         assert len(cells) == len(self._head), cells
         self.rows.append(
             [Text(printable(cell)) if isinstance(cell, str) else cell for cell in cells]
@@ -130,7 +130,7 @@ def by_node(
     words: Sequence[str] = (),
     spare: Sequence[str] = (),
 ) -> FittingTable:
-    """A table with a row for each node, or for each zone if there are many (rule 5).
+    """Build a table with one row per node, or per zone in a large cluster (rule 5).
 
     Args:
         place: Returns the id, region and zone of an item.
@@ -151,7 +151,7 @@ def by_node(
 def _by_zone(
     items: Iterable[_Item], place: Callable[[_Item], tuple[str, str, str]]
 ) -> Iterator[tuple[tuple[str, str], list[_Item]]]:
-    """The items of each region and zone; of each region only, if there are too many zones."""
+    """Group items by region and zone, or by region only if there are too many zones."""
     groups: dict[tuple[str, str], list[_Item]] = {}
     regions: dict[tuple[str, str], list[_Item]] = {}
     for item in items:
@@ -162,12 +162,13 @@ def _by_zone(
 
 
 def span(numbers: Iterable[float]) -> str:
-    """Such as ``12``, or ``12-13`` if they differ."""
+    """Format the range of some numbers as ``12-13``, or as ``12`` if they are all equal."""
     least, most = min(found := list(numbers)), max(found)
     return f"{least:,g}" if least == most else f"{least:,g}-{most:,g}"
 
 
 def show(screen: Console, *parts: Shown) -> None:
+    """Print strings, tables and other renderables in order."""
     for part in parts:
         if isinstance(part, str):
             say(screen, part)
@@ -178,13 +179,14 @@ def show(screen: Console, *parts: Shown) -> None:
 
 
 def data_url(node: NodeSettings) -> str:
+    """Return the base URL of a node's HTTP API."""
     return admin.url(node, node.http_port)
 
 
 def event_line(node: str, event: Mapping[str, Any]) -> Text:
-    """Such as ``06:44:31.516 a1 member.suspected member=a2 silent_s=3.2``.
+    """Format an event as a line such as ``06:44:31.516 a1 member.suspected member=a2``.
 
-    An event of another day than today has its date before the time.
+    The date is included only if it is not today.
     """
     at = datetime.fromisoformat(event["timestamp"]).astimezone(UTC)
     day = "" if at.date() == datetime.now(UTC).date() else f"{at:%Y-%m-%d} "
@@ -195,6 +197,7 @@ def event_line(node: str, event: Mapping[str, Any]) -> Text:
 
 
 def print_findings(findings: Sequence[Finding], typing: CommandStyle, console: Console) -> None:
+    """Print the findings of ``stele doctor`` with their fixes, and a summary line."""
     few = grouped(findings)
     for one in few:
         colour, severity, said = (
@@ -211,13 +214,14 @@ def print_findings(findings: Sequence[Finding], typing: CommandStyle, console: C
 
 
 def _indented(text: str, console: Console) -> str:
-    """The text, indented. In a pipe, all of it stays on one line."""
+    """Indent a text, and wrap it if the console is a terminal."""
     if not console.is_terminal:
         return f"{_INDENT}{text}"
     return wrapped(text, console.width, _INDENT)
 
 
 def findings_value(findings: Sequence[Finding], typing: CommandStyle) -> list[dict[str, object]]:
+    """Return findings with their descriptions and fixes, for JSON output."""
     return [
         {
             **msgspec.to_builtins(one),

@@ -1,4 +1,4 @@
-"""``stele upgrade``: shows how far a rolling upgrade has come, and finalizes it."""
+"""``stele upgrade``: shows the progress of a rolling upgrade, and finalizes it."""
 
 from http import HTTPStatus
 from typing import Final
@@ -66,7 +66,7 @@ def _ask(call: Invocation, ask: Ask[UpgradeView]) -> UpgradeView:
 
 
 def _lacks_route(node: NodeSettings) -> bool:
-    """Whether a node is of a release that has no ``/admin/upgrade``."""
+    """Return whether a node runs a release without ``/admin/upgrade``."""
 
     def is_missing(node: NodeSettings, timeout_s: float) -> bool:
         with admin.answering(node, "/admin/upgrade", timeout_s) as response:

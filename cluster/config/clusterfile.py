@@ -1,7 +1,7 @@
-"""Writes a cluster file that an operator can edit without looking anything up.
+"""Renders a cluster file that an operator can edit without the manual.
 
-Every setting is in the file, with a comment on its purpose, its unit and its default. A test checks
-that no setting lacks its comment.
+The file has every setting, with a comment on its purpose, unit and default. A test checks that no
+setting lacks a comment.
 """
 
 import json
@@ -17,7 +17,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import duration, size
 
 _WIDTH: Final = 96
-#: Larger numbers of seconds and bytes are also written with their unit.
+#: From this value on, the comments also give seconds and bytes in a larger unit.
 _EASY_MAX: Final = 120
 
 _HEAD = """\
@@ -61,7 +61,7 @@ _NEW_KEYS: Final = frozenset(
 )
 #: Example values for the keys that are unset by default.
 _EXAMPLES: Final = {"lifecycle.recovery_window_s": 86_400}
-#: These tables count in a secure cluster only.
+#: These tables apply only to secure clusters.
 _OF_SECURE: Final = frozenset({"tls", "auth"})
 
 WHY: Final = {
@@ -238,7 +238,7 @@ _NODES = """\
 
 @lru_cache(maxsize=2)
 def render_cluster_file(settings: ClusterSettings) -> str:
-    """The text of a cluster file. Each host of a large cluster gets one with the same settings."""
+    """Return the text of a cluster file. Cached, because every host's file repeats it."""
     defaults = msgspec.to_builtins(ClusterSettings(cluster_id=settings.cluster_id, node=()))
     parts = [_HEAD.format(cluster_id=_toml(settings.cluster_id))]
     if settings.secure:
@@ -274,10 +274,10 @@ def render_cluster_file(settings: ClusterSettings) -> str:
 
 
 def with_nodes(text: str, before: Sequence[NodeSettings], now: Sequence[NodeSettings]) -> str:
-    """The text of a cluster file whose nodes are others now. What else is written there stays.
+    """Replace the ``[[node]]`` tables in a cluster file's text, and keep everything else.
 
-    If the nodes don't stand in tables of their own, the result is not what is wanted. So the caller
-    must read and check it.
+    The result is wrong if the file lists its nodes in another TOML syntax, so the caller must parse
+    and check it.
     """
     tables = _TABLE_BEGINS.split(text)
     others = "".join(one for one in tables if not one.startswith("[[node]]"))
@@ -298,7 +298,7 @@ def _node(node: NodeSettings) -> str:
 
 
 def _toml(value: object) -> str:
-    """A value in TOML. The string escapes are those of JSON, and DEL must be escaped as well."""
+    """Format a value as TOML. Strings use JSON's escapes, and TOML also requires one for DEL."""
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     if isinstance(value, bool | str | tuple):
@@ -307,7 +307,7 @@ def _toml(value: object) -> str:
 
 
 def _in_words(key: str, value: object) -> str:
-    """Such as `` (64 MiB)`` or `` (3 h)``; empty where the number alone is easy to read."""
+    """Return a suffix such as `` (64 MiB)`` or `` (3 h)``, or "" for a small number."""
     if not isinstance(value, int | float) or value < _EASY_MAX:
         return ""
     words = size(value) if "bytes" in key else duration(value) if key.endswith("_s") else ""

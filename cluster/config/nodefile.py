@@ -41,16 +41,17 @@ from kvnode.security.listener import ANYWHERE
 from kvnode.storage.disk import replace_file, write_synced
 from kvnode.topology.settings import ClusterSettings, is_address
 
-# Every command reads node files, and cryptography and structlog are slow to import.
+# Imported on demand: every command reads these files, and cryptography and structlog are slow to
+# import.
 if TYPE_CHECKING:
     from kvnode.log import Log
     from kvnode.security.certificates import Certificates
 
 _TABLE_BEGINS: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 _HEADS: Final = {
-    "node": "# With this file {names} takes part in the cluster. Whoever has it can read all.\n",
-    "service": "# With this file {names} answers clients. Whoever has it can read all.\n",
-    "operator": "# With this file {names} operates the cluster. Keep it like a password.\n",
+    "node": "# Node file for {names}. Keep it secret: it grants access to all documents.\n",
+    "service": "# Service file for {names}. Keep it secret: it grants access to all documents.\n",
+    "operator": "# Operator file for {names}. Keep it secret: it controls the cluster.\n",
 }
 
 
@@ -58,10 +59,10 @@ SECRET_BYTES: Final = 32
 
 
 def exposed(path: Path, found: os.stat_result) -> str:
-    """Why a secret file is none, and what helps, for the end of a sentence; empty if it is one.
+    """Return the mode and a fix if other users can access a secret file, or "" if they cannot.
 
-    Others may read a file of root's that nobody can write to: containers get their secrets so
-    (Kubernetes, Docker, Podman), and can't change it.
+    A file that root owns and nobody can write may be world-readable. Kubernetes, Docker and Podman
+    mount secrets that way, and the container cannot change the mode.
     """
     is_fixed = bool(os.statvfs(path).f_flag & os.ST_RDONLY)
     is_mounted = found.st_uid == 0 and (is_fixed or not found.st_mode & 0o222)
@@ -73,9 +74,9 @@ def exposed(path: Path, found: os.stat_result) -> str:
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """What documents depend on: the id, by which keys lead to them, and the secret, for tenants.
+    """A cluster's id and secret. Both are random by default.
 
-    A new cluster gets new ones.
+    Document ids depend on them: the id maps keys to documents, and the secret separates tenants.
     """
 
     cluster_id: str = msgspec.field(default_factory=partial(secrets.token_hex, 16))
@@ -84,27 +85,28 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 def create_secret(path: Path, secret: str = "") -> None:
-    """Write a secret, or a new one, to a file that must not exist."""
+    """Write the given secret, or a random one, to a new file."""
     write_synced(path, f"{secret or secrets.token_hex(SECRET_BYTES)}\n", private=True)
 
 
 def read_secret(path: Path) -> bytes:
+    """Read a secret file, which only its owner may be able to access. Raises UsageError."""
     try:
         with path.open("rb") as file:
             why = exposed(path, os.fstat(file.fileno()))
             text = file.read()
     except OSError as error:
         raise UsageError(
-            f"{path}: the cluster secret cannot be read ({error.strerror}); "
-            "restore the file that the cluster was created with."
+            f"{path}: cannot read the cluster secret ({error.strerror}). Restore the file that "
+            "the cluster was created with."
         ) from error
     if why:
-        raise UsageError(f"{path}: others may read the cluster secret {why}.")
+        raise UsageError(f"{path}: other users can read the cluster secret {why}.")
     return secret_of(text.decode("latin-1"), f"{path}: the cluster secret")
 
 
 def secret_of(text: str, what: str) -> bytes:
-    """The secret that is written so. Raises UsageError, which begins with ``what`` it is."""
+    """Decode a hexadecimal secret. Raises UsageError, with ``what`` as the message's subject."""
     with suppress(ValueError):
         if len(secret := bytes.fromhex(text)) == SECRET_BYTES:
             return secret
@@ -115,35 +117,38 @@ def secret_of(text: str, what: str) -> bytes:
 
 
 class Trust(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    #: The certificate of the cluster's authority, as PEM.
+    """The secrets and certificates in a node file or an operator file."""
+
+    #: The certificate of the cluster's CA, as PEM.
     authority: str
-    #: One for each node of the host, or the operator's.
+    #: One entry for each node of the host, or a single entry for the operator.
     credentials: tuple[Credentials, ...]
-    #: 64 hexadecimal digits; empty in the files of operators.
+    #: 64 hexadecimal digits; empty in operator files.
     secret: str = ""
 
     @property
     def secret_bytes(self) -> bytes:
-        return secret_of(self.secret, "trust.secret, which the file of a host has,")
+        return secret_of(self.secret, "trust.secret in a node file")
 
     def own(self, name: str | None) -> Credentials:
+        """Return the credentials with this name, or the only ones if ``name`` is None."""
         found = [one for one in self.credentials if name in (None, one.name)]
         if len(found) != 1:
             known = ", ".join(one.name for one in self.credentials)
-            wanted = f"none for {name}" if name else "several, so say which is meant"
-            raise UsageError(f"this file has credentials for {known}: {wanted}.")
+            wanted = f"There are none for {name}" if name else "Choose one with --node"
+            raise UsageError(f"this file has credentials for {known}. {wanted}.")
         return found[0]
 
 
 def read_trust(path: Path) -> Trust | None:
-    """The credentials in a cluster file; None if it has none."""
+    """Return the credentials in a cluster file, or None if it has none."""
     return read_inside(path)[1]
 
 
 def read_inside(path: Path) -> tuple[dict[str, object], Trust | None]:
-    """The settings in a cluster file, as they were read, and its credentials. Raises UsageError.
+    """Return a cluster file's unvalidated settings, and its credentials. Raises UsageError.
 
-    Nodes are left out: there may be a thousand of them, and as many files to read.
+    The nodes are not parsed: a cluster may have a thousand nodes, and as many files to read.
     """
     raw = _without_nodes(path)
     raw.pop("node", None)
@@ -151,12 +156,14 @@ def read_inside(path: Path) -> tuple[dict[str, object], Trust | None]:
     if table is credentials is None:
         return raw, None
     if why := exposed(path, path.stat()):
-        raise UsageError(f"{path}: others may read its key {why}.")
+        raise UsageError(f"{path}: other users can read the private key in this file {why}.")
     both = {**(table if isinstance(table, dict) else {}), "credentials": credentials}
     try:
         return raw, msgspec.convert(both, Trust)
     except msgspec.ValidationError as error:
-        raise UsageError(f"{path}: its credentials are damaged: {error}.") from error
+        raise UsageError(
+            f"{path}: invalid credentials: {error}. Restore the file from a copy."
+        ) from error
 
 
 def _without_nodes(path: Path) -> dict[str, object]:
@@ -165,17 +172,18 @@ def _without_nodes(path: Path) -> dict[str, object]:
     try:
         return parsed("".join(one for one in tables if not one.startswith("[[node]]")), path)
     except UsageError:
-        # The whole text has the right number of the line.
+        # Parse the full text, so that the error has the correct line number.
         return parsed(text, path)
 
 
 def render(settings: ClusterSettings, trust: Trust) -> str:
+    """Return the text of a node file or an operator file."""
     kind = trust.credentials[0].kind
     names = ", ".join(one.name for one in trust.credentials)
     parts = [
         _HEADS[kind].format(names=names),
         render_cluster_file(settings),
-        "\n# The cluster's authority, by which its members know each other.\n[trust]\n",
+        "\n# The cluster's CA certificate, with which its members verify each other.\n[trust]\n",
         f'authority = """\n{trust.authority}"""\n',
     ]
     if trust.secret:
@@ -190,19 +198,23 @@ def render(settings: ClusterSettings, trust: Trust) -> str:
 
 
 def write_trusted(path: Path, settings: ClusterSettings, trust: Trust) -> None:
+    """Atomically write a node file or an operator file that only its owner can read."""
     replace_file(path, render(settings, trust), private=True)
 
 
 class ProcessCredentials(NamedTuple):
+    """The settings and credentials that a node or a document service starts with."""
+
     settings: ClusterSettings
     secret: bytes
-    #: None if the cluster is plain.
+    #: None if the cluster does not use TLS.
     certificates: "Certificates | None" = None
-    #: Where to listen if that is not where others reach the process.
+    #: The listen address, if it differs from the advertised one.
     listen: str = ""
 
 
 def only_name(path: Path) -> str | None:
+    """Return the name in a file's credentials if it has exactly one set, or else None."""
     trust = read_trust(path)
     return trust.credentials[0].name if trust and len(trust.credentials) == 1 else None
 
@@ -210,22 +222,22 @@ def only_name(path: Path) -> str | None:
 def read_credentials(
     path: Path, name: str | None, secret_file: Path | None, log: "Log"
 ) -> ProcessCredentials:
-    """What a process needs to take part in its cluster.
+    """Read the settings, secret and certificates that a process needs to join its cluster.
 
     Args:
-        name: Whose credentials to use, if the file has several.
-        secret_file: Has the secret of a plain cluster. A node file has its own.
+        name: The node whose credentials to use, if the file has several.
+        secret_file: The secret of a cluster without TLS. A node file includes the secret.
     """
     settings, trust = read_cluster_file(path), read_trust(path)
     if secret_file is None and trust is None:
-        raise UsageError(f"{path} has no secret; name its file with --secret-file.")
+        raise UsageError(f"{path} does not include the cluster secret. Pass --secret-file.")
     secret = read_secret(secret_file) if secret_file else trust.secret_bytes  # type: ignore[union-attr]
     if not settings.secure:
         return ProcessCredentials(settings, secret)
     if trust is None:
         raise UsageError(
-            f"{path}: the cluster is secure, but this file has no credentials; use the node's own "
-            "file, which `stele cluster new` has made."
+            f"{path} has no credentials, but the cluster is secure. Use the node file that `stele "
+            "cluster new` created."
         )
     own = trust.own(name)
     reached_at = next((node.host for node in settings.node if node.id == own.name), "")
@@ -240,7 +252,7 @@ def _certificates(
 ) -> "Certificates":
     from kvnode.security.certificates import Certificates, PresentedCertificates  # noqa: PLC0415
 
-    # The paths may be relative to the node file.
+    # Relative paths start at the node file's directory.
     for_clients = [path.parent / one for one in (settings.tls.certificate, settings.tls.key) if one]
     files = [path, *for_clients]
 
@@ -248,8 +260,8 @@ def _certificates(
         try:
             now = read_trust(path)
             if now is None:
-                raise ValueError(f"{path} has no credentials any more")
-            # Around the certificates there may be anything, such as names in any encoding.
+                raise ValueError(f"{path} no longer has credentials")
+            # Text outside the PEM blocks may be in any encoding.
             texts = (one.read_text("ascii", "replace") for one in for_clients)
             return PresentedCertificates(now.own(own.name), *texts)
         except UsageError as error:
@@ -264,4 +276,4 @@ def _certificates(
     try:
         return Certificates(settings.cluster_id, trust.authority, files, read, save, log)
     except (OSError, ValueError) as error:
-        raise UsageError(f"{path}: the certificates can't be used: {error}") from error
+        raise UsageError(f"{path}: cannot use the certificates: {error}") from error

@@ -1,12 +1,12 @@
-"""Reads TOML in any encoding, and says what is wrong with it, where, and what is allowed there.
+"""Reads TOML files, and explains errors with their line and the allowed values.
 
 Rules
 -----
-1. TOML is UTF-8, but editors and PowerShell also write UTF-16 and byte-order marks. Those are read
-   as well (``cluster.encodings``). Nothing else is guessed: a curly quote, for example, may
-   end a text or belong to it.
-2. Of what msgspec says of a wrong value, only the place is taken. What is allowed is derived from
-   the type of the setting, so nothing here changes when a setting is added.
+1. TOML is UTF-8, but editors and PowerShell also write UTF-16 and byte-order marks, so these are
+   accepted too (``kvnode.config.encodings``). Nothing else is guessed: a curly quote, for example,
+   could end a string or be part of it.
+2. Only the location is taken from msgspec's error message. The allowed values are derived from the
+   setting's type, so a new setting needs no change here.
 """
 
 import json
@@ -43,7 +43,7 @@ _PATTERNS: Final = {
 
 
 def read_text(path: Path) -> str:
-    """The text of a TOML file, with plain line ends."""
+    """Return the decoded text of a TOML file, with LF line endings."""
     try:
         raw = path.read_bytes()
         encoding, mark = recognise(raw)
@@ -51,35 +51,38 @@ def read_text(path: Path) -> str:
     except OSError as error:
         raise UsageError(f"{path}: cannot be read ({error.strerror}).") from error
     except Unreadable as error:
-        raise UsageError(f"{path}: is no text: {error}.") from error
+        raise UsageError(f"{path}: is not a text file: {error}.") from error
     except UnicodeDecodeError as error:
         raise UsageError(f"{path}: is not valid {error.encoding}; save it as UTF-8.") from error
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def parsed(text: str, source: object) -> dict[str, object]:
-    """The tables in the text of a TOML file."""
+    """Parse TOML text. Raises UsageError, whose message starts with ``source``."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         why, _, at = str(error).partition(" (at ")
         found = re.match(r"line (\d+)", at)
         number = int(found[1]) if found else text.rstrip().count("\n") + 1
-        # Word processors and web pages put such signs in place of plain ones.
+        # Word processors and web pages replace ASCII quotes, dashes and spaces with lookalikes.
         line = text.split("\n")[number - 1]
         odd = [one for one in line if one > "\x7f" and unicodedata.category(one)[0] in "PSZC"]
         do = 'write a setting as key = 3, key = true or key = "text"'
         if odd:
-            do = f"it has a {unicodedata.name(odd[0], 'strange sign').lower()}, type a plain one"
+            do = (
+                f"replace the {unicodedata.name(odd[0], 'character').lower()} with its ASCII "
+                "equivalent"
+            )
         said = f"{source}: line {number}: is not valid TOML: {why}; {do}."
         raise UsageError(said) from error
     except (ValueError, RecursionError) as error:
-        # A number is too long, or the nesting too deep.
+        # A number is too long, or the nesting is too deep.
         raise UsageError(f"{source}: is not valid TOML: {error}; correct it there.") from error
 
 
 def line_of(text: str, path: Sequence[str | int]) -> str:
-    """Where a key or a table stands, such as ``line 7: ``; empty if it has no line of its own.
+    """Return the location of a key or table, such as ``line 7: ``, or "" if it is not found.
 
     Args:
         path: Such as ("replication", "copies"), ("node", 2, "zone") or ("node", 2).
@@ -102,13 +105,13 @@ def line_of(text: str, path: Sequence[str | int]) -> str:
 
 
 def explain(error: msgspec.ValidationError, raw: object, root: type, text: str = "") -> str:
-    """Why a value was refused, in one sentence without the name of the file.
+    """Rewrite a msgspec validation error as one sentence, without the file name.
 
     Args:
-        error: What ``msgspec.convert(raw, root)`` raised.
-        raw: The value that was refused.
+        error: The error that ``msgspec.convert(raw, root)`` raised.
+        raw: The rejected value.
         root: A struct type.
-        text: What is written in the file, in which the sentence names the line.
+        text: The file's text, for finding the line number.
     """
     at, field = _PLACE.search(str(error)), _FIELD.match(str(error))
     name = at["path"] if at else ""
@@ -132,9 +135,9 @@ def explain(error: msgspec.ValidationError, raw: object, root: type, text: str =
     plain = key.lower().replace("-", "_")
     meant = get_close_matches(plain, known, n=1)
     meant = meant or [one for one in elsewhere if one.endswith(f".{plain}")]
-    hint = f"did you mean {' or '.join(meant)}" if meant else f"known are {', '.join(known)}"
+    hint = f"did you mean {' or '.join(meant)}?" if meant else f"known keys: {', '.join(known)}"
     line = line_of(text, [*path, key])
-    return f"{line}{where} an unknown key {key} ({hint}?); correct or remove it."
+    return f"{line}{where} an unknown key {key} ({hint}); correct or remove it."
 
 
 def _type_at(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any of msgspec's)
@@ -149,7 +152,7 @@ def _type_at(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any
 
 
 def _allowed(wanted: inspect.Type) -> str:
-    """The values that a type allows, as the end of a sentence with "must be"."""
+    """Describe the values that a type allows, to follow the words "must be"."""
     match wanted:
         case inspect.BoolType():
             words = "true or false"
@@ -164,7 +167,7 @@ def _allowed(wanted: inspect.Type) -> str:
         case inspect.LiteralType(values=values):
             words = " or ".join(json.dumps(value) for value in values)
         case inspect.UnionType(types=types):
-            # None stands for a key that is left out.
+            # None represents an omitted key.
             given = (kind for kind in types if not isinstance(kind, inspect.NoneType))
             words = " or ".join(map(_allowed, given))
         case inspect.VarTupleType(item_type=inspect.StructType()):
@@ -174,7 +177,7 @@ def _allowed(wanted: inspect.Type) -> str:
         case inspect.StructType():
             words = "a table"
         case _:
-            raise AssertionError(f"no words for {wanted}")
+            raise AssertionError(f"no description for {wanted}")
     return words
 
 

@@ -42,25 +42,26 @@ from kvnode.topology.settings import (
 )
 from kvnode.views.cluster import EDGE
 
-#: Three copies need three zones; with more zones they would be no safer.
+#: One zone for each of three replicas. More zones would add no safety.
 ZONES: Final = 3
 REGIONS: Final = "abcdefgh"
 PORT_MAX: Final = 65_535
-#: Each is owned by several nodes.
+#: The minimum number of partitions per node. Each partition has several replicas.
 _PARTITIONS_A_NODE: Final = 2.5
-#: Where the ports of the edge, and of the first region's nodes, begin behind PORT_BASE.
+#: The offsets from PORT_BASE of the load balancer's ports and of the first region's ports.
 _EDGE, _NODES = 80, 100
-#: By these the ports of two regions, and of two kinds of listeners, are apart at least.
+#: The minimum distance between the ports of two regions, and of two kinds of listener.
 _REGION_PORTS, _LISTENER_PORTS = 100, 1000
-#: What ``cluster.config.nodefile`` adds to a cluster file.
+#: The tables that a node file or an operator file adds to a cluster file.
 CREDENTIALS_TABLES: Final = ("trust", "credentials")
-#: What a complaint is about.
+#: Matches the key that a validation message starts with.
 _ABOUT: Final = re.compile(r"(?P<key>[a-z_]+\.[a-z_]+) = ")
-#: Host, port, and what listens there.
+#: A host, a port, and a description of the listener.
 Listening = tuple[str, int, str]
 
 
 def read_cluster_file(path: Path) -> ClusterSettings:
+    """Read and validate the settings in a cluster file, node file or operator file."""
     text = read_text(path)
     raw = parsed(text, path)
     for table in CREDENTIALS_TABLES:
@@ -69,27 +70,27 @@ def read_cluster_file(path: Path) -> ClusterSettings:
 
 
 def node_named(settings: ClusterSettings, name: str) -> NodeSettings:
+    """Return the settings of the node with this id. Raises UsageError if there is none."""
     for node in settings.node:
         if node.id == name:
             return node
     known = ", ".join(node.id for node in settings.node)
-    raise UsageError(f"the cluster file has no node {name!r}; it has {known}.")
+    raise UsageError(f"the cluster file has no node {name!r}. Its nodes are {known}.")
 
 
 def plan_cluster(
     *, cluster_id: str, nodes: int, regions: int, port_base: int, config: Path | None
 ) -> ClusterSettings:
-    """The settings of a new local cluster, with so many nodes in each region.
+    """Return the settings of a new local cluster with ``nodes`` nodes in each region.
 
-    Behind ``port_base``, the listeners of region a are at +101.. (HTTP), +1101.. (RPC) and +2101..
-    (operations), those of region b 100 further, and so on. With more nodes than such blocks have
-    ports, they are larger.
+    Region a uses the ports from ``port_base`` + 101 (HTTP), + 1101 (RPC) and + 2101 (operations).
+    Each further region is 100 higher. These ranges grow if they are too small for the nodes.
     """
     if not 1 <= regions <= REGIONS_MAX:
         raise UsageError(f"REGIONS={regions}: a cluster has 1 to {REGIONS_MAX} regions.")
     most = NODES_MAX // regions
     if not 1 <= nodes <= most:
-        more = "" if regions == 1 else f", for a cluster has at most {NODES_MAX}"
+        more = "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
         raise UsageError(f"NODES={nodes}: a region has 1 to {most} nodes{more}.")
     block = _rounded_up(nodes + 1, _REGION_PORTS)
     apart = _rounded_up(_NODES + block * regions, _LISTENER_PORTS)
@@ -119,19 +120,20 @@ def plan_cluster(
 
 
 def planned(settings: ClusterSettings, config: Path | None) -> ClusterSettings:
-    """The settings of a new cluster, with copies and partitions for its nodes, and those of CONFIG.
+    """Choose a new cluster's replication factor and partition count, then apply ``config``.
 
-    The number of partitions can't be changed later, and a node's share is at best whole partitions.
+    The partition count cannot be changed later, and data is balanced in whole partitions, so a
+    large region starts with more of them.
     """
     sizes = Counter(node.region for node in settings.node).values()
-    # Fewer nodes than the default number of copies are no mistake: someone wants a small cluster.
+    # With fewer nodes than the default replication factor, the user wants a small cluster.
     copies = min(ReplicationSettings().copies, *sizes)
     partitions = ReplicationSettings().partitions
     while partitions < PARTITIONS_MAX and partitions < _PARTITIONS_A_NODE * max(sizes):
         partitions *= 2
     replication = ReplicationSettings(copies=copies, partitions=partitions)
     plan = msgspec.structs.replace(settings, replication=replication, initial_format=NEWEST_FORMAT)
-    # What was typed is checked here, before anything else is.
+    # Validate the arguments first, so that their errors are not blamed on the config file.
     found = validated(plan, "the plan")
     return overridden(found, config) if config else found
 
@@ -144,29 +146,30 @@ def newcomer(
     weight: float = 1.0,
     host: str | None = None,
 ) -> NodeSettings:
-    """The settings of a node that is to be added to a cluster.
+    """Return the settings for a node that is being added to a cluster.
 
-    On loopback its ports follow from the number in its name, if they are free. So a node that comes
-    back under its old name gets its old ports, where the others look for it. The region may follow
-    from its name, too. It gets the zone with the fewest nodes, and the host of the others.
+    On loopback, the ports are derived from the number in the node's name if they are free. A node
+    that returns under its old name thus gets its old ports, where its peers expect it. By default
+    the region is derived from the name, the zone is the one with the fewest nodes, and the host is
+    that of the region's last node.
     """
     if any(node.id == name for node in settings.node):
-        raise UsageError(f"there is a node {name} already.")
+        raise UsageError(f"node {name} already exists. Choose another name.")
     regions = settings.region_names
     of = regions if len(regions) == 1 else [one for one in regions if name.startswith(one)]
     chosen = region or max(of, key=len, default="")
     its = settings.region_nodes(chosen)
     if not its:
         raise UsageError(
-            f"say which region {name} is for: --region, or ,region= behind its host; there are "
-            f"{', '.join(regions)}."
+            f"cannot tell which region {name} is for. Pass --region, or append ,region=NAME to "
+            f"its host. The regions are {', '.join(regions)}."
         )
     count_of = Counter(node.zone for node in its)
     host = host or its[-1].host
     there = [node for node in settings.node if node.host == host]
     taken = {port for node in there for port in node.ports}
     taken |= {port for _, port, _ in (*of_redis(settings, there), *of_edge(settings))}
-    # The ports are the same on every host. Several nodes on one get ports that follow each other.
+    # All hosts use the same ports. Several nodes on one host get consecutive ports.
     by_port = attrgetter("http_port")
     last = max((node for node in there if node in its), key=by_port, default=None)
     first = last or min(settings.node, key=by_port)
@@ -193,13 +196,14 @@ def newcomer(
 
 
 def of_nodes(nodes: Iterable[NodeSettings]) -> Iterator[Listening]:
+    """Yield the HTTP, RPC and operations port of each node."""
     for node in nodes:
         for name in ("http_port", "rpc_port", "ops_port"):
             yield node.host, getattr(node, name), f"{name} of node {node.id}"
 
 
 def of_redis(settings: ClusterSettings, nodes: Iterable[NodeSettings]) -> Iterator[Listening]:
-    """The Redis ports of nodes, if that protocol is enabled."""
+    """Yield the Redis port of each node, if that protocol is enabled."""
     for node in nodes:
         port = settings.redis.port(node.http_port)
         if port is not None:
@@ -207,7 +211,7 @@ def of_redis(settings: ClusterSettings, nodes: Iterable[NodeSettings]) -> Iterat
 
 
 def of_edge(settings: ClusterSettings) -> Iterator[Listening]:
-    """The ports of the edge, if there is to be one."""
+    """Yield the load balancer's ports, if it is enabled."""
     if settings.edge.port:
         for one in listeners(settings):
             yield settings.edge.host, one.port, one.name
@@ -215,17 +219,18 @@ def of_edge(settings: ClusterSettings) -> Iterator[Listening]:
 
 
 def number_of(name: str) -> int:
-    """The number at the end of a node's name; 0 if there is none."""
+    """Return the number at the end of a node's name, or 0 if there is none."""
     return int(name[len(name.rstrip("0123456789")) :] or 0)
 
 
 def overridden(settings: ClusterSettings, config: Path) -> ClusterSettings:
+    """Return the settings with the overrides from a ``--config`` file applied."""
     text = read_text(config)
     overrides = parsed(text, config)
     for key, instead in (("node", "NODES"), ("cluster_id", "the cluster file")):
         if key in overrides:
             raise UsageError(
-                f"{config}: {key} cannot be set here, it comes from {instead}; remove it."
+                f"{config}: {key} cannot be set here, because it comes from {instead}. Remove it."
             )
     return with_tables(settings, overrides, str(config), text)
 
@@ -233,7 +238,11 @@ def overridden(settings: ClusterSettings, config: Path) -> ClusterSettings:
 def following(
     own: Mapping[str, object], before: ClusterSettings, now: ClusterSettings, source: str
 ) -> ClusterSettings:
-    """The settings of one host's file when those of its cluster change. Its ``own`` values stay."""
+    """Apply a change of the cluster's settings to one host's file, keeping its own overrides.
+
+    ``own`` holds the tables in the host's file. A value that differs from ``before`` is an
+    override.
+    """
     old = before.tables
     kept = {
         name: {key: value for key, value in table.items() if value != old[name].get(key)}
@@ -246,7 +255,7 @@ def following(
 def with_tables(
     settings: ClusterSettings, tables: Mapping[str, object], source: str, text: str = ""
 ) -> ClusterSettings:
-    """``settings`` with other values for some keys, which come from ``source``."""
+    """Return the settings with some keys replaced. ``source`` names their origin in errors."""
     merged = msgspec.to_builtins(settings)
     for name, table in tables.items():
         known = merged.get(name)
@@ -257,17 +266,19 @@ def with_tables(
 
 
 def validated(settings: ClusterSettings, source: str) -> ClusterSettings:
+    """Return the settings if they are valid. Raises UsageError, which starts with ``source``."""
     return _checked(msgspec.to_builtins(settings), source)
 
 
 def _complaints(settings: ClusterSettings) -> Iterator[str]:
+    """Yield a message for each violated rule that a single field's type cannot express."""
     yield from _complaints_about_values(settings)
     if not settings.node:
         yield "there is no [[node]]; add at least one."
     if len(settings.node) > NODES_MAX:
-        yield f"there are {len(settings.node)} nodes, and a cluster has at most {NODES_MAX}."
+        yield f"there are {len(settings.node)} nodes, but a cluster can have at most {NODES_MAX}."
     if len(regions := settings.region_names) > REGIONS_MAX:
-        yield f"there are {len(regions)} regions, and a cluster has at most {REGIONS_MAX}."
+        yield f"there are {len(regions)} regions, but a cluster can have at most {REGIONS_MAX}."
     if settings.node:
         yield from _complaints_about_nodes(settings)
     yield from _complaints_about_openness(settings)
@@ -282,7 +293,7 @@ def _complaints(settings: ClusterSettings) -> Iterator[str]:
     for region in settings.region_names:
         nodes = settings.region_nodes(region)
         count = sum(not node.joins for node in nodes)
-        besides = " that do not join" if count < len(nodes) else ""
+        besides = " without joins = true" if count < len(nodes) else ""
         if copies > count:
             yield (
                 f"replication.copies = {copies} needs as many nodes in region {region}, which has "
@@ -307,13 +318,13 @@ def _complaints_about_values(settings: ClusterSettings) -> Iterator[str]:
         )
     lifecycle = settings.lifecycle
     if lifecycle.tombstone_retention_s < lifecycle.clock_skew_max_s:
-        # A node whose clock is behind gives a new document an early time. If deletions of a later
-        # time are purged already, the document is taken for a stale copy of a deleted one.
+        # A node with a slow clock gives a new document an early timestamp. If later tombstones have
+        # been purged already, the document would be mistaken for a stale copy of a deleted one.
         yield (
             f"lifecycle.tombstone_retention_s = {lifecycle.tombstone_retention_s:g} must be at "
             f"least lifecycle.clock_skew_max_s = {lifecycle.clock_skew_max_s:g}."
         )
-    # TOML has inf and nan, which no bound refuses.
+    # TOML has inf and nan, which the range checks let through.
     for table, values in msgspec.to_builtins(settings).items():
         for name, value in values.items() if isinstance(values, dict) else ():
             if isinstance(value, float) and not math.isfinite(value):
@@ -324,13 +335,13 @@ def _complaints_about_nodes(settings: ClusterSettings) -> Iterator[str]:
     names = [node.id for node in settings.node]
     ((name, times),) = Counter(names).most_common(1)
     if times > 1:
-        yield f"two nodes are called {name}; give each its own id."
+        yield f"two nodes have the id {name}; give each its own id."
     if EDGE in names:
-        yield f'a node is called "{EDGE}", as the load balancer is; give it another id.'
+        yield f'the node id "{EDGE}" is reserved for the load balancer; choose another id.'
     taken: dict[tuple[str, int], str] = {}
     for host, port, name in (*of_nodes(settings.node), *of_edge(settings)):
         if not 1 <= port <= PORT_MAX:
-            yield f"{name} = {port} is no port; choose edge.port and edge.admin_port anew."
+            yield f"{name} = {port} is not a valid port; change edge.port or edge.admin_port."
         elif (other := taken.setdefault((host, port), name)) != name:
             yield f"{other} and {name} are both {port}; give each listener its own port."
     for host, port, name in of_redis(settings, settings.node):
@@ -345,7 +356,7 @@ def _complaints_about_openness(settings: ClusterSettings) -> Iterator[str]:
     if settings.secure and settings.insecure:
         yield "secure = true and insecure = true contradict each other; remove one of them."
     if bool(settings.tls.certificate) != bool(settings.tls.key):
-        yield "tls.certificate and tls.key belong together; name both files, or none."
+        yield "only one of tls.certificate and tls.key is set; set both or neither."
     if settings.secure or settings.insecure:
         return
     exposed = [(f"node {node.id} has host", node.host) for node in settings.node]
@@ -354,23 +365,23 @@ def _complaints_about_openness(settings: ClusterSettings) -> Iterator[str]:
     for what, host in exposed:
         if not is_loopback(host):
             yield (
-                f'{what} = "{host}", and without TLS only loopback addresses are taken, such as '
-                "127.0.0.1; `stele cluster new` makes a secure cluster for several hosts, and "
-                "insecure = true opens this one to everybody who can reach it."
+                f'{what} = "{host}", but only loopback addresses such as 127.0.0.1 are allowed '
+                "without TLS. Create a secure cluster with `stele cluster new`, or set insecure "
+                "= true to open this one to anyone who can reach it."
             )
 
 
 def _complaints_about_provider(auth: AuthSettings) -> Iterator[str]:
     if auth.jwks.startswith("http://"):
         yield (
-            f'auth.jwks = "{auth.jwks}" is not encrypted, so others could replace the keys; write '
-            "an https URL, or a file."
+            f'auth.jwks = "{auth.jwks}" is not encrypted, so an attacker could replace the keys; '
+            "use an https URL or a file."
         )
     for name in ("issuer", "audience"):
         if auth.jwks and not getattr(auth, name):
             yield (
-                f'auth.{name} = "" beside auth.jwks would refuse all tokens of the provider; write '
-                f"the {name} that they name."
+                f'auth.{name} = "" would reject all of the provider\'s tokens; when auth.jwks is '
+                f"set, set it to the {name} in those tokens."
             )
 
 
@@ -379,7 +390,7 @@ def _rounded_up(count: int, step: int) -> int:
 
 
 def _checked(raw: dict[str, object], source: str, text: str = "") -> ClusterSettings:
-    """Convert what was read from a source. ``text`` is that of a file."""
+    """Convert and validate parsed TOML. ``text`` is the file's text, for line numbers."""
     try:
         settings = msgspec.convert(raw, ClusterSettings, strict=True)
     except msgspec.ValidationError as error:

@@ -1,8 +1,8 @@
-"""The nodes of a cluster, on this host or others: how they come, run and go.
+"""Creates secure clusters on several hosts, and adds, replaces and removes their nodes.
 
-    plan.py         what an operator types about hosts, and the cluster that follows from it
-    files.py        the directory with the files of operators and nodes, and new certificates
-    members.py      nodes that are added, replaced and forgotten while the cluster runs
+    plan.py         parses NODE=HOST arguments, and derives the cluster's settings
+    files.py        the directory of node files and operator files, and their certificates
+    members.py      adds, replaces and removes nodes while the cluster runs
 
-The rule: a host needs one file, and no file on it is ever edited by hand.
+Invariant: a host needs only one file, which is never edited by hand.
 """

@@ -1,20 +1,20 @@
-"""The directory with the files of a secure cluster, and new certificates for those who use it.
+"""Manages the directory with a secure cluster's files, and issues their certificates.
 
-    ca.key            signs certificates, and has the cluster's secret; needed to add and renew
-    ca.crt            the authority's certificate, by which applications know the cluster
-    operator.stele    opens the cluster to an operator, from anywhere
-    NAME.stele        what a host needs to run its nodes
-    operator-*.stele  the same as operator.stele, for other people
+    ca.key            the CA's key and the cluster secret; needed to add nodes and renew
+    ca.crt            the CA certificate, with which applications verify the cluster
+    operator.stele    gives an operator access from any machine
+    NAME.stele        everything that a host needs to run its nodes
+    operator-*.stele  the operator files of other people
 
 Rules
 -----
-1. The directory appears at once, with everything in it, or not at all.
-2. Its files are up to date: what changes in the cluster, its nodes or their settings, is written
-   into each of them. What a host has of its own stays. Hosts need no newer copies for it: nodes
-   tell each other where they are, and settings come from there (``members.follow``).
-3. Files of other clusters may lie beside an operator's file. They are left alone.
-4. Names that clients use for all nodes, such as that of a load balancer, are in the certificates
-   alone. A new certificate has those that all of them have.
+1. The directory is created atomically, with all its files.
+2. The files are kept current: a change of nodes or settings is written to each of them, preserving
+   a host's own overrides. Hosts need no new copies, because nodes gossip their addresses, and
+   settings changes originate on the hosts (``members.catch_up``).
+3. Files of other clusters in the same directory are left alone.
+4. Host names that clients use for all nodes, such as a load balancer's, are stored only in the
+   certificates. A new certificate gets the names that all existing ones share.
 """
 
 import shutil
@@ -52,12 +52,12 @@ KEY_FILE: Final = "ca.key"
 CERTIFICATE_FILE: Final = "ca.crt"
 ENDING: Final = ".stele"
 _OPERATOR: Final = "operator"
-#: How long before the end of an operator's certificate the doctor warns.
+#: How long before an operator's certificate expires ``stele doctor`` starts to warn.
 _WARNED_S: Final = 30 * 86_400
 
 
 class Signing(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What ``ca.key`` holds: whoever has it can let others into the cluster."""
+    """The content of ``ca.key``. Anyone who has it can admit nodes and operators to the cluster."""
 
     certificate: str
     key: str
@@ -67,27 +67,28 @@ class Signing(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     def node(
         self, settings: ClusterSettings, node: NodeSettings, listen: str, names: Iterable[str]
     ) -> Credentials:
-        """New credentials for a node, with the names of rule 4."""
+        """Issue a node's credentials. ``names`` are extra host names for its certificate."""
         hosts, now_s = [node.host, *names], time.time()
         return self._authority.credentials(
             "node", settings.cluster_id, node.id, hosts, now_s=now_s, listen=listen
         )
 
     def operator(self, settings: ClusterSettings, name: str) -> Trust:
-        """What the file of an operator has besides the settings, with a new certificate."""
+        """Issue an operator's credentials, and return them with the CA certificate."""
         cluster_id, now_s = settings.cluster_id, time.time()
         own = self._authority.credentials("operator", cluster_id, name, now_s=now_s)
         return Trust(self.certificate, (own,))
 
     @property
     def _authority(self) -> "Authority":
-        # It needs longer to import than most commands need to run.
+        # Imported on demand, because that takes longer than most commands take to run.
         from kvnode.security.authority import Authority  # noqa: PLC0415
 
         return Authority(self.certificate, self.key)
 
 
 def identity_of(var: VarDirectory) -> Identity:
+    """Return the id and secret of an existing cluster, so that a new one can reuse them."""
     settings = read_cluster_file(var.cluster_file)
     secret = (
         ClusterFiles(var).signing().secret
@@ -112,7 +113,7 @@ def create(
         signing: An existing certificate authority. By default a new one is generated.
     """
     if root.exists():
-        raise UsageError(f"{root} exists already; choose another name, or remove it.")
+        raise UsageError(f"{root} already exists. Choose another name, or remove it.")
     root.parent.mkdir(parents=True, exist_ok=True)
     draft = Path(mkdtemp(prefix=f"{root.name}-", dir=root.parent))
     try:
@@ -122,8 +123,8 @@ def create(
             authority = new_authority(settings.cluster_id, root.name, now_s=time.time())
             signing = Signing(authority.certificate, authority.key, secret)
         text = (
-            "# Signs the certificates of nodes and operators. Whoever has it can let others into\n"
-            "# the cluster. It is needed only to add and to renew, so it may be kept elsewhere.\n"
+            "# The cluster's CA key. Anyone who has it can admit nodes and operators.\n"
+            "# Keep it secret. It is needed only to add and renew, so it may be kept offline.\n"
             f'certificate = """\n{signing.certificate}"""\n'
             f'key = """\n{signing.key}"""\nsecret = "{secret}"\n'
         )
@@ -148,18 +149,19 @@ def _write_host(
 
 
 class ClusterFiles:
+    """The directory of a secure cluster. Raises UsageError if the cluster is not secure."""
+
     def __init__(self, var: VarDirectory) -> None:
         if not var.settings().secure:
             raise UsageError(
-                f"{var.root} is no secure cluster, so it has no certificates; "
-                f"`{stele_program()} cluster new NAME --from VAR` makes a secure one of a cluster "
-                "on this host."
+                f"{var.root} is not a secure cluster, so it has no certificates. Convert a local "
+                f"cluster with `{stele_program()} cluster new NAME --from VAR`."
             )
         self._var = var
         self.root = var.cluster_file.parent
 
     def ending(self, now_s: float) -> list[EndingCertificate]:
-        """The certificate of the operator's own file, if it ends soon."""
+        """Return the operator's own certificate if it expires soon, or else an empty list."""
         from kvnode.security.authority import expires_s  # noqa: PLC0415 (as above)
 
         trust = read_trust(self._var.cluster_file)
@@ -169,25 +171,25 @@ class ClusterFiles:
         return [] if found is None else [found]
 
     def signing(self) -> Signing:
-        """The key that signs. Raises UsageError if it isn't here, or is damaged."""
+        """Read ``ca.key``. Raises UsageError if it is missing or corrupt."""
         path = self.root / KEY_FILE
         if not path.exists():
             raise UsageError(
-                f"{path} is missing, which signs new certificates; use this command where it is "
-                "kept, or copy it there."
+                f"{path} is missing, and is needed to sign certificates. Copy it there, or run "
+                "this command where it is kept."
             )
         try:
             return msgspec.convert(parsed(read_text(path), path), Signing)
         except msgspec.ValidationError as error:
-            raise UsageError(f"{path} is damaged ({error}); restore it from a copy.") from error
+            raise UsageError(f"{path} is corrupt ({error}). Restore it from a copy.") from error
 
     def hosts(self) -> list[tuple[Path, Trust]]:
-        """The file of each host that is here."""
+        """Return the path and credentials of each node file in the directory."""
         every = self._files()
         return [(path, trust) for path, _, trust in every if trust.credentials[0].kind == "node"]
 
     def _files(self) -> Iterator[tuple[Path, Mapping[str, object], Trust]]:
-        """All files of this cluster that are here; see rule 3."""
+        """Yield the path, settings and credentials of each file that belongs to this cluster."""
         cluster_id = read_inside(self._var.cluster_file)[0].get("cluster_id")
         for path in sorted(self.root.glob(f"*{ENDING}")):
             settings, trust = read_inside(path)
@@ -195,7 +197,10 @@ class ClusterFiles:
                 yield path, settings, trust
 
     def host_with(self, name: str) -> tuple[str, list[str]]:
-        """The host of this name, or that of a node, and its nodes; without its file, the node."""
+        """Return a host's name and nodes, given its name or that of one of its nodes.
+
+        If there is no file for it, the name is assumed to be a host with a single node.
+        """
         for path, trust in self.hosts():
             nodes = [one.name for one in trust.credentials]
             if name in (path.stem, *nodes):
@@ -203,13 +208,13 @@ class ClusterFiles:
         return name, [name]
 
     def rewrite(self, settings: ClusterSettings) -> list[Path]:
-        """Write changed nodes and settings into every file (rule 2).
+        """Write changed nodes and settings to every file (rule 2).
 
-        Returns the files that are gone, because no node that they were for is left.
+        Returns the files that were deleted because none of their nodes is left.
         """
         before, names, gone = self._var.settings(), {node.id for node in settings.node}, []
         own_file = self._var.cluster_file
-        # The operator's own file goes last: until then, the command can be repeated.
+        # Write the operator's own file last, so that an interrupted command can be repeated.
         for path, own, trust in sorted(self._files(), key=lambda one: one[0] == own_file):
             left = [one for one in trust.credentials if one.kind != "node" or one.name in names]
             if left:
@@ -221,10 +226,11 @@ class ClusterFiles:
         return gone
 
     def admit(self, settings: ClusterSettings, host: Host) -> Path:
+        """Write the node file for a new or replaced host, and return its path."""
         return _write_host(self.root, settings, self.signing(), host, self.names())
 
     def names(self) -> set[str]:
-        """The names that all nodes' certificates have (rule 4)."""
+        """Return the extra host names that all nodes' certificates share (rule 4)."""
         from kvnode.security.authority import hosts_in  # noqa: PLC0415 (as above)
 
         its = [hosts_in(one.certificate) for _, trust in self.hosts() for one in trust.credentials]
@@ -235,9 +241,9 @@ class ClusterFiles:
     def renew(
         self, nodes: Sequence[NodeSettings], names: Iterable[str] | None = None
     ) -> Mapping[str, Credentials]:
-        """Write new credentials for nodes into the files of their hosts.
+        """Issue new credentials for nodes, and write them to their hosts' files.
 
-        ``names`` are those of rule 4; None: the nodes keep what they have.
+        ``names`` are the extra host names for the certificates. None keeps the current ones.
         """
         signing, settings = self.signing(), self._var.settings()
         names = self.names() if names is None else names
@@ -252,17 +258,21 @@ class ClusterFiles:
         return renewed
 
     def renew_operator(self) -> None:
+        """Replace the certificate in the operator's own file."""
         path = self._var.cluster_file
         trust, settings = read_trust(path), read_cluster_file(path)
         assert trust is not None
         write_trusted(path, settings, self.signing().operator(settings, trust.credentials[0].name))
 
     def new_operator(self, name: str) -> Path:
+        """Create the operator file for another person, and return its path."""
         if not is_name(name):
-            raise UsageError(f"{name!r} can't be an operator's name; letters, digits and ._@- can.")
+            raise UsageError(
+                f"{name!r} is not a valid operator name. Use letters, digits and ._@- only."
+            )
         path = self.root / f"{_OPERATOR}-{name}{ENDING}"
         if path.exists():
-            raise UsageError(f"{path} exists already; remove it first to make another one.")
+            raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
         settings = read_cluster_file(self._var.cluster_file)
         write_trusted(path, settings, self.signing().operator(settings, name))
         return path

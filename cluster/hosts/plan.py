@@ -1,16 +1,15 @@
-"""Plans a cluster on several hosts from what an operator types about each node.
+"""Plans a cluster on several hosts from the operator's NODE=HOST arguments.
 
-    a1=10.0.0.1                         reached at this address, and listens there
+    a1=10.0.0.1                         listens on this address, and is reached there
     a1=node1.example                    reached by this name, and listens on all addresses
-    a1=[fd00::1],region=eu,zone=z1      IPv6 stands in brackets
-    a1=0.0.0.0,advertise=203.0.113.7    listens on the one address, and is reached at the other
+    a1=[fd00::1],region=eu,zone=z1      an IPv6 address goes in brackets
+    a1=0.0.0.0,advertise=203.0.113.7    listens on the first address, and is reached at the second
 
 Rules
 -----
-1. The ports are the same on every host. Several nodes on one address get ports that follow each
-   other.
-2. Nodes are of one region unless the operator names others. They need no zones to keep the copies
-   of a document apart: those are on different hosts first (``kvnode.topology.claim``).
+1. All hosts use the same ports. Several nodes on one address get consecutive ports.
+2. All nodes are in one region unless the operator specifies regions. Zones are optional, because
+   replicas are placed on different hosts anyway (``kvnode.topology.claim``).
 """
 
 import ipaddress
@@ -35,26 +34,26 @@ from kvnode.topology.settings import (
 
 PORT_BASE_DEFAULT: Final = 8000
 PER_HOST_MAX: Final = 64
-#: Distance of the ports for other nodes and for operators from that for clients.
+#: The offsets of the RPC port and the operations port from the HTTP port.
 _RPC, _OPS = 1000, 2000
-#: Behind the first port there must be some for further nodes on the same host.
+#: Leaves enough ports for further nodes on the same host.
 _PORT_BASE_MAX: Final = PORT_MAX - _OPS - 99
 _OPERATOR: Final = "operator"
 _REGION: Final = "a"
 _ZONE: Final = "z1"
 _KEYS: Final = ("region", "zone", "weight", "advertise")
 _LABEL: Final = "[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
-#: Docker names hosts with underscores. What ends in a number is a mistyped address.
+#: Docker allows underscores in host names. A name that ends in a number is a mistyped address.
 _HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}\Z)(?!.*\.\d+\Z){_LABEL}(\.{_LABEL})*")
 
 
 class Place(NamedTuple):
-    """Where one node, or each node of one host, is to run. Empty: not typed."""
+    """A parsed NODE=HOST argument. Options that were not given are empty."""
 
     name: str
-    #: The address at which others reach it, without brackets.
+    #: The advertised address, without brackets.
     host: str
-    #: Where it listens, if that is another address.
+    #: The listen address, if it differs from the advertised one.
     listen: str = ""
     region: str = ""
     zone: str = ""
@@ -62,62 +61,69 @@ class Place(NamedTuple):
 
 
 class Host(NamedTuple):
-    #: The name of the file, without its ending.
+    """A host and the nodes that it runs."""
+
+    #: The name of the host's node file, without the extension.
     name: str
     nodes: tuple[NodeSettings, ...]
-    #: Where they listen, if that is not where others reach them.
+    #: The nodes' listen address, if it differs from the advertised one.
     listen: str = ""
 
 
 def read_place(typed: str) -> Place:
+    """Parse a NODE=HOST argument with its options. Raises UsageError."""
     name, equals, rest = typed.partition("=")
     address, *pairs = rest.split(",")
     if not (name and equals and address):
-        raise UsageError(f"{typed!r} names no node and its host; write it as a1=10.0.0.1.")
+        raise UsageError(f"{typed!r} is not of the form NODE=HOST, such as a1=10.0.0.1.")
     if name.partition("-")[0] == _OPERATOR:
-        raise UsageError(f"{typed}: files of operators are called so; give the node another name.")
+        raise UsageError(
+            f"{typed}: this name is reserved for operator files. Choose another node name."
+        )
     options: dict[str, str] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
         if key not in _KEYS or not value:
             known = ", ".join(f"{one}=..." for one in _KEYS)
             raise UsageError(
-                f"{typed}: {pair!r} means nothing here; behind the host stand {known}."
+                f"{typed}: unknown option {pair!r}. The options after the host are {known}."
             )
         options[key] = value
     listen = _address(typed, address)
     host = _address(typed, options.get("advertise", address))
     if is_address(host) and ipaddress.ip_address(host).is_unspecified:
         raise UsageError(
-            f"{typed}: nobody can call {host}; add the address at which others reach the node, as "
-            f"in {name}={address},advertise=10.0.0.1."
+            f"{typed}: peers cannot connect to {host}. Add the address at which they reach the "
+            f"node, such as {name}={address},advertise=10.0.0.1."
         )
     if listen == host:
-        # The name of a host often means a loopback address on that host itself.
+        # On the host itself, its name often resolves to a loopback address.
         listen = "" if is_address(host) or is_loopback(host) else ANY_IPV4
     share = options.get("weight", "1")
     try:
         weight = float(share)
     except ValueError:
-        raise UsageError(f"{typed}: {share!r} is no number.") from None
+        raise UsageError(f"{typed}: the weight {share!r} is not a number.") from None
     return Place(name, host, listen, options.get("region", ""), options.get("zone", ""), weight)
 
 
 def _address(typed: str, text: str) -> str:
-    # A name may end in a dot, as the DNS writes it. Certificates have none.
+    # A fully qualified DNS name may end in a dot, but names in certificates do not.
     plain = text[1:-1] if text.startswith("[") and text.endswith("]") else text.removesuffix(".")
     if is_address(plain) or _HOST_NAME.fullmatch(plain):
         return plain
     ports = (
-        " The ports are the same on every host: --port-base chooses them." if ":" in text else ""
+        " Do not include a port: all hosts use the same ports, set with --port-base."
+        if ":" in text
+        else ""
     )
-    raise UsageError(f"{typed}: {text!r} is no address and no name of a host.{ports}")
+    raise UsageError(f"{typed}: {text!r} is not an IP address or a host name.{ports}")
 
 
 def read_names(typed: Sequence[str]) -> list[str]:
-    """The names and addresses that certificates are to have besides. Raises UsageError.
+    """Validate the extra certificate names given with ``--name``. Raises UsageError.
 
-    ``*.`` stands for any one label, as in certificates.
+    A name may start with the wildcard ``*.``, which matches any one label.
     """
     wild = "*."
     return [
@@ -135,7 +141,7 @@ def plan(
     port_base: int = PORT_BASE_DEFAULT,
     config: Path | None = None,
 ) -> tuple[ClusterSettings, list[Host]]:
-    """The settings of a new cluster, and what each host runs."""
+    """Return the settings of a new secure cluster, and the nodes of each host."""
     if not 1 <= per_host <= PER_HOST_MAX:
         raise UsageError(f"--per-host {per_host}: a host runs 1 to {PER_HOST_MAX} nodes.")
     if not 1 <= port_base <= _PORT_BASE_MAX:
@@ -155,9 +161,9 @@ def plan(
 def moved(
     settings: ClusterSettings, places: Sequence[Place], *, port_base: int = PORT_BASE_DEFAULT
 ) -> tuple[ClusterSettings, list[Host]]:
-    """The settings of a cluster that has run on one host, and is to go on as a secure one.
+    """Return the settings and hosts for converting a local cluster into a secure one.
 
-    Without places, all nodes stay where they are, on the same ports.
+    If ``places`` is empty, all nodes keep their addresses and ports.
     """
     of = {place.name: place for place in places}
     names = [node.id for node in settings.node]
@@ -177,7 +183,7 @@ def moved(
         settings,
         secure=True,
         insecure=False,
-        # The load balancer of a local cluster stays behind.
+        # The local cluster's load balancer is not carried over.
         edge=EdgeSettings(drain_s=settings.edge.drain_s),
         node=tuple(
             msgspec.structs.replace(new, joins=old.joins)
@@ -189,11 +195,12 @@ def moved(
 
 
 def joining(settings: ClusterSettings, place: Place, per_host: int = 1) -> Host:
+    """Return the nodes of a host that is being added. Raises UsageError if a name is taken."""
     names = _names(place.name, per_host)
     if known := [node.id for node in settings.node if node.id in names]:
         raise UsageError(
-            f"there is a node {known[0]} already; `stele replace {place.name}={place.host}` has it "
-            "run on another host."
+            f"node {known[0]} already exists. To move it to another host, run `stele replace "
+            f"{place.name}={place.host}`."
         )
     for name in names:
         node = newcomer(settings, name, place.region, place.zone, place.weight, place.host)
@@ -204,14 +211,14 @@ def joining(settings: ClusterSettings, place: Place, per_host: int = 1) -> Host:
 def rehomed(
     settings: ClusterSettings, names: Sequence[str], file: str, place: Place
 ) -> tuple[ClusterSettings, Host]:
-    """The settings of a cluster that lost the host of these nodes, and what runs in its place."""
+    """Move the named nodes to a replacement host. Returns the new settings and that host."""
     every = {
         node.id: msgspec.structs.replace(node, host=place.host) if node.id in names else node
         for node in settings.node
     }
     nodes = tuple(node for name, node in every.items() if name in names)
     if not nodes:
-        raise UsageError(f"there is no node {place.name}; there are {', '.join(every)}.")
+        raise UsageError(f"there is no node {place.name}. The nodes are {', '.join(every)}.")
     wanted = msgspec.structs.replace(settings, node=tuple(every.values()))
     return validated(wanted, place.name), Host(file, nodes, place.listen)
 

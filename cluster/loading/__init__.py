@@ -1,11 +1,11 @@
-"""Reads documents from the files that people have, for ``stele load`` and ``stele put``.
+"""Reads documents from users' files, for ``stele load`` and ``stele put``.
 
-    files.py       opens files, directories and pipes, and unpacks compressed ones
-    forms.py       recognises the format of a file, and reads plain texts
-    jsontexts.py   documents in JSON                  tables.py      in CSV and TSV
-    documents.py   documents, and refusals that say why something is none
-    sending.py     stores documents in a cluster, and reads them back
+    files.py       opens files, directories and pipes, and decompresses them
+    formats.py     detects a file's format, and reads plain text
+    jsonfiles.py   reads JSON                        tables.py      reads CSV and TSV
+    documents.py   parsed documents, and the reasons for rejecting input
+    sending.py     stores the documents in a cluster, and verifies them
 
-The rule: only ``files`` and ``sending`` read files or use the network. The other modules turn bytes
-into documents or refusals.
+Invariant: only ``files`` and ``sending`` do IO. The other modules turn bytes into documents or
+rejections.
 """

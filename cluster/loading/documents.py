@@ -1,13 +1,13 @@
-"""The documents that are read from files, and refusals that say why something is no document.
+"""The documents that are parsed from files, and the rejections of invalid input.
 
 Rules
 -----
-1. A text becomes a document unchanged, or not at all: nothing is trimmed, cut or guessed.
-2. When a document has no idempotency key, its key is derived from its content and time to live. So
-   the same text has the same key in every run and in every file, and can't become two documents,
-   unless the user wants to keep equal ones. Then the second one has a key that says so.
-   ``key_of`` must never change, because a repeated load relies on it.
-3. What the server would refuse is refused here, where the file and the line are known.
+1. Content is stored unchanged or not at all: nothing is trimmed, truncated or guessed.
+2. A document without an idempotency key gets one that is derived from its content, TTL and
+   attributes. The same content therefore has the same key in every run and file, and is stored
+   once. With ``--keep-equal``, the keys of duplicates are numbered. ``key_of`` must never change,
+   because repeating a load relies on it.
+3. Input that the server would reject is rejected here, where its file and line are known.
 """
 
 import base64
@@ -22,19 +22,19 @@ from cluster.encodings import shown
 from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
 
 FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
-#: Other names for fields, as dumps of key-value stores have them.
+#: Alternative field names, as used in dumps of other key-value stores.
 ALIASES: Final = {"key": "idempotency_key", "ttl": "ttl_seconds"}
-#: Some stores call the time of expiry "ttl". As a duration, this would be more than 31 years.
+#: Some stores use "ttl" for the expiry time. As a duration, this would be more than 31 years.
 _UNIX_TIME_MIN: Final = 10**9
 _WHOLE_NUMBER: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
 class Place(NamedTuple):
-    """A place in a file. Lines count from 1, and 0 stands for the whole file."""
+    """A position in a file. Lines count from 1, and line 0 means the whole file."""
 
     file: str
     line: int = 0
-    #: The number of an object, from 1, in a JSON array or among objects that span lines; else 0.
+    #: The object's number, from 1, in a JSON array or among multi-line objects; otherwise 0.
     item: int = 0
 
     def __str__(self) -> str:
@@ -43,6 +43,8 @@ class Place(NamedTuple):
 
 
 class Document(msgspec.Struct, frozen=True):
+    """A valid document that was read from a file."""
+
     place: Place
     #: Bytes only if the content is not UTF-8.
     content: str | bytes
@@ -66,16 +68,18 @@ class Document(msgspec.Struct, frozen=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, gc=False):
+    """Input that cannot be stored, with its position and the reason."""
+
     place: Place
     reason: str
 
 
 class Unread(Refusal, frozen=True, gc=False):
-    """A file, or the rest of one, that can't be read."""
+    """A file, or the rest of a file, that cannot be read."""
 
 
 class Refusals(msgspec.Struct):
-    """The number of refusals, and the first of them: a wrong encoding may cause a million."""
+    """Counts rejections and keeps only the first ones. A wrong encoding may cause millions."""
 
     LISTED_MAX: ClassVar = 1000
     count: int = 0
@@ -88,14 +92,14 @@ class Refusals(msgspec.Struct):
 
 
 class Duplicate(msgspec.Struct, frozen=True, gc=False):
-    """A document that is the same as an earlier one, and has the same idempotency key."""
+    """A document with the same content and idempotency key as an earlier one."""
 
     place: Place
     idempotency_key: str
 
 
 class Skipped(msgspec.Struct, frozen=True, gc=False):
-    """A part of a file that is not loaded, such as a title above a table, or a column."""
+    """Part of a file that is deliberately not loaded, such as a table's title or a column."""
 
     place: Place
     what: str
@@ -110,10 +114,10 @@ def key_of(
     earlier: int = 0,
     attributes: dict[str, Any] | None = None,
 ) -> str:
-    """The idempotency key of a document that has none of its own; see rule 2.
+    """Derive the idempotency key of a document that has none (rule 2).
 
     Args:
-        earlier: How many equal ones stand before it, if each of them is to be a document.
+        earlier: The number of equal documents before this one, if duplicates are kept.
     """
     lifetime = "" if ttl_seconds is None else f"-{ttl_seconds}s"
     number = f"-{earlier + 1}" if earlier else ""
@@ -133,19 +137,19 @@ def document(
     attributes: dict[str, Any] | None = None,
     names: tuple[str, str] = ("idempotency_key", "ttl_seconds"),
 ) -> Document | Refusal:
-    """A document, or a refusal if its content, key or time to live is not valid.
+    """Build a document, or a rejection if its content, key or TTL is invalid.
 
     Args:
-        content: The text in UTF-8; it may turn out to be no text.
-        key: As it stands in the file; None: it is derived from the rest.
-        raw: Whether the text has no escapes. Then a NUL shows that it is no text.
+        content: The bytes, which must be UTF-8 unless ``binary`` is set.
+        key: The key from the file. If it is None, a key is derived.
+        raw: Whether the format has no escapes. A NUL byte then indicates a binary file.
         binary: Whether any bytes are allowed.
-        names: What the file calls the key and the TTL.
+        names: The file's names for the key and TTL fields, for error messages.
     """
     seconds = None if ttl is None else ttl_in(ttl)
     reason = ""
     if raw and b"\0" in content:
-        reason = f"no text: byte {content.index(0) + 1} of it is NUL"
+        reason = f"not text: byte {content.index(0) + 1} is NUL"
     elif key is not None and not is_key(key):
         allowed = f"text of {KEY_RULE}"
         reason = _wrong(names[0], key, allowed)
@@ -164,7 +168,7 @@ def document(
 
 
 class Columns(NamedTuple):
-    """Which columns of a table, or fields of an object, hold the parts of a document."""
+    """The names of the table columns or JSON fields that hold a document's key and TTL."""
 
     key: str
     ttl: str
@@ -173,7 +177,7 @@ class Columns(NamedTuple):
 
     @classmethod
     def among(cls, names: Collection[str], content: str) -> "Columns":
-        """Choose among ``names``. An alias counts unless the full name is there too."""
+        """Find the key and TTL among a file's column names. Full names win over aliases."""
         key, ttl = (
             alias if alias in names and alias != content and field not in names else field
             for alias, field in ALIASES.items()
@@ -191,7 +195,7 @@ class Columns(NamedTuple):
         binary: bool = False,
         attributes: dict[str, Any] | None = None,
     ) -> Document | Refusal:
-        """Like ``document``, for the values of these columns."""
+        """Build a document or a rejection from the values in these columns."""
         if self.ttl in ALIASES and (ttl_in(ttl) or 0) >= _UNIX_TIME_MIN:
             return Refusal(
                 place,
@@ -211,17 +215,18 @@ class Columns(NamedTuple):
 
 
 def not_text(position: int) -> str:
-    """The reason to refuse a text whose byte at ``position``, counted from 0, is not valid."""
+    """Return the rejection message for invalid UTF-8 at a byte offset, counted from 0."""
     return (
-        f"not valid UTF-8 (byte {position + 1} of the text); if the file is in another encoding, "
-        "name it, as in --encoding cp1252"
+        f"not valid UTF-8 (byte {position + 1} of the text); if the file has another encoding, "
+        "specify it, such as --encoding cp1252"
     )
 
 
 def ttl_in(value: object) -> int | None:
-    """The seconds in a number, or a text with its digits; None if it is invalid or ambiguous.
+    """Parse a TTL in seconds from a number or a string. Returns None if invalid or ambiguous.
 
-    Spreadsheets write 60 as 60.0 or 60,0. But 60.000 may be sixty or sixty thousand.
+    Spreadsheets write 60 as 60.0 or 60,0, which is accepted. But 60.000 may mean sixty or sixty
+    thousand.
     """
     if isinstance(value, str):
         digits = _WHOLE_NUMBER.fullmatch(value.strip())
@@ -234,4 +239,4 @@ def ttl_in(value: object) -> int | None:
 
 
 def _wrong(field: str, value: object, allowed: str) -> str:
-    return f"{field} is {shown(value)}; it must be {allowed}, or left out"
+    return f"{field} is {shown(value)}; it must be {allowed}, or be omitted"

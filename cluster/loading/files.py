@@ -1,12 +1,12 @@
-"""Reads documents from files, directories and pipes, also from compressed files.
+"""Reads documents from files, directories and pipes, which may be compressed.
 
 Rules
 -----
-1. Input can be read again with the same result. For that, the input of a pipe is kept in a
-   temporary file first.
-2. Compressed files are recognised by their first bytes. A file that unpacks to far more than a text
-   would is refused, because it may be made to have no end.
-3. Duplicates are found by digests. They take some 150 bytes of memory for each document; nothing
+1. Input can be read repeatedly with the same result. A pipe is therefore spooled to a temporary
+   file first.
+2. Compression is detected by magic number. A file that expands far more than text would is
+   rejected, because it may be a decompression bomb.
+3. Duplicates are detected by digest, which takes about 150 bytes of memory per document. Nothing
    else grows with the input.
 """
 
@@ -47,28 +47,30 @@ from kvnode.record import CONTENT_BYTES_MAX
 STANDARD_INPUT: Final = "-"
 _BLOCK_BYTES: Final = 64 * 1024
 DIGEST_BYTES: Final = 12
-#: The first document with a key: the digest of its body, the number of its source, line and item.
+#: The first document with a given key: its content's digest, and its source, line and item.
 _FIRST: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
 _GZIP: Final = b"\x1f\x8b"
-#: How much of a pipe may be kept on the disk.
+#: The limit on how much of a pipe is spooled to disk.
 _KEPT_BYTES_MAX: Final = 8 * 1024**3
-#: How many times longer than a compressed file its text may be.
+#: The highest compression ratio that is accepted.
 _EXPANSION_MAX: Final = 200
-#: A text up to this length is read in any case.
+#: Up to this decompressed size, any compression ratio is accepted.
 _EXPANSION_FREE_BYTES: Final = 256 * 1024**2
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
 
 
 class SourceError(CommandError):
+    """A path does not exist, or contains no files to load."""
+
     code = EXIT_USAGE
 
 
 class Source:
-    """A file that can be read any number of times.
+    """An input file that can be read any number of times.
 
     Args:
-        name: What messages call it.
-        kept: A temporary file, which is removed when it is closed.
+        name: The name to use in messages.
+        kept: The temporary file behind ``path``, which ``close`` deletes.
     """
 
     def __init__(self, path: Path, name: str = "", kept: IO[bytes] | None = None) -> None:
@@ -85,7 +87,7 @@ class Source:
 
 
 class Aside(Source):
-    """What is not read. In place of documents it gives the reason."""
+    """A source that is not read. It yields the reason instead of documents."""
 
     def __init__(self, reason: Unread | Skipped) -> None:
         super().__init__(Path(reason.place.file))
@@ -93,17 +95,17 @@ class Aside(Source):
 
 
 def kept(name: str, stream: BinaryIO) -> Source:
-    """Input that can be read only once, in a temporary file; see rule 1."""
+    """Copy a pipe to a temporary file, so that it can be read repeatedly (rule 1)."""
     file = NamedTemporaryFile(prefix="stele-load-")  # noqa: SIM115 (the source closes it)
     why = ""
     try:
         while not why and (block := stream.read(_BLOCK_BYTES)):
             file.write(block)
             if file.tell() > _KEPT_BYTES_MAX:
-                why = "it is too long for a pipe; save it to a file, and load that"
+                why = "the input is too large for a pipe; save it to a file, and load that"
         file.flush()
     except OSError as error:
-        why = f"it can't be read ({error.strerror})"
+        why = f"cannot be read ({error.strerror})"
     except BaseException:
         file.close()
         raise
@@ -114,11 +116,11 @@ def kept(name: str, stream: BinaryIO) -> Source:
 
 
 def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) -> list[Source]:
-    """Find the files to read: those in ``paths``, and those in directories, in order of name.
+    """Return the files in ``paths``, and those in its directories, sorted by name.
 
-    Links are followed, and a file that has several names is read once. What is hidden is set aside,
-    and so are the indexes of strfile (``x.dat`` beside ``x``). ``-`` is standard input. Raises
-    SourceError if there is nothing.
+    Symlinks are followed, and a file with several names is read once. Hidden files and strfile
+    indexes (``x.dat`` next to ``x``) are skipped. ``-`` is standard input. Raises SourceError if
+    there are no files.
     """
     paths = list(paths)
     found: dict[Path, Source] = {}
@@ -137,16 +139,16 @@ def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) 
         elif path.is_file():
             found[place] = Source(path)
         else:
-            # This is a named pipe, such as a shell makes of <(command).
+            # A named pipe, such as the shell creates for <(command).
             with path.open("rb") as pipe:
                 found[place] = kept(str(path), pipe)
     if not found:
-        raise SourceError(f"{', '.join(map(str, paths))} holds no file to read.")
+        raise SourceError(f"{', '.join(map(str, paths))} contains no files to load.")
     return list(found.values())
 
 
 def _files_in(directory: Path) -> Iterator[Source]:
-    """All that a directory holds, at any depth. Links come last, so a file has its own name."""
+    """Yield a directory's files recursively. Symlinks come last, so real names are preferred."""
     folders, links, entered = [directory], deque[Path](), set[Path]()
     while folders or links:
         path = folders.pop() if folders else links.popleft()
@@ -160,7 +162,7 @@ def _files_in(directory: Path) -> Iterator[Source]:
             with os.scandir(path) as found:
                 entries = sorted(found, key=attrgetter("name"))
         except OSError as error:
-            reason = f"this directory can't be read ({error.strerror})"
+            reason = f"the directory cannot be read ({error.strerror})"
             yield Aside(Unread(Place(str(path)), reason))
             continue
         inner = []
@@ -173,18 +175,20 @@ def _files_in(directory: Path) -> Iterator[Source]:
             elif entry.is_dir():
                 inner.append(file)
             elif not entry.is_file():
-                yield Aside(Skipped(Place(str(file)), "it is no file"))
+                yield Aside(Skipped(Place(str(file)), "not a regular file"))
             elif not (file.suffix == ".dat" and file.stem in names and _is_index(file)):
                 yield Source(file)
         folders.extend(reversed(inner))
         if hidden:
             more = f" and {len(hidden) - 3:,} more" if len(hidden) > 3 else ""
-            which = f"what is hidden there ({', '.join(hidden[:3])}{more}); name it to load it"
+            which = (
+                f"hidden files ({', '.join(hidden[:3])}{more}); name them explicitly to load them"
+            )
             yield Aside(Skipped(Place(str(path)), which))
 
 
 def _is_index(file: Path) -> bool:
-    """Whether strfile has made a file. It begins with a small number in four bytes."""
+    """Return whether a file is a strfile index, which starts with a small 32-bit number."""
     try:
         with file.open("rb") as stream:
             return stream.read(3) == bytes(3)
@@ -193,6 +197,7 @@ def _is_index(file: Path) -> bool:
 
 
 def read_items(sources: Iterable[Source], asked: Asked) -> Iterator[Item]:
+    """Yield the documents, rejections and skipped parts of all sources, including duplicates."""
     items = chain.from_iterable(_read_source(source, asked) for source in sources)
     return _told_apart(items) if asked.keep_equal else items
 
@@ -200,13 +205,12 @@ def read_items(sources: Iterable[Source], asked: Asked) -> Iterator[Item]:
 def read_documents(
     sources: Sequence[Source], asked: Asked, seen: dict[bytes, bytes]
 ) -> Iterator[Item | Duplicate]:
-    """Read all sources, and give each idempotency key to one document only.
+    """Read all sources, and yield only the first document for each idempotency key.
 
-    In place of another document with the key there is a Duplicate if it is the same document, or
-    else a refusal.
+    A later document with that key becomes a Duplicate if it is equal, and is rejected otherwise.
 
     Args:
-        seen: Empty, or as another reading of the same sources has left it.
+        seen: Empty, or the state that an earlier pass over the same sources left in it.
     """
     numbers = {source.name: number for number, source in enumerate(sources)}
     for item in read_items(sources, asked):
@@ -224,11 +228,13 @@ def read_documents(
             yield Duplicate(item.place, key)
         else:
             place = Place(sources[number].name, *where)
-            yield Refusal(item.place, f"its idempotency key belongs to the one at {place}")
+            yield Refusal(
+                item.place, f"the idempotency key is already used by the document at {place}"
+            )
 
 
 def _told_apart(items: Iterable[Item]) -> Iterator[Item]:
-    """Give each text that has no key of its own another key than equal ones before it."""
+    """Number the derived keys of equal documents, so that each of them is stored."""
     seen: Counter[bytes] = Counter()
     for item in items:
         if isinstance(item, Document):
@@ -243,7 +249,7 @@ def _told_apart(items: Iterable[Item]) -> Iterator[Item]:
 
 
 def _read_source(source: Source, asked: Asked) -> Iterator[Item]:
-    """Read one source. An error becomes a refusal, so that the other sources are still read."""
+    """Read one source. Errors become rejections, so that the other sources are still read."""
     if isinstance(source, Aside):
         yield source.reason
         return
@@ -259,20 +265,20 @@ def _read_source(source: Source, asked: Asked) -> Iterator[Item]:
                 yield item
                 begun = True
     except Unreadable as error:
-        rest = "; nothing from here on was read" if begun else ""
+        rest = "; the rest of the file was not read" if begun else ""
         yield Unread(Place(source.name, error.line), f"{error}{rest}")
     except OSError as error:
-        yield Unread(Place(source.name), f"it can't be read ({error.strerror or error})")
+        yield Unread(Place(source.name), f"cannot be read ({error.strerror or error})")
 
 
 def read_lines(source: Source) -> Iterator[Line]:
-    """Read the lines of one source, which is in UTF-8. Raises Unreadable, OSError."""
+    """Yield the lines of a UTF-8 source. Raises Unreadable or OSError."""
     with source.open() as stream:
         yield from lines_in(_unpacked(stream), entry_bytes_max(CONTENT_BYTES_MAX))
 
 
 def _unpacked(stream: BufferedReader) -> Iterator[bytes]:
-    """The content of a file in blocks, decompressed if need be. Raises Unreadable, OSError."""
+    """Yield a file's content in blocks, decompressed if necessary. Raises Unreadable, OSError."""
     first = stream.peek(len(_ZSTD))
     unpacked: BinaryIO | GzipFile | zstd.ZstdFile = stream
     if first.startswith(_GZIP):
@@ -286,14 +292,14 @@ def _unpacked(stream: BufferedReader) -> Iterator[bytes]:
             allowed = max(_EXPANSION_FREE_BYTES, _EXPANSION_MAX * stream.tell())
             if unpacked is not stream and length > allowed:
                 raise Unreadable(
-                    f"it unpacks to more than {_EXPANSION_MAX} times its length, as no text "
-                    "does; if you want it all the same, unpack it first"
+                    f"the file expands to more than {_EXPANSION_MAX} times its size, which is "
+                    "implausible for text; to load it anyway, decompress it first"
                 )
             yield block
     except (EOFError, BadGzipFile, zlib.error, zstd.ZstdError) as error:
-        raise Unreadable("its compressed data is damaged, or was cut short") from error
+        raise Unreadable("the compressed data is corrupt or truncated") from error
 
 
 def digest(text: str) -> bytes:
-    """What is remembered of a text to recognise it."""
+    """Return a short hash of a string, to keep in memory in its place."""
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()

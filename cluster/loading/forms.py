@@ -1,13 +1,13 @@
-"""Recognises the format of a file by its name, or by its beginning, and reads its documents.
+"""Detects a file's format from its name or first bytes, and reads its documents.
 
 Rules
 -----
-1. A format is recognised only by signs that files in the other formats don't have. Otherwise the
-   user must name it: a whole file, or each of its lines, becomes a document only on request.
-2. The user must also decide when the name of a file contradicts its beginning.
-3. In a fortune file, lines with nothing but a ``%`` separate the texts; blanks may follow it, and
-   none may stand before it. The line break before the ``%`` belongs to the separator. All others
-   belong to the texts, and are kept.
+1. A format is detected only by features that no other format has. Otherwise the user must specify
+   it: a whole file, or each of its lines, becomes a document only on request.
+2. The user must also specify the format if the file's extension contradicts its content.
+3. In a fortune file, texts are separated by lines that consist of ``%`` and optional trailing
+   whitespace. The line break before the ``%`` is part of the separator. All other line breaks are
+   kept.
 """
 
 import re
@@ -41,6 +41,8 @@ from kvnode.record import V1_CONTENT_BYTES_MAX
 
 
 class Form(StrEnum):
+    """The input formats: the values of ``--format``."""
+
     JSON = "json"
     JSONL = "jsonl"
     CSV = "csv"
@@ -53,19 +55,19 @@ class Form(StrEnum):
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """What the user has said of the files; None: it is recognised."""
+    """The user's options for reading files. Options that are None are detected."""
 
     form: Form | None = None
     #: A name that ``known_encoding`` has returned.
     encoding: str | None = None
     separator: str | None = None
-    #: The column or field that has the texts.
+    #: The column or field that holds the content.
     column: str | None = None
-    #: A text without a key of its own is stored as often as it stands in the files.
+    #: Whether equal documents without a key are each stored.
     keep_equal: bool = False
-    #: The cluster's limit.
+    #: The cluster's size limit for a document.
     content_bytes_max: int = V1_CONTENT_BYTES_MAX
-    #: The attributes of documents that are whole files.
+    #: The attributes for documents that are whole files.
     attributes: dict[str, Any] | None = None
 
 
@@ -78,10 +80,10 @@ _ENDINGS: Final = {
     ".tab": Form.TSV,
 }
 COMPRESSED_ENDINGS: Final = (".gz", ".gzip", ".zst", ".zstd")
-#: Names of fortune files end so, or have no ending. Programs and texts in TeX have lines of % too.
+#: The extensions of fortune files. Other files, such as TeX sources, also have lines of %.
 _FORTUNE_ENDINGS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
-#: The beginning of an object, or of an array that is empty or begins with an object. Other texts
-#: hardly begin like that.
+#: The start of an object, or of an array that is empty or starts with an object. Plain text rarely
+#: starts like that.
 _JSON_BEGINS: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
 #: A comment of TeX, Erlang, MATLAB, Prolog or PostScript.
 _COMMENT: Final = re.compile(rb"%(?:%|[ \t]+\S)")
@@ -89,11 +91,11 @@ _ARRAY_BEGINS: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
 
 
 def read(name: str, blocks: Iterator[bytes], asked: Asked) -> Iterator[Item]:
-    """Read the documents of one file, in whatever encoding and format it has. Raises Unreadable."""
+    """Yield the documents of one file, in any encoding and format. Raises Unreadable."""
     limit = asked.content_bytes_max
     for item in _read(name, blocks, asked):
         if isinstance(item, Document) and (size := len(item.data)) > limit:
-            yield Refusal(item.place, f"{size:,} bytes, more than {limit:,}")
+            yield Refusal(item.place, f"{size:,} bytes, more than the limit of {limit:,}")
         else:
             yield item
 
@@ -108,8 +110,8 @@ def _read(name: str, blocks: Iterator[bytes], asked: Asked) -> Iterator[Item]:
     head = next(text, b"")
     if not head.strip() and asked.form is not Form.TEXT:
         if next(text, b""):
-            raise Unreadable("it begins with nothing but blank lines")
-        yield Skipped(Place(name), "it is empty")
+            raise Unreadable("the file starts with a long run of blank lines; remove them")
+        yield Skipped(Place(name), "the file is empty")
         return
     form = asked.form or form_of(name, head)
     whole, limit = chain([head], text), entry_bytes_max(asked.content_bytes_max)
@@ -131,15 +133,15 @@ def _read(name: str, blocks: Iterator[bytes], asked: Asked) -> Iterator[Item]:
 
 
 def form_of(name: str, head: bytes) -> Form:
-    """The format of a file with this name and first block. Raises Unreadable, with what to type."""
+    """Detect the format from a file's name and first block. Raises Unreadable if ambiguous."""
     named = _ENDINGS.get(_ending(name))
     lines = head.splitlines()
     begun = _without_comments(lines)
     is_json = _JSON_BEGINS.match(begun) is not None
     if is_json and named in (Form.CSV, Form.TSV):
         raise Unreadable(
-            f"its name says {named}, and it begins like JSON; type --format json, or --format "
-            f"{named}"
+            f"the file has a {_ending(name)} extension but looks like JSON; pass --format json or "
+            f"--format {named}"
         )
     if named is not None:
         return named
@@ -147,7 +149,7 @@ def form_of(name: str, head: bytes) -> Form:
     first = next((line for line in lines if line.strip()), b"")
     if is_json and has_separator and not jsontexts.is_whole_object(first):
         raise Unreadable(
-            "it begins like JSON and holds lines of %; type --format json or --format fortune"
+            "the file looks like JSON but has lines of %; pass --format json or --format fortune"
         )
     if is_json:
         return Form.JSON
@@ -156,13 +158,13 @@ def form_of(name: str, head: bytes) -> Form:
     if _names_columns(begun):
         return Form.CSV
     raise Unreadable(
-        "it is plain text, and nothing says where a document ends; type --format text if the file "
-        "is one document, --format lines if each line is, or --format fortune or csv"
+        "the file is plain text with no document separators; pass --format text for one document "
+        "per file, --format lines for one per line, or --format fortune or csv"
     )
 
 
 def has_object_lines(head: bytes) -> bool:
-    """Whether a JSON file has each object on a line of its own, and no array around them."""
+    """Return whether a JSON file has one object per line, without an enclosing array."""
     lines = _without_comments(head.splitlines()).splitlines()
     is_array = _ARRAY_BEGINS.match(b"\n".join(lines[:2])) is not None
     return not is_array and any(map(jsontexts.is_whole_object, lines))
@@ -184,7 +186,7 @@ def _without_comments(lines: list[bytes]) -> bytes:
 
 
 def _names_columns(begun: bytes) -> bool:
-    """Whether the first line names at least two columns of documents, and nothing else."""
+    """Return whether the first line is a header of two or more columns that are all known."""
     first = begun.splitlines()[0].decode(errors="replace") if begun else ""
     named = [{*tables.names_in(first, separator)} for separator in tables.SEPARATORS]
     known = {*FIELDS, *ALIASES}
@@ -198,7 +200,7 @@ def _is_separator(line: bytes) -> bool:
 def _read_texts(
     file: str, lines: Iterable[Line], limit: int, *, apart: bool
 ) -> Iterator[Document | Refusal]:
-    """Read a document from each line (``apart``), or from what stands between separators."""
+    """Yield a document for each line if ``apart`` is set, or else for each fortune text."""
     first, text = 1, bytearray()
     for number, line in lines:
         separates = not apart and _is_separator(line)
@@ -218,16 +220,16 @@ def _text(place: Place, text: bytearray, limit: int) -> Iterator[Document | Refu
 
 
 def _read_whole(file: str, blocks: Iterable[bytes], asked: Asked) -> Document | Refusal:
-    """Read the whole file as one document, with its last line break. Raises Unreadable."""
+    """Read a whole file as one document, including its final line break. Raises Unreadable."""
     content, limit, binary = b"", asked.content_bytes_max, asked.form is Form.BINARY
     for block in blocks:
         content += block
         if len(content) > limit:
             raise Unreadable(
-                f"it has more than {limit:,} bytes, the limit in documents.content_bytes_max"
+                f"the file has more than {limit:,} bytes, the limit in documents.content_bytes_max"
             )
     if not (content if binary else content.strip()):
-        raise Unreadable("it is empty")
+        raise Unreadable("the file is empty")
     return document(
         Place(file), content, raw=not binary, binary=binary, attributes=asked.attributes
     )

@@ -1,18 +1,18 @@
-"""Reads documents in JSON: an object on each line, an array of objects, or objects in a row.
+"""Reads documents from JSON lines, from an array of objects, or from concatenated objects.
 
 Rules
 -----
-1. An object has the field ``content``, and may have ``idempotency_key`` (or ``key``) and
-   ``ttl_seconds`` (or ``ttl``). An object with another field, or with the same field twice, is
-   refused: the value would be lost without notice. If the user has named the field of the texts,
-   other fields are left out, and each is reported once for a file.
-2. Commas after objects, and a comma before a closing brace, are ignored. Before the first object,
-   lines that begin with ``#`` or ``//`` are comments.
-3. Where each object has a line of its own, only a line that can't be read is left out. Elsewhere it
-   is not certain where the next object begins, so reading ends there.
-4. Unless the user has named the field of the texts, an object may also have ``attributes``, and
-   ``"encoding": "base64"`` for binary content, as in the HTTP API.
-5. Bytes that are not UTF-8 are decoded to lone surrogates, which no document may have.
+1. An object has the field ``content``, and optionally ``idempotency_key`` (or ``key``) and
+   ``ttl_seconds`` (or ``ttl``). An object with an unknown or repeated field is rejected, because a
+   value would be lost silently. With ``--column``, other fields are ignored, and each is reported
+   once per file.
+2. Commas after objects and before a closing brace are ignored. Before the first object, lines that
+   start with ``#`` or ``//`` are comments.
+3. In JSON lines, a malformed line is skipped. In the other forms the start of the next object is
+   uncertain, so reading stops.
+4. Without ``--column``, an object may also have ``attributes``, and ``"encoding": "base64"`` for
+   binary content, as in the HTTP API.
+5. Invalid UTF-8 is decoded to lone surrogates, and content with those is rejected.
 """
 
 import base64
@@ -51,15 +51,16 @@ _TOO_LONG: Final = "longer than {:,} bytes, more than the cluster accepts"
 #: To find the end of an object that is too long, up to this multiple of the limit is read.
 _LOOKAHEAD: Final = 4
 _EXCERPT: Final = 20
-#: How many ignored fields of a file are named. Each object may have fields of its own.
+#: The limit on ignored fields that are reported per file. Every object could have new ones.
 _REPORTED_MAX: Final = 100
 _COMMENTS_FIRST: Final = re.compile(r"(?:\s*(?:#|//)[^\r\n]*)*")
 _LAST_COMMA: Final = re.compile(r",\s*}")
-#: What may stand between objects. Files that were joined may have a byte-order mark there.
+#: The characters allowed between objects. Concatenated files may have a byte-order mark there.
 _BETWEEN: Final = re.compile(r"[\s,\[\]\ufeff]*")
 
 
 def is_whole_object(line: bytes) -> bool:
+    """Return whether a line is one complete JSON object, with an optional trailing comma."""
     try:
         return isinstance(msgspec.json.decode(line.strip().removesuffix(b",")), dict)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
@@ -69,10 +70,10 @@ def is_whole_object(line: bytes) -> bool:
 def read_lines(
     file: str, lines: Iterable[Line], field: str | None = None, limit: int = ENTRY_BYTES_MAX
 ) -> Iterator[Item]:
-    """Read a document from each line.
+    """Yield a document or a rejection for each line of a JSON lines file.
 
     Args:
-        field: The field of the texts, if the user has named it. Other fields are then ignored.
+        field: The content field that the user chose with ``--column``. Others are then ignored.
     """
     begun, reported = False, set[str]()
     for number, line in lines:
@@ -88,7 +89,7 @@ def read_lines(
         try:
             found, end = _decoded(decoded, 0)
             if rest := decoded[end:].strip(" \t,"):
-                raise json.JSONDecodeError("more than that", decoded, decoded.index(rest, end))
+                raise json.JSONDecodeError("extra data", decoded, decoded.index(rest, end))
         except (ValueError, RecursionError) as error:
             yield Refusal(place, _what_is_malformed(error))
         else:
@@ -98,7 +99,7 @@ def read_lines(
 def read_objects(
     file: str, blocks: Iterable[bytes], field: str | None = None, limit: int = ENTRY_BYTES_MAX
 ) -> Iterator[Item]:
-    """Read documents from objects that span lines, or share one. Raises Unreadable."""
+    """Yield documents from JSON objects that span or share lines. Raises Unreadable."""
     pieces = codecs.iterdecode(whole_breaks(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
     at = _end_of(_COMMENTS_FIRST, text, 0)
@@ -112,7 +113,7 @@ def read_objects(
         if begin < len(text):
             if text[begin] != "{":
                 excerpt = shown(text[begin : begin + _EXCERPT])
-                raise Unreadable(f"{excerpt} stands where an object should begin", line)
+                raise Unreadable(f"expected an object, but found {excerpt}", line)
             try:
                 found, at = _decoded(text, begin)
             except (ValueError, RecursionError) as error:
@@ -132,9 +133,9 @@ def read_objects(
             break
         text, at = text[begin:] + piece, 0
     if why:
-        raise Unreadable(f"{why}; what follows it can't be told apart", line)
+        raise Unreadable(f"{why}; cannot find the start of the next object", line)
     if arrays:
-        raise Unreadable("an array's bracket is missing; was the file cut short?", line)
+        raise Unreadable("an array's bracket is missing; check whether the file is truncated", line)
 
 
 def _end_of(pattern: re.Pattern[str], text: str, at: int) -> int:
@@ -143,7 +144,7 @@ def _end_of(pattern: re.Pattern[str], text: str, at: int) -> int:
 
 
 class _Repeated(NamedTuple):
-    """Stands for an object that has a field twice."""
+    """The decoder's result for an object that has a field twice."""
 
     field: str
 
@@ -160,7 +161,7 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_each_once)
 
 
 def _decoded(text: str, at: int) -> tuple[object, int]:
-    """The value that begins at a position, and where it ends. Raises ValueError, RecursionError."""
+    """Return the value at an offset, and its end. Raises ValueError, RecursionError."""
     try:
         return _DECODER.raw_decode(text, at)
     except json.JSONDecodeError as error:
@@ -173,19 +174,19 @@ def _decoded(text: str, at: int) -> tuple[object, int]:
 
 def _what_is_malformed(error: Exception, begin: int = 0) -> str:
     if not isinstance(error, json.JSONDecodeError):
-        return "not valid JSON: a number is too long, or arrays are too deep"
+        return "not valid JSON: a number is too long, or the nesting is too deep"
     rest = error.doc[error.pos : error.pos + _EXCERPT]
     if not rest.strip():
-        return "not valid JSON: it ends too early"
-    return f"not valid JSON from character {error.pos - begin + 1} on, {shown(rest)}"
+        return "not valid JSON: unexpected end of input"
+    return f"not valid JSON at character {error.pos - begin + 1}: {shown(rest)}"
 
 
 def _items(place: Place, found: object, field: str | None, reported: set[str]) -> Iterator[Item]:
-    """Yield the document in a decoded value, after the ignored fields that are not ``reported``."""
+    """Yield an object's ignored fields that are not yet in ``reported``, then its document."""
     if not isinstance(found, dict):
-        reason = f'{shown(found)} stands where {{"content": "..."}} should'
+        reason = f'expected an object such as {{"content": "..."}}, but found {shown(found)}'
         if isinstance(found, _Repeated):
-            reason = f"the field {shown(found.field)} stands there twice; leave one of them out"
+            reason = f"the field {shown(found.field)} appears twice; remove one"
         yield Refusal(place, reason)
         return
     is_base64 = field is None and found.get("encoding") == "base64"
@@ -212,27 +213,27 @@ def _document(
     *,
     is_base64: bool,
 ) -> Document | Refusal:
-    """The document in an object, or why it is none."""
+    """Build a document or a rejection from a decoded object."""
     others = columns.ignored
     if others and field is None:
         near = difflib.get_close_matches(others[0], FIELDS, n=1)
-        meant = f"is {near[0]} meant?" if near else "type --column content to leave it out"
+        meant = f"did you mean {near[0]}?" if near else "pass --column content to ignore it"
         if near or "content" in found:
-            return Refusal(place, f"the field {shown(others[0])} is not known; {meant}")
+            return Refusal(place, f"unknown field {shown(others[0])}; {meant}")
     field = field or "content"
     if field not in found:
         there = ", ".join(map(shown, others[:8]))
-        advice = f"; there are: {there}. Type --column NAME to load one" if there else ""
+        advice = f"; the fields are {there}. Pass --column NAME to choose one" if there else ""
         return Refusal(place, f"there is no field {field}{advice}")
     content = found[field]
     if not isinstance(content, str):
-        return Refusal(place, f"{field} is {shown(content)}; it must be text in quotes")
+        return Refusal(place, f"{field} is {shown(content)}; it must be a string")
     try:
         encoded = base64.b64decode(content, validate=True) if is_base64 else content.encode()
         if attributes:
             msgspec.json.decode(json.dumps(attributes), type=Attributes)
     except UnicodeEncodeError as error:
-        reason = f"{field} holds half a character, a lone surrogate such as \\ud800"
+        reason = f"{field} contains a lone surrogate such as \\ud800, which is not valid Unicode"
         if "\udc80" <= content[error.start] <= "\udcff":
             reason = not_text(len(content[: error.start].encode()))
     except msgspec.MsgspecError as error:

@@ -1,14 +1,14 @@
-"""Looks through files for ``stele load``, stores their documents, and reads each one back.
+"""Scans the input of ``stele load``, stores its documents, and reads each one back.
 
 Rules
 -----
-1. All files are read once before anything is stored. What can't be a document is found then.
-2. All documents are created with idempotency keys. Each batch is read back and compared at once: a
-   node that lacks a document asks the others.
-3. A load keeps no state of its own. After an interruption the same command is run again, and
-   recognises by their keys the documents that are stored already.
-4. Creates ask for a strict quorum. Two strict quorums always share a node, so a repeated create is
-   recognised whichever nodes answer it, even if one of them was down during the first.
+1. All files are scanned before anything is stored, so invalid input is found first.
+2. Every document is created with an idempotency key. Each batch is read back and compared right
+   away, which works because a node that lacks a document queries the other replicas.
+3. A load keeps no state. After an interruption the user repeats the command, and the keys identify
+   the documents that are already stored.
+4. Creates use a strict quorum. Two strict quorums always overlap, so a repeated create is
+   recognised by any quorum, even if one of its nodes was down during the first create.
 """
 
 import asyncio
@@ -27,9 +27,9 @@ from cluster.loading.forms import Asked
 from cluster.local.admin import side_by_side
 from docservice.client import Options
 
-#: Requests at the same time. More would only wait in the nodes.
+#: The number of concurrent requests. More would only queue in the nodes.
 _CONCURRENCY: Final = 4
-#: Documents in one request.
+#: The number of documents per request.
 _BATCH: Final = 200
 #: A batch also ends once its content reaches this size.
 _BATCH_BYTES: Final = 1024 * 1024
@@ -37,29 +37,31 @@ _AGAIN_AFTER_S: Final = 0.5
 #: How far this machine's clock may be behind those of the nodes.
 _CLOCK_SKEW_S: Final = 60.0
 
-#: By problem code, why one document is refused, and what to do. Any other error ends the load.
+#: Problem codes that reject a single document, with their messages. Other errors abort the load.
 _REFUSALS: Final = {
-    "deleted": "this document was deleted, and stays so; to store its text again, load it as JSON "
-    "or CSV with an idempotency_key of its own",
-    "key-reused": "its idempotency key belongs to another document of the cluster; give it another",
-    "invalid-document": "the cluster does not take it",
-    "content-too-large": "the cluster does not take it",
+    "deleted": (
+        "this document was deleted and stays deleted; to store its content again, load it as "
+        "JSON or CSV with a new idempotency_key"
+    ),
+    "key-reused": "the cluster has a different document with this idempotency key; use another key",
+    "invalid-document": "the cluster rejects the document as invalid",
+    "content-too-large": "the cluster rejects the document as too large",
 }
-#: By problem code, what is wrong with a document that was stored and can't be read.
-_LOSSES: Final = {"not-found": "it is not there", "deleted": "it was deleted meanwhile"}
+#: The messages, by problem code, for a document that was stored but cannot be read back.
+_LOSSES: Final = {"not-found": "not found", "deleted": "deleted in the meantime"}
 
 Clients = Sequence[stele.AsyncClient]
 
 
 class LoadError(CommandError):
-    """The load can't go on. The message is one whole sentence without its full stop."""
+    """The load cannot continue. The message is a sentence without a full stop."""
 
 
 def clients(urls: Sequence[str], options: Options) -> Clients:
-    """A client for each URL. Raises UsageError.
+    """Return one client for each URL. Raises UsageError.
 
-    Each client prefers another node, and uses the others when that one fails. A single client would
-    send all requests to the node that answered fastest, where they would wait for each other.
+    Each client prefers a different node, and fails over to the others. A single client would send
+    all requests to the fastest node, where they would queue.
     """
     try:
         return [
@@ -72,21 +74,21 @@ def clients(urls: Sequence[str], options: Options) -> Clients:
 
 @dataclass
 class Survey:
-    """What the files hold. ``look`` finds out, once, and tells ``say`` what is left out."""
+    """Scans the input files, and counts their documents, duplicates and rejections."""
 
     sources: Sequence[Source]
     asked: Asked
     say: Callable[[str], None]
     _seen: dict[bytes, bytes] = field(default_factory=dict)
     documents: int = 0
-    #: How many more are the same as earlier ones.
+    #: The number of documents that equal an earlier one.
     duplicates: int = 0
     refused: Refusals = field(default_factory=Refusals)
-    #: How many of the refusals are for a file, or the rest of one, that can't be read.
+    #: The number of rejections that concern a whole file, or the rest of one.
     unread: int = 0
 
     def look(self) -> Iterator[Document]:
-        """Give every document, and count everything else."""
+        """Make the first pass: yield each document, count the rest, and report skipped input."""
         for item in read_documents(self.sources, self.asked, self._seen):
             match item:
                 case Document():
@@ -98,42 +100,45 @@ class Survey:
                     self.refused.add(item)
                     self.unread += isinstance(item, Unread)
                 case Skipped():
-                    self.say(f"left out {item.place}: {item.what}")
+                    self.say(f"skipped {item.place}: {item.what}")
 
     def read(self) -> Iterator[Document]:
-        """Read the files again, and give the same documents."""
+        """Read the files again, and yield the same documents as the first pass."""
         return (one for one in self.read_all() if isinstance(one, Document))
 
     def read_all(self) -> Iterator[Document | Duplicate]:
-        """The same with those that are there again."""
+        """Read the files again, and yield their documents and duplicates."""
         found = read_documents(self.sources, self.asked, self._seen)
         return (one for one in found if isinstance(one, Document | Duplicate))
 
 
 @dataclass
 class Load:
-    """Creates documents and reads them back, and counts the results."""
+    """Creates documents, reads them back, and counts the results."""
 
-    #: The quorum for creates.
+    #: The consistency level for creates.
     how: stele.How
-    #: How long a read is repeated while a document is missing.
+    #: How long a read is retried while a document is missing.
     patience_s: float
     created: int = 0
     replayed: int = 0
     verified: int = 0
-    #: Documents whose time to live has passed, before this load or since they were created.
+    #: Documents whose TTL has passed, before or during this load.
     expired: int = 0
-    #: Documents that the cluster refuses, however often they are sent.
+    #: Documents that the cluster rejects permanently.
     refused: Refusals = field(default_factory=Refusals)
-    #: Documents that were stored, and could not be read back with the same content.
+    #: Documents that were stored, but could not be read back with the same content.
     lost: Refusals = field(default_factory=Refusals)
-    #: The ids of stored documents, by digests of their keys.
+    #: The ids of stored documents, by the digest of their key.
     _ids: dict[bytes, str] = field(default_factory=dict)
 
     async def store(
         self, clients: Clients, documents: Iterable[Document], advance: Callable[[int], None]
     ) -> None:
-        """Store documents in batches, by the clients in turn, and close those. Raises LoadError."""
+        """Store documents in batches, using the clients in turn, then close the clients.
+
+        Raises LoadError.
+        """
         turns = cycle(clients)
 
         async def store(batch: Sequence[Document]) -> None:
@@ -168,7 +173,7 @@ class Load:
     async def _get(
         self, client: stele.AsyncClient, ids: list[str]
     ) -> dict[str, stele.Document | stele.SteleError]:
-        """Read documents, and try missing ones again: their copies may be on stopped nodes."""
+        """Read documents, retrying missing ones because their replicas may be restarting."""
         deadline_s = time.monotonic() + self.patience_s
         found: dict[str, stele.Document | stele.SteleError] = {}
         while ids:
@@ -182,7 +187,7 @@ class Load:
 
     def _note_refused(self, document: Document, error: stele.SteleError) -> None:
         if _code(error) == "deleted" and document.ttl_seconds is not None:
-            # An earlier run has stored it. Nobody can tell whether it was also deleted.
+            # An earlier run stored it. The response does not distinguish expiry from a delete.
             self.expired += 1
         elif reason := _REFUSALS.get(_code(error)):
             self.refused.add(Refusal(document.place, reason))
@@ -199,7 +204,7 @@ class Load:
             if found.data == document.data:
                 self.verified += 1
                 return
-            what = "it has another content"
+            what = "the content differs"
         elif _code(found) not in _LOSSES:
             raise self._ended_by(found)
         else:
@@ -211,11 +216,12 @@ class Load:
         self.lost.add(Refusal(document.place, f"{created.id} read back: {what}"))
 
     def id_of(self, idempotency_key: str) -> str | None:
+        """Return the id of the document that was stored with this key, if any."""
         return self._ids.get(digest(idempotency_key))
 
     def _ended_by(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
-            why = f"no node has answered for {self.patience_s:g} s ({error})"
+            why = f"no node has responded for {self.patience_s:g} s ({error})"
             return LoadError(why, EXIT_UNREACHABLE)
         if isinstance(error, stele.ProblemError):
             return LoadError(error.problem.detail or error.problem.title)

@@ -1,16 +1,16 @@
-"""Reads documents from tables in CSV and TSV, as spreadsheets and databases write them.
+"""Reads documents from CSV and TSV files, as spreadsheets and databases export them.
 
 Rules
 -----
-1. A row must name the columns: ``content``, and perhaps ``idempotency_key`` (or ``key``) and
-   ``ttl_seconds`` (or ``ttl``), in any letter case. Rows above it are a title. A table without such
-   a row is refused, because its first text could be taken for the name of a column.
-2. The separator is the one that separates the cells of this row. For a single column it is the
-   comma, or the tab if the name of the file says so.
-3. A row with more cells than columns is refused: one of its texts has the separator in it, and the
-   end of that text is not certain. Empty cells at the end of a row do no harm, unless they follow
-   the text.
-4. After a quote in the wrong place it is not certain where rows end, so reading ends there.
+1. A header row must name the columns, in any letter case: ``content``, and optionally
+   ``idempotency_key`` (or ``key``) and ``ttl_seconds`` (or ``ttl``). Rows above it are a title. A
+   table without a header is rejected, because its first document could be mistaken for one.
+2. The separator is detected from the header. For a single column it is a comma, or a tab if the
+   file's extension says so.
+3. A row with more cells than columns is rejected: one of its values contains the separator, and it
+   is uncertain where that value ends. Trailing empty cells are accepted, unless they directly
+   follow the content.
+4. After a misplaced quote the row boundaries are uncertain, so reading stops.
 """
 
 import csv
@@ -34,21 +34,23 @@ from cluster.loading.documents import (
 
 SEPARATORS: Final = (",", ";", "\t", "|")
 TAB_FIRST: Final = ("\t", ",", ";", "|")
-#: In a table of one column, these words in the first row are the column's name, and no document.
+#: In a single-column table, these words in the first row are a header and not a document.
 _NAMES_OF_TEXTS: Final = ("text", "body", "message", "document", "quote", "value", "note")
-#: The row that names the columns is one of so many first lines, empty ones included.
+#: The header must be within this many lines of the start, counting empty ones.
 TITLE_LINES_MAX: Final = 20
 
 
 class Header(msgspec.Struct, frozen=True):
-    #: The line of this row, from 1.
+    """A table's header row, and the dialect that was detected from it."""
+
+    #: The header's line number, from 1.
     line: int
     separator: str
     #: The names of the columns, in lower case and with underscores.
     names: tuple[str, ...]
-    #: The name of the column that has the texts.
+    #: The name of the column that holds the content.
     content: str
-    #: A space follows each separator, and is no part of the cells.
+    #: Whether each separator is followed by a space that is not part of the cell.
     is_spaced: bool = False
 
     @property
@@ -59,12 +61,12 @@ class Header(msgspec.Struct, frozen=True):
 def find_header(
     lines: Sequence[bytes], separators: Sequence[str], column: str | None = None
 ) -> Header:
-    """Find the row that names the columns, in the first lines of a table. Raises Unreadable.
+    """Find the header among a table's first lines. Raises Unreadable.
 
     Args:
-        separators: Those that the table may have. A table of one column has the first.
-        column: The column of the texts, if the user has named it. Unknown columns are then
-            reported and ignored.
+        separators: The candidate separators. A single-column table uses the first.
+        column: The content column that the user chose. Unknown columns are then reported and
+            ignored.
     """
     wanted = _name(column or "content")
     rows: list[Header] = []
@@ -79,9 +81,9 @@ def find_header(
             if any(names):
                 rows.append(Header(number, separator, names, wanted, is_spaced))
     if not rows:
-        raise Unreadable("it holds no row that names its columns")
+        raise Unreadable("the table has no header row; add one with a column named content")
     known = {*FIELDS, *ALIASES, wanted}
-    # A comma in a text parts that one line. The separator parts most of them.
+    # A comma inside a value splits only that line, whereas the real separator splits most lines.
     parted = Counter(one.separator for one in rows if len(one.names) > 1)
     found = max(
         rows,
@@ -91,29 +93,31 @@ def find_header(
             len(one.names) > 1 and parted[one.separator],
         ),
     )
-    # Further down, such lines belong to a text.
+    # Below the header, such lines may be part of a document.
     if any(line.startswith(b"```") for line in lines[: found.line]):
-        raise Unreadable("it holds a line of ```, as text from a chat does; take out such lines")
+        raise Unreadable(
+            "the file has a Markdown code fence (```) above the table; remove those lines"
+        )
     is_only = len(found.names) == 1
     first = [name for name in rows[0].names if name]
     names_texts = len(first) == 1 and first[0].removesuffix("s") in _NAMES_OF_TEXTS
     if column is None and names_texts and (is_only or wanted not in found.names):
         if is_only and wanted not in found.names:
             return msgspec.structs.replace(rows[0], content=first[0])
-        # It may name the texts below it, or be a title.
+        # This row may be the header or a title, so the user must decide.
         found = rows[0]
     if wanted not in found.names:
         there = ", ".join(name or "(no name)" for name in found.names[:8])
         raise Unreadable(
-            f"no column is called {wanted}; there are: {there}. Type --column NAME to load one, or "
-            f'put a line "{wanted}" above if the first line is a text'
+            f"there is no column {wanted}; the columns are {there}. Pass --column NAME to choose "
+            f'one, or add a header line "{wanted}" if the first line is a document'
         )
     _check_names(found, is_asked_for=column is not None)
     return found
 
 
 def names_in(line: str, separator: str) -> tuple[str, ...]:
-    """The cells of a line, written as names of columns."""
+    """Split a line into cells, and normalise them as column names."""
     try:
         return tuple(map(_name, next(csv.reader([line], delimiter=separator), ())))
     except csv.Error:
@@ -123,26 +127,26 @@ def names_in(line: str, separator: str) -> tuple[str, ...]:
 def read_table(
     file: str, lines: Iterable[Line], header: Header, limit: int = ENTRY_BYTES_MAX
 ) -> Iterator[Item]:
-    """Read a document from each row. Raises Unreadable."""
+    """Yield a document or a rejection for each row of a table. Raises Unreadable."""
     lines = iter(lines)
     above = [line for _, line in (next(lines) for _ in range(header.line))][:-1]
     titles = [number for number, line in enumerate(above, 1) if line.strip(b'\r\n\t ,;|"')]
     if titles and not _announced(above[titles[0] - 1].decode(errors="replace").strip()):
-        yield Skipped(Place(file, titles[0]), "it stands above the names of the columns")
+        yield Skipped(Place(file, titles[0]), "a title above the header row")
     columns = header.columns
     for name in columns.ignored:
         yield Skipped(Place(file, header.line), f"the column {shown(name)} is not stored")
     begins, length = 0, 0
 
     def feed() -> Iterator[str]:
-        """The lines, of which the parser takes more than one for a row while a quote is open."""
+        """Yield lines to the CSV parser, which takes several for a row while a quote is open."""
         nonlocal length
         for _, line in lines:
             length += len(line)
             if length > limit:
                 raise Unreadable(
-                    f"the row that begins here has no end within {limit:,} bytes; is a "
-                    "quote not closed?",
+                    f"the row that starts here does not end within {limit:,} bytes; check for an "
+                    "unclosed quote",
                     begins,
                 )
             yield line.decode(errors="surrogateescape")
@@ -158,8 +162,8 @@ def read_table(
             return
         except csv.Error:
             raise Unreadable(
-                "a quote in this row is not closed, or stands within a text without being doubled; "
-                "nobody can tell where the next row begins",
+                "a quote in this row is not closed, or is inside a value and not doubled, so the "
+                "next row cannot be found",
                 begins,
             ) from None
         if any(cell.strip() for cell in cells):
@@ -175,11 +179,11 @@ def _row(place: Place, cells: list[str], header: Header, columns: Columns) -> Do
     if any(beyond) or (beyond and names[-1] == header.content):
         reason = _too_many_cells(len(cells), len(names), header.separator)
     elif nameless:
-        reason = f"{shown(nameless[0])} stands in a column without a name"
+        reason = f"{shown(nameless[0])} is in a column without a name"
     elif not content.strip():
         reason = f"the cell {header.content} is empty"
     elif content[0] == " " and content.lstrip().startswith('"'):
-        reason = "a space stands before the quote that opens a text; take it out"
+        reason = "there is a space before the opening quote of the content; remove it"
     if reason:
         return Refusal(place, reason)
     key = by_name.get(columns.key) or None
@@ -189,30 +193,30 @@ def _row(place: Place, cells: list[str], header: Header, columns: Columns) -> Do
 
 def _too_many_cells(count: int, columns: int, separator: str) -> str:
     sign = "tab" if separator == "\t" else f'"{separator}"'
-    advice = f"put a text that holds a {sign} in quotes"
+    advice = f"quote any value that contains a {sign}"
     if columns == 1:
-        advice += f", or type --separator with another sign if no {sign} parts cells"
-    return f"{count} cells, in a table of {columns}; {advice}"
+        advice += f", or pass another --separator if the {sign} does not separate cells"
+    return f"the row has {count} cells, but the header has {columns}; {advice}"
 
 
 def _check_names(header: Header, *, is_asked_for: bool) -> None:
     key, ttl, others = header.columns
     for name in (header.content, *FIELDS, key, ttl):
         if header.names.count(name) > 1:
-            raise Unreadable(f"two columns are called {name}", header.line)
+            raise Unreadable(f"two columns are named {name}; rename one", header.line)
     if others and not is_asked_for:
         raise Unreadable(
-            f"nothing but {', '.join(FIELDS)} can be stored, and there is a column "
-            f"{shown(others[0])}; type --column content to leave it out",
+            f"unknown column {shown(others[0])}: only {', '.join(FIELDS)} can be stored; pass "
+            "--column content to ignore it",
             header.line,
         )
 
 
 def _announced(line: str) -> str:
-    """The separator in a line such as ``sep=;``, which Excel writes; empty for any other line."""
+    """Return the separator that an Excel line such as ``sep=;`` declares, or "" for other lines."""
     return line[4] if line.lower().startswith("sep=") and len(line) == 5 else ""
 
 
 def _name(cell: str) -> str:
-    """The name of a column in one spelling: ``TTL Seconds`` becomes ``ttl_seconds``."""
+    """Normalise a column name: ``TTL Seconds`` becomes ``ttl_seconds``."""
     return "_".join(cell.strip().lower().replace("-", " ").replace("_", " ").split())

@@ -64,7 +64,7 @@ _CONCURRENCY_MAX: Final = 128
 #: Larger clusters are summarised, and only some of their nodes are queried about all members.
 MANY: Final = 30
 _RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
-#: A longer cluster id in an answer is cut off before it gets into a message.
+#: A longer cluster id in a response is truncated for the error message.
 _ID_LENGTH_MAX: Final = 32
 _REJECTIONS: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
 _AUTH_ERRORS: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
@@ -82,7 +82,7 @@ _KEYS: Final = "keys"
 class _Keys(NamedTuple):
     #: For the operations listener.
     operations: ssl.SSLContext
-    #: For the data listener; the same unless the operator has a certificate for it (rule 5).
+    #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
     clients: ssl.SSLContext
 
 
@@ -128,6 +128,7 @@ def like(node: NodeSettings, **changes: object) -> NodeSettings:
 
 
 def is_secure(node: NodeSettings) -> bool:
+    """Return whether a node is reached over TLS."""
     return _KEYS in node.__dict__
 
 
@@ -138,10 +139,12 @@ def for_clients(node: NodeSettings) -> ssl.SSLContext | None:
 
 
 def url(node: NodeSettings, port: int) -> str:
+    """Return the base URL of one of a node's ports."""
     return f"{'https' if is_secure(node) else 'http'}://{host_and_port(node.host, port)}"
 
 
 def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTPConnection:
+    """Return a connection to one of a node's ports, with TLS in a secure cluster."""
     keys = cast("_Keys | None", node.__dict__.get(_KEYS))
     if keys is None:
         return http.client.HTTPConnection(node.host, port, timeout=timeout_s)
@@ -189,7 +192,7 @@ class _ToNode(http.client.HTTPSConnection):
         super().connect()
         assert isinstance(self.sock, ssl.SSLSocket)
         found = subject_of(self.sock.getpeercert())
-        # A document service has no name in the cluster file, and is called by its address.
+        # A document service has no name in the cluster file, so its address serves as its id.
         named = found is not None and found.kind == "service" and ":" in self._node.id
         if found is None or not (named or (found.kind, found.name) == ("node", self._node.id)):
             self.close()
@@ -297,15 +300,15 @@ def post(
 
 
 readiness = get("/readyz", Readiness)
-#: The writes that the node keeps for other nodes.
+#: The hints that the node holds for other nodes.
 hints = get("/admin/hints", HintsView)
 #: The owners of each partition.
 ring = get("/admin/ring", RingView)
-#: The layouts that the node knows of all regions.
+#: The node's view of every region's layout.
 layout = get("/admin/layout", LayoutView)
-#: What the node knows of regions that were given up or taken back.
+#: The node's view of regions that were declared gone or readmitted.
 regions = get("/admin/regions", RegionsView)
-#: The revoked tokens, and the quotas of tenants.
+#: Issued and revoked tokens, and tenant quotas.
 access = get("/admin/tokens", AccessView)
 
 
@@ -329,7 +332,7 @@ def glance(
 
 
 def events(node: NodeSettings, timeout_s: float, after: str = "") -> list[LogLine]:
-    """The events after one with this id, or all that the node remembers, oldest first."""
+    """Fetch a node's events after the event id ``after`` (default: all), oldest first."""
     found = glance(node, timeout_s, after).events
     if len(found) < EVENTS_MAX:
         return found
@@ -337,7 +340,7 @@ def events(node: NodeSettings, timeout_s: float, after: str = "") -> list[LogLin
 
 
 def traces(which: str) -> Ask[TracesView]:
-    """Traces that the node remembers; ``which`` is a query of ``kvnode.admin.traces``."""
+    """Build the request for traces. ``which`` is a path or query of ``kvnode.admin.traces``."""
     return get(f"/admin/traces{which}", TracesView)
 
 
@@ -356,15 +359,18 @@ def _of_tenant(tenant: str, *path: str) -> str:
 
 
 def new_token(name: str, allow: Sequence[str], tenant: str, days: float) -> Ask[Token]:
+    """Build the request that issues a token with the scopes in ``allow``."""
     body = {"name": name, "tenant": tenant, "allow": list(allow), "days": days}
     return post("/admin/tokens", Token, body)
 
 
 def revoke(name: str) -> Ask[AccessView]:
+    """Build the request that revokes all tokens with this name."""
     return post(f"/admin/tokens/{quote(name, safe='')}", AccessView, method="DELETE")
 
 
 def limit(tenant: str, quota: Quota) -> Ask[AccessView]:
+    """Build the request that sets a tenant's rate limits."""
     return post(f"/admin/tenants/{quote(tenant, safe='')}", AccessView, quota)
 
 
@@ -383,6 +389,7 @@ class Unreachable(CommandError):
 
 
 def at_once(do: Callable[[_Item], _Answer], items: Sequence[_Item]) -> list[_Answer]:
+    """Apply a function to all items in threads, and return the results in order."""
     with ThreadPoolExecutor(max_workers=min(len(items) or 1, _CONCURRENCY_MAX)) as pool:
         return list(pool.map(do, items))
 
@@ -410,7 +417,7 @@ class Answers(Generic[_Answer]):
 
     def __init__(self, nodes: Sequence[NodeSettings], ask: Ask[_Answer]) -> None:
         self.given: dict[str, _Answer] = {}
-        #: For each node that gave no answer, why.
+        #: The error of each node that did not respond.
         self.missing: dict[str, NoAnswer] = {}
         answers = at_once(lambda node: attempt(node, ask), nodes)
         for node, told in zip(nodes, answers, strict=True):
@@ -459,6 +466,7 @@ def unreachable(nodes: Sequence[NodeSettings], *reasons: NoAnswer) -> Unreachabl
 
 
 def attempt(node: NodeSettings, ask: Ask[_Answer]) -> _Answer | NoAnswer:
+    """Send a request to one node, and return the response or the NoAnswer error."""
     try:
         return ask(node, TIMEOUT_S)
     except NoAnswer as error:

@@ -41,6 +41,7 @@ def _watch(console: Console, rest: str, look: Callable[[], Work | None]) -> None
 
 
 def look(settings: ClusterSettings, region: str) -> LayoutView:
+    """Return a region's newest layout, as its nodes report it. Raises Unreachable."""
     return newest(all_views(settings, region))
 
 
@@ -51,7 +52,7 @@ def newest(views: Sequence[LayoutView]) -> LayoutView:
 
 
 def all_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
-    """The views of all nodes of a region that answer. Raises Unreachable if none does.
+    """Return the layout views of a region's responding nodes. Raises Unreachable if none does.
 
     In a large region, only one node with the newest layout is queried for the full view.
     """

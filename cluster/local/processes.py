@@ -50,15 +50,14 @@ _INSPECT_WITHIN_S: Final = 60.0
 
 
 class OutOfReach(CommandError):
-    """A process can't be seen or stopped from here."""
+    """A process cannot be inspected or signalled by this user from this machine."""
 
 
 def refuse_busy(listening: Iterable[Listening], otherwise: str) -> None:
-    """Raise CommandError if something else has one of these ports."""
+    """Raise CommandError if a port is in use. ``otherwise`` is a second fix for the message."""
     for host, port, whose in listening:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-            # Servers set this too, so a port whose last connections are in TIME_WAIT counts as
-            # free.
+            # Servers set this option too, so a port with connections in TIME_WAIT counts as free.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((host, port))
@@ -74,7 +73,7 @@ class Process:
     """A running node or load balancer, which need not be a child of this process."""
 
     pid: int
-    #: The node's directory, or the edge's configuration, as its command line names it.
+    #: The node's directory or Envoy's configuration file, as it appears in the command line.
     place: Path
 
     def is_alive(self) -> bool:
@@ -114,8 +113,8 @@ def _file(pid: int, name: str) -> bytes:
 
 
 def _stat(pid: int) -> list[bytes]:
-    """The fields of /proc/PID/stat from the third on; none if there is no such process."""
-    # The second is the program's name in parentheses, which has any character.
+    """Return the fields of /proc/PID/stat from the third on, or [] if the process is gone."""
+    # The second field is the program's name in parentheses, and may contain any character.
     return _file(pid, "stat").rpartition(b")")[2].split()
 
 
@@ -134,7 +133,7 @@ def command_of(pid: int) -> list[bytes]:
 
 
 def holder(file: Path) -> int | None:
-    """The pid of the process that has a file locked; None if there is none. Raises OutOfReach."""
+    """Return the pid of the process that has locked a file, or None. Raises OutOfReach."""
     try:
         with file.open("rb") as opened:
             asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
@@ -155,7 +154,7 @@ def holder(file: Path) -> int | None:
 
 
 def find(var: VarDirectory, name: str) -> Process | None:
-    """The process of a node, or of the edge; None if it does not run here. Raises OutOfReach."""
+    """Return the local process of a node or the load balancer, or None. Raises OutOfReach."""
     place = var.place(name)
     for pid in (holder(place / "LOCK"), noted(var, name)):
         if pid is not None and os.fsencode(place) in command_of(pid):
@@ -164,7 +163,7 @@ def find(var: VarDirectory, name: str) -> Process | None:
 
 
 def noted(var: VarDirectory, name: str) -> int | None:
-    """The process id in a pid file, if it has one."""
+    """Return the pid in a process's pid file, or None if the file is missing or empty."""
     try:
         return int(var.pid_file(name).read_bytes()) or None
     except (OSError, ValueError):
@@ -194,6 +193,7 @@ def running(var: VarDirectory) -> dict[str, Process]:
 
 
 def run_command(var: VarDirectory, node: str) -> list[str]:
+    """Return the command line that runs a node of a local cluster."""
     files = ("--cluster-file", str(var.cluster_file.resolve()))
     secret = ("--secret-file", str(var.secret_file.resolve()))
     return [*python("kvnode", "run"), *files, *secret, *_node(var, node)]
@@ -223,12 +223,14 @@ def recoverable(var: VarDirectory, node: str) -> tuple[str, ...]:
 def make_command(
     var: VarDirectory, nodes: Iterable[str], cluster_file: Path, *options: str
 ) -> list[str]:
+    """Return the ``kvnode.storage`` command line that creates or inspects nodes' databases."""
     which = [word for node in nodes for word in _node(var, node)]
     files = ("--cluster-file", str(cluster_file.resolve()))
     return [*python("kvnode.storage", *options), *files, *which]
 
 
 def python(module: str, *arguments: str) -> list[str]:
+    """Return the command line that runs a module with this interpreter."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
@@ -237,7 +239,7 @@ def _node(var: VarDirectory, node: str) -> list[str]:
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
-    """Start a process that writes to a log."""
+    """Start a process in its own session, with its output appended to ``log``."""
     log.parent.mkdir(exist_ok=True)
     with log.open("ab") as output:
         return subprocess.Popen(  # noqa: S603 (this interpreter and paths of VAR)
@@ -253,9 +255,9 @@ def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
 def stop(
     var: VarDirectory, names: Iterable[str], grace_s: float, *, by: signal.Signals = signal.SIGINT
 ) -> dict[str, bool]:
-    """Stop those processes that run. Returns whether each had to be killed, after ``grace_s``.
+    """Stop the named processes, and return for each whether it was killed after ``grace_s``.
 
-    SIGTERM has a node leave the rotation of the load balancers first.
+    With ``by`` set to SIGTERM, a node first leaves the load balancers' rotation.
     """
     found = {name: process for name in names if (process := find(var, name)) is not None}
     for process in found.values():
@@ -273,7 +275,7 @@ def stop(
 
 
 def _wait_for_exit(processes: Iterable[Process], within_s: float) -> list[Process]:
-    """Wait until processes are gone, and return those that are not."""
+    """Wait for processes to exit, and return those that are still running."""
     deadline_s = time.monotonic() + within_s
     while late := [process for process in processes if process.is_alive()]:
         if time.monotonic() >= deadline_s:
@@ -291,7 +293,7 @@ def why_ended(log: Path, since_bytes: int, otherwise: str) -> str:
 
 
 def last_words(log: Path, since_bytes: int) -> str:
-    """The last line that was logged after ``since_bytes``; of a JSON event, its ``detail``."""
+    """Return the last line logged after ``since_bytes``, or its ``detail`` if it is an event."""
     try:
         with closing(LogFile(log)) as file:
             lines = file.tail(_LOG_TAIL_LINES, partial=True, start_min=since_bytes)

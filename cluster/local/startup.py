@@ -35,31 +35,31 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import listed
 from kvnode.views.nodes import Readiness
 
-#: Stands for the reason of a process that has not answered yet.
-NO_ANSWER: Final = "no answer yet"
+#: The reason shown for a process that has not responded yet.
+NO_ANSWER: Final = "no response yet"
 _POLL_S: Final = 0.05
-#: On a busy machine a Python needs seconds before it does anything.
+#: On a busy machine, Python can take many seconds to start.
 _STARTED_WITHIN_S: Final = 60.0
-#: On a busy machine an answer may take as long. A node that does not listen yet refuses at once.
+#: A busy machine may respond this slowly. A node that is not listening yet fails at once.
 _PROBE_TIMEOUT_S: Final = 2.0
-#: Between two lines about what the command waits for, where there is no terminal to show it.
+#: The interval between progress messages when the output is not a terminal.
 _REPORT_EVERY_S: Final = 10.0
-#: Before the first answer, each such piece of processor time is progress. A process that has used
-#: more than the maximum is taken for one in an endless loop.
+#: Before a process first responds, each step of CPU time counts as progress. Beyond the maximum,
+#: the process is assumed to be in an endless loop.
 _CPU_STEP_S: Final = 0.25
 _CPU_TO_START_MAX_S: Final = 120.0
-#: Of the spinner, with the space behind it.
+#: The spinner and the space after it.
 _SPINNER_WIDTH: Final = 2
 _NUMBERS: Final = re.compile(r"[\d.:TZ-]+")
-#: An operator who was shown what to type on another host has that long to do it.
+#: How long an operator has to run the printed commands on another host.
 _REMOTE_START_S: Final = 3600.0
-#: Between two checks whether nodes wait for each other for ever.
+#: The interval between checks for nodes that can never become ready.
 _STANDSTILL_S: Final = 3.0
 
 
 @dataclass(slots=True)
 class Starting:
-    """A process for whose readiness a command is waiting."""
+    """A process that a command is waiting for."""
 
     id: str
     #: None if it runs on another host.
@@ -67,15 +67,15 @@ class Starting:
     log: Path
     #: Length of the log before this start.
     logged_bytes: int
-    #: Asks the process for its readiness, with a timeout in seconds. Raises NoAnswer.
+    #: Queries the process's readiness, with a timeout in seconds. Raises NoAnswer.
     ask: Callable[[float], Readiness]
     #: Why the process does not serve yet; None once it does.
     unready: str | None = NO_ANSWER
-    #: The node answers, and is no member of its region.
+    #: Whether the node responds but is not a member of its region.
     outside: bool = False
 
     def signs(self) -> set[str]:
-        """What can be seen of the process now; a new sign is progress by rule 3."""
+        """Return the process's current signs of life. A new one counts as progress (rule 3)."""
         if self.process is None:
             return {f"{self.id} {self.unready}"}
         line = _NUMBERS.sub("", processes.last_words(self.log, self.logged_bytes))
@@ -86,6 +86,7 @@ class Starting:
         return signs
 
     def observe(self) -> None:
+        """Update the readiness. Raises CommandError if the process has exited."""
         if self.process and not self.process.is_alive():
             words = processes.why_ended(self.log, self.logged_bytes, "it logged nothing")
             raise CommandError(f"{self.id} exited during startup: {words} (log {self.log})")
@@ -103,17 +104,18 @@ def initialise_nodes(
     cluster_file: Path,
     *options: str,
 ) -> None:
+    """Run ``kvnode.storage`` for these nodes. Without options, it creates empty databases."""
     names = [node.id for node in nodes]
     if not names:
         return
     log = var.log_file(names[0])
     logged_bytes = size(log)
-    # To start a process takes far longer than to make a database, so one makes all.
+    # Starting a process takes far longer than creating a database, so one process creates all.
     process = processes.spawn(make_command(var, names, cluster_file, *options), log)
     try:
         process.wait()
     finally:
-        # This does nothing to a process that has ended.
+        # This has no effect if the process has exited.
         process.kill()
         process.wait()
     if process.returncode:
@@ -125,15 +127,15 @@ def initialise_nodes(
 
 
 def start(var: VarDirectory, names: Iterable[str]) -> dict[str, Process]:
-    """Have the supervisor start processes, and return them by name as soon as they are there.
+    """Have the supervisor start processes, and return them by name once they exist.
 
-    It also takes over what runs already, such as the nodes of an older release. After an interrupt
-    they may run all the same.
+    The supervisor also adopts running processes, such as nodes that an older release started. The
+    processes may start even if this call is interrupted.
     """
     var.supervisor_lock.parent.mkdir(exist_ok=True)
     if processes.supervisor(var) is None:
-        # A new one starts all that has a pid file. After a power cut, what is down has one, too,
-        # and what runs has none if VAR/run was removed.
+        # A new supervisor starts every process that has a pid file, so correct these files first. A
+        # power cut leaves stale ones, and they are missing if VAR/run was removed.
         found = processes.running(var)
         for name in {*var.wanted()} - {*found}:
             var.pid_file(name).unlink()
@@ -147,7 +149,7 @@ def start(var: VarDirectory, names: Iterable[str]) -> dict[str, Process]:
     supervisor: Popen[bytes] | None = None
     while left or processes.supervisor(var) is None:
         if (pid := processes.supervisor(var)) is not None:
-            # Again and again, for one that is about to end does not hear it.
+            # Signal on every iteration, because a supervisor that is exiting ignores the signal.
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGUSR2)
         elif supervisor is None:
@@ -159,13 +161,13 @@ def start(var: VarDirectory, names: Iterable[str]) -> dict[str, Process]:
             raise CommandError(f"nothing could be started: {words} ({log})")
         time.sleep(_POLL_S)
         for name in left:
-            # On a full disk the file stays empty, and a node is found by its database.
+            # On a full disk the pid file stays empty, and the node is found by its database lock.
             noted = processes.noted(var, name)
             process = Process(noted, var.place(name)) if noted else processes.find(var, name)
             begun |= {name: process} if process else {}
         left = [name for name in left if name not in begun]
     if supervisor is not None:
-        # It outlives this command. Without a return code, Popen would warn of that.
+        # The supervisor outlives this command. Without a return code, Popen would warn about that.
         supervisor.returncode = 0
     return begun
 
@@ -175,7 +177,7 @@ def size(log: Path) -> int:
 
 
 def awaited(late: Sequence[Starting]) -> str:
-    """What a command waits for, in a few words however many processes that are."""
+    """Summarise the processes that are not ready, grouped by reason, in one short line."""
     names: dict[str | None, list[str]] = {}
     for one in late:
         names.setdefault(one.unready, []).append(one.id)
@@ -192,13 +194,13 @@ def wait_until_ready(
     patiently: bool = False,
     standstill: Callable[[], str] = lambda: "",
 ) -> list[Starting]:
-    """Wait until all processes serve, or time is up. Returns those that don't serve yet.
+    """Wait until all processes are ready or the time is up, and return those that are not ready.
 
     Args:
-        members: Wait also for nodes that don't know yet that they are members of their regions.
-        patiently: ``within_s`` counts from the last progress.
-        standstill: Says why the nodes will wait for ever; empty if they won't. It is called now and
-            then, once all have answered.
+        members: Also wait for nodes that have not yet learned that they are members.
+        patiently: Restart the timeout whenever there is progress.
+        standstill: Returns why the nodes can never become ready, or "" if they can. It is called
+            periodically once all nodes have responded.
     """
     late, seen, now_s = list(starting), set[str](), time.monotonic()
     deadline_s, tell_s, look_s = now_s + within_s, now_s + _REPORT_EVERY_S, now_s + _STANDSTILL_S
@@ -233,9 +235,9 @@ def wait_until_ready(
 def wait_elsewhere(
     nodes: Sequence[NodeSettings], rest: str, console: Console, *, members: bool = True
 ) -> None:
-    """Wait for nodes that somebody starts on their hosts, or that are being rebuilt there.
+    """Wait for nodes that an operator starts on other hosts, or that are being rebuilt there.
 
-    ``rest`` is what to type after an interruption, or when nothing moves any more.
+    ``rest`` is the advice to print after an interruption or when progress stops.
     """
     far = [Starting(one.id, None, Path(), 0, partial(readiness, one)) for one in nodes]
     with interruptible(rest):

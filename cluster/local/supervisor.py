@@ -40,8 +40,8 @@ from cluster.local import processes
 from cluster.local.vardir import VarDirectory, has_database
 from kvnode.views.cluster import EDGE
 
-#: The pause before a process is started again. It doubles up to the maximum, until the process has
-#: run for longer than that.
+#: The first restart delay. It doubles up to the maximum, and is reset once the process has run for
+#: longer than that maximum.
 _AGAIN_S: Final = 2.0
 _RESTART_DELAY_MAX_S: Final = 60.0
 #: The polling interval for adopted processes, whose exit causes no SIGCHLD here.
@@ -52,7 +52,7 @@ _OTHERS: Final = (signal.SIGHUP, signal.SIGUSR1)
 _FOR_NODES: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
-#: A child, or a process that was taken over.
+#: A child process, or an adopted one.
 Running = subprocess.Popen[bytes] | processes.Process
 
 
@@ -80,7 +80,7 @@ class Supervisor:
     #: Whether the supervisor keeps running when no process is wanted.
     stays: bool = True
     _running: dict[str, Running] = field(default_factory=dict)
-    #: How a process has ended, and when it is started again.
+    #: By process: how it exited, when it is due to restart, and its current restart delay.
     _ended: dict[str, str] = field(default_factory=dict)
     _due_s: dict[str, float] = field(default_factory=dict)
     _pause_s: dict[str, float] = field(default_factory=dict)
@@ -109,14 +109,15 @@ class Supervisor:
             if not self._running and (self._stopping or not (wanted or self.stays)):
                 return int(self._failed)
             if not wanted and not self.stays and list(self._running) == [EDGE]:
-                # Its pid file is gone, maybe with VAR/run, and so are all nodes.
+                # All nodes have exited and the load balancer's pid file is gone, perhaps with
+                # VAR/run.
                 self._running[EDGE].send_signal(signal.SIGTERM)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), self._pause(wanted))
 
     def _pass_on(self, number: int, stops: bool) -> None:
         self._stopping |= stops
-        # A node whose log is a file would only open that again at SIGHUP.
+        # Send SIGINT instead, because SIGHUP only makes a node reopen its log file.
         hangs_up = stops and number == signal.SIGHUP
         for process in self._running.values():
             process.send_signal(signal.SIGINT if hangs_up else number)
@@ -161,7 +162,7 @@ class Supervisor:
                 self._schedule_restart(name, str(error))
 
     def _pause(self, wanted: Collection[str]) -> float | None:
-        """How long to wait for a signal; None: for ever."""
+        """Return how long to wait for a signal, or None to wait indefinitely."""
         due_s = [self._due_s[name] for name in wanted if name not in self._running]
         pauses_s = [max(0.0, due_s - time.monotonic()) for due_s in due_s]
         if any(isinstance(one, processes.Process) for one in self._running.values()):
@@ -181,7 +182,7 @@ def restarted(name: str, how: str) -> str:
 
 
 def _start(var: VarDirectory, name: str, ended: str) -> Running:
-    """Start a process of a directory, or find it running, and note its pid."""
+    """Start or adopt a process of a local cluster, and write its pid file."""
     if (found := processes.find(var, name)) is not None:
         return found
     log = var.log_file(name)
@@ -189,7 +190,7 @@ def _start(var: VarDirectory, name: str, ended: str) -> Running:
         with suppress(OSError), log.open("a", encoding="utf-8") as file:
             file.write(restarted(name, ended))
     if name == EDGE:
-        # It takes a while to import, and few clusters have one.
+        # Imported on demand, because it is slow to import and few clusters use it.
         from cluster.local.balancer import edge_command  # noqa: PLC0415
 
         child = processes.spawn(edge_command(var), log)
@@ -210,6 +211,7 @@ def _start(var: VarDirectory, name: str, ended: str) -> Running:
 
 
 def supervise(var: VarDirectory, *, stays: bool) -> int:
+    """Supervise a local cluster, and return the exit code. ``stays``: even with no processes."""
     with var.supervisor_lock.open("ab") as lock:
 
         def take() -> None:
@@ -254,7 +256,7 @@ def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
     def start(name: str, ended: str) -> subprocess.Popen[bytes]:
         if ended:
             sys.stderr.write(restarted(name, ended))
-        # In a group of its own, or Ctrl-C in a terminal would reach it twice.
+        # Use a separate process group, or Ctrl-C in a terminal would reach the node twice.
         with held_back():
             return subprocess.Popen(commands[name], process_group=0)  # noqa: S603 (the same)
 

@@ -74,7 +74,7 @@ def look(
 
 
 def _best_informed(views: Sequence[NodeView]) -> list[NodeSettings]:
-    """One node of each region that uses the newest ring there."""
+    """Return one node of each region that has the region's newest ring."""
     answering = [(view.status.ring.epoch, view.node) for view in views[::-1] if view.status]
     newest_last = sorted(answering, key=itemgetter(0))
     return list({node.region: node for _, node in newest_last}.values())
@@ -103,7 +103,7 @@ def _look(
         elif process:
             trouble = found("hangs", name, why=why, log=shown_path(var.log_file(name)))
         elif (var.root / "run").is_dir():
-            # It would run on this host.
+            # The node belongs on this host, and has no process.
             trouble = found("down", name)
         is_down = trouble.code in ("down", "taken")
         state = NodeState.DOWN if is_down else NodeState.SILENT
@@ -140,6 +140,7 @@ def _with_peer_reports(
 
 
 def members(views: Sequence[NodeView]) -> dict[str, list[str]]:
+    """Return the ids of each region's members, according to the newest layout."""
     layouts = [view.status.layout for view in views if view.status and view.status.layout]
     newest = {
         region: max(
@@ -163,10 +164,10 @@ def unnamed(nodes: Sequence[NodeView]) -> list[str]:
 
 
 def judge(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
-    """The state of the cluster.
+    """Return the overall state of the cluster.
 
-    It is OK only when each member is ready, warns of nothing and considers all others alive, and
-    when the edge, if the cluster has one, is ready.
+    It is OK only if every member is ready, has no warnings and considers all others alive, and if
+    the load balancer, where there is one, is ready.
     """
     if not any(view.status for view in views):
         return ClusterState.UNREACHABLE
@@ -184,7 +185,7 @@ def judge(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
 
 
 def doubted(view: NodeView) -> list[str]:
-    """Such as ``a2 dead``, for each member that this node considers dead or does not reach."""
+    """Return a label such as ``a2 dead`` for each member that a node suspects or cannot reach."""
     members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
     return [
         f"{member.id} {member.state if member.state != 'alive' else 'unreachable'}"
@@ -215,7 +216,7 @@ def _owners(settings: ClusterSettings, views: Sequence[NodeView]) -> dict[str, O
 
 
 def ring_of(region: str, rings: Sequence[RingView]) -> RegionRing:
-    """The newest ring of a region that its own nodes know, or else that others know."""
+    """Return a region's newest ring, preferring the reports of the region's own nodes."""
     seen = [(one.all_regions[region], one.region == region) for one in rings]
     return max(seen, key=lambda its: (its[1], its[0].epoch))[0]
 
@@ -233,8 +234,8 @@ def _edge(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator[Finding]
 
 
 def _disks(var: VarDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Databases of nodes on this host that are missing, or were set aside."""
-    # A disk that was mounted at ``nodes`` may be gone together with that.
+    """Yield findings for local databases that are missing or were set aside."""
+    # Check for ``run``, because ``nodes`` may have disappeared with an unmounted disk.
     if not (var.root / "run").is_dir():
         return
     lost = {

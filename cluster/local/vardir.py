@@ -129,13 +129,13 @@ class VarDirectory:
             return None
         aside = directory / f"{_REPLACED}{at}"
         aside.mkdir(mode=0o700)
-        # Without CURRENT, the rest is not taken for a database if this is interrupted.
+        # Move CURRENT first, so that an interruption leaves nothing that looks like a database.
         for path in sorted(held, key=lambda path: path.name != "CURRENT"):
             path.rename(aside / path.name)
         return aside
 
     def replaced(self, node: str) -> list[Path]:
-        """The directories in which ``put_aside`` has put what a node had, the oldest first."""
+        """Return the directories that hold a node's replaced databases, oldest first."""
         renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED}*"))
         return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED}*"))]
 
@@ -146,6 +146,7 @@ class VarDirectory:
         return self.root / "run" / f"{name}.pid"
 
     def wanted(self) -> list[str]:
+        """Return the names of the processes that should be running: those with a pid file."""
         return sorted(path.stem for path in (self.root / "run").glob("*.pid"))
 
     @property
@@ -167,6 +168,7 @@ class VarDirectory:
         return self.cluster_file.exists()
 
     def settings(self) -> ClusterSettings:
+        """Read the cluster's settings, with the credentials for reaching its nodes."""
         if not self.has_cluster():
             raise UsageError(self._no_cluster())
         return admin.opened(self.cluster_file)
@@ -175,7 +177,7 @@ class VarDirectory:
         """Update the nodes in the cluster file, preserving the rest of its text."""
         before = read_cluster_file(self.cluster_file).node
         text = with_nodes(read_text(self.cluster_file), before, wanted.node)
-        # The file may be a link, as to a repository. It stays one.
+        # If the file is a symlink, for example into a repository, replace its target.
         file_itself = self.cluster_file.resolve()
         draft = file_itself.with_name(_REWRITTEN_FILE)
         write_synced(draft, text)
@@ -190,6 +192,7 @@ class VarDirectory:
             draft.unlink(missing_ok=True)
 
     def refuse_remote(self, command: str) -> None:
+        """Raise UsageError, with the equivalent of ``command``, if the nodes run on other hosts."""
         if self.remote:
             raise UsageError(
                 f"the nodes of {self.root} run on other hosts. Use {self.command(command)} instead."
@@ -197,7 +200,7 @@ class VarDirectory:
 
     @contextmanager
     def locked(self, *, make: bool = False) -> Iterator[None]:
-        """Exclude other commands that change VAR. ``make`` makes the directory if there is none."""
+        """Lock a local cluster's directory against other commands. ``make`` creates it first."""
         self.refuse_remote("stele restart NODE")
         if make:
             # If this fails, ``changing`` reports the error.
@@ -210,7 +213,7 @@ class VarDirectory:
 
     @contextmanager
     def changing(self) -> Iterator[None]:
-        """Exclude other commands that change the files of the cluster, wherever its nodes run."""
+        """Lock the files of a local or remote cluster against other commands."""
         try:
             descriptor = os.open(self.cluster_file.parent, os.O_RDONLY | os.O_DIRECTORY)
         except OSError as error:
@@ -256,7 +259,7 @@ class VarDirectory:
             (self.root / name).mkdir(mode=0o700)
         create_secret(self.secret_file, secret)
         initialise(unfinished)
-        # The databases must be on the disk before the cluster file says that they are.
+        # The databases must be durable before the cluster file is.
         sync_directory(self.root / "nodes")
         unfinished.rename(self.cluster_file)
         # If a power cut undid the renaming, the next start would create the cluster again, and
@@ -264,6 +267,7 @@ class VarDirectory:
         sync_directory(self.root)
 
     def refuse_mounted(self) -> None:
+        """Raise UsageError if a node's data is on a mounted disk, which removal would empty."""
         places = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         if mounted := ", ".join(str(place) for place in places if place.is_mount()):
             raise UsageError(
@@ -277,13 +281,13 @@ class VarDirectory:
             raise UsageError(
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."
             )
-        # Links in VAR may lead to documents elsewhere.
+        # Symlinks in the directory may lead to data elsewhere, which is kept.
         places = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         stays = [path.resolve() for path in places if path.is_symlink() and path.exists()]
         # The cluster file goes last, so that an interrupted removal can be repeated.
         for name in reversed(_CONTENTS):
             _remove(self.root / name)
-        # A directory that holds something else stays, and so does a mounted disk.
+        # The directory stays if it has other files or is a mount point.
         with suppress(OSError):
             self.root.rmdir()
             return stays
@@ -302,13 +306,13 @@ def _held(directory: Path) -> list[Path]:
 
 
 def has_database(directory: Path) -> bool:
-    """Whether a node's directory holds a database, even if it is damaged."""
+    """Return whether a node's directory holds a database, even a corrupt one."""
     files = ("CURRENT", "MANIFEST-*", "*.ldb", "taking-back*")
     return any(next(directory.glob(name), None) for name in files)
 
 
 def shown_path(path: Path) -> str:
-    """A path as an argument of a printed command: quoted, and not to be taken for an option."""
+    """Format a path for a printed command: quoted, and never starting with a dash."""
     text = str(path)
     return shlex.quote(f"./{text}" if text.startswith("-") else text)
 

@@ -56,7 +56,7 @@ def _change_owners(cluster):
     for body, status in (({"add": [far]}, 400), ({"remove": ["a9"]}, 409), ({"x": 1}, 400)):
         assert call("POST", stage, body).status == status, body
     refused = cluster.stele("forget", "a4", exit_code=1)
-    assert "a4 runs" in refused.stderr
+    assert "a4 is still running" in refused.stderr
     cluster.stele("layout", "commit")
     if cluster.edge_port:
         wait_until(lambda: sorted(nodes_in_rotation(cluster.var.settings())) == ["a1", "a3", "a4"])

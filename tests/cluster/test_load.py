@@ -68,8 +68,8 @@ def test_an_interrupted_load_says_how_to_go_on_and_can(single, fortunes):
 
     assert load.returncode == 130
     stored = re.fullmatch(
-        r"stele: interrupted; ([\d,]+) of 6,000 documents are stored, and the same command again "
-        r"continues\.\n",
+        r"stele: interrupted; ([\d,]+) of 6,000 documents are stored\. Run the same command to "
+        r"continue\.\n",
         said,
     )
     assert stored, said

@@ -206,13 +206,13 @@ def test_a_file_without_credentials_is_refused_with_what_to_use(files):
     """Somebody has copied the cluster file alone, or another node's file."""
     assert only_name(files.path) == "a1"
     bare = files.path.with_name("cluster.toml")
-    text = files.path.read_text().partition("\n# The cluster's authority")[0]
+    text = files.path.read_text().partition("\n# The cluster's CA certificate")[0]
     bare.write_text(text)
     assert only_name(bare) is None
     secret = files.path.with_name("secret")
     secret.write_text("00" * 32)
     secret.chmod(0o600)
-    with pytest.raises(UsageError, match="use the node's own file"):
+    with pytest.raises(UsageError, match="Use the node file that"):
         read_credentials(bare, "a1", secret, files)
     with pytest.raises(UsageError, match="--secret-file"):
         read_credentials(bare, "a1", None, files)

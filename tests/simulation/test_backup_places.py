@@ -98,7 +98,9 @@ def test_a_backup_is_compared_with_its_own_cluster_only():
             assert found.doubtful == 16, "regression: two of three owners were not asked"
 
         async def another(cluster):
-            with pytest.raises(BackupError, match=r"of cluster .* name the one that was backed up"):
+            with pytest.raises(
+                BackupError, match=r"of cluster .* Choose the cluster that was backed up"
+            ):
                 await compare(SimNodes(cluster), open_backup(Path(place)))
 
         simulate(scenario, 0)

@@ -102,7 +102,7 @@ def test_with_ids_a_line_comes_back_as_it_was(place):
 def test_another_line_is_refused_by_its_place(place, text):
     path = place / "other"
     path.write_text(f"\n{text}\n")
-    with pytest.raises(Unreadable, match=r"other:2 is no line of `stele export --with-ids`"):
+    with pytest.raises(Unreadable, match=r"other:2 is not a line from `stele export --with-ids`"):
         list(read_back([Source(path)]))
 
 
@@ -158,8 +158,8 @@ def test_an_incomplete_backup_is_not_called_whole(tmp_path, capsys, brought):
     backup = str(backup_with(tmp_path, unread=UNREAD, doubtful=[3, 4]))
     for command in (("backup", "verify"), ("restore",)):
         out, err = stele(capsys, *command, backup, exit_code=1)
-        assert "everything until" not in out
-        assert all(f"{node} was not read to the end: {why}" in out for node, why in UNREAD.items())
+        assert "complete up to" not in out
+        assert all(f"{node} was not read completely: {why}" in out for node, why in UNREAD.items())
         assert "the backup is incomplete" in err
         out, _ = stele(capsys, *command, backup, "-o", "json", exit_code=1)
         found = json.loads(out)
@@ -175,8 +175,8 @@ def test_a_node_that_was_down_is_named_though_the_others_had_all(tmp_path, capsy
     backup = str(backup_with(tmp_path, unread=UNREAD))
     for command in (("backup", "verify"), ("restore",)):
         out, err = stele(capsys, *command, backup)
-        assert "everything until" in out
-        assert "b1 was not read to the end" in out
+        assert "complete up to" in out
+        assert "b1 was not read completely" in out
         assert "incomplete" not in err
 
 
@@ -203,7 +203,7 @@ def test_revocations_come_before_documents_and_in_parts(tmp_path, capsys, brough
 
 def test_a_backup_of_an_older_release_says_what_it_lacks(tmp_path, capsys, brought):
     _, err = stele(capsys, "restore", str(backup_with(tmp_path, access=None)))
-    assert "does not say which tokens were revoked" in err
+    assert "has no token revocations" in err
     assert brought == []
 
 
@@ -257,4 +257,4 @@ def test_a_table_for_excel_begins_with_a_byte_order_mark(tmp_path, capsys):
     _, err = stele(
         capsys, "export", str(tmp_path / "x.jsonl"), "--from", backup, "--excel", exit_code=2
     )
-    assert "add --format csv" in err
+    assert "Add --format csv" in err

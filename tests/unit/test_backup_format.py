@@ -181,9 +181,12 @@ def test_a_damaged_file_is_named(tmp_path):
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        ({"version": 3}, "use a newer stele"),
-        ({"layers": "none"}, "is no manifest"),
-        ({"layers": [{"complete_to_ms": 0, "finished_ms": 0, "parts": ["x"]}]}, "is no manifest"),
+        ({"version": 3}, "Use a newer stele"),
+        ({"layers": "none"}, "is not a valid backup manifest"),
+        (
+            {"layers": [{"complete_to_ms": 0, "finished_ms": 0, "parts": ["x"]}]},
+            "is not a valid backup manifest",
+        ),
     ],
 )
 def test_a_manifest_that_cannot_be_used_is_refused(tmp_path, change, why):

@@ -298,7 +298,7 @@ def test_a_line_has_only_what_there_is():
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        (Line("not an id", "x"), "is no id"),
+        (Line("not an id", "x"), "is not a document id"),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f"), "nothing is known"),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", purged=True), "nothing is known"),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", fingerprint="abcd"), "not 16 bytes"),

@@ -98,7 +98,7 @@ def test_printed_retry_of_a_create_keeps_its_key(key, tmp_path, capsys, monkeypa
 
     monkeypatch.setattr(documents.Access, "answers", lost)
     _, said = stele(capsys, "put", "--key", key, content=b"text", exit_code=3)
-    advice = re.search("the same command with (.*) can't make a second one", said)
+    advice = re.search("retrying with (.*) cannot create a duplicate", said)
     assert advice is not None, said
     assert shlex.split(advice[1]) == ["--key", key]
 
@@ -106,15 +106,15 @@ def test_printed_retry_of_a_create_keeps_its_key(key, tmp_path, capsys, monkeypa
 #: What is typed, and a part of the refusal: one sentence, with what to type.
 REFUSED = """
 load none.jsonl               | none.jsonl does not exist.
-load - --encoding hex         | --encoding: "hex" is no known encoding
-load - --separator ab         | --separator ab parts no cells
-put                           | standard input is empty; type --empty if that is to be a document.
-put hi-there                  | there is no file hi-there; to store these words themselves, pipe
-put /                         | / is a folder; `
+load - --encoding hex         | --encoding "hex" is not a known encoding
+load - --separator ab         | --separator ab is not a valid separator
+put                           | standard input is empty. Pass --empty to store it anyway.
+put hi-there                  | file hi-there does not exist. To store this text itself, pipe
+put /                         | / is a directory. Use `
 put --key ü /dev/null         | /dev/null is empty
 rm 1234                       | The document id is not valid: '1234' is not a UUID; nothing was
-rm                            | type either the id of a document or --key KEY.
-get 1234 --key k              | type either the id of a document or --key KEY.
+rm                            | specify either a document id or --key KEY.
+get 1234 --key k              | specify either a document id or --key KEY.
 get 1234 -c a/b               | --consistency is 'a/b', but must be one of: one, two, quorum
 owners 1234                   | 1234 is not a document id
 trace 1234                    | 1234 is neither a trace id
@@ -126,9 +126,9 @@ layout stage                  | nothing to stage
 layout stage --weight a1=nan  | --weight a1=nan: a weight must be above 0 and at most 1000.
 layout stage --weight a1=much | --weight a1=much: 'much' is not a number.
 layout stage --weight 2       | --weight 2 names no node
-cluster new x                 | say which hosts there are
-export x.html                 | x.html does not say what to write
-backup a b                    | write `stele backup TARGET`
+cluster new x                 | no hosts given
+export x.html                 | cannot tell the format from the name x.html
+backup a b                    | invalid arguments. Use `stele backup TARGET`
 """
 
 
@@ -147,9 +147,9 @@ def test_rejects_invalid_usage_before_acting(tmp_path, monkeypatch, capsys, line
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (b" \n", "is empty; type --empty"),
-        (b"Gr\xf6\xdfe", "not valid UTF-8 (byte 3 of the text); if the file is in another"),
-        (b"\x1f\x8b\x08", "compressed data is damaged"),
+        (b" \n", "is empty. Pass --empty"),
+        (b"Gr\xf6\xdfe", "not valid UTF-8 (byte 3 of the text); if the file has another"),
+        (b"\x1f\x8b\x08", "compressed data is corrupt"),
         (b"a" * 2049, "has more than 2,048 bytes"),
         (("é" * 2048).encode("utf-16"), "has more than 2,048 bytes"),
     ],
@@ -170,8 +170,8 @@ def test_a_dry_run_prints_what_would_be_stored_and_can_be_loaded_itself(capsys):
 @pytest.mark.parametrize(
     ("content", "code", "said"),
     [
-        (b'{"content":"a"}\n{"contents":"b"}\n', 1, "1 refused for the reasons above, 1 taken"),
-        (b'{"contents":"b"}\n', 1, "1 refused for the reasons above, 0 taken"),
+        (b'{"content":"a"}\n{"contents":"b"}\n', 1, "1 refused for the reasons above, 1 accepted"),
+        (b'{"contents":"b"}\n', 1, "1 refused for the reasons above, 0 accepted"),
         (b'{"contents":"b"}\n' * 90, 1, "refused 85 more\n"),
         (b"plain text\n", 2, "stele: there is no document to store, see above."),
         (b"", 2, "stele: there is no document to store"),

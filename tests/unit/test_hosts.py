@@ -52,14 +52,14 @@ def test_a_host_is_typed_in_one_word(typed, place):
 @pytest.mark.parametrize(
     ("typed", "why"),
     [
-        ("10.0.0.1", "write it as a1=10.0.0.1"),
-        ("a1=10.0.0.1:8000", "--port-base chooses them"),
-        ("a1=10.0.0.1,rack=7", "'rack=7' means nothing here"),
-        ("a1=0.0.0.0", "nobody can call 0.0.0.0"),
-        ("a1=10.0.0.1,weight=much", "'much' is no number"),
-        ("operator=10.0.0.1", "give the node another name"),
-        ("a1=10.0.0.300", "is no address and no name of a host"),
-        ("a1=node1..example", "is no address and no name of a host"),
+        ("10.0.0.1", "such as a1=10.0.0.1"),
+        ("a1=10.0.0.1:8000", "set with --port-base"),
+        ("a1=10.0.0.1,rack=7", "unknown option 'rack=7'"),
+        ("a1=0.0.0.0", "peers cannot connect to 0.0.0.0"),
+        ("a1=10.0.0.1,weight=much", "'much' is not a number"),
+        ("operator=10.0.0.1", "Choose another node name"),
+        ("a1=10.0.0.300", "is not an IP address or a host name"),
+        ("a1=node1..example", "is not an IP address or a host name"),
     ],
 )
 def test_a_host_that_is_typed_wrong_is_refused_with_the_remedy(typed, why):
@@ -130,7 +130,7 @@ def test_an_operators_file_opens_the_cluster_and_holds_no_secret(prod):
 def test_nothing_is_made_over_what_is_there_nor_without_the_key(prod):
     """A second cluster of the same name would cost the key of the first."""
     before = (prod.root / "ca.key").read_text()
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="already exists"):
         create(prod.root, prod.settings(), [], SECRET)
     assert (prod.root / "ca.key").read_text() == before
     (prod.root / "ca.key").unlink()
@@ -265,7 +265,7 @@ def test_the_unit_for_systemd_is_the_one_in_deploy(capsys):
     """People read that file before they install anything."""
     assert (ROOT / "deploy" / "stele.service").read_text() == unit_text("/opt/stele/bin/stele")
     assert "ExecStart=" in stele(capsys, "unit")[0]
-    assert "must have nothing else" in stele(capsys, "unit", "/home/ann/a1.stele", exit_code=2)[1]
+    assert "takes ownership of that" in stele(capsys, "unit", "/home/ann/a1.stele", exit_code=2)[1]
 
 
 def test_the_service_waits_for_the_disks_that_are_mounted(tmp_path, monkeypatch, capsys):
@@ -342,7 +342,7 @@ def test_an_operators_file_is_made_and_refused_by_name(prod, monkeypatch, capsys
     """The name stands in a certificate, where it must not mean anybody else."""
     there = ("--cluster", str(prod.root))
     for wrong in ("jörg", "../ann", "ann lee", ""):
-        assert "can't be an operator's name" in stele(
+        assert "is not a valid operator name" in stele(
             capsys, *there, "operator", "new", wrong, exit_code=2
         )[1].replace("\n", " ")
     assert "operator-ann.stele" in stele(capsys, *there, "operator", "new", "ann")[0]

@@ -157,7 +157,7 @@ def test_editing_nodes_preserves_the_rest_of_the_file(regions, data):
     if all(sum(not n.joins for n in kept if n.region == region) >= 3 for region in "ab"):
         assert _read(left) == msgspec.structs.replace(settings, node=kept)
     else:
-        with pytest.raises(UsageError, match=r"that do not join|has 2"):
+        with pytest.raises(UsageError, match=r"without joins = true|has 2"):
             _read(left)
 
 

@@ -194,5 +194,5 @@ def test_of_a_large_cluster_nodes_of_each_region_are_asked():
 
 
 def test_a_plain_cluster_has_no_tenants():
-    with pytest.raises(UsageError, match="leave out --tenant"):
+    with pytest.raises(UsageError, match="Omit --tenant"):
         documents.reached(directory(1), "shop", 1.0)

@@ -96,9 +96,9 @@ def test_a_document_that_does_not_come_back_is_named_by_its_place(monkeypatch):
     loaded = load(cluster)
     assert (loaded.created, loaded.verified) == (COUNT, COUNT - 3)
     assert {one.place.line: one.reason for one in loaded.lost.first} == {
-        4: f"{id_of(3)} read back: it has another content",
-        300: f"{id_of(299)} read back: it is not there",
-        COUNT: f"{id_of(COUNT - 1)} read back: it was deleted meanwhile",
+        4: f"{id_of(3)} read back: the content differs",
+        300: f"{id_of(299)} read back: not found",
+        COUNT: f"{id_of(COUNT - 1)} read back: deleted in the meantime",
     }
     monkeypatch.setattr(Refusals, "LISTED_MAX", 2)
     loaded = load(cluster)
@@ -127,7 +127,7 @@ def test_each_text_that_is_stored_is_given_its_id():
     loaded = load(Cluster(refused={1: GONE}), found)
     assert [loaded.id_of(one.idempotency_key) for one in found[:3]] == [id_of(0), None, id_of(2)]
     (refused,) = loaded.refused.first
-    assert refused.reason.startswith("this document was deleted, and stays so")
+    assert refused.reason.startswith("this document was deleted and stays deleted")
 
 
 OWNERS = [("a1", "a2"), ("a2", "a3"), ("a3", "a1"), ("a1", "a3")]
@@ -263,9 +263,9 @@ def archive(path, *names):
 @pytest.mark.parametrize(
     ("names", "reason"),
     [
-        (["a/../../escaped"], "has a file outside the backup"),
-        (["a/manifest.json", "b/manifest.json"], "There are 2 backups in there"),
-        (["holiday.jpeg"], "is no backup"),
+        (["a/../../escaped"], "has a path outside the backup"),
+        (["a/manifest.json", "b/manifest.json"], "contains 2 backups"),
+        (["holiday.jpeg"], "is not a backup"),
     ],
 )
 def test_another_archive_is_refused_with_the_reason(tmp_path, names, reason):
@@ -276,5 +276,8 @@ def test_another_archive_is_refused_with_the_reason(tmp_path, names, reason):
 def test_an_archive_that_was_cut_short_is_no_whole_backup(tmp_path):
     path = archive(tmp_path / "x", *"abc", "manifest.json")
     path.write_bytes(path.read_bytes()[:20])
-    with pytest.raises(BackupError, match=r"is no whole backup|was cut short"), opened(path):
+    with (
+        pytest.raises(BackupError, match=r"is not a complete tar archive|is truncated"),
+        opened(path),
+    ):
         pass

@@ -170,28 +170,36 @@ def test_comments_of_a_program_separate_no_fortunes(name, content):
 @pytest.mark.parametrize(
     ("name", "content", "said"),
     [
-        ("rates", "rate\n   %\n2019   5", "rates: it is plain text"),
-        ("a.txt", "plain\ntext\n", "a.txt: it is plain text, and nothing says where a document"),
-        ("a.csv", "hello\nworld\n", "a.csv: no column is called content; there are: hello."),
-        ("a.csv", '""\n""\n', "a.csv: it holds no row that names its columns"),
-        ("a.csv", "id,quote\n1,a\n", "a.csv: no column is called content; there are: id, quote"),
-        ("a.csv", "Nr;Text\n1;a, b, c\n", "no column is called content; there are: nr, text"),
-        ("a.csv", "author,content\n1,a\n", 'there is a column "author"; type --column content'),
-        ("a.csv", '"Text"\n"a"\n"content"\n"b"\n', "there are: text. Type --column NAME"),
-        ("a.csv", "text\na\ncontent\nb\n", "there are: text. Type --column NAME"),
-        ("a.csv", "value\n1,5\n2\n", "there are: value. Type --column NAME"),
-        ("a.csv", LINES, "its name says csv, and it begins like JSON; type --format json"),
+        ("rates", "rate\n   %\n2019   5", "rates: the file is plain text"),
+        ("a.txt", "plain\ntext\n", "a.txt: the file is plain text with no document separators"),
+        ("a.csv", "hello\nworld\n", "a.csv: there is no column content; the columns are hello."),
+        ("a.csv", '""\n""\n', "a.csv: the table has no header row"),
+        (
+            "a.csv",
+            "id,quote\n1,a\n",
+            "a.csv: there is no column content; the columns are id, quote",
+        ),
+        ("a.csv", "Nr;Text\n1;a, b, c\n", "there is no column content; the columns are nr, text"),
+        ("a.csv", "author,content\n1,a\n", 'unknown column "author": only content,'),
+        ("a.csv", '"Text"\n"a"\n"content"\n"b"\n', "the columns are text. Pass --column NAME"),
+        ("a.csv", "text\na\ncontent\nb\n", "the columns are text. Pass --column NAME"),
+        ("a.csv", "value\n1,5\n2\n", "the columns are value. Pass --column NAME"),
+        ("a.csv", LINES, "has a .csv extension but looks like JSON; pass --format json"),
         ("a.csv", 'content\n"a" b\n', "a.csv:2: a quote in this row is not closed"),
-        ("a.csv", "content\na, b\n", "a.csv:2: 2 cells, in a table of 1; put a text that"),
+        ("a.csv", "content\na, b\n", "a.csv:2: the row has 2 cells, but the header has 1; quote"),
         ("a.csv", "content,ttl_seconds\na,60.000\n", 'a.csv:2: ttl_seconds is "60.000"; it'),
-        ("a.txt", '{ "a" thing\n%\n', "type --format json or --format fortune"),
+        ("a.txt", '{ "a" thing\n%\n', "pass --format json or --format fortune"),
         ("a.txt", '# a request\n{"content": "a"}\n%\nb\n', "json or --format fortune"),
-        ("a.txt", b"a\0b\n%\n", "a.txt: it holds NUL bytes"),
-        ("a.xlsx", b"PK\3\4" + bytes(40), "a.xlsx: it is a ZIP archive or a spreadsheet"),
-        ("a.gz", gzip.compress(LINES.encode(), mtime=0)[:-9], "is damaged, or was cut short"),
-        ("a.zst", zstd.compress(LINES.encode())[:-4], "is damaged, or was cut short"),
-        ("a.json", '{"documents": [{"content": "a"}]}', 'there are: "documents". Type --column'),
-        ("a.csv", "```csv\ncontent\na\n```\n", "a.csv: it holds a line of ```"),
+        ("a.txt", b"a\0b\n%\n", "a.txt: the file contains NUL bytes"),
+        ("a.xlsx", b"PK\3\4" + bytes(40), "a.xlsx: the file is a ZIP archive or a spreadsheet"),
+        ("a.gz", gzip.compress(LINES.encode(), mtime=0)[:-9], "is corrupt or truncated"),
+        ("a.zst", zstd.compress(LINES.encode())[:-4], "is corrupt or truncated"),
+        (
+            "a.json",
+            '{"documents": [{"content": "a"}]}',
+            'the fields are "documents". Pass --column',
+        ),
+        ("a.csv", "```csv\ncontent\na\n```\n", "a.csv: the file has a Markdown code fence"),
     ],
 )
 def test_what_may_mean_several_things_is_refused_with_what_to_type(name, content, said):
@@ -205,7 +213,7 @@ def test_what_is_cut_short_says_so_after_what_was_read():
         first, last = _read(content, "a.json")
         assert isinstance(first, Document)
         assert isinstance(last, Unread)
-        assert last.reason.endswith("nothing from here on was read")
+        assert last.reason.endswith("the rest of the file was not read")
 
 
 @pytest.mark.parametrize(
@@ -225,7 +233,7 @@ def test_an_empty_file_holds_nothing_and_is_no_document():
     for content in ("", "\n \n", "\ufeff"):
         (item,) = _read(content, "a.jsonl")
         assert isinstance(item, Skipped)
-        assert "it is empty" in _reason(_read(content, form=Form.TEXT))
+        assert "the file is empty" in _reason(_read(content, form=Form.TEXT))
 
 
 # Texts and keys
@@ -328,15 +336,15 @@ def test_a_key_follows_from_content_and_time_to_live():
     ("line", "reason"),
     [
         (b'{"content": "\xff"}', "not valid UTF-8 (byte 1 of the text)"),
-        (b'{"content": "\\ud800"}', "content holds half a character"),
-        (b'{"content": "a"', "not valid JSON: it ends too early"),
-        (b'{"content": "a"} {"content": "b"}', "not valid JSON from character 18 on"),
-        (b"{'content': 'a'}", "not valid JSON from character 2 on, \"'content': 'a'}\""),
-        (b'{"content": 1}', "content is 1; it must be text in quotes"),
-        (b'{"contents": "a"}', 'the field "contents" is not known; is content meant?'),
-        (b'{"content": "a", "content": "b"}', 'the field "content" stands there twice'),
+        (b'{"content": "\\ud800"}', "content contains a lone surrogate"),
+        (b'{"content": "a"', "not valid JSON: unexpected end of input"),
+        (b'{"content": "a"} {"content": "b"}', "not valid JSON at character 18"),
+        (b"{'content': 'a'}", "not valid JSON at character 2: \"'content': 'a'}\""),
+        (b'{"content": 1}', "content is 1; it must be a string"),
+        (b'{"contents": "a"}', 'unknown field "contents"; did you mean content?'),
+        (b'{"content": "a", "content": "b"}', 'the field "content" appears twice'),
         (b"{}", "there is no field content"),
-        (b'"a"', '"a" stands where {"content": "..."} should'),
+        (b'"a"', 'expected an object such as {"content": "..."}, but found "a"'),
         (b"[" * 5000, "not valid JSON"),
         (b'{"content": "a", "ttl_seconds": 0}', "is 0; it must be a whole number from 1"),
         (b'{"content": "a", "ttl_seconds": 1.5}', "ttl_seconds is 1.5; it must be"),
@@ -371,10 +379,10 @@ def test_texts_are_taken_from_the_field_that_the_user_names(content):
         'the field "by" is not stored',
     ]
     assert (first.content, second.content, second.ttl_seconds) == ("hi", "ho", 60)
-    reason = 'there is no field content; there are: "id", "text", "by". Type --column NAME'
+    reason = 'there is no field content; the fields are "id", "text", "by". Pass --column NAME'
     assert reason in str(_read(content, "a.json")[0])
-    assert 'there is no field body; there are: "id"' in str(_read(content, column="body")[0])
-    assert "type --column content to leave it out" in _reason(_read('{"content": "a", "by": 1}'))
+    assert 'there is no field body; the fields are "id"' in str(_read(content, column="body")[0])
+    assert "pass --column content to ignore it" in _reason(_read('{"content": "a", "by": 1}'))
 
 
 def _dump(name, columns, *rows):
@@ -504,14 +512,14 @@ def test_a_bomb_and_an_endless_pipe_cost_their_bound(monkeypatch):
     with closing(kept("bomb", io.BytesIO(bomb))) as pipe:
         *_, last = _read_all([pipe])
     assert isinstance(last, Unread)
-    assert "unpacks to more than 200 times its length" in last.reason
+    assert "expands to more than 200 times its size" in last.reason
 
     (source,) = find_sources([Path("-")], io.BytesIO(LINES.encode() * 15_000))
     with closing(source):
         *_, last = _read_all([source])
     assert isinstance(last, Unread)
     assert str(last.place) == "standard input"
-    assert "too long for a pipe" in last.reason
+    assert "too large for a pipe" in last.reason
 
 
 # Files and directories
@@ -599,7 +607,7 @@ def test_nothing_to_read_is_an_error(tmp_path):
     """A mistyped name must not look like a load of nothing that went well."""
     with pytest.raises(SourceError, match="does not exist"):
         find_sources([tmp_path / "none"])
-    with pytest.raises(SourceError, match="holds no file to read"):
+    with pytest.raises(SourceError, match="contains no files to load"):
         find_sources([tmp_path])
 
 

@@ -450,7 +450,7 @@ def test_waiting_message_is_short_for_many_nodes(tmp_path):
     others = [late(f"c{number}", f"{number} partitions to go") for number in range(9)]
     told = startup.awaited([*others, *joining, *silent])
     assert told.startswith(
-        "a0, a1, a2 and 17 more (no answer yet), b1, b3 (b2 may yet connect), c0 (0 part"
+        "a0, a1, a2 and 17 more (no response yet), b1, b3 (b2 may yet connect), c0 (0 part"
     )
     assert told.endswith(" and 8 more")
 

@@ -208,7 +208,7 @@ gossip = 5                          | gossip must be a table, not 5
 [[node]]                            | node cannot be set here, it comes from NODES
 cluster_id = "x"                    | cluster_id cannot be set here, it comes from the cluster fil
 [gossip                             | line 1: is not valid TOML: Expected ']'
-[storage]/fsync = “os”              | line 2: is not valid TOML: Invalid value; it has a left doub
+[storage]/fsync = “os”              | line 2: is not valid TOML: Invalid value; replace the left do
 """
 
 
@@ -224,25 +224,25 @@ def test_a_refusal_names_the_key_and_what_is_meant_there(tmp_path, line):
 
 #: What stands in a cluster file, what is put in its place, and a part of the refusal.
 BROKEN = """
-id = "a2"               | id = "a1"                       | two nodes are called a1
+id = "a2"               | id = "a1"                       | two nodes have the id a1
 http_port = 8102        | http_port = 8101                | http_port of node a1 and http_port of
 rpc_port = 9102         | rpc_port = 8103                 | rpc_port of node a2 and http_port of n
 1/host = "127.0.0.1"    | 1/host = "0.0.0.0"              | a1 has host = "0.0.0.0"
 1/host = "127.0.0.1"    | 1/host = "example.org"          | such as 127.0.0.1
-host = "127.0.0.1"/#    | host = "0.0.0.0"/#              | edge.host = "0.0.0.0", and without TLS
+host = "127.0.0.1"/#    | host = "0.0.0.0"/#              | edge.host = "0.0.0.0", but only loopba
 port = 8080             | port = 8100                     | http_port of node a1 and edge-a are both
 port = 8080             | port = 10079                    | edge-a and edge.admin_port are both
-admin_port = 10080      | admin_port = 0                  | edge.admin_port = 0 is no port
-port = 8080             | port = 65535                    | edge-a = 65536 is no port
-id = "a2"               | id = "edge"                     | called "edge", as the load balancer is
+admin_port = 10080      | admin_port = 0                  | edge.admin_port = 0 is not a valid port
+port = 8080             | port = 65535                    | edge-a = 65536 is not a valid port
+id = "a2"               | id = "edge"                     | "edge" is reserved for the load balan
 zone = "z1"             | zone = ""                       | node[0].zone must be 1 to 32 lower-cas
 zone = "z1"/            |                                 | node[0] has no zone; add it
 id = "a2"/region = "a"  | id = "a2"/region = "b"          | as many nodes in region a, which has 2
 cluster_id = "0123      | #                               | the top level has no cluster_id
 copies = 3              | copies = 3/copies = 2           | is not valid TOML
 [edge]                  | [auth]/jwks = "http:x"/[edge]   | is not encrypted
-[edge]                  | [auth]/jwks = "k.json"/[edge]   | auth.issuer = "" beside auth.jwks
-[edge]                  | [tls]/key = "k"/[edge]          | tls.certificate and tls.key belong tog
+[edge]                  | [auth]/jwks = "k.json"/[edge]   | auth.issuer = "" would reject all
+[edge]                  | [tls]/key = "k"/[edge]          | only one of tls.certificate and tls.ke
 """
 
 
@@ -274,7 +274,7 @@ def test_a_config_is_read_however_an_editor_has_saved_it(tmp_path, encoding, end
 
 @pytest.mark.parametrize(
     ("nodes", "regions", "complaint"),
-    [(1001, 1, "there are 1001 nodes, and a cluster has at most 1000"), (9, 9, "at most 8")],
+    [(1001, 1, "there are 1001 nodes, but a cluster can have at most 1000"), (9, 9, "at most 8")],
 )
 def test_a_cluster_file_has_as_many_nodes_and_regions_as_a_cluster(nodes, regions, complaint):
     one = plan(nodes=1).node[0]
@@ -344,7 +344,7 @@ def test_a_new_secret_is_random_and_its_owners_alone(tmp_path):
         paths[1].write_bytes(content)
         with pytest.raises(UsageError, match="must be 64 hexadecimal digits"):
             read_secret(paths[1])
-    with pytest.raises(UsageError, match="cannot be read"):
+    with pytest.raises(UsageError, match="cannot read the cluster secret"):
         read_secret(tmp_path / "none")
 
 

@@ -158,7 +158,7 @@ def test_a_node_file_reads_back_as_it_was_written(tmp_path, settings):
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [one.name for one in tmp_path.iterdir()] == ["a1.stele"]
     path.chmod(0o640)
-    with pytest.raises(UsageError, match="others may read its key"):
+    with pytest.raises(UsageError, match="other users can read the private key"):
         read_trust(path)
     plain.write_text(render_cluster_file(settings))
     assert read_trust(plain) is None
@@ -169,7 +169,7 @@ def test_non_loopback_address_needs_tls_or_insecure(tmp_path, settings):
     write_trusted(path, settings, TRUST)
     secure = path.read_text()
     path.write_text(re.sub("^secure = true$", "", secure, flags=re.MULTILINE))
-    with pytest.raises(UsageError, match="without TLS only loopback addresses are taken"):
+    with pytest.raises(UsageError, match="only loopback addresses such as"):
         read_cluster_file(path)
     path.write_text(secure.replace("\nsecure = true", "\ninsecure = true"))
     assert read_cluster_file(path).insecure

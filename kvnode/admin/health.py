@@ -191,13 +191,16 @@ def refused_by(node: Node) -> dict[str, str]:
     """For each peer that answers but fails the handshake, the reason.
 
     Empty for a node that is no member yet: peers refuse it until they have heard of it. Former
-    members are omitted. The transport keeps dialling them, but their host names may be gone or may
-    belong to another machine by now.
+    members are omitted, and so are the nodes of other regions that were declared gone. The
+    transport keeps dialling them, but their host names may be gone or belong to other machines.
     """
     refused = node.transport.refused
     if not (refused and node.layouts.is_member):
         return {}
     expected = {*node.rings.nodes, *(added.id for added in node.layout_changes.staged.add)}
+    for region in node.replica.region_states.gone:
+        if region != node.region:
+            expected.difference_update(node.rings.nodes_of(region))
     return {peer: reason for peer, reason in refused.items() if peer in expected}
 
 

@@ -21,10 +21,10 @@ from kvnode.topology.ids import (
     uuid8_of_key,
 )
 
-#: The stored ids and the encoded records in turn, and each document with the id that its client
-#: sees.
+#: A flat list of alternating stored ids and encoded records, and a list of the documents with their
+#: client-visible ids.
 Built = tuple[list[bytes], list[tuple[DocumentId, Create]]]
-#: A batch of creates ends before it exceeds this size, unless it has only one document.
+#: The size limit of a batch of creates, unless it has only one document.
 BATCH_BYTES_MAX: Final = TOGETHER_MAX * V1_CONTENT_BYTES_MAX
 
 
@@ -54,7 +54,7 @@ def is_plain(new: NewDocument) -> bool:
 
 
 def normalised(new: NewDocument) -> NewDocument:
-    """Return the same document, as a plain one if it fits record version 1, else with bytes."""
+    """Return a document with str content if it fits record version 1, or else with bytes."""
     content = bytes_of(new.content)
     if (
         len(content) <= V1_CONTENT_BYTES_MAX
@@ -73,20 +73,20 @@ def bytes_of(content: str | bytes) -> bytes:
 def batches_of(wanted: Sequence[NewDocument]) -> list[list[int]]:
     """Split normalised documents into batches, and return the indexes of each.
 
-    Plain documents are kept apart, so that they are stored even if the cluster does not yet allow
-    record version 2.
+    Version 1 documents get their own batch, so that they are stored even if the cluster does not
+    yet allow record version 2.
     """
     plain: list[int] = []
     batches, size = [plain], BATCH_BYTES_MAX + 1
-    for at, new in enumerate(wanted):
+    for index, new in enumerate(wanted):
         if isinstance(new.content, str):
-            plain.append(at)
+            plain.append(index)
             continue
         size += len(new.content)
         if size > BATCH_BYTES_MAX:
             batches.append([])
             size = len(new.content)
-        batches[-1].append(at)
+        batches[-1].append(index)
     return batches if plain else batches[1:]
 
 
@@ -100,7 +100,7 @@ def new_documents(
     tenant: str,
     mask: bytes,
 ) -> Built:
-    """Build documents.
+    """Build the ids and the encoded records of new documents.
 
     Args:
         random: UUID7_RANDOM_BYTES for each document that has no key or is exclusive. An id is
@@ -109,17 +109,17 @@ def new_documents(
         mask: What the tenant's ids are XORed with in the store.
     """
     flat: list[bytes] = []
-    made: list[tuple[DocumentId, Create]] = []
+    built: list[tuple[DocumentId, Create]] = []
     for new in wanted:
-        content, ttl_s, drawn = bytes_of(new.content), new.ttl_s or 0, b""
+        content, ttl_s, random_part = bytes_of(new.content), new.ttl_s or 0, b""
         checksum = hashlib.sha256(content).digest()
         if new.key is None or new.exclusive:
-            drawn, random = random[:UUID7_RANDOM_BYTES], random[UUID7_RANDOM_BYTES:]
+            random_part, random = random[:UUID7_RANDOM_BYTES], random[UUID7_RANDOM_BYTES:]
         if new.key is None:
-            document_id = uuid7(now_ms, drawn, PartitionId(partition), partitions)
+            document_id = uuid7(now_ms, random_part, PartitionId(partition), partitions)
         else:
             document_id = uuid8_of_key(cluster_id, tenant, new.key)
-        attributes = b"" if is_plain(new) else _attributes(new, content, drawn)
+        attributes = b"" if is_plain(new) else _attributes(new, content, random_part)
         fingerprint = bytes(FINGERPRINT_BYTES)
         if attributes or new.key is not None:
             fingerprint = _fingerprint(checksum, ttl_s, attributes)
@@ -127,13 +127,13 @@ def new_documents(
         expires_at_ms = now_ms + 1000 * ttl_s if ttl_s else NEVER_MS
         create = Create(content, now_ms, expires_at_ms, checksum, fingerprint, attributes)
         flat += stored_id, encode(stored_id, Record(create))
-        made.append((document_id, create))
-    return flat, made
+        built.append((document_id, create))
+    return flat, built
 
 
-def _attributes(new: NewDocument, content: bytes, drawn: bytes) -> bytes:
+def _attributes(new: NewDocument, content: bytes, random_part: bytes) -> bytes:
     """Encode the attributes of a normalised document that needs record version 2."""
-    nonce = drawn if new.exclusive else b""
+    nonce = random_part if new.exclusive else b""
     binary = not _is_utf8(content)
     return encode_attributes(
         StoredAttributes.of(new.attributes, binary=binary, key=new.key, nonce=nonce)
@@ -155,5 +155,5 @@ def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
 
 
 def builder() -> Callable[..., Built]:
-    """Return ``new_documents``, or the native core's version of it, for plain documents."""
+    """Return the fastest builder of version 1 documents: the native one, or ``new_documents``."""
     return new_documents if native.core is None else partial(native.core.new_documents, Create)

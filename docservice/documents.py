@@ -2,26 +2,26 @@
 
 Rules
 -----
-1. The service is stateless, so every instance gives the same answer. Each tenant has one of its own
-   (``of``), which takes and returns that tenant's ids (``docservice.tenants``).
-2. The service makes each document's id. Usually it consists of the time and random bits, and
-   belongs to a partition that this process can write without another hop. With an idempotency key
-   it is derived from the key, so that a retry on any node in any region finds the same record.
-3. The status of a document is computed when its record is read. So a document has expired
-   everywhere at the same instant, whether or not its record was removed yet.
-4. A create with a key answers with the record in the store, not with the one it was asked to write.
-5. A delete writes a tombstone without reading first, also for an unknown id, because the create may
-   still be on its way. Only an id of a time that has not come is looked up before.
-6. A call with a session never answers with less than the session has seen. If that was the
-   deletion, no replica is read. If it was the document, more replicas than usual are read only if
-   the first ones lack it.
-7. A delete with a condition reads first. It is final, so a majority of the owners must answer,
-   whatever consistency was requested: a single replica may lack the document, or hold a body that
-   is about to lose to another one under the same key. A document that met the condition and is
-   deleted already is deleted again, so that a client may repeat a request whose answer it lost.
-8. Every acknowledged create and delete is an event (``docservice.events``), except a replay.
-9. A take returns a document to at most one caller, and erases it. It ignores the consistency of
-   requests, because only a majority of the owners can choose that caller.
+1. The service is stateless, so every instance returns the same result. Each tenant has its own
+   service (``of``), which takes and returns that tenant's ids (``docservice.tenants``).
+2. The service generates each document's id. Without an idempotency key, the id consists of the time
+   and random bits, in a partition that this process can write without another hop. With a key, the
+   id is derived from it, so that a retry on any node in any region finds the same record.
+3. A document's status is computed when its record is read. A document therefore expires everywhere
+   at the same instant, whether or not its record has been removed yet.
+4. A keyed create returns the stored record, which may come from an earlier request.
+5. A delete writes a tombstone without reading first, even for an unknown id, because the create may
+   still be in flight. Only an id with a timestamp in the future is looked up first.
+6. A call with a session never returns an older state than the session has seen. If the session has
+   seen the delete, no replica is read. If it has seen the document, additional replicas are read
+   only if the first ones lack it.
+7. A conditional delete reads first. A delete is irreversible, so that read needs a majority of the
+   replicas at any consistency level: a single replica may lack the document, or hold content that
+   is about to lose a key conflict. A deleted document that met the condition is deleted again, so
+   that a client can retry after a lost response.
+8. Every acknowledged create and delete is logged (``docservice.events``), except a replay.
+9. A take returns a document to at most one caller, and erases it. It ignores the request's
+   consistency level, because only a majority of the replicas can choose that caller.
 """
 
 from collections.abc import Callable, Sequence
@@ -93,26 +93,26 @@ NativeRead = Callable[[object, bytes, int, tuple[object, ...]], tuple[Any, ...] 
 #: A document to create, with the session and the origin of its request.
 _Creation = tuple[NewDocument, Session, Origin]
 
-#: The tenant of all clients without a token, and of all documents from before there were others.
+#: The tenant of clients without a token, and of documents that predate tenants.
 DEFAULT_TENANT: Final = ""
-#: How many tenants' services are remembered.
+#: The maximum number of cached per-tenant services.
 _TENANTS_MAX: Final = 1024
-#: The version of ids that are made from a key (``uuid8_of_key``).
-_OF_KEY: Final = 8
+#: The UUID version of ids that are derived from a key (``uuid8_of_key``).
+_KEYED_UUID_VERSION: Final = 8
 
 
 class DocumentNotFound(StoreError):
-    """A majority of the document's owners has nothing stored under its id."""
+    """A majority of the document's replicas do not have it."""
 
     code = "not-found"
 
     def __init__(self, *, acked: int, required: int) -> None:
-        super().__init__("a majority of its owners has nothing")
+        super().__init__("a majority of its replicas do not have it")
         self.acked, self.required = acked, required
 
 
 class DocumentDeleted(StoreError):
-    """The document was deleted, or its time to live has passed."""
+    """The document was deleted or has expired."""
 
     code = "deleted"
 
@@ -140,7 +140,7 @@ class ConditionFailed(StoreError):
 
 
 class SessionUnreachable(Unavailable):
-    """No replica that can be reached has what the client's session has seen, at least not yet."""
+    """No reachable replica has the state that the client's session has seen, at least not yet."""
 
     code = "session-unreachable"
 
@@ -151,7 +151,7 @@ class ContentTooLarge(StoreError):
     code = "content-too-large"
 
     def __init__(self, size: int | None, limit: int) -> None:
-        """``size`` is None if the content was not read to its end."""
+        """Build the message. ``size`` is None if the content was not read completely."""
         found = "too large" if size is None else f"{size:,} bytes"
         remedy = (
             "; documents.content_bytes_max can raise the limit" if limit < CONTENT_BYTES_MAX else ""
@@ -169,7 +169,7 @@ class Created(msgspec.Struct, frozen=True, gc=False):
 
 
 class Found(msgspec.Struct, frozen=True, gc=False):
-    """A document that exists now, and the read that found it."""
+    """A live document, and the result of the read that found it."""
 
     create: Create
     fetched: Fetched
@@ -179,8 +179,8 @@ class DocumentService:
     """Creates, reads and deletes the documents of one tenant.
 
     Args:
-        secret: The cluster's secret. Only tenants besides the default one need it.
-        counts: Gets each call to the store.
+        secret: The cluster's secret. It is needed only for tenants other than the default one.
+        counts: The metrics that count the calls to the store.
         own: This process's database, which ``use_local_replica`` reads.
         events: Logs creates and deletes.
     """
@@ -201,7 +201,7 @@ class DocumentService:
         self._store = TenantStore(store, clock, counts)
         #: The name of the tenant, and what its ids are XORed with in the store.
         self.tenant, self.mask = DEFAULT_TENANT, bytes(DOCUMENT_ID_BYTES)
-        self._of_others: dict[str, DocumentService] = {}
+        self._tenant_services: dict[str, DocumentService] = {}
         self._clock = clock
         self._entropy = entropy
         self._cluster_id = bytes.fromhex(settings.cluster_id)
@@ -210,14 +210,14 @@ class DocumentService:
         self.content_bytes_max = settings.documents.content_bytes_max
         self._retention_ms = int(lifecycle.tombstone_retention_s * 1000)
         self._clock_skew_ms = int(lifecycle.clock_skew_max_s * 1000)
-        #: How long a document is kept at least, unless it expires.
+        #: The minimum time before a record can be purged, unless the document has a TTL.
         self.kept_ms = max(self._retention_ms, self._clock_skew_ms)
         #: The tag of this region.
         self.region = region_tag(region)
         self._secret = secret
         #: The number of copies of each document.
         self.copies = replication.copies
-        #: Converts the consistency that a request asks for to numbers of replicas.
+        #: Converts a request's consistency level to quorum sizes.
         self.quorums = partial(quorums_of, replication)
         self.default_quorums = self.quorums()
         self._events = events
@@ -234,24 +234,25 @@ class DocumentService:
             self._note_natively = partial(native.core.note_shown, *terms)
 
     def of(self, tenant: str) -> "DocumentService":
-        """Return the service for another tenant's documents. Only the default tenant's has it."""
+        """Return the service for a tenant. Call this only on the default tenant's service."""
         if tenant == self.tenant:
             return self
-        service = self._of_others.get(tenant)
+        service = self._tenant_services.get(tenant)
         if service is None:
-            assert self.tenant == DEFAULT_TENANT, "a tenant's service leads to no other tenant"
-            assert self._secret, "without the secret, clients could work out the masks"
+            assert self.tenant == DEFAULT_TENANT, "only the default tenant can switch tenants"
+            assert self._secret, "without the secret, clients could compute the masks"
             service = copy(self)
-            service.tenant, service._of_others = tenant, {}  # noqa: SLF001 (a copy of this one)
+            service.tenant, service._tenant_services = tenant, {}  # noqa: SLF001 (a copy of this one)
             mask = mask_of_tenant(self._secret, tenant)
             service.mask = mask.to_bytes(DOCUMENT_ID_BYTES, "big")
             service._store = self._store.of(tenant, mask)  # noqa: SLF001
-            if len(self._of_others) >= _TENANTS_MAX:
-                del self._of_others[next(iter(self._of_others))]
-            self._of_others[tenant] = service
+            if len(self._tenant_services) >= _TENANTS_MAX:
+                del self._tenant_services[next(iter(self._tenant_services))]
+            self._tenant_services[tenant] = service
         return service
 
     def id_of_key(self, idempotency_key: str) -> DocumentId:
+        """Return the id of this tenant's document with an idempotency key."""
         return self._id_of_key(self._cluster_id, self.tenant, idempotency_key)
 
     def create(
@@ -266,10 +267,10 @@ class DocumentService:
         """Create a document, and pass the result to ``done``. The store may batch it with others.
 
         ContentTooLarge, KeyReused and KeyDeleted mean that nothing was written, and WriteTimeout
-        that the outcome is unknown. The store's other errors are results too.
+        that the outcome is unknown. Other store errors are passed to ``done`` too.
 
         Args:
-            session: What the client has seen. The result is added to it.
+            session: The client's session, to which the result is added.
         """
         stored_id = None
         if new.key is not None:
@@ -298,65 +299,68 @@ class DocumentService:
         """Create one client's batch of documents, and return what ``create`` would for each.
 
         Args:
-            wanted: At most TOGETHER_MAX, each with a key of its own, or all without.
+            wanted: At most TOGETHER_MAX documents, either all with distinct keys or all without.
         """
         if wanted and wanted[0].key is not None:
             options = _keyed(options)
         wanted = [new if is_plain(new) else normalised(new) for new in wanted]
         batches = batches_of(wanted)
         writes = (
-            self._create_batch([(wanted[at], session, origin) for at in batch], options, deadline_s)
+            self._create_batch(
+                [(wanted[index], session, origin) for index in batch], options, deadline_s
+            )
             for batch in batches
         )
         if len(batches) == 1:
             return await next(writes)
         results = chain.from_iterable(await all_of(writes))
         by_index = dict(zip(chain.from_iterable(batches), results, strict=True))
-        return [by_index[at] for at in range(len(wanted))]
+        return [by_index[index] for index in range(len(wanted))]
 
     async def _create_version_2(
         self, creations: list[_Creation], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
         """Create documents that need record version 2.
 
-        The store batches by writer, so a separate method keeps them apart from plain documents.
+        The store groups writes by function, so this separate method keeps them out of the batches
+        of version 1 documents.
         """
         return await self._create_batch(creations, options, deadline_s)
 
     async def _create_batch(
         self, creations: list[_Creation], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
-        """Create normalised documents, of which either all or none are plain."""
-        wanted, clients, refusals = [], [], []
-        for at, creation in enumerate(creations):
-            refusal = self._refusal(creation[0], creation[1])
-            if refusal is None:
+        """Create a batch of normalised documents that all have the same record version."""
+        wanted, accepted, rejections = [], [], []
+        for index, creation in enumerate(creations):
+            rejection = self._validate(creation[0], creation[1])
+            if rejection is None:
                 wanted.append(creation[0])
-                clients.append(creation)
+                accepted.append(creation)
             else:
-                refusals.append((at, refusal))
+                rejections.append((index, rejection))
         results: list[Created | StoreError] = []
         if wanted:
-            flat, made = self._new_documents(wanted)
+            flat, built = self._new_documents(wanted)
             stored = await self._store.create(EncodedRecords(flat), options, deadline_s)
             events = self._events
             if isinstance(stored, UniformResults):
-                stored = stored.of([create for _, create in made])
-                if events is not None and events.skip_creates(len(made)):
+                stored = stored.of([create for _, create in built])
+                if events is not None and events.skip_creates(len(built)):
                     events = None
-            finish = partial(self._created, events, self._wall_ms())
-            results = list(map(finish, clients, made, stored))
-        for at, refusal in refusals:
-            results.insert(at, refusal)
+            finish = partial(self._finish_create, events, self._wall_ms())
+            results = list(map(finish, accepted, built, stored))
+        for index, rejection in rejections:
+            results.insert(index, rejection)
         return results
 
-    def _refusal(self, new: NewDocument, session: Session) -> StoreError | None:
-        """Return why a document can't be created, whatever the store has."""
+    def _validate(self, new: NewDocument, session: Session) -> StoreError | None:
+        """Return the error for a document that can be rejected without reading the store."""
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.key is not None and session.rows:
             known = session.known(self.id_of_key(new.key))
-            if known is not None and known.deleted and not self._is_over(known):
+            if known is not None and known.deleted and not self._may_be_purged(known):
                 return KeyDeleted(describe_gone(known.until_ms, self._clock.wall_ms()))
         return None
 
@@ -381,24 +385,24 @@ class DocumentService:
             self.mask,
         )
 
-    def _created(
+    def _finish_create(
         self,
         events: DocumentEvents | None,
         now_ms: int,
         creation: _Creation,
-        made: tuple[DocumentId, Create],
+        built: tuple[DocumentId, Create],
         result: Result,
     ) -> Created | StoreError:
-        """Turn the store's result of one create into the client's, and record it."""
-        (_, session, origin), (document_id, wanted) = creation, made
+        """Convert the store's result of a create, update the session, and log the event."""
+        (_, session, origin), (document_id, wanted) = creation, built
         if not isinstance(result, Stored):
             if isinstance(result, KeyDeleted):
-                session.note(document_id, self._gone(None))
+                session.note(document_id, self._deleted_entry(None))
             return result
-        # If the key was used before, this is the first create.
+        # If the key was used before, this is the original document.
         create = result.record.create
         assert create is not None
-        self._note_shown(session, document_id, create, now_ms)
+        self._record_in_session(session, document_id, create, now_ms)
         replayed = result.replayed or create.created_at_ms != wanted.created_at_ms
         if events is not None and not replayed:
             events.created(self.tenant, document_id, result, origin)
@@ -407,9 +411,9 @@ class DocumentService:
     async def store_again(
         self, document_id: DocumentId, create: Create, options: WriteOptions, deadline_s: float
     ) -> None:
-        """Make sure that a keyed document which was just read is on as many replicas as asked.
+        """Write a keyed document that was just read back to a write quorum of replicas.
 
-        Its create may have timed out, and reached only one. Raises an error of the store.
+        Its original create may have timed out after reaching only one replica. Raises StoreError.
         """
         records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
         stored_in(await self._store.create(records, _keyed(options), deadline_s))
@@ -417,11 +421,11 @@ class DocumentService:
     def read_local(
         self, document_id: DocumentId, options: ReadOptions, session: Session
     ) -> Found | None:
-        """Return what ``read`` would, if the native core finds it in this node's database.
+        """Read a document from this node's database with the native core, or return None.
 
-        That is the case for a live document, if one replica is enough and this node is one. With
-        None nothing has changed, and the caller goes on with ``read``. A traced request always
-        does, to get its spans.
+        This fast path applies to a live document if the quorum is 1 and this node is a replica. If
+        it returns None, nothing has changed, and the caller falls back to ``read``. A traced
+        request always falls back, so that it gets its spans.
         """
         if self._own is None or CURRENT.get() is not None:
             return None
@@ -437,7 +441,7 @@ class DocumentService:
     def use_local_replica(
         self, options: ReadOptions, read: NativeRead, wanted: tuple[object, ...]
     ) -> tuple[Any, ...] | None:
-        """Return the result of a native read, if this node's replica alone may answer it."""
+        """Run a native read, and return its result if this node's replica may serve it alone."""
         own = self._own
         if own is None or options.quorum != 1 or options.each_region:
             return None
@@ -455,13 +459,13 @@ class DocumentService:
     async def read(
         self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session
     ) -> Found:
-        """Read a document that exists now.
+        """Read a live document.
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         """
         known = session.known(document_id)
-        if known is not None and known.deleted and not self._is_over(known):
-            raise DocumentDeleted(self._reason(document_id, known.until_ms))
+        if known is not None and known.deleted and not self._may_be_purged(known):
+            raise DocumentDeleted(self._deleted_message(document_id, known.until_ms))
         if known is not None:
             options = msgspec.structs.replace(options, seen=known.seen_create)
         try:
@@ -472,20 +476,20 @@ class DocumentService:
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
         record, acked, required = fetched.record, fetched.answered, fetched.required
-        if known is not None and known.is_beyond(record) and not self._is_over(known):
-            # No owner has the document, and it can't have been purged yet, so it must still be on
-            # its way to them.
-            raise SessionUnreachable("no owner has it yet", acked=acked, required=acked)
+        if known is not None and known.is_beyond(record) and not self._may_be_purged(known):
+            # No replica has the document, and it cannot have been purged yet, so it must still be
+            # in transit to them.
+            raise SessionUnreachable("no replica has it yet", acked=acked, required=acked)
         if record is None:
             raise DocumentNotFound(acked=acked, required=required)
         create = record.create
         forbidden = known is not None and create is not None and known.forbids(create)
         if create is None or forbidden or record.status(self._clock.wall_ms()) is not Status.ACTIVE:
-            seen = self._gone(record)
+            seen = self._deleted_entry(record)
             session.note(document_id, seen)
-            reason = self._reason(document_id, seen.until_ms)
+            reason = self._deleted_message(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
-        self._note_shown(session, document_id, create, self._wall_ms())
+        self._record_in_session(session, document_id, create, self._wall_ms())
         return Found(create, fetched)
 
     async def delete(
@@ -499,23 +503,24 @@ class DocumentService:
         *,
         erase: bool = False,
     ) -> Stored:
-        """Delete a document, whether or not it is known, if ``condition`` holds for it.
+        """Delete a document, even an unknown one, unless ``condition`` is false for it.
 
-        That is called with None if there is none. Only a condition needs the quorum of reads.
-        Raises ConditionFailed, or an error of the store; after WriteTimeout the outcome is unknown.
+        ``condition`` is called with None if there is no document. The read quorum is used only for
+        it. Raises ConditionFailed or another StoreError; after WriteTimeout, the outcome is
+        unknown.
 
         Args:
-            erase: Drop the content at once, also if the document is already deleted.
+            erase: Drop the content immediately, even if the document is already deleted.
         """
         if condition is not None:
-            await self._require(condition, document_id, quorums.read, deadline_s, session)
+            await self._check_condition(condition, document_id, quorums.read, deadline_s, session)
         now_ms = self._clock.wall_ms()
         record = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms, erase))
-        if await self._is_made_up(document_id, now_ms, deadline_s):
+        if await self._is_unused_future_id(document_id, now_ms, deadline_s):
             stored = Stored(record, 0, quorums.write.quorum, self.copies, 0)
         else:
             stored = await self._store.delete(document_id, record, quorums.write, deadline_s)
-            session.note(document_id, self._gone(stored.record))
+            session.note(document_id, self._deleted_entry(stored.record))
         if self._events is not None:
             self._events.deleted(self.tenant, document_id, stored, origin, erased=erase)
         return stored
@@ -523,40 +528,42 @@ class DocumentService:
     async def take(
         self, document_id: DocumentId, deadline_s: float, session: Session, origin: Origin = dict
     ) -> Found:
-        """Return a document and erase it, by rule 9. If it is absent, nothing is written.
+        """Return a document to at most one caller, and erase it. Writes nothing if it is absent.
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         After WriteTimeout the document may be erased although nobody got it.
         """
         known = session.known(document_id)
-        if known is not None and self._is_over(known):
+        if known is not None and self._may_be_purged(known):
             known = None
         if known is not None and known.deleted:
-            raise DocumentDeleted(self._reason(document_id, known.until_ms))
+            raise DocumentDeleted(self._deleted_message(document_id, known.until_ms))
         now_ms = self._wall_ms()
         erasure = Record(tombstone=Tombstone(now_ms, now_ms + self._retention_ms, erased=True))
         taken = await self._store.take(document_id, erasure, deadline_s)
         record, acked, required = taken.record, taken.acked, taken.required
         if record is None:
             if known is not None:
-                raise SessionUnreachable("no owner has it yet", acked=acked, required=required)
+                raise SessionUnreachable("no replica has it yet", acked=acked, required=required)
             raise DocumentNotFound(acked=acked, required=required)
-        seen = self._gone(record)
+        seen = self._deleted_entry(record)
         session.note(document_id, seen)
         if taken.create is None:
-            reason = self._reason(document_id, seen.until_ms)
+            reason = self._deleted_message(document_id, seen.until_ms)
             raise DocumentDeleted(reason, acked=acked, required=required, record=record)
         if self._events is not None:
             stored = Stored(record, acked, required, taken.copies, 0)
             self._events.deleted(self.tenant, document_id, stored, origin, erased=True, taken=True)
         return Found(taken.create, Fetched(record, acked, required, taken.copies))
 
-    async def _is_made_up(self, document_id: DocumentId, now_ms: int, deadline_s: float) -> bool:
-        """Return whether an id names a time that has not come, and all owners say that it is free.
+    async def _is_unused_future_id(
+        self, document_id: DocumentId, now_ms: int, deadline_s: float
+    ) -> bool:
+        """Return whether an id has a future timestamp, and no replica has a record for it.
 
         A stored id from the future slows down creates after each restart, until all ids have been
-        scanned (``kvnode.replica.presence``). Only wrong clocks mint any. Raises the store's error
-        if no replica has the document and some owner can't be asked.
+        scanned (``kvnode.replica.presence``). Only a node with a wrong clock generates such ids.
+        Raises StoreError if no reachable replica has the document and another one is unreachable.
         """
         if minted_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
@@ -565,7 +572,7 @@ class DocumentService:
                 return False
         return True
 
-    async def _require(
+    async def _check_condition(
         self,
         condition: Callable[[Create | None], bool],
         document_id: DocumentId,
@@ -573,13 +580,13 @@ class DocumentService:
         deadline_s: float,
         session: Session,
     ) -> None:
-        """Check a delete's condition, by rule 7. Raises ConditionFailed."""
+        """Check a delete's condition with a majority read. Raises ConditionFailed."""
         majority = resolve_quorum("quorum", self.copies)
         required = max(options.quorum, majority)
         strict = msgspec.structs.replace(options, quorum=required, sloppy=False)
         known = session.known(document_id)
         if known is not None and known.deleted:
-            # The session knows of the deletion, but not what the document was. The replicas do.
+            # The session has seen the delete, but only the replicas have the document to compare.
             session = Session()
         try:
             found = await self.read(document_id, strict, deadline_s, session)
@@ -589,12 +596,12 @@ class DocumentService:
         except DocumentDeleted as gone:
             # Nothing is left of an erased document to compare, and nothing to protect.
             if not gone.erased and not condition(None) and not condition(gone.create):
-                raise ConditionFailed("the document is deleted, and was another one") from None
+                raise ConditionFailed("the document is deleted, and did not match") from None
         else:
             if not condition(found.create):
-                raise ConditionFailed("the document is there, and not as the condition says")
+                raise ConditionFailed("the document does not match the condition")
 
-    def _note_shown(
+    def _record_in_session(
         self, session: Session, document_id: DocumentId, create: Create, now_ms: int
     ) -> None:
         if self._note_natively is not None:
@@ -605,17 +612,17 @@ class DocumentService:
         limits = {"retention_ms": self._retention_ms, "clock_skew_ms": self._clock_skew_ms}
         session.note(document_id, shown(create, region=self.region, now_ms=now_ms, **limits))
 
-    def _gone(self, record: Record | None) -> SessionEntry:
+    def _deleted_entry(self, record: Record | None) -> SessionEntry:
         now_ms, skew_ms = self._clock.wall_ms(), self._clock_skew_ms
         return gone(record, region=self.region, now_ms=now_ms, clock_skew_ms=skew_ms)
 
-    def _reason(self, document_id: DocumentId, until_ms: int) -> str:
-        """Say why there is no document any more, and if it had a key, what becomes of that."""
-        if document_id[6] >> 4 != _OF_KEY:
-            return "it was deleted, or its time to live has passed"
+    def _deleted_message(self, document_id: DocumentId, until_ms: int) -> str:
+        """Return the message for a deleted document, including when its key can be reused."""
+        if document_id[6] >> 4 != _KEYED_UUID_VERSION:
+            return "it was deleted, or has expired"
         return describe_gone(until_ms, self._clock.wall_ms())
 
-    def _is_over(self, known: SessionEntry) -> bool:
+    def _may_be_purged(self, known: SessionEntry) -> bool:
         """Whether the document may have been purged by now, on any node's clock."""
         return self._clock.wall_ms() > known.until_ms + self._clock_skew_ms
 

@@ -1,4 +1,4 @@
-"""Measurements, faults under load, and a demo. Most of them run beside a cluster, as its clients.
+"""Development scripts: benchmarks, fault injection, packaging and a demo.
 
-``mutants`` needs none, and finds out what no test notices.
+Most of them start a local cluster and act as its clients. ``stage`` has their shared parts.
 """

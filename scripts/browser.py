@@ -1,4 +1,4 @@
-"""A real browser without a screen: Debian's Chromium, driven by Playwright."""
+"""Drives a headless Chromium with Playwright, for tests and screenshots."""
 
 import shutil
 from collections.abc import Iterator
@@ -20,13 +20,13 @@ _FLAGS: Final = (
 
 
 def find_chromium() -> str | None:
-    """The path of Chromium, or None if this machine has none."""
+    """Return the path of Chromium, or None if it is not installed."""
     return shutil.which("chromium")
 
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
-    """A browser with a profile of its own, closed when the block is left."""
+    """Launch Chromium with a temporary profile, and close it when the block exits."""
     program = find_chromium()
     assert program is not None
     with sync_playwright() as playwright:
@@ -37,18 +37,18 @@ def chromium() -> Iterator[Browser]:
             browser.close()
 
 
-def open_page(context: BrowserContext, url: str, complaints: list[str]) -> Page:
-    """Open a page. Its console messages and errors are added to a list.
+def open_page(context: BrowserContext, url: str, messages: list[str]) -> Page:
+    """Open a page, and append its console messages and errors to ``messages``.
 
-    Left out is the browser's advice for developers, which comes at any time or not at all.
+    Verbose and debug messages are ignored, because the browser emits them unpredictably.
     """
 
-    def hear(message: ConsoleMessage) -> None:
+    def on_console(message: ConsoleMessage) -> None:
         if message.type not in {"verbose", "debug"}:
-            complaints.append(f"{message.type}: {message.text}")
+            messages.append(f"{message.type}: {message.text}")
 
     page = context.new_page()
-    page.on("console", hear)
-    page.on("pageerror", lambda error: complaints.append(f"error: {error}"))
+    page.on("console", on_console)
+    page.on("pageerror", lambda error: messages.append(f"error: {error}"))
     page.goto(url)
     return page

@@ -1,4 +1,4 @@
-"""What scripts of one command have in common: their options, and how an interrupt ends them."""
+"""The shared entry point of single-command scripts: option parsing and interrupt handling."""
 
 import signal
 from collections.abc import Callable
@@ -13,10 +13,10 @@ _P = ParamSpec("_P")
 
 
 def run(name: str, command: Callable[_P, None]) -> None:
-    """Read the command line and call ``command``, whose arguments are the options.
+    """Parse the command line and call ``command``, whose parameters define the options.
 
-    Ctrl-C and SIGTERM end it with exit code 130, once its ``finally`` blocks have cleaned up. They
-    must be caught before typer sees them, for it exits without a word.
+    Ctrl-C and SIGTERM exit with code 130, after the command's ``finally`` blocks have cleaned up.
+    They are caught here because typer would exit without a message.
     """
 
     @wraps(command)
@@ -24,7 +24,7 @@ def run(name: str, command: Callable[_P, None]) -> None:
         try:
             command(*arguments, **options)
         except (KeyboardInterrupt, Interrupted):
-            typer.echo(f"{name}: interrupted; what was started has been stopped.", err=True)
+            typer.echo(f"{name}: interrupted; all started processes were stopped.", err=True)
             raise typer.Exit(130) from None
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -1,8 +1,7 @@
-"""Two regions behind one URL, while things break: ``python -m scripts.demo [FILE]``.
+"""A demo of two regions behind one URL under faults: ``python -m scripts.demo [FILE]``.
 
-Exit codes: 0 if both regions have what their clients were told, and no request failed; 1 otherwise;
-2 bad arguments; 130 interrupted. Whatever the code, nothing that was started still runs, and its
-files are removed.
+Exit codes: 0 if both regions have every acknowledged write and no request failed; 1 otherwise; 2
+bad arguments; 130 interrupted. In every case, the demo stops its processes and removes its files.
 """
 
 import tempfile
@@ -17,10 +16,10 @@ import typer
 from cluster.errors import CommandError
 from cluster.local.balancer import region_urls
 from scripts.command import run
-from scripts.stage.balancers import ENVOY, balancing, missing
+from scripts.stage.balancers import ENVOY, missing, running_balancer
 from scripts.stage.cluster import ClusterError
 from scripts.stage.faults import Fault, Faults, Kind
-from scripts.stage.play import PROGRAM, Play, at_work, say, typed
+from scripts.stage.play import LOAD_COMMAND, LoadMonitor, print_raw, running_load, say
 from scripts.stage.proxied import ProxiedCluster
 
 _CONFIG: Final = """\
@@ -31,29 +30,29 @@ interval_s = 5
 [gossip]
 interval_s = 0.5
 """
-_QUIET: Final = (
-    "Clients in each region create documents, and read each at once in the other region: without "
-    "their session's token, which may be too early (stale), and with it. Behind each arrow stands "
-    "how old the latest news are."
+_INTRODUCTION: Final = (
+    "Clients in each region create documents, and immediately read them in the other region: "
+    "without a session token, which may give a stale result, and with one. The number after each "
+    "arrow is the replication lag."
 )
-#: What happens, what is to be known of it, and the fault.
-_ACTS: Final = (
+#: The name, the explanation and the fault of each step.
+_STEPS: Final = (
     (
         "a node is killed",
-        "SIGKILL to a2. Its clients are sent elsewhere; the other owners answer for it, and keep "
-        "what it misses.",
+        "SIGKILL to a2. Its clients fail over. The other replicas serve its documents, and store "
+        "hints for the writes that it misses.",
         Fault(0.0, Kind.KILL, ("a2",), 8.0),
     ),
     (
         "a node hangs",
-        "SIGSTOP to b1: it takes connections, and says nothing. Another node is asked when the "
-        "first one is silent.",
+        "SIGSTOP to b1: it accepts connections but never responds. Requests to it are retried on "
+        "another node.",
         Fault(0.0, Kind.PAUSE, ("b1",), 7.0),
     ),
     (
         "a region is cut off",
-        "No byte passes between the regions. Both serve their clients, and keep a log for each "
-        "other. Clients with a token go to the region that has what they have seen.",
+        "The link between the regions is down. Both keep serving, and queue writes for each "
+        "other. Reads with a session token go to the region that has the session's writes.",
         Fault(0.0, Kind.CUT_REGION, ("b1", "b2", "b3"), 14.0),
     ),
 )
@@ -61,73 +60,76 @@ _ACTS: Final = (
 
 def demo(
     file: Annotated[
-        Path | None, typer.Argument(help="Documents to load, in a form that `stele load` takes.")
+        Path | None, typer.Argument(help="File to load, in any format of `stele load`.")
     ] = None,
 ) -> None:
-    """Break two regions behind an edge while clients use them, and tell what these see."""
+    """Inject faults into two regions under load, and report what the clients observe."""
     if file is not None and not file.exists():
         raise typer.BadParameter(f"{file} does not exist.")
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="stele-demo-")))
         try:
-            good = _play(directory, file, stack)
+            passed = _run_demo(directory, file, stack)
         except (ClusterError, CommandError, OSError) as error:
             typer.echo(f"demo: {error}", err=True)
             raise typer.Exit(1) from error
-    raise typer.Exit(int(not good))
+    raise typer.Exit(int(not passed))
 
 
-def _play(directory: Path, file: Path | None, stack: ExitStack) -> bool:
+def _run_demo(directory: Path, file: Path | None, stack: ExitStack) -> bool:
     cluster = ProxiedCluster(directory, 0, regions=2, config=_CONFIG, edge=True)
     stack.enter_context(closing(cluster))
-    say("two regions, a and b, each of three nodes in as many zones, start")
+    say("starting regions a and b, each with three nodes in three zones")
     cluster.start_all()
-    if why := missing(ENVOY):
-        say(f"{why}: clients choose among the nodes by themselves")
+    if reason := missing(ENVOY):
+        say(f"{reason}: clients connect to the nodes directly")
         urls = [f"{node[0]}={cluster.http_url(node)}" for node in cluster.nodes]
     else:
-        balancer = stack.enter_context(balancing(ENVOY, cluster.settings, directory))
+        balancer = stack.enter_context(running_balancer(ENVOY, cluster.settings, directory))
         say(f"one URL for all clients: {balancer.url}")
         urls = [f"{region}={url}" for region, url in region_urls(cluster.settings).items()]
-    _load(cluster, file)
-    play = Play({"clients": stack.enter_context(at_work([*PROGRAM, *urls]))}, lambda: _lag(cluster))
-    _tell(_QUIET)
-    play.act("nothing breaks", cluster.wait_level)
-    for what, words, fault in _ACTS:
-        _tell(words)
-        play.act(what, _broken(cluster, fault))
-    _load(cluster, file)
-    return play.end(cluster.wait_level) and not play.failures
+    _load_file(cluster, file)
+    monitor = LoadMonitor(
+        {"clients": stack.enter_context(running_load([*LOAD_COMMAND, *urls]))},
+        lambda: _format_lag(cluster),
+    )
+    _explain(_INTRODUCTION)
+    monitor.run_step("no faults", cluster.wait_replicated)
+    for name, explanation, fault in _STEPS:
+        _explain(explanation)
+        monitor.run_step(name, _fault_step(cluster, fault))
+    _load_file(cluster, file)
+    return monitor.end(cluster.wait_replicated) and not monitor.failures
 
 
-def _broken(cluster: ProxiedCluster, fault: Fault) -> Callable[[], None]:
-    def breaks() -> None:
-        Faults(cluster).strike(fault)
+def _fault_step(cluster: ProxiedCluster, fault: Fault) -> Callable[[], None]:
+    def inject() -> None:
+        Faults(cluster).inject_fault(fault)
         cluster.wait_connected()
-        cluster.wait_level()
+        cluster.wait_replicated()
 
-    return breaks
+    return inject
 
 
-def _load(cluster: ProxiedCluster, file: Path | None) -> None:
-    """Load a file; again, to see that all of it is there."""
+def _load_file(cluster: ProxiedCluster, file: Path | None) -> None:
+    """Run ``stele load`` on the file, if there is one. A second run verifies the first."""
     if file is not None:
-        done = cluster.stele("load", str(file.resolve()), exit_code=None)
-        typed(f"$ stele load {file}\n{done.stdout}{done.stderr}")
+        result = cluster.stele("load", str(file.resolve()), exit_code=None)
+        print_raw(f"$ stele load {file}\n{result.stdout}{result.stderr}")
 
 
-def _lag(cluster: ProxiedCluster) -> str:
-    """How old each region's news of the other are, by a node that no fault strikes."""
+def _format_lag(cluster: ProxiedCluster) -> str:
+    """Format the replication lag in both directions, as reported by nodes a3 and b3."""
     pairs = (("a", "b"), ("b", "a"))
-    lags = [cluster.view(f"{to}3", "regions")["regions"][of]["lag_s"] for of, to in pairs]
+    lags = [cluster.view(f"{to}3", "regions")["regions"][source]["lag_s"] for source, to in pairs]
     return "  ".join(
-        f"{of} > {to} {'?' if lag is None else f'{lag:.1f} s'}"
-        for (of, to), lag in zip(pairs, lags, strict=True)
+        f"{source} > {to} {'?' if lag is None else f'{lag:.1f} s'}"
+        for (source, to), lag in zip(pairs, lags, strict=True)
     )
 
 
-def _tell(words: str) -> None:
-    typed("\n" + textwrap.fill(words, 78))
+def _explain(explanation: str) -> None:
+    print_raw("\n" + textwrap.fill(explanation, 78))
 
 
 if __name__ == "__main__":

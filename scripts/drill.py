@@ -1,11 +1,10 @@
 """Practise a restore: ``make drill BACKUP=/backup/stele``, ``python -m scripts.drill BACKUP``.
 
-A small cluster is started on loopback, with free ports and a directory of its own. The backup is
-restored into it and compared document by document, and then the cluster is removed. Clusters that
-run notice nothing of it.
+The script starts a small temporary cluster on loopback, restores the backup into it, compares every
+document, and removes the cluster. Running clusters are not affected.
 
-Exit codes: 0 everything came back, and nothing else; 1 something did not; 2 there is no backup; 130
-interrupted.
+Exit codes: 0 the restored documents match the backup exactly; 1 they do not; 2 the backup cannot be
+opened; 130 interrupted.
 """
 
 import heapq
@@ -34,24 +33,24 @@ ballast_bytes = 0
 [replication]
 partitions = {partitions}
 """
-_NAMED_MAX: Final = 10
+_DIFFERENCES_SHOWN_MAX: Final = 10
 
 
 def differences(expected: Backup, found: Backup, now_ms: int) -> Iterator[str]:
-    """Compare the living documents of two backups. Only those of one partition are in memory.
+    """Yield the differences between the live documents of two backups, one partition at a time.
 
     Args:
-        now_ms: Documents that have expired by then may be missing.
+        now_ms: Documents that have expired at this time may be missing.
     """
-    both = heapq.merge(_partitions(expected, 0), _partitions(found, 1), key=itemgetter(0))
-    for _, sides in groupby(both, key=itemgetter(0)):
+    merged = heapq.merge(_partitions(expected, 0), _partitions(found, 1), key=itemgetter(0))
+    for _, sides in groupby(merged, key=itemgetter(0)):
         lines: tuple[dict[str, Line], dict[str, Line]] = ({}, {})
-        for _, side, its in sides:
-            lines[side].update(its)
-        wanted, there = lines
-        for line in there.values():
+        for _, side, side_lines in sides:
+            lines[side].update(side_lines)
+        wanted, restored = lines
+        for line in restored.values():
             if wanted.pop(line.id, None) != line:
-                yield f"{line.id} is not as it was"
+                yield f"{line.id} differs from the backup"
         yield from (f"{line.id} is missing" for line in living(wanted.values(), now_ms))
 
 
@@ -61,38 +60,38 @@ def _partitions(backup: Backup, side: int) -> Iterator[tuple[int, int, dict[str,
 
 
 def drill(
-    backup: Annotated[Path, typer.Argument(help="The directory of a backup.")],
-    nodes: Annotated[int, typer.Option(help="Of the cluster that is started.")] = 3,
+    backup: Annotated[Path, typer.Argument(help="Backup directory.")],
+    nodes: Annotated[int, typer.Option(help="Number of nodes in the temporary cluster.")] = 3,
 ) -> None:
-    """Restore a backup into a cluster of its own, compare, and remove the cluster."""
+    """Restore a backup into a temporary cluster, and verify every document."""
     try:
         expected = open_backup(backup)
     except BackupError as error:
         typer.echo(f"drill: {error}", err=True)
         raise typer.Exit(2) from error
     manifest = expected.manifest
-    typer.echo(f"the backup has everything until {moment(manifest.complete_to_ms)} UTC")
+    typer.echo(f"the backup is complete up to {moment(manifest.complete_to_ms)} UTC")
     config = _CONFIG.format(partitions=manifest.partitions)
     try:
         with (
-            tempfile.TemporaryDirectory(prefix="stele-drill-") as place,
-            closing(LocalCluster(Path(place), nodes=nodes, config=config)) as cluster,
+            tempfile.TemporaryDirectory(prefix="stele-drill-") as root,
+            closing(LocalCluster(Path(root), nodes=nodes, config=config)) as cluster,
         ):
             cluster.up()
             seconds = cluster.show("restore", str(backup.resolve()))
             cluster.show("backup", "again")
-            found = open_backup(Path(place) / "again")
-            wrong = list(differences(expected, found, time.time_ns() // 1_000_000))
+            found = open_backup(Path(root) / "again")
+            mismatches = list(differences(expected, found, time.time_ns() // 1_000_000))
     except ClusterError as error:
         typer.echo(f"drill: {error}", err=True)
         raise typer.Exit(1) from error
-    for what in wrong[:_NAMED_MAX]:
-        typer.echo(what)
-    if wrong:
-        typer.echo(f"drill: {len(wrong):,} documents differ; `stele backup verify` checks files")
+    for mismatch in mismatches[:_DIFFERENCES_SHOWN_MAX]:
+        typer.echo(mismatch)
+    if mismatches:
+        typer.echo(f"drill: {len(mismatches):,} documents differ; run `stele backup verify`")
         raise typer.Exit(1)
     count = found.manifest.documents
-    typer.echo(f"{count:,} documents came back in {seconds:.0f} s, and each is as it was")
+    typer.echo(f"{count:,} documents were restored in {seconds:.0f} s, and all match the backup")
 
 
 if __name__ == "__main__":

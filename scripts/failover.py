@@ -1,7 +1,7 @@
-"""Measures what clients of the edge notice when nodes fail: ``python -m scripts.failover``.
+"""Measures failover through the load balancer: ``python -m scripts.failover``.
 
-The clients send a steady number of requests a second at fixed times, whatever becomes of each. So a
-stall is seen by every request that falls into it, and not by one alone.
+The load is open-loop: requests are sent at a fixed rate, without waiting for responses. A stall
+therefore affects every request that is sent during it, which avoids coordinated omission.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from rich.console import Console
 
 from cluster.commands.tables import FittingTable
 from scripts.command import run
-from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, in_front_of, missing
+from scripts.stage.balancers import ENVOY, HAPROXY, Balancer, balancer_for, missing
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.faults import Fault, Faults, Kind
 from scripts.stage.play import say
@@ -27,75 +27,79 @@ from scripts.stage.play import say
 _CONTENT: Final = {"content": "what clients of the edge write " * 8}
 #: Documents that are created before the fault, for reads.
 _DOCUMENTS: Final = 50
-#: Longer than the edge waits for a node.
+#: The client timeout, which is longer than the load balancer's timeout for a node.
 _TIMEOUT_S: Final = 15.0
 #: A busy machine may need several tries to create the documents.
-_PREPARED_WITHIN_S: Final = 60.0
-_AGAIN_S: Final = 0.2
-#: The kinds of requests, sent in turn. Most may be repeated; a few may not.
+_PREPARE_TIMEOUT_S: Final = 60.0
+_RETRY_S: Final = 0.2
+#: The kinds of requests, sent in rotation. All but the keyless create are safe to retry.
 MIX: Final = ("read", "keyed", "read", "keyed", "delete", "read", "keyed", "keyless")
 REPEATABLE: Final = ("read", "keyed", "delete")
 _PER_SECOND: Final = 200
-#: A request that takes longer counts as noticed.
+#: A request that takes longer than this counts as disrupted.
 _SLOW_S: Final = 0.1
-_BEFORE_S: Final = 0.5
-#: The faults, and how long they last. Clients notice a kill or a drain at once or never, but a node
-#: that hangs only after a while.
+_WARMUP_S: Final = 0.5
+#: The faults and their durations. A kill or a drain affects clients immediately or not at all, but
+#: a hang takes longer to show.
 FAULTS: Final = {"kill": (Kind.KILL, 1.0), "drain": (Kind.RESTART, 0.3), "hang": (Kind.PAUSE, 2.0)}
 
 
-class Sent(msgspec.Struct, frozen=True):
+class RequestResult(msgspec.Struct, frozen=True):
     """A request and its result."""
 
     kind: str
     #: Seconds since the first request.
     at_s: float
-    took_s: float
-    #: None: no answer, or none within the client's timeout.
+    latency_s: float
+    #: None if there was no response within the client's timeout.
     status: int | None
-    words: str
+    text: str
 
 
-class Seen(msgspec.Struct, frozen=True):
+class RunResult(msgspec.Struct, frozen=True):
     """All requests of a run, in the order in which they were sent."""
 
-    requests: list[Sent]
+    requests: list[RequestResult]
 
-    def failures(self, *kinds: str) -> list[Sent]:
-        """The requests of these kinds after which a client would have to do something."""
+    def failures(self, *kinds: str) -> list[RequestResult]:
+        """Return the failed requests of these kinds."""
         return [
-            one for one in self.requests if one.kind in kinds and one.status not in {200, 201, 204}
+            request
+            for request in self.requests
+            if request.kind in kinds and request.status not in {200, 201, 204}
         ]
 
     def slowest_s(self, *kinds: str) -> float:
-        """The longest time that a request of these kinds took."""
-        return max((one.took_s for one in self.requests if one.kind in kinds), default=0.0)
+        """Return the highest latency among requests of these kinds."""
+        return max(
+            (request.latency_s for request in self.requests if request.kind in kinds), default=0.0
+        )
 
-    def disturbed_s(self) -> float:
-        """Seconds from the first that failed or was slow to the end of the last."""
+    def disruption_s(self) -> float:
+        """Return the time from the first failed or slow request to the end of the last."""
         failed = self.failures(*REPEATABLE)
         bad = [
-            one
-            for one in self.requests
-            if one.kind in REPEATABLE and (one in failed or one.took_s > _SLOW_S)
+            request
+            for request in self.requests
+            if request.kind in REPEATABLE and (request in failed or request.latency_s > _SLOW_S)
         ]
-        return max((one.at_s + one.took_s for one in bad), default=0.0) - min(
-            (one.at_s for one in bad), default=0.0
+        return max((request.at_s + request.latency_s for request in bad), default=0.0) - min(
+            (request.at_s for request in bad), default=0.0
         )
 
 
 async def prepare(url: str) -> list[str]:
     """Create the documents that are read and deleted later."""
-    async with asyncio.timeout(_PREPARED_WITHIN_S), _session(url) as session:
+    async with asyncio.timeout(_PREPARE_TIMEOUT_S), _session(url) as session:
         return list(await asyncio.gather(*(_create(session) for _ in range(2 * _DOCUMENTS))))
 
 
 async def watch(
     url: str, documents: list[str], *, per_second: int, meanwhile: asyncio.Future[None]
-) -> Seen:
-    """Send requests to ``url`` until ``meanwhile`` is done, and wait for all answers."""
+) -> RunResult:
+    """Send requests to ``url`` until ``meanwhile`` is done, and wait for all responses."""
     requests = _requests(documents[:_DOCUMENTS], documents[_DOCUMENTS:])
-    under_way: list[asyncio.Task[Sent]] = []
+    in_flight: list[asyncio.Task[RequestResult]] = []
     async with _session(url) as session:
         started_s = time.monotonic()
         for number in count():
@@ -103,9 +107,9 @@ async def watch(
             await asyncio.sleep(max(0.0, due_s - time.monotonic()))
             if meanwhile.done():
                 break
-            under_way.append(asyncio.ensure_future(_send(session, *next(requests), started_s)))
+            in_flight.append(asyncio.ensure_future(_send(session, *next(requests), started_s)))
         await meanwhile
-        return Seen(list(await asyncio.gather(*under_way)))
+        return RunResult(list(await asyncio.gather(*in_flight)))
 
 
 def _session(url: str) -> aiohttp.ClientSession:
@@ -117,10 +121,10 @@ def _session(url: str) -> aiohttp.ClientSession:
 
 
 def _requests(
-    documents: list[str], doomed: list[str]
+    documents: list[str], to_delete: list[str]
 ) -> Iterator[tuple[str, str, str, dict[str, str]]]:
-    """Requests without end: kind, method, path and headers."""
-    reads, deletes, keys = cycle(documents), cycle(doomed), count()
+    """Yield an endless mix of requests: kind, method, path and headers."""
+    reads, deletes, keys = cycle(documents), cycle(to_delete), count()
     run = time.monotonic_ns()
     for kind in cycle(MIX):
         if kind == "read":
@@ -134,10 +138,10 @@ def _requests(
 
 async def _create(session: aiohttp.ClientSession) -> str:
     while True:
-        async with session.post("/documents?w=quorum", json=_CONTENT) as answer:
-            if answer.ok:
-                return answer.headers["Location"]
-        await asyncio.sleep(_AGAIN_S)
+        async with session.post("/documents?w=quorum", json=_CONTENT) as response:
+            if response.ok:
+                return response.headers["Location"]
+        await asyncio.sleep(_RETRY_S)
 
 
 async def _send(
@@ -147,69 +151,69 @@ async def _send(
     path: str,
     headers: dict[str, str],
     started_s: float,
-) -> Sent:
+) -> RequestResult:
     body = _CONTENT if method == "POST" else None
     sent_s = time.monotonic()
     status = None
     try:
-        async with session.request(method, path, headers=headers, json=body) as answer:
-            words = await answer.text()
-            status = answer.status
+        async with session.request(method, path, headers=headers, json=body) as response:
+            text = await response.text()
+            status = response.status
     except (aiohttp.ClientError, TimeoutError) as error:
-        words = repr(error)
-    return Sent(kind, sent_s - started_s, time.monotonic() - sent_s, status, words)
+        text = repr(error)
+    return RequestResult(kind, sent_s - started_s, time.monotonic() - sent_s, status, text)
 
 
-def strike(
+def inject_fault(
     fault: str, nodes: Sequence[str], cluster: LocalCluster, balancer: Balancer, *, per_second: int
-) -> Seen:
-    """Let a fault of FAULTS befall nodes while clients are at work.
+) -> RunResult:
+    """Inject one of FAULTS into some nodes under load, and return the clients' requests.
 
-    They work until all nodes are in rotation again.
+    The load continues until the load balancer has all nodes in rotation again.
     """
     kind, lasts_s = FAULTS[fault]
 
-    def breaks() -> None:
-        time.sleep(_BEFORE_S)
-        Faults(cluster).strike(Fault(0.0, kind, tuple(nodes), lasts_s))
+    def inject() -> None:
+        time.sleep(_WARMUP_S)
+        Faults(cluster).inject_fault(Fault(0.0, kind, tuple(nodes), lasts_s))
         balancer.wait_for(cluster.nodes)
         cluster.wait_connected()
 
-    async def seen() -> Seen:
+    async def run_load() -> RunResult:
         documents = await prepare(balancer.url)
-        await asyncio.to_thread(cluster.wait_level)
-        struck = asyncio.ensure_future(asyncio.to_thread(breaks))
-        return await watch(balancer.url, documents, per_second=per_second, meanwhile=struck)
+        await asyncio.to_thread(cluster.wait_replicated)
+        injecting = asyncio.ensure_future(asyncio.to_thread(inject))
+        return await watch(balancer.url, documents, per_second=per_second, meanwhile=injecting)
 
-    return asyncio.run(seen())
+    return asyncio.run(run_load())
 
 
 def measure() -> None:
-    """Disturb a new cluster behind each balancer that is installed, and print what clients saw."""
-    numbers = ("requests", "failed", "keyless failed", "slowest", "felt for")
+    """Inject faults behind each installed load balancer, and print the effect on clients."""
+    numbers = ("requests", "failed", "keyless failed", "slowest", "disrupted")
     table = FittingTable(("edge", "fault", *numbers), numbers=numbers)
     with (
         tempfile.TemporaryDirectory() as directory,
         closing(LocalCluster(Path(directory), regions=2, edge=True)) as cluster,
     ):
-        struck = {"a node": ["a2"], "the region": cluster.regions["a"]}
+        targets = {"a node": ["a2"], "the region": cluster.regions["a"]}
         cluster.up()
         for name in (ENVOY, HAPROXY):
             if reason := missing(name):
                 say(reason)
                 continue
-            with in_front_of(cluster, name) as balancer:
-                for (what, nodes), fault in product(struck.items(), FAULTS):
-                    say(f"{name}: {fault} {what}")
-                    seen = strike(fault, nodes, cluster, balancer, per_second=_PER_SECOND)
+            with balancer_for(cluster, name) as balancer:
+                for (label, nodes), fault in product(targets.items(), FAULTS):
+                    say(f"{name}: {fault} {label}")
+                    result = inject_fault(fault, nodes, cluster, balancer, per_second=_PER_SECOND)
                     table.add_row(
                         name,
-                        f"{fault} {what}",
-                        f"{len(seen.requests):,}",
-                        str(len(seen.failures(*REPEATABLE))),
-                        str(len(seen.failures("keyless"))),
-                        f"{seen.slowest_s(*REPEATABLE) * 1000:.0f} ms",
-                        f"{seen.disturbed_s():.2f} s",
+                        f"{fault} {label}",
+                        f"{len(result.requests):,}",
+                        str(len(result.failures(*REPEATABLE))),
+                        str(len(result.failures("keyless"))),
+                        f"{result.slowest_s(*REPEATABLE) * 1000:.0f} ms",
+                        f"{result.disruption_s():.2f} s",
                     )
     Console().print(table)
 

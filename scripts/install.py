@@ -1,7 +1,7 @@
-"""Installs Stele, or another build of it: ``python3 stele.pyz /opt/stele``.
+"""Installs or replaces Stele on a host: ``python3 stele.pyz /opt/stele``.
 
-This is the ``__main__`` of stele.pyz, which has wheels beside it. It needs nothing but Python's own
-library, not even pip.
+This file is the ``__main__`` of stele.pyz, which also contains the wheels. It needs only the
+standard library, not even pip.
 """
 
 import os
@@ -24,23 +24,23 @@ if WITHOUT_CORE:
 """
 
 
-def _refusal(wheels: list[str]) -> str:
-    """Why these wheels are of no use here; empty if they are."""
-    own = f"cp{sys.version_info[0]}{sys.version_info[1]}"
+def _incompatibility(wheels: list[str]) -> str:
+    """Return why the wheels do not fit this Python or processor, or "" if they do."""
+    python_tag = f"cp{sys.version_info[0]}{sys.version_info[1]}"
     machines = {name.removesuffix(".whl").partition("_")[2] for name in wheels if "-cp" in name}
     pythons = sorted({part for name in wheels for part in name.split("-") if part[:3] == "cp3"})
-    fits = own in pythons and any(one.endswith(platform.machine()) for one in machines)
+    fits = python_tag in pythons and any(name.endswith(platform.machine()) for name in machines)
     if fits:
         return ""
-    known = " and ".join(f"3.{one[3:]}" for one in pythons if one != "cp3")
+    known = " and ".join(f"3.{tag[3:]}" for tag in pythons if tag != "cp3")
     return (
-        f"this file was made for Python {known}, and this is Python {platform.python_version()} on "
-        f"{platform.machine()}; run it with another Python, or make it on a machine like this."
+        f"this file was built for Python {known}, but this is Python {platform.python_version()} "
+        f"on {platform.machine()}; use another Python, or build it on a matching machine."
     )
 
 
 def main() -> int:
-    """Install into the directory that is named. Returns the exit code."""
+    """Install into the directory given on the command line. Returns the exit code."""
     if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
         print("usage: python3 stele.pyz DIRECTORY, as in /opt/stele", file=sys.stderr)
         return 2
@@ -49,8 +49,8 @@ def main() -> int:
     os.umask(0o022)
     with TemporaryDirectory(prefix="stele-") as scratch, ZipFile(sys.argv[0]) as package:
         wheels = [name for name in package.namelist() if name.endswith(".whl")]
-        if refusal := _refusal(wheels):
-            print(f"stele.pyz: {refusal}", file=sys.stderr)
+        if problem := _incompatibility(wheels):
+            print(f"stele.pyz: {problem}", file=sys.stderr)
             return 1
         package.extractall(scratch, wheels)
         pip = next(Path(scratch).glob("pip-*.whl")) / "pip"
@@ -58,7 +58,7 @@ def main() -> int:
         venv.create(directory, symlinks=True)
         command = [str(directory / "bin" / "python"), str(pip), "install", "--isolated", "--quiet"]
         offline = ["--no-index", "--find-links", scratch, "--disable-pip-version-check"]
-        # Also when going back to an earlier build, the result has exactly this file's versions.
+        # Reinstall everything, so that a downgrade also gets exactly this file's versions.
         wanted = ["--force-reinstall", f"{stele}[{','.join(EXTRAS)}]"]
         if code := subprocess.run([*command, *offline, *wanted], check=False).returncode:
             return code

@@ -1,8 +1,8 @@
-"""Builds what is installed elsewhere. ``make package`` makes dist/stele.pyz.
+"""Builds the offline installer dist/stele.pyz: ``make package``.
 
-That is one file, which installs Stele on hosts that reach no package index: wheels of Stele and of
-all that it needs, with ``scripts/install.py`` as the program. Each build has a version of its own,
-so that pip tells it from the last. The versions of all dependencies come from package-pins.txt.
+This single file installs Stele on hosts without access to a package index. It contains the wheels
+of Stele and its dependencies, with ``scripts/install.py`` as its entry point. Each build gets a
+unique version, so that pip can tell builds apart. Dependency versions come from package-pins.txt.
 """
 
 import os
@@ -32,12 +32,12 @@ from scripts.corebuild.options import Options
 from scripts.install import EXTRAS
 
 ROOT: Final = Path(__file__).parents[1]
-#: Where each distribution's pyproject.toml stands.
+#: The directory of each distribution's pyproject.toml.
 PROJECTS: Final = {"stele": ".", "stele-client": "docservice"}
 PIP: Final = ("-m", "pip", "--quiet", "--disable-pip-version-check")
 PINS: Final = ROOT / "scripts" / "package-pins.txt"
 _MACHINES: Final = ("x86_64", "aarch64")
-#: The C libraries for which wheels are made, down to that of 2012.
+#: The accepted wheel platform tags, from glibc 2.28 down to 2.5.
 _LINUX: Final = ("manylinux_2_28", "manylinux_2_17", "manylinux2014", "manylinux_2_5", "manylinux1")
 _VERSION: Final = re.compile(r'(?<=__version__ = ")[^"]+')
 
@@ -46,31 +46,31 @@ def run(
     command: Sequence[str | Path], directory: Path, variables: Mapping[str, str] | None = None
 ) -> str:
     env = {**os.environ, **(variables or {})}
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=directory, env=env, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
-    return done.stdout
+    assert result.returncode == 0, f"{command}\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
 def copy_tree(to: Path) -> Path:
-    """A repository whose one commit has all that git would show of this tree."""
+    """Copy the working tree, without ignored files, into a new git repository."""
     files = run(["git", "ls-files", "-z", "-co", "--exclude-standard"], ROOT).split("\0")
     for name in filter(None, files):
-        if (ROOT / name).is_file():  # not one that is removed, and not yet committed
+        if (ROOT / name).is_file():  # Skip files with an uncommitted deletion.
             (to / name).parent.mkdir(parents=True, exist_ok=True)
             (to / name).write_bytes((ROOT / name).read_bytes())
     run(["git", "init", "--quiet"], to)
     run(["git", "add", "--all"], to)
-    who = ("-c", "user.name=Test", "-c", "user.email=test@example.org")
-    run(["git", *who, "commit", "--quiet", "--message", "The tree"], to)
+    identity = ("-c", "user.name=Test", "-c", "user.email=test@example.org")
+    run(["git", *identity, "commit", "--quiet", "--message", "The tree"], to)
     return to
 
 
 def build_wheels(
     tree: Path, to: Path, variables: Mapping[str, str] | None = None
 ) -> dict[str, Path]:
-    """A wheel of each distribution, with the tools that are installed here."""
+    """Build a wheel of each distribution, with the installed build tools."""
     offline = ("--no-build-isolation", "--no-deps", "--no-index")
     projects = [tree / project for project in PROJECTS.values()]
     run([sys.executable, *PIP, "wheel", *offline, "--wheel-dir", to, *projects], tree, variables)
@@ -78,14 +78,16 @@ def build_wheels(
 
 
 def pythons() -> list[str]:
-    """The releases of Python that pyproject.toml admits."""
+    """Return the Python versions that pyproject.toml allows."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    admitted = SpecifierSet(project["requires-python"])
-    return [one for one in (f"3.{number}" for number in range(11, 30)) if one in admitted]
+    allowed = SpecifierSet(project["requires-python"])
+    return [
+        version for version in (f"3.{number}" for number in range(11, 30)) if version in allowed
+    ]
 
 
 def build(to: Path, build_name: str) -> Path:
-    """Build a wheel with a statically linked core, and the name of the build in its version."""
+    """Build a wheel with a statically linked core, and add ``build_name`` to its version."""
     # conda-forge has LevelDB only as a shared library.
     static = ",".join(name for name in Options.read().sources if name != "conda") or "none"
     with TemporaryDirectory(prefix="stele-package-") as scratch:
@@ -95,9 +97,11 @@ def build(to: Path, build_name: str) -> Path:
             shutil.copytree(ROOT / package, tree / package, ignore=built)
         for file in ("pyproject.toml", "setup.py", "README.md"):
             shutil.copy(ROOT / file, tree)
-        told = tree / "docservice" / "stele" / "__init__.py"
-        text = _VERSION.sub(rf"\g<0>+{build_name}", told.read_text(encoding="utf-8"), count=1)
-        told.write_text(text, encoding="utf-8")
+        version_file = tree / "docservice" / "stele" / "__init__.py"
+        text = _VERSION.sub(
+            rf"\g<0>+{build_name}", version_file.read_text(encoding="utf-8"), count=1
+        )
+        version_file.write_text(text, encoding="utf-8")
         wheel = build_wheels(tree, tree, {"STELE_CORE_SOURCES": static})["stele"]
         require_core(wheel)
         return Path(shutil.copy(wheel, to))
@@ -111,7 +115,7 @@ def require_core(wheel: Path) -> None:
             cause = (native / FAILURE).read_text(encoding="utf-8").strip()
             problem = f"the native core could not be built and linked statically ({cause})"
         elif MISSING in (native / NOTICES).read_text(encoding="utf-8"):
-            problem = "a library of the native core is from no system package with a licence file"
+            problem = "no licence file was found for a library of the native core"
         else:
             return
     raise SystemExit(
@@ -194,7 +198,7 @@ def needs(wheel: Path, version: str, machine: str = "", extras: Sequence[str] = 
 
 
 def pack(wheels: Path, to: Path) -> None:
-    """Put the wheels and the program that installs them into one file."""
+    """Pack the wheels and the installer into one zip application."""
     to.parent.mkdir(exist_ok=True)
     draft = to.with_suffix(".new")
     with ZipFile(draft, "w") as package:
@@ -205,16 +209,18 @@ def pack(wheels: Path, to: Path) -> None:
 
 
 def main() -> None:
-    """Make the package, for the kind of processor that this machine has."""
+    """Build dist/stele.pyz for this machine's processor architecture."""
     parser = ArgumentParser(prog="python -m scripts.package", description=main.__doc__)
-    parser.add_argument("--update-pins", action="store_true", help="pin the newest versions first")
+    parser.add_argument(
+        "--update-pins", action="store_true", help="Pin the newest dependency versions first."
+    )
     arguments = parser.parse_args()
     to, versions = ROOT / "dist" / "stele.pyz", pythons()
     with TemporaryDirectory(prefix="stele-wheels-") as scratch:
         stele = build(Path(scratch), time.strftime("%Y%m%d%H%M%S", time.gmtime()))
         if arguments.update_pins:
-            with TemporaryDirectory(prefix="stele-pins-") as elsewhere:
-                update_pins(Path(shutil.copy(stele, elsewhere)))
+            with TemporaryDirectory(prefix="stele-pins-") as pins_directory:
+                update_pins(Path(shutil.copy(stele, pins_directory)))
         collect(stele, versions)
         pack(Path(scratch), to)
     print(

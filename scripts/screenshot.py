@@ -1,9 +1,9 @@
-"""Takes the README's picture of the console: ``python -m scripts.screenshot``.
+"""Takes the README's screenshot of the console: ``python -m scripts.screenshot``.
 
 It starts a cluster of two regions under a steady load and kills one node. Some seconds later it
 opens the console of another node in a headless Chromium.
 
-Exit codes: 0 taken; 1 not taken: no Chromium, or the cluster did not come up; 130 interrupted.
+Exit codes: 0 success; 1 Chromium is missing, or the cluster did not start; 130 interrupted.
 """
 
 import os
@@ -20,47 +20,47 @@ import typer
 from scripts.browser import chromium, find_chromium, open_page
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
-from scripts.stage.play import PROGRAM, at_work
+from scripts.stage.play import LOAD_COMMAND, running_load
 
 _PICTURE: Final = Path("docs/console.png")
 _CONFIG: Final = "[storage]\nballast_bytes = 0\n"
-#: Long enough for the plots to show something. The second is the time after a node was killed.
-_WELL_S: Final = 75.0
-_HURT_S: Final = 12.0
+#: How long the charts collect data before and after the node is killed.
+_HEALTHY_S: Final = 75.0
+_DEGRADED_S: Final = 12.0
 _KILLED: Final = "b2"
 
 
-def _take(root: Path) -> None:
-    """Take the picture of a cluster that lives in ``root``. Raises ClusterError."""
+def _capture(root: Path) -> None:
+    """Start a cluster in ``root``, and take the screenshot. Raises ClusterError."""
     if find_chromium() is None:
-        raise ClusterError("no Chromium here; apt-get install chromium")
-    complaints: list[str] = []
+        raise ClusterError("Chromium is not installed; run `apt-get install chromium`")
+    page_errors: list[str] = []
     with ExitStack() as stack:
         root.mkdir()
         stack.callback(rmtree, root)
         cluster = stack.enter_context(closing(LocalCluster(root, regions=2, config=_CONFIG)))
         cluster.up()
         urls = [f"{node[0]}={cluster.http_url(node)}" for node in cluster.nodes]
-        stack.enter_context(at_work([*PROGRAM, *urls]))
+        stack.enter_context(running_load([*LOAD_COMMAND, *urls]))
         browser = stack.enter_context(chromium())
         context = browser.new_context(viewport={"width": 1280, "height": 1000})
-        page = open_page(context, f"{cluster.ops_url('a1')}/ui", complaints)
-        time.sleep(_WELL_S)
+        page = open_page(context, f"{cluster.ops_url('a1')}/ui", page_errors)
+        time.sleep(_HEALTHY_S)
         cluster.kill(_KILLED)
         page.wait_for_selector(f"[data-node={_KILLED}].down")
-        time.sleep(_HURT_S)
+        time.sleep(_DEGRADED_S)
         page.screenshot(path=_PICTURE)
-    if complaints:
-        raise ClusterError(f"the page says {'; '.join(complaints)}")
+    if page_errors:
+        raise ClusterError(f"the page reported errors: {'; '.join(page_errors)}")
 
 
 def screenshot() -> None:
-    """Take the picture of the console for the README."""
-    # The console prints commands with the cluster's directory, and with the path of `stele` unless
-    # the shell finds it: both are in the picture.
+    """Take the screenshot of the console for the README."""
+    # The console shows commands with the cluster's directory, and with the full path of `stele`
+    # unless it is on PATH. Both would appear in the screenshot, so both are kept short.
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     try:
-        _take(Path(tempfile.gettempdir(), "stele"))
+        _capture(Path(tempfile.gettempdir(), "stele"))
     except (ClusterError, FileExistsError) as error:
         typer.echo(f"make screenshot: {error}", err=True)
         raise typer.Exit(1) from error

@@ -1,9 +1,10 @@
-"""Race eight takes for each document on real nodes in two regions, through faults: ``make takes``.
+"""Checks read-once under faults, with eight racing takes per document: ``make takes``.
 
-No document may ever have two winners. In a healthy cluster, and with one node down, each must have
-exactly one. After the last fault all documents are raced for again, to find a late second winner.
+The cluster has real nodes in two regions. No document may ever have two winners. In a healthy
+cluster, and with one node down, each must have exactly one. After the last fault, all documents are
+taken again, to detect a late second winner.
 
-Exit codes: 0 when all that holds; 1 otherwise; 2 bad arguments; 130 interrupted.
+Exit codes: 0 if these conditions hold; 1 otherwise; 2 bad arguments; 130 interrupted.
 """
 
 import asyncio
@@ -29,36 +30,42 @@ from scripts.stage.proxied import ProxiedCluster
 
 _RACERS: Final = 8
 #: How many documents are raced for at the same time.
-_RACES: Final = 8
+_CONCURRENT_RACES: Final = 8
 _BULK: Final = 250
 _TIMEOUT_S: Final = 15.0
-_HEALS_WITHIN_S: Final = 300.0
+_RECOVERY_TIMEOUT_S: Final = 300.0
 _NO_RESPONSE: Final = 0
 _EXPECTED: Final = frozenset({200, 410, 503, 504, _NO_RESPONSE})
 
 
 class Document:
+    """A created document, and the number of takes that returned it."""
+
     def __init__(self, document_id: str, content: str) -> None:
         self.id, self.content = document_id, content
         self.winners = 0
 
 
 class Phase(NamedTuple):
+    """One part of the run, with its own documents and faults."""
+
     name: str
-    #: Its share of the documents.
+    #: The fraction of all documents that this phase uses.
     share: float
     #: Runs while the clients race.
-    disturb: Callable[[], object] | None = None
-    #: The races are spread over this time at least, so that they meet all of the disturbance.
+    inject_faults: Callable[[], object] | None = None
+    #: The races are spread over at least this time, so that they overlap the whole fault.
     lasts_s: float = 0.0
     #: A node that is down from before the first race until after the last.
     down: str | None = None
 
 
 class Races:
-    def __init__(self, cluster: ProxiedCluster, chance: random.Random) -> None:
+    """Runs the phases on a cluster, and collects violations."""
+
+    def __init__(self, cluster: ProxiedCluster, rng: random.Random) -> None:
         self._cluster = cluster
-        self._chance = chance
+        self._rng = rng
         self._faults = Faults(cluster)
         self.documents: list[Document] = []
         self.failures: list[str] = []
@@ -74,13 +81,13 @@ class Races:
         return [
             Phase("healthy", 0.2),
             Phase("one node down", 0.2, down="a2"),
-            Phase("kills", 0.15, partial(self._strike, kills, 1.0), 25.0),
-            Phase("partitions", 0.15, partial(self._strike, cuts, 5.0), 30.0),
+            Phase("kills", 0.15, partial(self._inject, kills, 1.0), 25.0),
+            Phase("partitions", 0.15, partial(self._inject, cuts, 5.0), 30.0),
             Phase("rebuilt disk", 0.15, self._rebuild, 25.0),
             Phase("layout change", 0.15, self._change_layout, 35.0),
         ]
 
-    def play(self, phase: Phase, count: int) -> None:
+    def run_phase(self, phase: Phase, count: int) -> None:
         documents, cluster = self._create(count), self._cluster
         self.documents += documents
         if phase.down:
@@ -88,14 +95,14 @@ class Races:
         nodes = [node for node in cluster.nodes if node != phase.down]
         statuses = asyncio.run(self._race_all(documents, nodes, phase))
         if phase.down:
-            cluster.start_at_once(phase.down)
+            cluster.start_in_background(phase.down)
         self._report(phase.name, documents, statuses)
-        if phase.disturb is None and any(document.winners != 1 for document in documents):
+        if phase.inject_faults is None and any(document.winners != 1 for document in documents):
             self.failures.append(f"{phase.name}: not every document has exactly one winner")
-        cluster.wait_settled(_HEALS_WITHIN_S)
+        cluster.wait_settled(_RECOVERY_TIMEOUT_S)
 
     def finish(self) -> None:
-        """Race for every document again, with two clients, now that all faults are over."""
+        """Take every document again, with two clients each, after all faults have ended."""
         nodes = self._cluster.nodes
         statuses = asyncio.run(self._race_all(self.documents, nodes, Phase("", 1.0), racers=2))
         self._report("all, once more", self.documents, statuses)
@@ -105,24 +112,24 @@ class Races:
     def _create(self, count: int) -> list[Document]:
         documents: list[Document] = []
         for start in range(0, count, _BULK):
-            contents = [self._chance.randbytes(16).hex() for _ in range(min(_BULK, count - start))]
-            url = self._cluster.http_url(self._chance.choice(self._cluster.nodes))
+            contents = [self._rng.randbytes(16).hex() for _ in range(min(_BULK, count - start))]
+            url = self._cluster.http_url(self._rng.choice(self._cluster.nodes))
             operations = [{"op": "create", "content": content} for content in contents]
-            answer = call(
+            response = call(
                 "POST", f"{url}/documents/_bulk?consistency=quorum", {"operations": operations}
             )
-            if answer.status != HTTPStatus.OK or answer.json["errors"]:
-                raise ClusterError(f"cannot create documents: {answer.body[:300]!r}")
-            ids = [result["id"] for result in answer.json["results"]]
+            if response.status != HTTPStatus.OK or response.json["errors"]:
+                raise ClusterError(f"cannot create documents: {response.body[:300]!r}")
+            ids = [result["id"] for result in response.json["results"]]
             documents += map(Document, ids, contents)
         return documents
 
     # Faults -------------------------------------------------------------------------------------
 
-    def _strike(self, faults: Sequence[tuple[Kind, str]], lasts_s: float) -> None:
+    def _inject(self, faults: Sequence[tuple[Kind, str]], lasts_s: float) -> None:
         for kind, nodes in faults:
             time.sleep(2.0)
-            self._faults.strike(Fault(0.0, kind, tuple(nodes.split()), lasts_s))
+            self._faults.inject_fault(Fault(0.0, kind, tuple(nodes.split()), lasts_s))
 
     def _rebuild(self) -> None:
         """Rebuild a1 while a3, which has missed takes, is its only source in the region."""
@@ -130,10 +137,10 @@ class Races:
         cluster.kill("a3")
         time.sleep(5.0)
         cluster.kill("a2")
-        cluster.start_at_once("a3")
-        self._faults.strike(Fault(0.0, Kind.WIPE, ("a1",), 0.0))
+        cluster.start_in_background("a3")
+        self._faults.inject_fault(Fault(0.0, Kind.WIPE, ("a1",), 0.0))
         time.sleep(5.0)
-        cluster.start_at_once("a2")
+        cluster.start_in_background("a2")
 
     def _change_layout(self) -> None:
         self._cluster.stele("leave", "a4")
@@ -150,16 +157,16 @@ class Races:
         started_s = time.monotonic()
 
         async def keep_racing(http: aiohttp.ClientSession) -> None:
-            for at, document in queue:
-                due_s = started_s + phase.lasts_s * at / len(documents)
+            for index, document in queue:
+                due_s = started_s + phase.lasts_s * index / len(documents)
                 await asyncio.sleep(due_s - time.monotonic())
-                chosen = self._chance.choices(urls, k=racers)
+                chosen = self._rng.choices(urls, k=racers)
                 takes = (self._take(http, url, document) for url in chosen)
                 statuses.update(await asyncio.gather(*takes))
 
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_TIMEOUT_S)) as http:
-            disturbing = [asyncio.to_thread(phase.disturb)] if phase.disturb else []
-            await asyncio.gather(*disturbing, *(keep_racing(http) for _ in range(_RACES)))
+            injecting = [asyncio.to_thread(phase.inject_faults)] if phase.inject_faults else []
+            await asyncio.gather(*injecting, *(keep_racing(http) for _ in range(_CONCURRENT_RACES)))
         return statuses
 
     async def _take(self, http: aiohttp.ClientSession, url: str, document: Document) -> int:
@@ -171,19 +178,19 @@ class Races:
         if response.status == HTTPStatus.OK:
             document.winners += 1
             if body["content"] != document.content:
-                self.failures.append(f"the winner of {document.id} got other content")
+                self.failures.append(f"the winner of {document.id} got the wrong content")
         return response.status
 
     def _report(self, name: str, documents: list[Document], statuses: Counter[int]) -> None:
         winners = Counter(min(document.winners, 2) for document in documents)
         counts = [len(documents), winners[1], winners[0], winners[2]]
         counts += [statuses[503], statuses[504], statuses[_NO_RESPONSE]]
-        _row(name, [f"{count:,}" for count in counts])
+        _print_row(name, [f"{count:,}" for count in counts])
         if unexpected := sorted(statuses.keys() - _EXPECTED):
             self.failures.append(f"{name}: responses with status {unexpected}")
 
 
-def _row(name: str, cells: Sequence[str]) -> None:
+def _print_row(name: str, cells: Sequence[str]) -> None:
     typer.echo(f"{name:<15}" + "".join(f"{cell:>9}" for cell in cells))
 
 
@@ -191,16 +198,16 @@ def takes(
     documents: Annotated[int, typer.Option(min=20, help="Number of documents.")] = 10_000,
     seed: Annotated[int, typer.Option(help="Seed for contents and the choice of nodes.")] = 0,
 ) -> None:
-    """Race eight takes for each document on real nodes in two regions, through faults."""
+    """Race eight takes for each document in a two-region cluster under faults."""
     directory = Path(tempfile.mkdtemp(prefix="stele-takes-"))
     with closing(ProxiedCluster(directory, seed, nodes=4, regions=2)) as cluster:
         races = Races(cluster, random.Random(seed))
         try:
             cluster.start_all()
             typer.echo(f"{'':<24}{'documents by winners':>27}{'failed takes':>27}")
-            _row("", ["total", "one", "none", "several", "503", "504", "no reply"])
+            _print_row("", ["total", "one", "none", "several", "503", "504", "no reply"])
             for phase in races.phases():
-                races.play(phase, round(phase.share * documents))
+                races.run_phase(phase, round(phase.share * documents))
             races.finish()
         except ClusterError as error:
             races.failures.append(str(error))

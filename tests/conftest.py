@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from scripts.stage.processes import end_all_under
+from scripts.stage.processes import kill_all_under
 
 # As in a shell with the environment activated: commands are printed as ``stele``, not by its path.
 os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -86,4 +86,4 @@ def pytest_unconfigure(config):
     """Leave no process behind: after Ctrl-C, a worker has ten seconds to end what it started."""
     directory = config._tmp_path_factory._basetemp
     if directory is not None:
-        end_all_under(directory)
+        kill_all_under(directory)

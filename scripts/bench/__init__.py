@@ -1,4 +1,4 @@
-"""Measures what Stele costs: ``python -m scripts.bench``, ``make bench`` and others.
+"""Benchmarks of CPU cost, throughput and latency: ``python -m scripts.bench``, ``make bench``.
 
     requests.py    builds requests, checks responses    load.py      sends and times them
     servers.py     counts CPU time                      rounds.py    interleaved rounds and ratios
@@ -10,6 +10,6 @@
     operations.py  each API operation, next to a bare handler (bare.py)
     peers/         the same operations in PostgreSQL, Valkey, etcd and a minimal C program
 
-``latency.py``, ``large.py``, ``regions.py``, ``repair.py`` and ``growth.py`` start clusters of
-their own, and ``databases.py`` needs none.
+``latency.py``, ``large.py``, ``regions.py``, ``repair.py`` and ``growth.py`` start their own
+clusters. ``databases.py`` needs no cluster.
 """

@@ -1,7 +1,7 @@
-"""Measures what an operation costs, and how fast: ``python -m scripts.bench``, ``make bench``.
+"""The benchmark command: ``python -m scripts.bench``, ``make bench``.
 
-Exit codes: 0 measured; 1 not measured (something failed, or an answer was not a success); 2 bad
-arguments; 130 interrupted. Whatever the code, nothing that was started still runs.
+Exit codes: 0 success; 1 a cluster or a request failed; 2 bad arguments; 130 interrupted. In every
+case, all started processes are stopped.
 """
 
 from collections.abc import Callable, Coroutine, Sequence
@@ -24,7 +24,7 @@ from scripts.bench.peers import table as peers
 from scripts.bench.regions import measure_regions
 from scripts.bench.repair import measure_repair
 from scripts.bench.requests import ROWS
-from scripts.bench.results import ROOT, PageError, Table, machine, renew
+from scripts.bench.results import ROOT, PageError, Table, machine, write_to_docs
 from scripts.bench.rounds import BULK_WEIGHT, DOCUMENTS, ROUNDS_MIN
 from scripts.bench.scaling import measure_scaling
 from scripts.bench.tables import balancers_table, default_table, requests_table
@@ -55,7 +55,7 @@ _TABLES: Final = {
 _DEFAULT_TABLES: Final = ("default", "requests", "operations")
 #: Takes an empty directory, and the number of documents to load (None: its own default).
 _Measure = Callable[[Path, int | None], Coroutine[Any, Any, Table | list[Table]]]
-_OTHERS: Final[dict[str, _Measure]] = {
+_STANDALONE_TABLES: Final[dict[str, _Measure]] = {
     "regions": measure_regions,
     "sessions": partial(measure_regions, behind=False),
     "repair": measure_repair,
@@ -67,13 +67,13 @@ _ONLY_HELP: Final = " ".join(
     (
         "Measure only this table or row; may be repeated.",
         *(f"Table {table}: {', '.join(rows)}." for table, rows in _TABLES.items()),
-        f"Other tables: {', '.join(_OTHERS)}.",
+        f"Other tables: {', '.join(_STANDALONE_TABLES)}.",
     )
 )
 
 
-def _say(sentence: str) -> None:
-    typer.echo(sentence, err=True)
+def _say(message: str) -> None:
+    typer.echo(message, err=True)
 
 
 def bench(
@@ -100,21 +100,25 @@ def bench(
         bool, typer.Option("--secure", help="Also measure the operations with TLS and tokens.")
     ] = False,
     with_peers: Annotated[
-        bool, typer.Option("--peers", help="Measure the table peers: PostgreSQL, Valkey, etcd, C.")
+        bool, typer.Option("--peers", help="Compare with PostgreSQL, Valkey, etcd and C.")
     ] = False,
     latency: Annotated[
         float | None,
-        typer.Option(metavar="MINUTES", min=0.2, help="Measure only the latency at half load."),
+        typer.Option(
+            metavar="MINUTES", min=0.2, help="Measure only latency, for this many minutes."
+        ),
     ] = None,
     rate: Annotated[
         float | None,
-        typer.Option(metavar="PER_S", min=100, help="Load for --latency, instead of half load."),
+        typer.Option(
+            metavar="PER_S", min=100, help="Request rate for --latency (default: half load)."
+        ),
     ] = None,
     on_page: Annotated[
         bool, typer.Option("--page", help="Write the results into the docs and the README.")
     ] = False,
     directory: Annotated[
-        Path, typer.Option(metavar="DIR", help="Directory for servers and results; use a disk.")
+        Path, typer.Option(metavar="DIR", help="Directory for data and results (not on tmpfs).")
     ] = Path("bench"),
 ) -> None:
     """Measure the throughput and the CPU cost of requests."""
@@ -151,8 +155,8 @@ def bench(
             )
         )
     if peers.ROWS_BY_NAME.keys() & names:
-        for sentence in peers.missing():
-            _say(sentence)
+        for message in peers.missing():
+            _say(message)
         count = plan((_PEER_ROUNDS, 0)).rounds
         work.append(
             partial(peers.measure_peers, names=names, say=_say, versions=versions, rounds=count)
@@ -160,9 +164,11 @@ def bench(
     if "scaling" in names:
         count = plan((_PEER_ROUNDS, 0)).rounds
         work.append(partial(measure_scaling, versions=versions, rounds=count))
-    work += [measure for name, measure in _OTHERS.items() if name in names]
+    work += [measure for name, measure in _STANDALONE_TABLES.items() if name in names]
     if latency is not None:
-        work = [lambda place, _: measure_latency(place, latency, rate, versions)]
+        work = [
+            lambda scratch_directory, _: measure_latency(scratch_directory, latency, rate, versions)
+        ]
     try:
         versions |= {commit: check_out(commit, directory / "versions") for commit in against or ()}
         _run_all(work, directory, documents, on_page=on_page)
@@ -174,8 +180,8 @@ def bench(
 def _row_names(wanted: Sequence[str], *, on_page: bool) -> list[str]:
     """Replace the names of tables with the names of their rows. Raises BadParameter."""
     names = [row for name in wanted for row in _TABLES.get(name, [name])]
-    if unknown := set(names).difference(_OTHERS, *_TABLES.values()):
-        raise typer.BadParameter(f"there is no row {', '.join(sorted(unknown))}; --help names all.")
+    if unknown := set(names).difference(_STANDALONE_TABLES, *_TABLES.values()):
+        raise typer.BadParameter(f"unknown row {', '.join(sorted(unknown))}; see --help.")
     for table, rows in _TABLES.items():
         if on_page and 0 < len(set(rows) & set(names)) < len(rows):
             raise typer.BadParameter(f"--page replaces whole tables; use --only {table}.")
@@ -200,13 +206,13 @@ async def _measure_traffic(
 ) -> list[Table]:
     notes = list(machine(directory))
     results = await measure_kinds(directory, kinds, plan, _say)
-    return [table for make in tables if (table := make(results, plan, notes)).rows]
+    return [table for build_table in tables if (table := build_table(results, plan, notes)).rows]
 
 
 def _run_all(
     work: Sequence[_Measure], directory: Path, documents: int | None, *, on_page: bool
 ) -> None:
-    """Measure and show each table. A page that has no place for one does not stop the others."""
+    """Measure and print each table. A missing marker in the docs does not stop the others."""
     page_errors = []
     for measure in work:
         with TemporaryDirectory(prefix="clusters-", dir=directory) as scratch:
@@ -221,14 +227,14 @@ def _run_all(
 
 
 def _show(table: Table, directory: Path, *, on_page: bool) -> None:
-    """Print a table, and write it to a file, and to its page if that is wanted."""
+    """Print a table and save it as JSON. With ``on_page``, also write it into the docs."""
     file = directory / f"{table.name}.json"
     file.write_bytes(msgspec.json.format(msgspec.json.encode(table), indent=2) + b"\n")
     typer.echo(f"{table}\n")
     if table.headline:
         typer.echo(f"{table.headline}\n")
     if on_page:
-        renew(table)
+        write_to_docs(table)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""The least that an HTTP server of this kind costs: ``python -m scripts.bench.bare READ CREATED``.
+"""A minimal HTTP server as a baseline: ``python -m scripts.bench.bare READ CREATED``.
 
-It runs aiohttp on uvloop with two routes, no middleware and no access log. Each answer is one of
-the two texts. It prints its port, then serves until it is killed.
+It runs aiohttp on uvloop with two routes, no middleware and no access log. The two arguments are
+its response bodies. It prints its port, then serves until it is killed.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What the Python client and the ``stele`` command cost: ``python -m scripts.bench.clients``.
+"""Benchmarks the Python client and the ``stele`` command: ``python -m scripts.bench.clients``.
 
 Each row is a ratio of two measurements that alternate within every round, so that a change in the
 machine's speed affects both. The table shows the median and the range over the rounds.
@@ -63,7 +63,7 @@ def cpu_of(pids: Sequence[int]) -> float:
 
 
 def per_call(clock: Callable[[], float], call: Callable[[str], object], ids: list[str]) -> float:
-    """Return how far a clock advances for each call."""
+    """Call a function for each id, and return the mean time per call on ``clock``."""
     before = clock()
     for document_id in ids:
         call(document_id)

@@ -1,7 +1,7 @@
-"""The clusters that are measured, started as users start them: by the ``stele`` command.
+"""Starts the clusters to benchmark with the ``stele`` command, as users do.
 
-They have the default settings, which include three copies and an fsync before each acknowledgement.
-Each runs the code of a given source tree, from which nothing is imported here.
+They have the default settings, including three replicas and an fsync before each acknowledgement.
+Each runs the code of a given source tree, which this module never imports.
 """
 
 import json
@@ -47,7 +47,7 @@ _BOUND_PORT: Final = re.compile(r"^( *bind \S+:)(\d+)", re.MULTILINE)
 class Stele(LocalCluster):
     """A local cluster that runs the code of a source tree."""
 
-    #: The directory of its files, and the credentials that clients need.
+    #: The cluster directory, and the credentials that clients need.
     files, token = "var", ""
     tokens: Sequence[str] = ()
     tls: ssl.SSLContext | None = None
@@ -68,26 +68,28 @@ class Stele(LocalCluster):
         self._node_statuses: list[dict[str, Any]] = []
 
     def command(self, *arguments: str) -> list[str]:
-        """``stele`` of the tree. Nodes inherit the path, which comes before what is installed."""
+        """Return a ``stele`` command line for this source tree. Nodes inherit its PYTHONPATH."""
         stele = ["env", f"PYTHONPATH={self._source}", sys.executable, "-m", "cluster", *arguments]
-        names_none = arguments[0] in {"cluster", "run"}
-        return stele if names_none else [*stele, "--var", self.files]
+        takes_no_var = arguments[0] in {"cluster", "run"}
+        return stele if takes_no_var else [*stele, "--var", self.files]
 
     def serving(self) -> tuple[Servers, list[Endpoint]]:
         """Return the processes of all nodes, and the endpoints of the first region's nodes."""
         self._node_statuses = json.loads(self.stele("status", "-o", "json").stdout)["nodes"]
         first_region = self._node_statuses[: len(self.regions["a"])]
         endpoints = [self._endpoint(node["http_url"]) for node in first_region]
-        own = os.fsencode(self.directory) + b"/"
+        prefix = os.fsencode(self.directory) + b"/"
         pids = [
-            pid for pid, typed in process_table() if b"kvnode" in typed and own in b"".join(typed)
+            pid
+            for pid, arguments in process_table()
+            if b"kvnode" in arguments and prefix in b"".join(arguments)
         ]
         if len(self.regions) > 1:
             return Servers(pids, _SHIPPING_PAUSE_S), endpoints
         return Servers(pids), endpoints
 
     async def load(self, nodes: Sequence[Endpoint], texts: Sequence[str]) -> Material:
-        """Store one document for each text, and return what requests for them need."""
+        """Store one document for each text, and return the ids and tokens for building requests."""
         ids = await fill(nodes, texts, token=self.token, key_prefix=KEY_PREFIX)
         return Material(ids, texts, self.token, self.tokens)
 
@@ -100,7 +102,7 @@ class Stele(LocalCluster):
             yield Servers([self.running()[EDGE]]), self._endpoint(balancer.url)
             return
         # Envoy already listens on the ports in the cluster file.
-        balancer = Balancer(HAPROXY, self.other_edge)
+        balancer = Balancer(HAPROXY, self.second_edge)
         offset = balancer.settings.edge.port - self.edge_port
         text = self.stele("edge", "config", "--for", HAPROXY).stdout
         file = self.directory / "haproxy.cfg"
@@ -135,7 +137,7 @@ def counts_by_path(metrics: str) -> Counter[str]:
 
 
 class SecureStele(Stele):
-    """A cluster of one region as it runs on other hosts: TLS on all links, and tokens."""
+    """A single-region cluster in production mode: TLS on all links, and tokens."""
 
     files = "prod"
     _host: subprocess.Popen[bytes] | None = None
@@ -143,7 +145,7 @@ class SecureStele(Stele):
     def up(self, exit_code: int | None = 0) -> subprocess.CompletedProcess[str]:
         assert exit_code == 0
         ports = ("--port-base", str(self.port_base + 101))
-        done = self.stele("cluster", "new", "prod", "--node=a1=127.0.0.1", "--per-host=3", *ports)
+        result = self.stele("cluster", "new", "prod", "--node=a1=127.0.0.1", "--per-host=3", *ports)
         run = self.command("run", "prod/a1.stele", "--directory", str(self.directory / "disk"))
         with (self.directory / "log").open("wb") as log:
             self._host = subprocess.Popen(run, cwd=self.directory, stdout=log, stderr=log)
@@ -157,7 +159,7 @@ class SecureStele(Stele):
             ) from error
         host_file = self.directory / "prod" / "a1.stele"
         trust = read_trust(host_file)
-        assert trust is not None, "it is a host's file"
+        assert trust is not None, "a node file has a trust section"
         self.tls = client_context(trust.authority)
         # Signed here, because `stele token new` takes most of a second for each token.
         signer = Signer(trust.secret_bytes, read_cluster_file(host_file).cluster_id)
@@ -167,7 +169,7 @@ class SecureStele(Stele):
             signer.sign(Grant(f"bench-{number:04}", "", scopes, now_s, now_s + _TOKEN_LIFE_S))
             for number in range(1 + TOKENS)
         )
-        return done
+        return result
 
     def close(self) -> None:
         super().close()

@@ -1,8 +1,8 @@
-"""Measures what a node's database costs, by its size.
+"""Measures a node's disk use, start time, memory and CPU cost at several database sizes.
 
-Databases are made through a replica and the storage engine, for over HTTP that would take hours.
-Each is measured in a process of its own, whose memory and time are those of one database. CPU time
-is that of all threads, with the compactions that creates cause.
+Databases are filled directly through a replica and the storage engine, because HTTP would take
+hours. Each is measured in its own process, so that memory and CPU time belong to one database. CPU
+time covers all threads, including the compactions that creates cause.
 """
 
 import asyncio
@@ -32,68 +32,71 @@ from scripts.bench.results import Line, Table, machine
 
 _SIZES: Final = (10_000, 300_000, 3_000_000)
 _PARTITIONS: Final = 256
-#: Documents in a commit, while a database is made and while creates are measured.
-_LOADED: Final = 1000
-_TOGETHER: Final = 25
+#: Documents per commit while a database is filled, and while creates are measured.
+_FILL_BATCH: Final = 1000
+_CREATE_BATCH: Final = 25
 _ROUNDS: Final = 10
-#: Operations of a round.
+#: Operations per round.
 _READS: Final = 50_000
 _CREATES: Final = 20_000
-#: How often the process is asked whether it still compacts.
-_IDLE_S: Final = 0.5
+#: The polling interval while waiting for compactions to finish.
+_POLL_S: Final = 0.5
 
 
 async def measure_databases(directory: Path, documents: int | None) -> Table:
-    """Measure databases of several sizes, or of one."""
+    """Measure databases of several sizes, or only one with ``documents`` documents."""
     rows: list[Line] = []
     for size in (documents,) if documents else _SIZES:
-        for work in (make, measure):
+        for work in (fill_database, measure):
             with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as process:
-                found = process.submit(_run, work, directory / str(size), size).result()
-        rows.append(found)
+                row = process.submit(_run, work, directory / str(size), size).result()
+        rows.append(row)
     return Table("databases", rows, list(machine(directory)))
 
 
-def _run(work: Callable[[Path, int], Coroutine[Any, Any, Line]], to: Path, documents: int) -> Line:
-    to.mkdir(exist_ok=True)
-    return uvloop.run(work(to, documents))
+def _run(
+    work: Callable[[Path, int], Coroutine[Any, Any, Line]], directory: Path, documents: int
+) -> Line:
+    directory.mkdir(exist_ok=True)
+    return uvloop.run(work(directory, documents))
 
 
-async def make(directory: Path, documents: int) -> Line:
+async def fill_database(directory: Path, documents: int) -> Line:
     """Fill a new database, with the ids of its documents in a file beside it."""
     create_database(directory / "database", {})
-    engine, replica = _opened(directory, fsync="os")
+    engine, replica = _open_replica(directory, fsync="os")
     random = Random(documents)
     with (directory / "ids").open("wb") as ids:
-        for _ in range(0, documents, _LOADED):
-            pairs = _documents(_LOADED, random)
+        for _ in range(0, documents, _FILL_BATCH):
+            pairs = _documents(_FILL_BATCH, random)
             ids.writelines(document_id for document_id, _ in pairs)
-            await _create(replica, pairs, _LOADED)
-    await _idle()
+            await _create(replica, pairs, _FILL_BATCH)
+    await _wait_until_idle()
     await engine.close()
     return {}
 
 
 async def measure(directory: Path, documents: int) -> Line:
-    began_s = time.monotonic()
-    engine, replica = _opened(directory, fsync="always")
-    start_s, memory_bytes = time.monotonic() - began_s, _memory_bytes()
+    """Open a filled database, and return its row of the table."""
+    started_s = time.monotonic()
+    engine, replica = _open_replica(directory, fsync="always")
+    start_s, memory_bytes = time.monotonic() - started_s, _memory_bytes()
     size_bytes = sum(file.stat().st_size for file in (directory / "database").iterdir())
     random, ids = Random(1), (directory / "ids").read_bytes()
     reads_s, creates_s = [], []
     rounds = _ROUNDS if documents >= min(_SIZES) else 1
     for _ in range(rounds):
-        places = random.choices(range(0, len(ids), DOCUMENT_ID_BYTES), k=_READS)
-        chosen = [DocumentId(ids[place : place + DOCUMENT_ID_BYTES]) for place in places]
-        began_s = time.process_time()
+        offsets = random.choices(range(0, len(ids), DOCUMENT_ID_BYTES), k=_READS)
+        chosen = [DocumentId(ids[offset : offset + DOCUMENT_ID_BYTES]) for offset in offsets]
+        started_s = time.process_time()
         for document_id in chosen:
             assert replica.get(document_id) is not None
-        reads_s.append((time.process_time() - began_s) / _READS)
+        reads_s.append((time.process_time() - started_s) / _READS)
     for _ in range(rounds):
         pairs = _documents(_CREATES, random)
-        began_s = await _idle()
-        await _create(replica, pairs, _TOGETHER)
-        creates_s.append((await _idle() - began_s) / _CREATES)
+        started_s = await _wait_until_idle()
+        await _create(replica, pairs, _CREATE_BATCH)
+        creates_s.append((await _wait_until_idle() - started_s) / _CREATES)
     later_bytes = _memory_bytes()
     await engine.close()
     return {
@@ -108,14 +111,14 @@ async def measure(directory: Path, documents: int) -> Line:
     }
 
 
-def _opened(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replica]:
+def _open_replica(directory: Path, *, fsync: str) -> tuple[LevelDBEngine, Replica]:
     loop, clock = asyncio.get_running_loop(), SystemClock()
     engine = LevelDBEngine(directory / "database", loop, fsync=fsync, failed=_disk_failed)
     settings = ClusterSettings(
         cluster_id="0" * 32, replication=ReplicationSettings(partitions=_PARTITIONS), node=()
     )
     replica = Replica(engine, clock, settings, lambda _: True, region="", regions=())
-    assert replica.restore(), "the hash trees belong to the records"
+    assert replica.restore(), "the saved Merkle trees must match the records"
     return engine, replica
 
 
@@ -133,19 +136,19 @@ def _documents(count: int, random: Random) -> list[tuple[bytes, bytes]]:
     return pairs
 
 
-async def _create(replica: Replica, pairs: list[tuple[bytes, bytes]], together: int) -> None:
-    """Store records, so many in one commit."""
-    for at in range(0, len(pairs), together):
-        replica.merge_all(pairs[at : at + together], lambda _: None)
+async def _create(replica: Replica, pairs: list[tuple[bytes, bytes]], batch_size: int) -> None:
+    """Store records, ``batch_size`` per commit."""
+    for at in range(0, len(pairs), batch_size):
+        replica.merge_all(pairs[at : at + batch_size], lambda _: None)
         await replica.durable()
 
 
-async def _idle() -> float:
-    """Wait for the end of compactions. Returns the CPU time of this process."""
+async def _wait_until_idle() -> float:
+    """Wait until compactions have finished, and return this process's CPU time."""
     used_s = -1.0
-    while time.process_time() - used_s > _IDLE_S / 100:
+    while time.process_time() - used_s > _POLL_S / 100:
         used_s = time.process_time()
-        await asyncio.sleep(_IDLE_S)
+        await asyncio.sleep(_POLL_S)
     return time.process_time()
 
 

@@ -1,4 +1,4 @@
-"""Measures what documents of 1 MB cost other clients: the latency of small reads, and memory.
+"""Measures how 1 MB documents affect the latency of small reads, and node memory.
 
 The large documents come from a second process, so that sending them does not delay the generator
 that times the small reads. Phases alternate, so that a noisy moment hits all of them alike.
@@ -48,22 +48,22 @@ async def measure_large(directory: Path, documents: int | None) -> Table:
     loop, per_phase = asyncio.get_running_loop(), _PHASE_S * _LARGE_PER_S
     with (
         closing(Stele(directory / "cluster", config=config)) as cluster,
-        ProcessPoolExecutor(1, get_context("spawn")) as other,
+        ProcessPoolExecutor(1, get_context("spawn")) as sender,
     ):
         cluster.up()
         servers, nodes = cluster.serving()
         texts = list(contents(documents or _DOCUMENTS, Random(1)))
         reads = ROWS[0].sent(await cluster.load(nodes, texts))
-        await loop.run_in_executor(other, _send_large, nodes, "GET", range(0))
+        await loop.run_in_executor(sender, _send_large, nodes, "GET", range(0))
         async with connected(nodes, 32) as load:
             for number in range(_ROUNDS):
                 keys = range(number * per_phase, (number + 1) * per_phase)
                 for method in _PHASES:
                     await servers.settle(within_s=_PAUSE_S_MAX)
-                    large = loop.run_in_executor(other, _send_large, nodes, method, keys)
+                    large = loop.run_in_executor(sender, _send_large, nodes, method, keys)
                     small = load.send(islice(reads, _PHASE_S * _SMALL_PER_S), _SMALL_PER_S)
-                    answers, _ = await asyncio.gather(small, large)
-                    took_ms[method] += answers.all_good().took_ms["read"]
+                    responses, _ = await asyncio.gather(small, large)
+                    took_ms[method] += responses.require_success().took_ms["read"]
         memory = _bulk_read(cluster, servers.pids, _ROUNDS * per_phase)
     method = (
         f"{_SMALL_PER_S:,} reads of 1 KB a second at fixed times, on 3 nodes with 3 copies; "
@@ -85,7 +85,7 @@ def _send_large(nodes: Sequence[Endpoint], method: str, keys: range) -> None:
 
     async def send() -> None:
         async with connected(nodes, 2) as load:
-            (await load.send(requests(), _LARGE_PER_S)).all_good()
+            (await load.send(requests(), _LARGE_PER_S)).require_success()
 
     if method and keys:
         uvloop.run(send())
@@ -93,26 +93,31 @@ def _send_large(nodes: Sequence[Endpoint], method: str, keys: range) -> None:
 
 def _lines(took_ms: dict[str, list[float]]) -> Iterator[Line]:
     shares = {"p50 ms": 0.5, "p99 ms": 0.99, "p999 ms": 0.999}
-    alone = quantile(sorted(took_ms[""]), 0.99) or 0.0
+    baseline_p99 = quantile(sorted(took_ms[""]), 0.99) or 0.0
     for method, title in reversed(_PHASES.items()):
-        found = {name: quantile(sorted(took_ms[method]), at) or 0.0 for name, at in shares.items()}
-        yield {"small reads beside": title, **found, "x p99": found["p99 ms"] / alone}
+        found = {
+            name: quantile(sorted(took_ms[method]), index) or 0.0 for name, index in shares.items()
+        }
+        yield {"small reads beside": title, **found, "x p99": found["p99 ms"] / baseline_p99}
 
 
 def _bulk_read(cluster: Stele, pids: Sequence[int], stored: int) -> str:
-    """Get 1,000 large documents in bulk, as clients do, and report the nodes' growth in memory."""
+    """Read 1,000 large documents in bulk, and report the growth of the nodes' peak memory."""
     for pid in pids:
         # Resets the peak; see proc_pid_clear_refs(5).
         Path(f"/proc/{pid}/clear_refs").write_text("5", encoding="ascii")
     before = [_memory_bytes(pid) for pid in pids]
-    left, requests = [{"op": "get", "key": str(at % stored)} for at in range(OPERATIONS_MAX)], 0
+    left, requests = (
+        [{"op": "get", "key": str(index % stored)} for index in range(OPERATIONS_MAX)],
+        0,
+    )
     while left:
         url = f"{cluster.http_url('a1')}/documents/_bulk"
         results = json.loads(call("POST", url, {"operations": left}).body)["results"]
         rest = [get for get, result in zip(left, results, strict=True) if result["status"] != 200]
         assert len(rest) < len(left), results[0]
         left, requests = rest, requests + 1
-    growth = max(_memory_bytes(pid) - at for pid, at in zip(pids, before, strict=True))
+    growth = max(_memory_bytes(pid) - old for pid, old in zip(pids, before, strict=True))
     return (
         f"A bulk read of {OPERATIONS_MAX:,} large documents took {requests} requests, and raised a "
         f"node's peak memory by at most {growth // _MIB} MiB; http.memory_bytes_max is "

@@ -1,16 +1,15 @@
-"""Measures how long clients wait at half load, while a cluster is busy with itself.
+"""Measures tail latency at half load, during node kills, repair, purges and compaction.
 
 Rules
 -----
-1. First, clients that each wait for their answer find out how much the cluster takes, for long
-   enough that LevelDB has to write out and compact what they create. The load is then half of that,
-   at fixed times. If a rate is given, that is the load.
-2. One node serves no clients. Again and again it is killed, misses writes, and is repaired when it
-   is back: by hints, which may hold little, and by comparisons.
-3. A bare handler, which needs no disk and no other process, is asked now and then. It shows how
-   long whoever shares these cores has to wait for one.
-4. Documents are deleted all the time and purged soon after, since deletions are remembered for
-   seconds. LevelDB compacts what is written.
+1. A closed-loop phase first measures the cluster's capacity, for long enough that LevelDB has to
+   flush and compact. The measured load is open-loop at half that rate, unless a rate is given.
+2. One node serves no clients. It is killed repeatedly, misses writes, and is then repaired by
+   hinted handoff, whose size limit is low, and by anti-entropy.
+3. A bare handler without disk or peers gets a low request rate. Its latency shows how long any
+   process on this machine waits for a core.
+4. Documents are deleted continuously and purged soon after, because the tombstone retention is only
+   seconds. LevelDB compacts throughout.
 5. Versions are measured one after the other at the same rate, because each needs the whole machine.
 """
 
@@ -27,7 +26,7 @@ from random import Random
 from typing import Final
 
 from scripts.bench.clusters import Stele
-from scripts.bench.load import Answers, Endpoint, connected
+from scripts.bench.load import Endpoint, Responses, connected
 from scripts.bench.requests import BARE, ROWS, Material, contents, mixed
 from scripts.bench.results import Line, Table, machine, two_digits
 from scripts.bench.servers import bare_handler, endpoints, fill
@@ -35,31 +34,31 @@ from scripts.bench.versions import THIS_TREE
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.quantile import quantile
 
-#: Of ten requests.
+#: The mix of every ten requests.
 _MIX: Final = ("read", "create") * 4 + ("read", "delete")
 _DOCUMENTS: Final = 20_000
-#: To each node that serves clients, while the cluster is saturated.
+#: Connections per serving node while the capacity is measured.
 _CONNECTIONS: Final = 32
-#: The same afterwards. With 32, reads would often wait until creates leave them a connection.
+#: Connections per node at the fixed rate. With 32, reads would often queue behind creates.
 _CONNECTIONS_MANY: Final = 256
-#: How often the bare handler is asked.
+#: The request rate of the bare handler.
 _BARE_PER_S: Final = 100
-#: How many times the node is killed, and for which part of the time between it is down.
+#: How often the node is killed, and the fraction of each interval for which it stays down.
 _KILLS: Final = 5
-_DOWN: Final = 0.15
-#: The share of the time for which deletions are remembered: longer than the node is down, or it
+_DOWN_FRACTION: Final = 0.15
+#: The tombstone retention as a fraction of the interval. It must exceed the downtime, or the node
 #: would have to be rebuilt.
-_REMEMBERED: Final = 0.5
+_RETENTION_FRACTION: Final = 0.5
 #: How long the cluster is saturated, as a share of the time that is measured.
-_SATURATED: Final = 0.1
+_SATURATION_FRACTION: Final = 0.1
 _REST_S: Final = 1.0
-#: Of the generator, where the system allows it: before all others.
+#: The load generator's nice value, where the system allows it.
 _PRIORITY: Final = -15
-_SESSION: Final = Path("/proc/self/autogroup")
+_AUTOGROUP: Final = Path("/proc/self/autogroup")
 
 
 def _settings(between_s: float) -> str:
-    """A cluster file in which days last seconds."""
+    """Return cluster settings whose intervals are scaled to the time between kills."""
     return f"""\
 [storage]
 ballast_bytes = 0
@@ -68,7 +67,7 @@ target_bytes_max = 1_000_000
 [antientropy]
 interval_s = {between_s / 2}
 [lifecycle]
-tombstone_retention_s = {_REMEMBERED * between_s}
+tombstone_retention_s = {_RETENTION_FRACTION * between_s}
 purge_bucket_s = {between_s / 4}
 sweep_interval_s = {between_s / 8}
 clock_skew_max_s = 0.2
@@ -87,11 +86,11 @@ async def measure_latency(
             cluster.up()
             nodes = endpoints(cluster)
             material = Material(await fill(nodes, texts), texts)
-            with bare_handler(cluster.http_url("a1"), texts) as bare, _preferred():
+            with bare_handler(cluster.http_url("a1"), texts) as bare, _high_priority():
                 work = bare.work(ROWS[0])
                 assert work is not None
                 per_s = per_s or await _half_load(nodes[:-1], material, 60 * minutes)
-                tables[name] = await _measured(
+                tables[name] = await _measure_cluster(
                     cluster, nodes[:-1], work.endpoints[0], material, between_s, per_s
                 )
     ours = tables.pop(THIS_TREE)
@@ -103,13 +102,13 @@ async def measure_latency(
 
 
 async def _half_load(serving: Sequence[Endpoint], material: Material, seconds: float) -> float:
-    async with connected(serving, _CONNECTIONS) as few:
-        until_s, requests = time.monotonic() + _SATURATED * seconds, mixed(_MIX, material)
-        most = await few.send(takewhile(lambda _: time.monotonic() < until_s, requests))
-    return most.count / most.seconds / 2
+    async with connected(serving, _CONNECTIONS) as load:
+        until_s, requests = time.monotonic() + _SATURATION_FRACTION * seconds, mixed(_MIX, material)
+        saturated = await load.send(takewhile(lambda _: time.monotonic() < until_s, requests))
+    return saturated.count / saturated.seconds / 2
 
 
-async def _measured(
+async def _measure_cluster(
     cluster: LocalCluster,
     serving: Sequence[Endpoint],
     bare: Endpoint,
@@ -119,69 +118,72 @@ async def _measured(
 ) -> Table:
     requests, seconds = mixed(_MIX, material), between_s * _KILLS
     await asyncio.sleep(_REST_S)
-    async with connected(serving, _CONNECTIONS_MANY) as many, connected([bare], 1) as one:
-        asked = islice(BARE[0].sent(material), ceil(_BARE_PER_S * seconds))
-        answers, beside, _ = await asyncio.gather(
-            many.send(islice(requests, ceil(per_s * seconds)), per_s),
-            one.send(asked, _BARE_PER_S),
-            _kill_again_and_again(cluster, between_s),
+    async with (
+        connected(serving, _CONNECTIONS_MANY) as node_load,
+        connected([bare], 1) as bare_load,
+    ):
+        bare_requests = islice(BARE[0].sent(material), ceil(_BARE_PER_S * seconds))
+        responses, bare_answers, _ = await asyncio.gather(
+            node_load.send(islice(requests, ceil(per_s * seconds)), per_s),
+            bare_load.send(bare_requests, _BARE_PER_S),
+            _kill_repeatedly(cluster, between_s),
         )
     lifecycles = [cluster.view(node, "lifecycle") for node in cluster.nodes[:-1]]
     delivered = sum(cluster.view(node, "hints")["delivered"] for node in cluster.nodes[:-1])
     repaired = sum(sum(view["repaired"].values()) for view in lifecycles)
-    rows = [_line(kind, answers, kind) for kind in ("read", "create")]
+    rows = [_line(kind, responses, kind) for kind in ("read", "create")]
     limits = [two_digits(float(line["p99 ms"]), ceil) for line in rows]
     return Table(
         "latency",
-        [*rows, _line("a bare handler", beside, "read")],
+        [*rows, _line("a bare handler", bare_answers, "read")],
         [
             f"{per_s:,.0f} requests a second at fixed times: five reads, four creates and a delete "
-            f"in ten; {answers.refused:,} failed.",
+            f"in ten; {responses.refused:,} failed.",
             f"Meanwhile a third node was killed {_KILLS} times, and got {delivered:,} copies by "
             f"hinted handoff and {repaired:,} by anti-entropy; each node purged "
             f"{lifecycles[0]['purged']:,} tombstones.",
             f"99 % of the generator's ticks were less than "
-            f"{quantile(sorted(answers.late_ms), 0.99):.1f} ms late.",
+            f"{quantile(sorted(responses.late_ms), 0.99):.1f} ms late.",
         ],
         f"At {per_s:,.0f} requests a second, 99 % of reads take less than {limits[0]} ms, and of "
         f"creates less than {limits[1]} ms.",
     )
 
 
-def _line(title: str, answers: Answers, kind: str) -> Line:
-    took_ms = sorted(answers.took_ms[kind])
+def _line(title: str, responses: Responses, kind: str) -> Line:
+    took_ms = sorted(responses.took_ms[kind])
     shares = {"p50 ms": 0.5, "p99 ms": 0.99, "p999 ms": 0.999, "slowest": 1.0}
     found = {name: quantile(took_ms, share) or 0.0 for name, share in shares.items()}
     return {"request": title, **found, "p999 / p50": found["p999 ms"] / found["p50 ms"]}
 
 
-async def _kill_again_and_again(cluster: LocalCluster, between_s: float) -> None:
+async def _kill_repeatedly(cluster: LocalCluster, between_s: float) -> None:
     victim = cluster.nodes[-1]
     for _ in range(_KILLS):
         await asyncio.sleep(0.25 * between_s)
         await asyncio.to_thread(cluster.kill, victim)
-        await asyncio.sleep(_DOWN * between_s)
-        await asyncio.to_thread(cluster.start_at_once, victim)
-        await asyncio.sleep((0.75 - _DOWN) * between_s)
+        await asyncio.sleep(_DOWN_FRACTION * between_s)
+        await asyncio.to_thread(cluster.start_in_background, victim)
+        await asyncio.sleep((0.75 - _DOWN_FRACTION) * between_s)
 
 
 @contextmanager
-def _preferred() -> Iterator[None]:
-    """Run this process before others, where that is allowed.
+def _high_priority() -> Iterator[None]:
+    """Raise this process's scheduling priority, if that is permitted.
 
-    What delays the generator would count as latency of the servers. Linux may schedule whole
-    sessions as groups, so the session must be preferred too. It may be that of a terminal, and gets
-    its priority back.
+    Any delay of the generator would count as server latency. Linux may schedule sessions as groups
+    (autogroup), so the session's priority is raised too. That session may belong to a terminal, so
+    its priority is restored afterwards.
     """
     gc.freeze()
     gc.disable()
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, _PRIORITY)
     with suppress(OSError):
-        _SESSION.write_text(str(_PRIORITY), encoding="ascii")
+        _AUTOGROUP.write_text(str(_PRIORITY), encoding="ascii")
     try:
         yield
     finally:
         with suppress(OSError):
-            _SESSION.write_text("0", encoding="ascii")
+            _AUTOGROUP.write_text("0", encoding="ascii")
         gc.enable()

@@ -1,13 +1,13 @@
-"""Sends requests over connections that stay open, and times the answers.
+"""The load generator: sends requests over persistent connections, and times the responses.
 
 Rules
 -----
-1. Without a rate, each connection gets its next request when it has the last answer. That shows
-   what servers can do, but hides a stall, during which nothing is sent.
-2. With a rate, requests are due at fixed times, whether or not earlier ones were answered. One that
-   finds no free connection waits, and that wait is a part of its latency.
-3. Connections are used in a random order. In turns, a mix of two kinds of requests could send all
-   reads to one server and all creates to the other.
+1. Without a rate, the load is closed-loop: a connection sends its next request when it has the
+   previous response. That measures throughput, but hides stalls, during which nothing is sent.
+2. With a rate, the load is open-loop: requests are due at fixed times. The wait for a free
+   connection counts towards a request's latency.
+3. Connections are used in random order. In strict rotation, a mix of two kinds of requests could
+   send all reads to one server and all creates to another.
 """
 
 import asyncio
@@ -23,23 +23,25 @@ from typing import Final, NamedTuple, cast
 from scripts.bench.requests import Request
 from scripts.stage.cluster import ClusterError
 
-#: The resolution of the event loop's timers, and how often the end of a load is looked for.
+#: The resolution of the event loop's timers, and the polling interval for the end of a load.
 _TICK_S: Final = 0.001
-_LOOK_S: Final = 0.005
-#: With more than this waiting, the servers don't keep up.
+_POLL_S: Final = 0.005
+#: A longer queue means that the servers cannot sustain the rate.
 _WAITING_MAX: Final = 20_000
-#: The longest time without any answer.
-_SILENT_S: Final = 30.0
+#: The load fails after this long without any response.
+_RESPONSE_TIMEOUT_S: Final = 30.0
 
 
 class LoadError(ClusterError):
-    """Servers did not answer, or not with success. The message is one whole sentence."""
+    """A request failed or got no response. The message is a complete sentence."""
 
 
 class Endpoint(NamedTuple):
+    """A server's address, and how to open a connection to it."""
+
     host: str
     port: int
-    #: What a connection to it needs, if it is encrypted.
+    #: The TLS context, if the server uses TLS.
     tls: ssl.SSLContext | None = None
     #: Requests that each connection sends first, such as a login.
     greeting: Sequence[Request] = ()
@@ -52,11 +54,11 @@ class Link(asyncio.Protocol):
         self._received = b""
         self._transport: asyncio.WriteTransport
         self._request: Request
-        self._then: Callable[[bool | None], None] | None = None
+        self._on_done: Callable[[bool | None], None] | None = None
 
-    def ask(self, request: Request, then: Callable[[bool | None], None]) -> None:
-        """Send a request. ``then`` learns whether it succeeded; None: the connection broke."""
-        self._request, self._then = request, then
+    def send(self, request: Request, on_done: Callable[[bool | None], None]) -> None:
+        """Send a request. ``on_done`` gets its success, or None if the connection broke."""
+        self._request, self._on_done = request, on_done
         if self._transport.is_closing():
             self.connection_lost(None)
         else:
@@ -75,154 +77,158 @@ class Link(asyncio.Protocol):
         self._transport = cast("asyncio.WriteTransport", transport)
 
     def data_received(self, data: bytes) -> None:
-        """Pass the answer on when it is complete."""
+        """Buffer data, and report the result once the response is complete."""
         self._received = self._received + data if self._received else data
-        good = self._request.judge(self._received)
-        if good is not None:
+        succeeded = self._request.judge(self._received)
+        if succeeded is not None:
             self._received = b""
-            self._finish(good)
+            self._finish(succeeded)
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Tell whoever waits for an answer."""
+        """Fail the request in flight, if there is one."""
         self._finish(None)
 
-    def _finish(self, good: bool | None) -> None:
-        then, self._then = self._then, None
-        if then is not None:
-            then(good)
+    def _finish(self, succeeded: bool | None) -> None:
+        on_done, self._on_done = self._on_done, None
+        if on_done is not None:
+            on_done(succeeded)
 
 
-class Answers:
-    """What became of some requests."""
+class Responses:
+    """The latencies and the failure count of a run of requests."""
 
     def __init__(self) -> None:
-        #: From the first request to the last answer.
+        #: The time from the first request to the last response.
         self.seconds = 0.0
-        #: Milliseconds by kind of request, from when it was due.
+        #: The latencies in milliseconds by kind of request, measured from when each was due.
         self.took_ms: defaultdict[str, array[float]] = defaultdict(lambda: array("f"))
-        #: Answers that were no success.
+        #: The number of error responses.
         self.refused = 0
-        #: By how much each tick of the generator came too late, which is not the servers' fault.
+        #: The delay of each generator tick, which is not caused by the servers.
         self.late_ms = array("f")
 
     @property
     def count(self) -> int:
         return sum(map(len, self.took_ms.values()))
 
-    def all_good(self) -> "Answers":
-        """The same, if all were a success. Raises LoadError."""
+    def require_success(self) -> "Responses":
+        """Return self if there were responses and all succeeded. Raises LoadError."""
         if self.refused or not self.count:
-            raise LoadError(f"of {self.count} answers {self.refused} were no success.")
+            raise LoadError(f"{self.refused} of {self.count} responses were errors.")
         return self
 
 
-class _Sending:
-    """Requests on their way.
+class _Run:
+    """The state of one run: its queue, its idle connections and its results.
 
     Args:
-        free: Connections without a request.
-        more: What connections are given when nothing is due.
+        free: The idle connections.
+        more: The closed-loop requests, which a connection sends when no request is due.
     """
 
     def __init__(self, free: deque[Link], more: Iterator[Request]) -> None:
-        self.answers = Answers()
+        self.responses = Responses()
         self.due = deque[tuple[Request, float]]()
         self.broken = 0
-        self.began_s = time.perf_counter()
+        self.started_s = time.perf_counter()
         self._free = free
         self._more = more
 
-    def go_on(self, link: Link) -> None:
+    def send_next(self, link: Link) -> None:
         if self.due:
             request, due_s = self.due.popleft()
-        elif another := next(self._more, None):
-            request, due_s = another, time.perf_counter()
+        elif next_request := next(self._more, None):
+            request, due_s = next_request, time.perf_counter()
         else:
             self._free.append(link)
             return
 
-        def then(good: bool | None) -> None:
-            if good is None:
+        def on_done(succeeded: bool | None) -> None:
+            if succeeded is None:
                 self.broken += 1
                 return
-            now_s, answers = time.perf_counter(), self.answers
-            answers.seconds = now_s - self.began_s
-            answers.took_ms[request.kind].append((now_s - due_s) * 1000)
-            answers.refused += not good
-            self.go_on(link)
+            now_s, responses = time.perf_counter(), self.responses
+            responses.seconds = now_s - self.started_s
+            responses.took_ms[request.kind].append((now_s - due_s) * 1000)
+            responses.refused += not succeeded
+            self.send_next(link)
 
-        link.ask(request, then)
+        link.send(request, on_done)
 
     def check(self) -> None:
-        """Raises LoadError: a connection broke, or the servers don't keep up."""
-        silent = time.perf_counter() - self.began_s > self.answers.seconds + _SILENT_S
-        if self.broken or silent or len(self.due) > _WAITING_MAX:
+        """Raise LoadError if a connection broke, or the servers do not keep up."""
+        timed_out = (
+            time.perf_counter() - self.started_s > self.responses.seconds + _RESPONSE_TIMEOUT_S
+        )
+        if self.broken or timed_out or len(self.due) > _WAITING_MAX:
             raise LoadError(
-                f"after {self.answers.count} answers, {self.broken} connections were broken and "
-                f"{len(self.due)} requests waited{' in vain' * silent}."
+                f"after {self.responses.count} responses, {self.broken} connections were broken "
+                f"and {len(self.due)} requests were queued{'; no server responds' * timed_out}."
             )
 
 
 class Load:
-    """Open connections to one server or several."""
+    """A pool of open connections to one or more servers."""
 
     def __init__(self, links: Sequence[Link]) -> None:
         self._free = deque(Random(1).sample(links, len(links)))
         self._count = len(links)
 
-    async def send(self, requests: Iterator[Request], rate_per_s: float | None = None) -> Answers:
-        """Send all, so many a second or as fast as they are answered, and await the answers.
+    async def send(self, requests: Iterator[Request], rate_per_s: float | None = None) -> Responses:
+        """Send requests at ``rate_per_s``, or as fast as possible, and wait for all responses.
 
         Raises:
             LoadError: a connection broke, or the servers don't keep up.
         """
         if rate_per_s is None:
-            sending = _Sending(self._free, requests)
+            run = _Run(self._free, requests)
             for link in [self._free.popleft() for _ in range(len(self._free))]:
-                sending.go_on(link)
+                run.send_next(link)
         else:
-            sending = _Sending(self._free, iter(()))
-            await self._send_at_times(sending, requests, rate_per_s)
-        while len(self._free) + sending.broken < self._count:
-            sending.check()
-            await asyncio.sleep(_LOOK_S)
-        sending.check()
-        return sending.answers
+            run = _Run(self._free, iter(()))
+            await self._send_at_times(run, requests, rate_per_s)
+        while len(self._free) + run.broken < self._count:
+            run.check()
+            await asyncio.sleep(_POLL_S)
+        run.check()
+        return run.responses
 
     async def _send_at_times(
-        self, sending: _Sending, requests: Iterator[Request], rate_per_s: float
+        self, run: _Run, requests: Iterator[Request], rate_per_s: float
     ) -> None:
-        now_s = sending.began_s
+        now_s = run.started_s
         for number, request in enumerate(requests):
-            while number > (now_s - sending.began_s) * rate_per_s:
+            while number > (now_s - run.started_s) * rate_per_s:
                 await asyncio.sleep(_TICK_S)
                 before_s, now_s = now_s, time.perf_counter()
-                sending.answers.late_ms.append((now_s - before_s - _TICK_S) * 1000)
-                sending.check()
-            sending.due.append((request, now_s))
+                run.responses.late_ms.append((now_s - before_s - _TICK_S) * 1000)
+                run.check()
+            run.due.append((request, now_s))
             if self._free:
-                sending.go_on(self._free.popleft())
+                run.send_next(self._free.popleft())
 
 
 @asynccontextmanager
 async def connected(endpoints: Sequence[Endpoint], each: int) -> AsyncIterator[Load]:
-    """So many connections to every endpoint, until the block is left. Raises LoadError."""
+    """Open ``each`` connections to every endpoint for a ``with`` block. Raises LoadError."""
     links: list[Link] = []
     try:
         for endpoint in endpoints:
             for _ in range(each):
-                links.append(await _link(endpoint))
+                links.append(await _connect(endpoint))
                 if endpoint.greeting:
-                    (await Load(links[-1:]).send(iter(endpoint.greeting))).all_good()
+                    (await Load(links[-1:]).send(iter(endpoint.greeting))).require_success()
         yield Load(links)
     finally:
         for link in links:
             link.close()
 
 
-async def _link(to: Endpoint) -> Link:
-    connecting = asyncio.get_running_loop().create_connection(Link, to.host, to.port, ssl=to.tls)
+async def _connect(endpoint: Endpoint) -> Link:
+    connecting = asyncio.get_running_loop().create_connection(
+        Link, endpoint.host, endpoint.port, ssl=endpoint.tls
+    )
     try:
         return (await connecting)[1]
     except OSError as error:
-        raise LoadError(f"{to.host}:{to.port} can't be connected to: {error}.") from error
+        raise LoadError(f"cannot connect to {endpoint.host}:{endpoint.port}: {error}.") from error

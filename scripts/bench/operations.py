@@ -32,14 +32,14 @@ _NOTES: Final = (
     "x bare: relative to one aiohttp + uvloop process that responds with the same bytes and does "
     "nothing else. Creates are compared with its POST, all other rows with its GET.",
 )
-_COMPARED: Final = (
+_COMPARISON_NOTE: Final = (
     "This tree: its CPU time relative to that row's, as the median of the ratios within a round, ± "
     "its standard error."
 )
 
 
 def lines(row: Row, bare: Lane, here: Lane, others: Sequence[Lane]) -> Iterator[Line]:
-    """What each side of a row has cost, this tree first."""
+    """Yield the table rows of one operation, for this tree first and then the other versions."""
     for lane in (here, *others):
         took_ms, ours = sorted(lane.took_ms), lane is here
         yield {
@@ -72,13 +72,13 @@ async def measure_operations(
 
     Args:
         directory: An empty directory for all files.
-        documents: At least this many are loaded; None: DOCUMENTS.
+        documents: The minimum number of documents to load, or None for DOCUMENTS.
         versions: Source trees by name, this tree first.
         secure: Whether to measure this tree with TLS and tokens as well.
-        requests: Per burst.
+        requests: The number of requests per burst.
 
     Raises:
-        ClusterError: nothing that was started still runs.
+        ClusterError: The measurement failed. All started processes have been stopped.
     """
     notes, documents = list(machine(directory)), documents or DOCUMENTS
     clusters = {
@@ -94,31 +94,31 @@ async def measure_operations(
         for name, cluster in clusters.items():
             say(f"starting {name} ...")
             running.callback(cluster.close)
-            ours.append(await _loaded(name, cluster, texts))
+            ours.append(await _start_and_load(name, cluster, texts))
         bare = running.enter_context(bare_handler(clusters[THIS_TREE].http_url("a1"), texts))
         await measure_idle([[side.servers for side in ours]])
         found: list[Line] = []
         for row in rows:
             say(f"{row.title} ...")
-            found += await _measured(row, [bare, *ours], rounds, requests)
+            found += await _measure_row(row, [bare, *ours], rounds, requests)
     notes.insert(
         0,
         f"3 nodes, 3 copies, every write synced before it is acknowledged; {len(texts):,} "
         f"documents of 1 KB loaded. {rounds} rounds of {requests:,} requests over "
         f"{3 * CONNECTIONS} connections; a bulk request counts as {BULK_WEIGHT}.",
     )
-    notes[1:1] = [*_NOTES, *([_COMPARED] if len(ours) > 1 else [])]
+    notes[1:1] = [*_NOTES, *([_COMPARISON_NOTE] if len(ours) > 1 else [])]
     return Table("rows", found, notes)
 
 
-async def _loaded(name: str, cluster: Stele, texts: Sequence[str]) -> Side:
+async def _start_and_load(name: str, cluster: Stele, texts: Sequence[str]) -> Side:
     cluster.up()
     servers, nodes = cluster.serving()
     material = await cluster.load(nodes, texts)
     return Side(name, servers, lambda row: Work(nodes, row.sent(material), row.documents))
 
 
-async def _measured(row: Row, sides: Sequence[Side], rounds: int, requests: int) -> list[Line]:
+async def _measure_row(row: Row, sides: Sequence[Side], rounds: int, requests: int) -> list[Line]:
     lanes = [Lane(side.name, side.servers, work) for side in sides if (work := side.work(row))]
     await interleave(lanes, rounds, requests)
     bare, here, *others = lanes

@@ -1,7 +1,7 @@
-"""Results as tables: on a terminal, as JSON, and on a page between the marks that bear their name.
+"""Formats benchmark results as Markdown tables, and writes them into the docs.
 
-A page has ``<!-- NAME -->`` before a table and ``<!-- end of NAME -->`` behind it. What a person
-wrote around them stays.
+A page marks a table's place with ``<!-- NAME -->`` and ``<!-- end of NAME -->``. The text outside
+these markers is not changed.
 """
 
 import os
@@ -35,10 +35,12 @@ Line = dict[str, str | float]
 
 
 class PageError(Exception):
-    """A page has no place for a result. The message is one whole sentence."""
+    """A page lacks the markers for a result. The message is a complete sentence."""
 
 
 class Table(msgspec.Struct, frozen=True):
+    """The rows and notes of one benchmark."""
+
     name: str
     rows: list[Line]
     notes: list[str] = []
@@ -55,9 +57,12 @@ class Table(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, rows=rows)
 
     def __str__(self) -> str:
-        """In Markdown, which a terminal shows as well."""
+        """Format the table as Markdown, aligned so that it is also readable in a terminal."""
         columns = list(dict.fromkeys(column for row in self.rows for column in row))
-        lines = [columns, *([_shown(row.get(name, "")) for name in columns] for row in self.rows)]
+        lines = [
+            columns,
+            *([_format_cell(row.get(name, "")) for name in columns] for row in self.rows),
+        ]
         widths = [max(3, *map(len, column)) for column in zip(*lines, strict=True)]
         texts = [isinstance(self.rows[0].get(name), str) for name in columns]
         cells = [
@@ -68,18 +73,18 @@ class Table(msgspec.Struct, frozen=True):
             "-" * (width - 1) + "-:"[not text] for width, text in zip(widths, texts, strict=True)
         ]
         shown = [f"| {' | '.join(line)} |" for line in (cells[0], rule, *cells[1:])]
-        return "\n".join([*shown, *([""] if self.notes else []), *map(_item, self.notes)])
+        return "\n".join([*shown, *([""] if self.notes else []), *map(_list_item, self.notes)])
 
 
-def _shown(value: str | float) -> str:
-    """A number with three digits that count, or all before its point."""
+def _format_cell(value: str | float) -> str:
+    """Format a number with three significant digits, or as an integer if it is 100 or more."""
     if isinstance(value, str):
         return value
     return f"{value:,.0f}" if isinstance(value, int) or value >= 100 else f"{value:.3g}"
 
 
-def _item(text: str) -> str:
-    """An item of a list, in lines that are not too long."""
+def _list_item(text: str) -> str:
+    """Format a Markdown list item, wrapped at 100 columns."""
     return fill(
         text,
         100,
@@ -91,34 +96,34 @@ def _item(text: str) -> str:
 
 
 def with_table(page: str, table: Table) -> str:
-    """A page with a table in its place. Raises PageError."""
+    """Return a page with the text between a table's markers replaced. Raises PageError."""
     begin, end = f"<!-- {table.name} -->\n", f"<!-- end of {table.name} -->"
     before, found, rest = page.partition(begin)
     _, closed, after = rest.partition(end)
     if not (found and closed):
-        raise PageError(f"no page has {begin.strip()} and {end}, between which the table goes.")
+        raise PageError(f"no page has the markers {begin.strip()} and {end}; add them.")
     return f"{before}{begin}{table.for_page()}\n{end}{after}"
 
 
 def lines_of(name: str) -> list[Line]:
-    """The lines of a table that stands on a page, with the numbers as they are shown."""
+    """Parse the rows of a table in the docs. The numbers are rounded as they are shown there."""
     page = next(text for page in PAGES if f"<!-- {name} -->" in (text := page.read_text("utf-8")))
     shown = page.partition(f"<!-- {name} -->")[2].partition("<!-- end of")[0].splitlines()
     columns, _, *lines = (
         [cell.strip() for cell in line.strip("|").split("|")] for line in shown if line[:1] == "|"
     )
-    return [dict(zip(columns, map(_number, line), strict=True)) for line in lines]
+    return [dict(zip(columns, map(_parse_cell, line), strict=True)) for line in lines]
 
 
-def _number(cell: str) -> str | float:
+def _parse_cell(cell: str) -> str | float:
     try:
         return float(cell.replace(",", "")) if "." in cell else int(cell.replace(",", ""))
     except ValueError:
         return cell
 
 
-def renew(table: Table) -> None:
-    """Put a table on the page that has a place for it, and its headline there. Raises PageError."""
+def write_to_docs(table: Table) -> None:
+    """Write a table into its page, and its headline into the README. Raises PageError."""
     mark = f"<!-- {table.name} -->"
     pages = {page: page.read_text(encoding="utf-8") for page in PAGES}
     page = next((page for page, text in pages.items() if mark in text), PAGES[0])
@@ -129,34 +134,36 @@ def renew(table: Table) -> None:
 
 
 def with_sentence(readme: str, sentence: str) -> str:
-    """The README with a sentence of its headline in the place of the one that begins alike."""
+    """Return the README with the headline sentence that has the same first word replaced."""
     headline = _HEADLINE.search(readme)
     flat = " ".join(headline[0].removeprefix("- ").split()) if headline else ""
     text, count = re.subn(rf"\b{sentence.partition(' ')[0]} .*?\.(?= )", sentence, flat, count=1)
     if headline is None or not count:
         raise PageError(f"the README has no place for the sentence {sentence!r}")
-    return f"{readme[: headline.start()]}{_item(text)}\n{readme[headline.end() :]}"
+    return f"{readme[: headline.start()]}{_list_item(text)}\n{readme[headline.end() :]}"
 
 
 def two_digits(value: float, rounded: Callable[[float], int]) -> str:
-    """A value rounded up or down, for more digits would be those of one day."""
+    """Round a value to two significant digits, because further digits vary between runs."""
     unit = 10.0 ** (floor(log10(value)) - 1)
     return f"{rounded(value / unit) * unit:,g}"
 
 
 def machine(directory: Path) -> Iterator[str]:
-    """What one must know of this machine to compare its numbers.
+    """Yield notes on the hardware, software and conditions of this measurement.
 
     Args:
         directory: Where nodes will write.
     """
     df = ["df", "--output=fstype", str(directory)]
     kind = subprocess.run(df, check=True, capture_output=True, text=True).stdout.split()[-1]
-    # Some architectures give no name there.
+    # Some architectures have no model name in /proc/cpuinfo.
     cpu = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text(encoding="utf-8"))
     cores, load = len(os.sched_getaffinity(0)), os.getloadavg()[0]
     memory_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    libraries = {"LevelDB": leveldb.__leveldb_version__} | {one: version(one) for one in _LIBRARIES}
+    libraries = {"LevelDB": leveldb.__leveldb_version__} | {
+        name: version(name) for name in _LIBRARIES
+    }
     yield (
         f"{cpu[1] if cpu else platform.machine()}, {cores} cores, {memory_bytes / 2**30:.0f} GiB, "
         f"{kind}, {platform.system()} {platform.release().partition('-')[0]}; Python "

@@ -1,4 +1,4 @@
-"""Measures several things side by side: each gets one burst of requests per round.
+"""Interleaved measurement: each lane (a request kind on some servers) gets one burst per round.
 
 Rules
 -----
@@ -26,19 +26,19 @@ from typing import Final, NamedTuple
 from scripts.bench.load import Load, connected
 from scripts.bench.servers import Servers, Work
 
-#: To each endpoint.
+#: Connections per endpoint.
 CONNECTIONS: Final = 11
 _BULK_CONNECTIONS: Final = 2
 #: A bulk request counts as this many single requests in a burst.
 BULK_WEIGHT: Final = 50
 #: How long the CPU use of idle servers is measured.
-_QUIET_S: Final = 3.0
+_IDLE_WINDOW_S: Final = 3.0
 #: The longest time that a burst may take on average: four times that of an idle machine.
 _BURST_S_MAX: Final = 0.6
 _REQUEST_S_MAX: Final = 0.0006
 #: Connections that were idle for longer are replaced, because HAProxy closes them after 16 s.
 _IDLE_S_MAX: Final = 12.0
-#: Loaded into each cluster by default.
+#: The default number of documents to load into each cluster.
 DOCUMENTS: Final = 420_000
 #: A median of fewer rounds has no standard error.
 ROUNDS_MIN: Final = 2
@@ -49,7 +49,7 @@ class Lane:
 
     def __init__(self, name: str, servers: Servers, work: Work) -> None:
         self.name = name
-        #: Per operation, by round.
+        #: The CPU microseconds per operation, with one entry for each round.
         self.cpu_us: list[float] = []
         self.balancer_cpu_us: list[float] = []
         self.generator_cpu_us: list[float] = []
@@ -83,15 +83,15 @@ class Lane:
         # Built in advance, so that the generator takes less CPU time from the servers.
         prepared = list(islice(work.requests, requests))
         balancer = work.balancer or Servers([])
-        began_s, balancer_s, own_s = time.monotonic(), balancer.cpu_s(), time.process_time()
-        answers, cpu_us = await self._servers.burst(load, iter(prepared), work.rate_per_s)
+        started_s, balancer_s, own_s = time.monotonic(), balancer.cpu_s(), time.process_time()
+        responses, cpu_us = await self._servers.burst(load, iter(prepared), work.rate_per_s)
         self._last_used_s = time.monotonic()
-        balancer_s += balancer.idle_cores * (time.monotonic() - began_s)
+        balancer_s += balancer.idle_cores * (time.monotonic() - started_s)
         self.generator_cpu_us.append((time.process_time() - own_s) * 1e6 / operations)
         self.balancer_cpu_us.append((balancer.cpu_s() - balancer_s) * 1e6 / operations)
         self.cpu_us.append(cpu_us / operations)
-        self.took_ms += [took_ms for kind in answers.took_ms.values() for took_ms in kind]
-        self.seconds += answers.seconds
+        self.took_ms += [took_ms for kind in responses.took_ms.values() for took_ms in kind]
+        self.seconds += responses.seconds
 
     def reset(self) -> None:
         self.cpu_us, self.balancer_cpu_us, self.generator_cpu_us = [], [], []
@@ -122,12 +122,12 @@ async def measure_idle(groups: Sequence[Sequence[Servers]]) -> None:
     The members of a group, such as two versions of one cluster, get the group's mean. Otherwise the
     noise of these few seconds would favour one member in every burst, however many rounds follow.
     """
-    everyone = [servers for group in groups for servers in group]
-    await asyncio.gather(*(servers.settle() for servers in everyone))
-    before_s = {servers: servers.cpu_s() for servers in everyone}
-    await asyncio.sleep(_QUIET_S)
+    all_servers = [servers for group in groups for servers in group]
+    await asyncio.gather(*(servers.settle() for servers in all_servers))
+    before_s = {servers: servers.cpu_s() for servers in all_servers}
+    await asyncio.sleep(_IDLE_WINDOW_S)
     for group in groups:
-        mean = fmean(servers.cpu_s() - before_s[servers] for servers in group) / _QUIET_S
+        mean = fmean(servers.cpu_s() - before_s[servers] for servers in group) / _IDLE_WINDOW_S
         for servers in group:
             servers.idle_cores = mean
 
@@ -143,15 +143,15 @@ class Ratio(NamedTuple):
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> Ratio:
-    """The ratio between the costs of two versions, both given round by round."""
+    """Return the median ratio between two series of per-round costs, with its standard error."""
     quotients = sorted(our / their for our, their in zip(ours, theirs, strict=True))
-    away = min(0.5, 1 / sqrt(len(quotients)))
-    below, above = (_between(quotients, 0.5 + side) for side in (-away, away))
+    spread = min(0.5, 1 / sqrt(len(quotients)))
+    below, above = (_interpolated_quantile(quotients, 0.5 + side) for side in (-spread, spread))
     return Ratio(median(quotients), (above - below) / 4)
 
 
-def _between(ordered: Sequence[float], share: float) -> float:
-    """The value at a share of the way through sorted values, between two of them if need be."""
+def _interpolated_quantile(ordered: Sequence[float], share: float) -> float:
+    """Return a quantile of sorted values, with linear interpolation."""
     position = share * (len(ordered) - 1)
     lower = int(position)
     upper = min(lower + 1, len(ordered) - 1)

@@ -44,7 +44,7 @@ class _Lane(NamedTuple):
         bursts = [(load, list(islice(requests, each))) for load, requests in self.streams]
         started_s, before_s = time.monotonic(), servers.cpu_s()
         for responses in await asyncio.gather(*(load.send(iter(sent)) for load, sent in bursts)):
-            responses.all_good()
+            responses.require_success()
         await servers.settle(0.05, 5.0)
         idle_s = servers.idle_cores * (time.monotonic() - started_s)
         self.cpu_us.append((servers.cpu_s() - before_s - idle_s) * 1e6 / _REQUESTS)

@@ -2,10 +2,9 @@
 
 Rules
 -----
-1. The bare handler answers with bytes that a cluster gave, so both send the same.
-2. Linux has a clock for each process, which counts the nanoseconds of all its threads, also of
-   those that have ended (``clock_getcpuclockid(3)``). What the kernel does in threads of its own,
-   such as writing back pages, is not included.
+1. The bare handler responds with bodies that a real node returned, so both send the same bytes.
+2. CPU time comes from Linux's per-process clock, which includes threads that have exited
+   (``clock_getcpuclockid(3)``). Work in kernel threads, such as page writeback, is not included.
 """
 
 import asyncio
@@ -21,53 +20,55 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from docservice.http.bodies import OPERATIONS_MAX
-from scripts.bench.load import Answers, Endpoint, Load, connected
+from scripts.bench.load import Endpoint, Load, Responses, connected
 from scripts.bench.requests import BARE, Material, Request, Row, all_succeed, bulk
 from scripts.stage.cluster import ClusterError, LocalCluster, call
 
-#: Servers that use so much more than at rest are not idle. Three nodes use 1 % of a core for gossip
-#: and deadlines.
+#: Servers count as busy if they use this many cores more than when idle. Three idle nodes use 1 %
+#: of a core for gossip and deadlines.
 _IDLE_CORES: Final = 0.05
 _ID: Final = re.compile(rb'"id":"([^"]+)"')
 
 
 class Servers:
-    """Processes that do something together."""
+    """A group of server processes whose CPU time is measured together."""
 
     def __init__(self, pids: Iterable[int], pause_s: float = 0.05) -> None:
         self.pids = list(pids)
         #: After a pause of this length, no work that a burst has caused is still pending.
         self._pause_s = pause_s
-        #: How many cores they keep busy when nobody asks them anything.
+        #: The number of cores that the servers use when idle.
         self.idle_cores = 0.0
 
     def cpu_s(self) -> float:
-        """Seconds of processor time since they started. Raises ClusterError."""
+        """Return the total CPU seconds of the processes since they started. Raises ClusterError."""
         return sum(map(_cpu_ns, self.pids)) / 1e9
 
     async def settle(self, window_s: float = 0.5, within_s: float = 60.0) -> None:
-        """Wait until they are idle: late replicas have answered, compactions have ended.
+        """Wait until the servers are idle: slow replicas have responded and compactions are done.
 
-        Who is still busy after ``within_s`` does background work, which is part of what it costs.
+        The wait ends after ``within_s``. Work that continues longer is background work, and counts
+        towards later measurements.
         """
         deadline_s, before_s = time.monotonic() + within_s, -1.0
-        most_s = (self.idle_cores + _IDLE_CORES) * window_s
-        while time.monotonic() < deadline_s and (now_s := self.cpu_s()) > before_s + most_s:
+        threshold_s = (self.idle_cores + _IDLE_CORES) * window_s
+        while time.monotonic() < deadline_s and (now_s := self.cpu_s()) > before_s + threshold_s:
             before_s = now_s
             await asyncio.sleep(window_s)
 
     async def burst(
         self, load: Load, requests: Iterator[Request], rate_per_s: float | None = None
-    ) -> tuple[Answers, float]:
-        """Send requests. Returns the answers, and the microseconds of processor time for all.
+    ) -> tuple[Responses, float]:
+        """Send requests, and return their results and the servers' total CPU microseconds.
 
-        It ends when the servers are idle again: late replicas and compactions belong to it.
+        The measurement lasts until the servers are idle again, so it includes slow replicas and
+        compactions.
         """
-        began_s, before_s = time.monotonic(), self.cpu_s()
-        answers = (await load.send(requests, rate_per_s)).all_good()
+        started_s, before_s = time.monotonic(), self.cpu_s()
+        responses = (await load.send(requests, rate_per_s)).require_success()
         await self.settle(self._pause_s, 5.0)
-        idle_s = self.idle_cores * (time.monotonic() - began_s)
-        return answers, (self.cpu_s() - before_s - idle_s) * 1e6
+        idle_s = self.idle_cores * (time.monotonic() - started_s)
+        return responses, (self.cpu_s() - before_s - idle_s) * 1e6
 
 
 def cpu_clock(pid: int) -> int:
@@ -79,55 +80,60 @@ def _cpu_ns(pid: int) -> int:
     try:
         return time.clock_gettime_ns(cpu_clock(pid))
     except OSError as error:
-        raise ClusterError(f"server process {pid} has ended in the middle of it.") from error
+        raise ClusterError(f"server process {pid} exited during the measurement.") from error
 
 
 class Work(NamedTuple):
-    """What a side is asked in a row."""
+    """The requests for one row of a table, and how to send them to one system."""
 
-    #: Each gets as many connections as the others.
+    #: The servers to connect to. Each gets the same number of connections.
     endpoints: Sequence[Endpoint]
-    #: Without end.
+    #: An endless stream of requests.
     requests: Iterator[Request]
-    #: Read or created by one request; an operation is one document.
+    #: The number of documents per request. An operation is one document.
     documents: int = 1
     #: The load balancer that listens at the endpoints, if any.
     balancer: Servers | None = None
-    #: To each endpoint; 0 for the default.
+    #: Connections per endpoint, or 0 for the default.
     connections: int = 0
-    #: None: each connection sends its next request as soon as it has the last response.
+    #: The open-loop request rate, or None for a closed loop.
     rate_per_s: float | None = None
 
 
 class Side(NamedTuple):
-    """Who takes part in a comparison."""
+    """One system in a comparison."""
 
     name: str
     servers: Servers
-    #: None: it has no part in a row.
+    #: Returns the work for a row, or None if the system does not support that row.
     work: Callable[[Row], Work | None]
 
 
 def endpoints(cluster: LocalCluster, nodes: Iterable[str] | None = None) -> list[Endpoint]:
-    """Where nodes of a local cluster serve documents; without names all of them."""
+    """Return the document API endpoints of some nodes of a local cluster, by default of all."""
     urls = map(cluster.http_url, cluster.nodes if nodes is None else nodes)
     return [Endpoint("127.0.0.1", urlsplit(url).port or 0) for url in urls]
 
 
 @contextmanager
 def bare_handler(url: str, texts: Sequence[str]) -> Iterator[Side]:
-    """The bare handler, which answers as the node at ``url`` does, until the block is left."""
+    """Run a bare handler that mimics the responses of the node at ``url``, for a ``with`` block."""
     created = call("POST", f"{url}/documents", {"content": texts[0]})
-    answers = call("GET", url + created.headers["Location"]), created
+    responses = call("GET", url + created.headers["Location"]), created
     material = Material([created.json["id"]], texts)
-    command = [sys.executable, "-m", "scripts.bench.bare", *(one.body.decode() for one in answers)]
-    # In a session of its own, so that Ctrl-C reaches only the run, which ends this process itself.
+    command = [
+        sys.executable,
+        "-m",
+        "scripts.bench.bare",
+        *(item.body.decode() for item in responses),
+    ]
+    # It gets its own session, so that Ctrl-C reaches only the benchmark, which then kills it.
     with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
         try:
             assert process.stdout is not None
             port = process.stdout.readline()
             if not port:
-                raise ClusterError("the bare handler did not start; what it said is above.")
+                raise ClusterError("the bare handler did not start; see its output above.")
             # As many connections as nodes get.
             endpoints = [Endpoint("127.0.0.1", int(port))] * 3
             get, post = BARE
@@ -152,26 +158,26 @@ async def fill(
     """Create documents, as the Python client does, and return their ids in any order.
 
     Args:
-        keyed: Whether they have keys, as the client's do. Databases hold votes then, too.
+        keyed: Whether to send keys, as the client does. Nodes then store votes too.
         key_prefix: The keys are this prefix followed by 0, 1, 2 and so on. Random by default.
     """
     ids: list[str] = []
-    left = iter(contents)
+    remaining = iter(contents)
     keys = map(f"{key_prefix or token_hex(12)}{{}}".format, count())
 
-    def note(received: bytes) -> bool | None:
-        good = all_succeed(received)
-        if good:
+    def collect_ids(received: bytes) -> bool | None:
+        succeeded = all_succeed(received)
+        if succeeded:
             ids.extend(map(bytes.decode, _ID.findall(received)))
-        return good
+        return succeeded
 
     def requests() -> Iterator[Request]:
-        while some := list(islice(left, OPERATIONS_MAX)):
-            creates = [{"op": "create", "content": text} for text in some]
+        while batch := list(islice(remaining, OPERATIONS_MAX)):
+            creates = [{"op": "create", "content": text} for text in batch]
             if keyed:
-                creates = [one | {"idempotency_key": next(keys)} for one in creates]
-            yield bulk(creates, query, token)._replace(judge=note)
+                creates = [create | {"idempotency_key": next(keys)} for create in creates]
+            yield bulk(creates, query, token)._replace(judge=collect_ids)
 
     async with connected(nodes, 1) as load:
-        (await load.send(requests())).all_good()
+        (await load.send(requests())).require_success()
     return ids

@@ -20,7 +20,7 @@ _Average = Callable[[Sequence[float]], float]
 
 
 def requests_table(results: Sequence[Result], plan: Plan, machine: Sequence[str]) -> Table:
-    """The cost of each kind of request. Medians keep compactions from favouring a row."""
+    """Build the table of CPU cost per request kind. Medians keep compactions from skewing a row."""
     lanes = {result.kind.name: result.lanes[THIS_TREE] for result in results}
     rows: list[Line] = []
     for result in results:
@@ -28,7 +28,7 @@ def requests_table(results: Sequence[Result], plan: Plan, machine: Sequence[str]
         to_plain = str(ratio(lane.cpu_us, lanes[kind.baseline].cpu_us)) if kind.baseline else ""
         line: Line = {"request": kind.title, "per second": _per_second(lane)}
         line |= {"node us": median(lane.cpu_us), "x plain": to_plain}
-        rows.append(line | _further_columns(result, median))
+        rows.append(line | _optional_columns(result, median))
     notes = [
         f"3 nodes, 3 copies, writes synced before they are acknowledged. {_method(results, plan)}",
         (
@@ -45,7 +45,7 @@ def requests_table(results: Sequence[Result], plan: Plan, machine: Sequence[str]
 
 
 def balancers_table(results: Sequence[Result], plan: Plan, machine: Sequence[str]) -> Table:
-    """The CPU time of the load balancers themselves. It has no rows if none was measured."""
+    """Build the table of the load balancers' own CPU time. It is empty if none was measured."""
     rows: dict[str, Line] = {}
     for kind, lanes, _ in results:
         if kind.balancer and not kind.connections:
@@ -60,7 +60,7 @@ def balancers_table(results: Sequence[Result], plan: Plan, machine: Sequence[str
 
 
 def default_table(results: Sequence[Result], plan: Plan, machine: Sequence[str]) -> Table:
-    """Throughput and latency of the cluster that ``make up`` starts, compactions included."""
+    """Build the throughput and latency table of the ``make up`` cluster, including compactions."""
     rows: list[Line] = []
     for result in results:
         lane = result.lanes[THIS_TREE]
@@ -72,7 +72,7 @@ def default_table(results: Sequence[Result], plan: Plan, machine: Sequence[str])
             "p99 ms": quantile(took_ms, 0.99) or 0.0,
             "node us": fmean(lane.cpu_us),
         }
-        rows.append(line | _further_columns(result, fmean))
+        rows.append(line | _optional_columns(result, fmean))
     notes = [
         (
             "2 regions of 3 nodes, 3 copies in each region, every write synced before it is "
@@ -87,7 +87,7 @@ def default_table(results: Sequence[Result], plan: Plan, machine: Sequence[str])
 
 
 def headline(results: Sequence[Result]) -> str:
-    """The sentence for the README; empty unless all rows of the default cluster were measured."""
+    """Return the README's sentence, or "" unless all rows of the default cluster were measured."""
     rates = {kind: two_digits(_per_second(lanes[THIS_TREE]), floor) for kind, lanes, _ in results}
     if not rates.keys() >= set(DEFAULT_CLUSTER):
         return ""
@@ -99,8 +99,8 @@ def headline(results: Sequence[Result]) -> str:
     )
 
 
-def _further_columns(result: Result, average: _Average) -> Line:
-    """The load balancer's time, the native core's share, and comparisons with other versions."""
+def _optional_columns(result: Result, average: _Average) -> Line:
+    """Return the optional columns: load balancer CPU, native share, and other versions."""
     here, has_balancer = result.lanes[THIS_TREE], bool(result.kind.balancer)
     line: Line = {}
     if result.native_share is not None:

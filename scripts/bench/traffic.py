@@ -35,15 +35,19 @@ _REPLICATED_WITHIN_S: Final = 900.0
 
 
 class Plan(NamedTuple):
+    """The versions to measure, and the size of the measurement."""
+
     #: Source trees by name, this tree first.
     versions: Mapping[str, Path]
     documents: int
     rounds: int
-    #: Per burst.
+    #: The number of requests per burst.
     requests: int
 
 
 class Result(NamedTuple):
+    """The measurements of one kind of request."""
+
     kind: Kind
     #: By version, this tree first.
     lanes: Mapping[str, Lane]
@@ -84,7 +88,7 @@ async def measure_kinds(
     """Start the clusters that ``kinds`` need in an empty directory, measure, and stop them.
 
     Raises:
-        ClusterError: nothing that was started still runs.
+        ClusterError: The measurement failed. All started processes have been stopped.
     """
     texts = list(contents(plan.documents, Random(1)))
     with ExitStack() as running:
@@ -102,10 +106,10 @@ async def measure_kinds(
         gc.freeze()
         running.callback(gc.unfreeze)
         results = []
-        for what, is_create in (("reads", False), ("creates", True)):
-            if some := [kind for kind in kinds if kind.is_create == is_create]:
-                say(f"measuring {what} ...")
-                results += await _side_by_side(some, targets, plan)
+        for label, is_create in (("reads", False), ("creates", True)):
+            if group := [kind for kind in kinds if kind.is_create == is_create]:
+                say(f"measuring {label} ...")
+                results += await _side_by_side(group, targets, plan)
     return results
 
 
@@ -125,11 +129,11 @@ async def _start(
     nodes, endpoints = cluster.serving()
     material = await cluster.load(endpoints, texts)
     if len(cluster.regions) > 1:
-        cluster.wait_level(_REPLICATED_WITHIN_S)
+        cluster.wait_replicated(_REPLICATED_WITHIN_S)
     reads = KINDS[0].requests(material, Random(0))
     async with connected(endpoints, CONNECTIONS) as load:
         count = max(1, round(_WARM_UP_SHARE * len(texts))) * len(endpoints)
-        (await load.send(islice(reads, count))).all_good()
+        (await load.send(islice(reads, count))).require_success()
     started = {name: running.enter_context(cluster.balancer(name)) for name in balancers}
     return _Target(cluster, nodes, endpoints, material, started)
 
@@ -164,7 +168,7 @@ async def _present_tokens(work: Work, tokens: int) -> None:
     """Let every node verify every token's signature, which it does once per token."""
     for endpoint in work.endpoints if tokens else ():
         async with connected([endpoint], CONNECTIONS) as load:
-            (await load.send(islice(work.requests, tokens))).all_good()
+            (await load.send(islice(work.requests, tokens))).require_success()
 
 
 async def _native_share(kind: Kind, target: _Target, plan: Plan) -> float | None:
@@ -173,7 +177,7 @@ async def _native_share(kind: Kind, target: _Target, plan: Plan) -> float | None
         return None
     work = target.work(kind)
     async with connected(work.endpoints, CONNECTIONS) as load:
-        (await load.send(islice(work.requests, plan.requests))).all_good()
+        (await load.send(islice(work.requests, plan.requests))).require_success()
     await asyncio.sleep(_METRICS_DELAY_S)
     served = target.cluster.requests_by_path() - before
     return served["native"] / served.total() if served else None

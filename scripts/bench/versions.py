@@ -19,13 +19,13 @@ def check_out(commit: str, cache: Path) -> Path:
 
     The directory is kept, so that later runs skip the build. Raises ClusterError.
     """
-    # Nothing that begins with a dash is an option here.
+    # --end-of-options keeps a name that starts with a dash from being parsed as an option.
     name = ["rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
     found = subprocess.run(
         ["git", "-C", str(ROOT), *name], capture_output=True, text=True, check=False
     )
     if found.returncode:
-        raise ClusterError(f"{commit!r} is no commit of {ROOT}; `git log` lists them.")
+        raise ClusterError(f"{commit!r} is not a commit of {ROOT}; `git log` lists them.")
     full_hash = found.stdout.strip()
     tree = cache.resolve() / f"{full_hash}-{sys.implementation.cache_tag}"
     if tree.exists():
@@ -53,9 +53,9 @@ def build_core(tree: Path) -> None:
     has_script = (tree / "setup.py").exists()
     setup = ["setup.py"] if has_script else ["-c", "import setuptools; setuptools.setup()"]
     command = [sys.executable, *setup, "--quiet", "build_ext", "--inplace"]
-    done = subprocess.run(command, cwd=tree, check=False, capture_output=True, text=True)
+    result = subprocess.run(command, cwd=tree, check=False, capture_output=True, text=True)
     if not any(native.glob("*.so")):
         raise ClusterError(
             "the native core of the other version could not be built. Install a C++ compiler and "
-            f"the headers of LevelDB, Snappy and OpenSSL.\n{done.stdout}{done.stderr}"
+            f"the headers of LevelDB, Snappy and OpenSSL.\n{result.stdout}{result.stderr}"
         )

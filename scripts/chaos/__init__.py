@@ -1,1 +1,1 @@
-"""Breaks a cluster of real processes by a plan, while clients use it, and judges what they saw."""
+"""Injects planned faults into a local cluster under load, and verifies the clients' results."""

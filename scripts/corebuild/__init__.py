@@ -14,5 +14,5 @@ the behaviour.
     notices.py        the licence notices of the linked libraries
     cache.py, commands.py          cached downloads; running programs
 
-The rule: this runs before anything is installed, so it imports only the standard library.
+This package runs before anything is installed, so it imports only the standard library.
 """

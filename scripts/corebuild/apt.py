@@ -1,4 +1,4 @@
-"""The second source: this system's apt sources, unpacked into the cache instead of installed."""
+"""The apt toolchain: libraries from this system's apt sources, unpacked into the cache."""
 
 import platform
 import shutil
@@ -68,7 +68,7 @@ def _download(packages: list[str], report: Report, root: Path) -> None:
 
 
 def _download_with_private_lists(packages: list[str], root: Path) -> None:
-    """Update lists of our own, which apt verifies with the system's keys as usual."""
+    """Download with private package lists, which apt still verifies with the system's keys."""
     state = root / "apt"
     (state / "lists" / "partial").mkdir(parents=True)
     (state / "apt.conf").write_text(_PRIVATE_CONFIG)

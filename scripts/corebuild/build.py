@@ -17,13 +17,13 @@ from scripts.corebuild.toolchain import BUNDLE
 NATIVE: Final = ROOT / "kvnode" / "native"
 MODULE: Final = "core.abi3.so"
 NOTICES: Final = "core.licenses.txt"
-#: ``kvnode.native`` shows its text when there is no core.
+#: The reason for a failed build, which ``kvnode.native`` reports when there is no core.
 FAILURE: Final = "core.failure.txt"
 OUTPUTS: Final = (MODULE, NOTICES, FAILURE, BUNDLE)
 
 
 def build(target: Path, options: Options, report: Report, source: Path = NATIVE) -> None:
-    """Replace the outputs of an earlier build in ``target``. An outdated core never stays."""
+    """Build the core into ``target``. The previous core is removed even if the build fails."""
     target.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=target, prefix="core.draft-") as scratch:
         draft = Path(scratch).absolute()

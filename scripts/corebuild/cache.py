@@ -19,9 +19,11 @@ def digest(*parts: str | bytes) -> str:
 
 @dataclass(frozen=True)
 class Cache:
+    """A directory of downloads, with a lock for each entry."""
+
     directory: Path
     may_download: bool
-    #: Tells the user what is being downloaded.
+    #: Reports download progress to the user.
     report: Report
 
     def entry(self, name: str, download: Callable[[Path], None]) -> Path:

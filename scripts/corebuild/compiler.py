@@ -46,7 +46,7 @@ class Compiler:
 
     @cached_property
     def _fingerprint(self) -> str:
-        """Changes with the compiler, its flags, and the headers of the libraries."""
+        """A digest of the compiler version, its flags, and the libraries' headers."""
         version = run(*self.toolchain.compiler, "--version")
         return digest(*self._command, version, run(*self._command, "-E", "-P", _PROBE))
 

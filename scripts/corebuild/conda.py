@@ -1,4 +1,4 @@
-"""The third source: packages from conda-forge, pinned by hash, with a compiler if needed."""
+"""The conda-forge toolchain: packages that are pinned by hash, with a compiler if needed."""
 
 import json
 import os
@@ -32,6 +32,8 @@ _LICENCES: Final = {
 
 
 class Pin(TypedDict):
+    """One pinned conda package."""
+
     #: "libraries", "compiler" or "python".
     group: str
     #: Relative to the channel, as in linux-64/name-version-build.conda.
@@ -72,7 +74,7 @@ def toolchain(options: Options, cache: Cache, *, with_compiler: bool) -> Toolcha
 def _pins() -> list[Pin]:
     pins: dict[str, list[Pin]] = json.loads(PINS.read_text(encoding="utf-8"))
     if platform.libc_ver()[0] != "glibc":
-        raise BuildError("its packages need Linux with glibc")
+        raise BuildError("conda-forge packages need Linux with glibc")
     if (subdir := SUBDIRS.get(platform.machine())) not in pins:
         raise BuildError(f"no packages are pinned for {platform.machine()}")
     return pins[subdir]
@@ -93,13 +95,13 @@ def _download(pins: list[Pin], cache: Cache, root: Path) -> None:
 
 
 def _install_rattler(report: Report, target: Path) -> None:
-    """Install it on demand: as a build requirement it would be fetched by every installation."""
+    """Install py-rattler on demand. As a build requirement, every install would download it."""
     report(f"downloading with pip: {RATTLER}, which installs conda packages")
     # The environment may have no pip, or hide it from a build. Python ships one for ensurepip.
     bundled = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
     wheels = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or bundled).glob("pip-*.whl")
-    what = ("--quiet", "--no-deps", "--no-compile", "--only-binary=:all:", RATTLER)
+    pip_arguments = ("--quiet", "--no-deps", "--no-compile", "--only-binary=:all:", RATTLER)
     run(
-        *(sys.executable, "-m", "pip", "install", "--target", target, *what),
+        *(sys.executable, "-m", "pip", "install", "--target", target, *pip_arguments),
         environment={"PYTHONPATH": os.pathsep.join(map(str, wheels)), "PIP_USER": "0"},
     )

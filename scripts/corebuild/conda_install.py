@@ -40,7 +40,7 @@ async def install(root: Path, pins: list[dict[str, Any]]) -> None:
 
 
 def keep_licences(root: Path) -> None:
-    """Move the licence files out of the unpacked packages, and delete the rest of those."""
+    """Keep the licence files of the unpacked packages, and delete everything else in them."""
     (root / "licences").mkdir()
     for licences in (root / "packages").glob("*/info/licenses"):
         licences.rename(root / "licences" / licences.parents[1].name.rsplit("-", 2)[0])

@@ -13,6 +13,8 @@ SOURCES: Final = ("system", "apt", "conda")
 
 @dataclass(frozen=True)
 class Options:
+    """The build options, parsed from the environment."""
+
     cache: Path
     sources: tuple[str, ...] = SOURCES
     offline: bool = False

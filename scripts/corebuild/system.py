@@ -1,4 +1,4 @@
-"""The first source: a compiler and static libraries that are installed on this system."""
+"""The system toolchain: the compiler and static libraries that are already installed."""
 
 import shutil
 from pathlib import Path

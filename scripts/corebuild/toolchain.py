@@ -14,7 +14,9 @@ BUNDLE: Final = "core.libs"
 
 @dataclass(frozen=True)
 class Toolchain:
-    #: Completes "built with ...".
+    """A C++ compiler command, with the flags and libraries for building the core."""
+
+    #: The name for the message "built the native core with ...".
     description: str
     compiler: tuple[str, ...]
     compile_flags: tuple[str, ...] = ()

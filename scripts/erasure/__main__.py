@@ -1,4 +1,4 @@
-"""Shows on real nodes that erased and expired content leaves every file: ``make erasure``."""
+"""Verifies that erased and expired content is removed from every file: ``make erasure``."""
 
 import tempfile
 import time
@@ -15,7 +15,7 @@ from scripts.stage.cluster import ClusterError, LocalCluster
 
 def main(
     deadline_s: Annotated[
-        float, typer.Option(min=20, help="The erasure deadline in the second scenario.")
+        float, typer.Option(min=20, help="Erasure deadline of the second scenario, in seconds.")
     ] = 30.0,
 ) -> None:
     """Erase documents in two regions under faults, and search all files for them.

@@ -31,8 +31,8 @@ _Sample = tuple[float, str, float]
 
 
 def main(
-    documents: Annotated[int, typer.Option(min=1000, help="How many to store.")] = 2_000_000,
-    deadline_s: Annotated[float, typer.Option(min=10, help="The erasure deadline.")] = 240.0,
+    documents: Annotated[int, typer.Option(min=1000, help="Number of documents.")] = 2_000_000,
+    deadline_s: Annotated[float, typer.Option(min=10, help="Erasure deadline in seconds.")] = 240.0,
 ) -> None:
     """Erase 1 % of the documents, and report bytes rewritten, time and client latency."""
     config = "[replication]\ncopies = 1\n[storage]\nballast_bytes = 0\n"
@@ -42,22 +42,25 @@ def main(
         closing(LocalCluster(Path(directory), nodes=1, config=config)) as cluster,
     ):
         cluster.up()
-        chance, ids = Random(0), list[str]()
+        rng, ids = Random(0), list[str]()
         for _ in range(documents // _BULK):
-            contents = (chance.randbytes(_CONTENT_BYTES // 2).hex() for _ in range(_BULK))
-            results = _bulk(cluster, [{"op": "create", "content": one} for one in contents])
+            contents = (rng.randbytes(_CONTENT_BYTES // 2).hex() for _ in range(_BULK))
+            results = _bulk(cluster, [{"op": "create", "content": text} for text in contents])
             ids += [result["id"] for result in results]
-        chance.shuffle(ids)
+        rng.shuffle(ids)
         erased, kept = ids[: len(ids) // 100], ids[len(ids) // 100 :]
         erased_s = time.monotonic()
         for at in range(0, len(erased), _BULK):
             page = erased[at : at + _BULK]
-            _bulk(cluster, [{"op": "delete", "id": one, "erase": True} for one in page])
+            _bulk(
+                cluster,
+                [{"op": "delete", "id": document_id, "erase": True} for document_id in page],
+            )
         # LevelDB finishes the compactions that the load has caused.
         time.sleep(max(0.0, erased_s + deadline_s / 4 - time.monotonic()))
         files = (cluster.var.root / "nodes" / _NODE).iterdir()
         stored_bytes = sum(path.stat().st_size for path in files)
-        samples = _use_until_rewritten(cluster, kept, erased_s + 2 * deadline_s)
+        samples = _measure_until_rewritten(cluster, kept, erased_s + 2 * deadline_s)
         ended_s, (event,) = time.monotonic(), cluster.events(_NODE, "erasure.completed")
     typer.echo(f"{len(ids):,} documents in {stored_bytes / 1e6:,.0f} MB, {len(erased):,} erased")
     typer.echo(
@@ -66,8 +69,16 @@ def main(
     typer.echo(f"gone {ended_s - erased_s:.0f} s after the erasure; deadline: {deadline_s:g} s")
     started_s = ended_s - event["duration_s"] - 1
     for method, name in (("GET", "reads"), ("POST", "creates")):
-        before = [took for at, how, took in samples if how == method and at + took < started_s]
-        during = [took for at, how, took in samples if how == method and at + took >= started_s]
+        before = [
+            latency_s
+            for at, sent_method, latency_s in samples
+            if sent_method == method and at + latency_s < started_s
+        ]
+        during = [
+            latency_s
+            for at, sent_method, latency_s in samples
+            if sent_method == method and at + latency_s >= started_s
+        ]
         typer.echo(f"{name:<8} before: {_quantiles(before)}   during: {_quantiles(during)}")
 
 
@@ -81,7 +92,9 @@ def _bulk(cluster: LocalCluster, operations: Sequence[object]) -> list[dict[str,
     return results
 
 
-def _use_until_rewritten(cluster: LocalCluster, ids: list[str], limit_s: float) -> list[_Sample]:
+def _measure_until_rewritten(
+    cluster: LocalCluster, ids: list[str], limit_s: float
+) -> list[_Sample]:
     samples: list[_Sample] = []
     body = json.dumps({"content": "x" * _CONTENT_BYTES})
     address = cluster.http_url(_NODE).removeprefix("http://")

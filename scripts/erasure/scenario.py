@@ -21,8 +21,8 @@ from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 
 _OTHER_DOCUMENTS: Final = 500
 _STRICT: Final = "consistency=quorum"
-#: How long a test waits instead of holding a busy machine to the deadline.
-_PATIENCE_S: Final = 90.0
+#: Extra time for quick runs, because a busy test machine may miss the deadline.
+_GRACE_S: Final = 90.0
 
 
 def configuration(copies: int, deadline_s: float | None) -> str:
@@ -36,6 +36,8 @@ def configuration(copies: int, deadline_s: float | None) -> str:
 
 
 class Secret(NamedTuple):
+    """A test document, with the byte strings that would reveal it in a file."""
+
     name: str
     key: str
     id: str
@@ -43,7 +45,7 @@ class Secret(NamedTuple):
 
 
 class Scenario:
-    """The scenarios on a running cluster of two regions, with one node more than copies in each.
+    """The erasure scenarios. They need two regions, each with one node more than replicas.
 
     Args:
         is_quick: Leave out the steps that need a fast machine, and some that take long.
@@ -60,24 +62,26 @@ class Scenario:
         self._keys = (f"key-{number}" for number in count())
 
     def by_command(self) -> None:
-        """``stele erase`` clears the nodes that are up, and succeeds only when all are."""
+        """Check that ``stele erase`` clears the live nodes, and succeeds only when all are up."""
         cluster = self._cluster
         self._create_others()
         erased = [self._create("replicated", self._holder)]
         if not self._is_quick:
             erased.append(self._create("deleted before", self._holder))
             self._request("DELETE", f"/{erased[-1].id}")
-        kept = self._back_up_and_break(erased)
+        kept = self._back_up_and_disrupt(erased)
         erased.append(self._create_pending("in a hint and the outbox"))
         self._expect_on(self._holder, erased[-1])
         for secret in erased:
             receipt = self._erase(secret, exit_code=1)
             states = {node["node"]: node["state"] for node in receipt["nodes"]}
             pending = [node for node, state in states.items() if state != "confirmed"]
-            _require(pending == self._away(), f"the receipt has {states}")
+            _require(pending == self._unavailable_nodes(), f"the receipt has {states}")
         removed_from = receipt["nodes"][0]["removed_from"]
         _require("outbox" in removed_from, f"the receipt names {removed_from}")
-        self._say(f"stele erase: exit code 1, and {', '.join(self._away())} are pending")
+        self._say(
+            f"stele erase: exit code 1, and {', '.join(self._unavailable_nodes())} are pending"
+        )
         self._expect_gone(erased, self._directories_of_running())
         self._heal()
         if not self._is_quick:
@@ -89,12 +93,12 @@ class Scenario:
         self._expect_backup_cleared(erased, kept)
 
     def by_deadline(self, deadline_s: float) -> None:
-        """Erased, deleted and expired content leaves every running node without a command."""
+        """Check that erased, deleted and expired content leaves the disks by the deadline."""
         cluster, ttl_s = self._cluster, 1 if self._is_quick else round(deadline_s / 2)
         self._create_others()
         erased, deleted = (self._create(name, self._holder) for name in ("erased", "deleted"))
         ended = [erased, deleted, self._create("expired", self._holder, ttl_s)]
-        kept = self._back_up_and_break(ended[:2] if self._is_quick else ended)
+        kept = self._back_up_and_disrupt(ended[:2] if self._is_quick else ended)
         ended.append(self._create_pending("expired in a hint and the outbox", ttl_s))
         expired_s = time.monotonic() + ttl_s
         ended.append(self._create_pending("erased in a hint and the outbox"))
@@ -110,7 +114,7 @@ class Scenario:
         # With two copies, the only replica that is left would not be ready after a restart.
         victim = self._holder if self._is_quick else self._neighbour
         cluster.kill(victim)
-        cluster.start_at_once(victim)
+        cluster.start_in_background(victim)
         self._say(f"{victim} was killed with SIGKILL and restarted before the deadline")
         self._expect_gone(ended, self._directories_of_running(), due_s)
         self._heal()
@@ -143,11 +147,11 @@ class Scenario:
         return Secret(name, key, created["id"], traces_of(content.encode(), fingerprint))
 
     def _create_pending(self, name: str, ttl_s: int = 0) -> Secret:
-        key = next(self._keys_without(self._holder))
+        key = next(self._keys_not_owned_by(self._holder))
         return self._create(name, self._holder, ttl_s, key)
 
-    def _keys_without(self, node: str) -> Iterator[str]:
-        """Yield keys of whose documents a node is no replica, so that all its neighbours are."""
+    def _keys_not_owned_by(self, node: str) -> Iterator[str]:
+        """Yield keys whose replicas are all the nodes of the region except ``node``."""
         cluster_id = bytes.fromhex(self._cluster.var.settings().cluster_id)
         owners = self._cluster.view(node, "ring")["owners"]
         for key in self._keys:
@@ -157,20 +161,23 @@ class Scenario:
 
     def _erase(self, secret: Secret, exit_code: int) -> dict[str, Any]:
         name = [secret.id] if exit_code else ["--key", secret.key]
-        done = self._cluster.stele("erase", *name, "-o", "json", exit_code=exit_code)
-        receipt: dict[str, Any] = json.loads(done.stdout)
+        result = self._cluster.stele("erase", *name, "-o", "json", exit_code=exit_code)
+        receipt: dict[str, Any] = json.loads(result.stdout)
         _require(receipt["id"] == secret.id, f"the receipt is for {receipt['id']}")
         return receipt
 
     # Faults
 
-    def _away(self) -> list[str]:
+    def _unavailable_nodes(self) -> list[str]:
         return [self._down, *self._cluster.regions["b"]]
 
-    def _back_up_and_break(self, replicated: Sequence[Secret]) -> Secret:
-        """Returns a document that is never deleted, to show that the search still finds content."""
+    def _back_up_and_disrupt(self, replicated: Sequence[Secret]) -> Secret:
+        """Take a backup, kill one node, and freeze region b.
+
+        Returns a document that is never deleted, to show that the search still finds content.
+        """
         cluster, kept = self._cluster, self._create("kept", self._holder)
-        cluster.wait_level()
+        cluster.wait_replicated()
         cluster.stele("backup", str(self._backup))
         for secret in replicated:
             regions = {path.parent.name[0] for path, _ in search(cluster.var.root, secret.traces)}
@@ -180,7 +187,9 @@ class Scenario:
         cluster.kill(self._down)
         for node in cluster.regions["b"]:
             cluster.send_signal(node, signal.SIGSTOP)
-        wait_until(lambda: {*self._away()} <= cluster.status(self._holder)["apart"].keys())
+        wait_until(
+            lambda: {*self._unavailable_nodes()} <= cluster.status(self._holder)["apart"].keys()
+        )
         self._say(f"{self._down} is killed, and region b is frozen")
         return kept
 
@@ -207,7 +216,11 @@ class Scenario:
         return self._cluster.var.root / "nodes" / node
 
     def _directories_of_running(self) -> list[Path]:
-        return [self._directory(node) for node in self._cluster.nodes if node not in self._away()]
+        return [
+            self._directory(node)
+            for node in self._cluster.nodes
+            if node not in self._unavailable_nodes()
+        ]
 
     def _expect_on(self, node: str, secret: Secret) -> None:
         status = self._cluster.status
@@ -221,19 +234,25 @@ class Scenario:
         self, gone: Sequence[Secret], directories: Sequence[Path], due_s: float | None = None
     ) -> None:
         """Require that no file has a trace: now, or at the monotonic time ``due_s``."""
-        traces = {f"{kind} of {one.name!r}": t for one in gone for kind, t in one.traces.items()}
+        traces = {
+            f"{kind} of {secret.name!r}": trace
+            for secret in gone
+            for kind, trace in secret.traces.items()
+        }
 
         def found() -> list[str]:
-            return [f"{name} in {at}" for one in directories for at, name in search(one, traces)]
+            return [
+                f"{name} in {file}" for root in directories for file, name in search(root, traces)
+            ]
 
         if due_s is not None and self._is_quick:
-            while found() and time.monotonic() < due_s + _PATIENCE_S:
+            while found() and time.monotonic() < due_s + _GRACE_S:
                 time.sleep(0.5)
         elif due_s is not None:
             time.sleep(max(0.0, due_s - time.monotonic()))
         left = found()
         _require(not left, "; ".join(left))
-        places = ", ".join(str(one.relative_to(self._cluster.directory)) for one in directories)
+        places = ", ".join(str(root.relative_to(self._cluster.directory)) for root in directories)
         when = "" if due_s is None else " at the deadline"
         self._say(f"no trace of {len(gone)} documents{when} in {places}")
 
@@ -245,6 +264,6 @@ class Scenario:
         self._request("GET", f"/{kept.id}?{_STRICT}")
 
 
-def _require(condition: object, otherwise: str) -> None:
+def _require(condition: object, message: str) -> None:
     if not condition:
-        raise ClusterError(otherwise)
+        raise ClusterError(message)

@@ -22,11 +22,11 @@ _LOG_HEADER_BYTES: Final = 7
 _SNAPPY: Final = 1
 #: A literal's tag from this value on gives the size of its length instead of the length.
 _LONG_LITERAL: Final = 60
-_MORE: Final = 0x80
+_VARINT_CONTINUES: Final = 0x80
 
 
 def traces_of(content: bytes, fingerprint: bytes = b"") -> dict[str, bytes]:
-    """Return, by name, the byte strings that would give a content away."""
+    """Return the byte strings that would reveal a document's content, by name."""
     checksum = hashlib.sha256(content).digest()
     traces = {
         "content": content,
@@ -48,13 +48,13 @@ def search(directory: Path, traces: Mapping[str, bytes]) -> list[tuple[Path, str
         with suppress(FileNotFoundError):
             found = []
             for path in sorted(path for path in directory.rglob("*") if path.is_file()):
-                forms = list(_forms(path))
+                forms = list(_raw_and_decoded(path))
                 names = [name for name, trace in traces.items() if any(trace in f for f in forms)]
                 found += [(path, name) for name in names]
             return found
 
 
-def _forms(path: Path) -> Iterator[bytes]:
+def _raw_and_decoded(path: Path) -> Iterator[bytes]:
     raw = path.read_bytes()
     yield raw
     if path.suffix == ".zst":
@@ -67,12 +67,12 @@ def _forms(path: Path) -> Iterator[bytes]:
 
 def _log_fragments(log: bytes) -> Iterator[bytes]:
     for block_at in range(0, len(log), _LOG_BLOCK_BYTES):
-        at, end = block_at, min(len(log), block_at + _LOG_BLOCK_BYTES)
+        offset, end = block_at, min(len(log), block_at + _LOG_BLOCK_BYTES)
         # Type 0 is preallocated space.
-        while at + _LOG_HEADER_BYTES <= end and log[at + 6]:
-            length = int.from_bytes(log[at + 4 : at + 6], "little")
-            at += _LOG_HEADER_BYTES + length
-            yield log[at - length : at]
+        while offset + _LOG_HEADER_BYTES <= end and log[offset + 6]:
+            length = int.from_bytes(log[offset + 4 : offset + 6], "little")
+            offset += _LOG_HEADER_BYTES + length
+            yield log[offset - length : offset]
 
 
 def _compressed_blocks(table: bytes) -> Iterator[bytes]:
@@ -80,47 +80,47 @@ def _compressed_blocks(table: bytes) -> Iterator[bytes]:
     (_, _, index_at, index_bytes), _ = _varints(footer, 0, 4)
     index = table[index_at : index_at + index_bytes]
     if table[index_at + index_bytes] == _SNAPPY:
-        index = _unsnappy(index)
+        index = _snappy_decompress(index)
     restarts = int.from_bytes(index[-4:], "little")
-    at = 0
-    while at < len(index) - 4 * (restarts + 1):
-        (_, key_bytes, value_bytes), at = _varints(index, at, 3)
-        (block_at, block_bytes), _ = _varints(index, at + key_bytes, 2)
-        at += key_bytes + value_bytes
+    offset = 0
+    while offset < len(index) - 4 * (restarts + 1):
+        (_, key_bytes, value_bytes), offset = _varints(index, offset, 3)
+        (block_at, block_bytes), _ = _varints(index, offset + key_bytes, 2)
+        offset += key_bytes + value_bytes
         if table[block_at + block_bytes] == _SNAPPY:
-            yield _unsnappy(table[block_at : block_at + block_bytes])
+            yield _snappy_decompress(table[block_at : block_at + block_bytes])
 
 
-def _unsnappy(packed: bytes) -> bytes:
-    (size,), at = _varints(packed, 0, 1)
+def _snappy_decompress(packed: bytes) -> bytes:
+    (size,), offset = _varints(packed, 0, 1)
     plain = bytearray()
-    while at < len(packed):
-        kind, upper = packed[at] & 3, packed[at] >> 2
+    while offset < len(packed):
+        kind, upper = packed[offset] & 3, packed[offset] >> 2
         extra = (max(0, upper - _LONG_LITERAL + 1), 1, 2, 4)[kind]
-        number = int.from_bytes(packed[at + 1 : at + 1 + extra], "little")
-        at += 1 + extra
+        number = int.from_bytes(packed[offset + 1 : offset + 1 + extra], "little")
+        offset += 1 + extra
         if kind == 0:
             length = (number if extra else upper) + 1
-            plain += packed[at : at + length]
-            at += length
+            plain += packed[offset : offset + length]
+            offset += length
             continue
-        length, back = (
+        length, distance = (
             (upper + 1, number) if kind > 1 else (4 + upper % 8, upper >> 3 << 8 | number)
         )
         # A copy may overlap with its own output.
-        plain += (plain[-back:][:length] * (length // back + 1))[:length]
+        plain += (plain[-distance:][:length] * (length // distance + 1))[:length]
     assert len(plain) == size, "the block is not Snappy"
     return bytes(plain)
 
 
-def _varints(data: bytes, at: int, count: int) -> tuple[list[int], int]:
-    """Return ``count`` numbers from ``at`` on, and the position behind them."""
+def _varints(data: bytes, offset: int, count: int) -> tuple[list[int], int]:
+    """Decode ``count`` varints at an offset, and return them with the offset after them."""
     numbers = []
     for _ in range(count):
         number = shift = 0
-        while data[at] & _MORE:
-            number |= (data[at] ^ _MORE) << shift
-            at, shift = at + 1, shift + 7
-        numbers.append(number | data[at] << shift)
-        at += 1
-    return numbers, at
+        while data[offset] & _VARINT_CONTINUES:
+            number |= (data[offset] ^ _VARINT_CONTINUES) << shift
+            offset, shift = offset + 1, shift + 7
+        numbers.append(number | data[offset] << shift)
+        offset += 1
+    return numbers, offset

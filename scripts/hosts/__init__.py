@@ -1,8 +1,8 @@
-"""A secure cluster on hosts of its own, built and run as docs/deploy.md says: ``make hosts``.
+"""Deploys a secure cluster on test hosts, as docs/deploy.md describes: ``make hosts``.
 
-    network.py    hosts on one machine: network namespaces, joined by a bridge
-    releases.py   what is installed on them: wheels of the last release and of this tree
-    __main__.py   what happens, and what the client saw of it
+    network.py    the test hosts: network namespaces, joined by a bridge
+    releases.py   builds and installs wheels of the last release and of this tree
+    __main__.py   the steps, and their effect on clients
 
 Two checks need no namespaces, and run on loopback:
 
@@ -10,5 +10,5 @@ Two checks need no namespaces, and run on loopback:
     large.py      documents of 1 MB through every path that copies records
     loopback.py   the commands and requests that both use
 
-The rule: nothing of this machine's own network is touched, and nothing is left behind.
+The scripts never change this machine's own network, and leave nothing behind.
 """

@@ -1,7 +1,7 @@
 """Sends documents of 1,000,000 random bytes through every path that copies records.
 
-After each step the checksums are compared, on each replica's own disk where that is the point. Run
-it with ``make large-check``.
+After each step, the script compares checksums, and checks that the replicas have the documents on
+their own disks. Run it with ``make large-check``.
 """
 
 import argparse
@@ -40,34 +40,36 @@ def _create(cluster: Loopback, numbers: range) -> dict[str, str]:
         content = random.Random(number).randbytes(CONTENT_BYTES_MAX)
         body: dict[str, object] = {"content": base64.b64encode(content).decode()}
         body |= {"encoding": "base64", **({"ttl_seconds": 86_400} if number % 2 else {})}
-        answer = call("POST", cluster.url("a1", "/documents?w=quorum"), body)
-        check(answer.status == 201, f"a create returned {answer.status}: {answer.body[:300]!r}")
-        return answer.json["id"], checksum(content)
+        response = call("POST", cluster.url("a1", "/documents?w=quorum"), body)
+        check(
+            response.status == 201, f"a create returned {response.status}: {response.body[:300]!r}"
+        )
+        return response.json["id"], checksum(content)
 
     with ThreadPoolExecutor(_CLIENTS) as pool:
         return dict(pool.map(create, numbers))
 
 
-def _compare(cluster: Loopback, node: str, expected: Mapping[str, str]) -> None:
+def _verify_through(cluster: Loopback, node: str, expected: Mapping[str, str]) -> None:
     """Read every document through a node."""
     for document, wanted in expected.items():
-        answer = call("GET", cluster.url(node, f"/documents/{document}"))
-        check(answer.status == 200, f"{node} returned {answer.status}: {answer.body[:300]!r}")
-        found = checksum(base64.b64decode(answer.json["content"]))
-        check(found == wanted, f"{document} has other content on {node}")
+        response = call("GET", cluster.url(node, f"/documents/{document}"))
+        check(response.status == 200, f"{node} returned {response.status}: {response.body[:300]!r}")
+        found = checksum(base64.b64decode(response.json["content"]))
+        check(found == wanted, f"{document} has the wrong content on {node}")
 
 
 def _wait_for_copies(cluster: Loopback, nodes: tuple[str, ...], copies: int) -> None:
-    """Wait until nodes hold so many live documents in total, on their own disks."""
+    """Wait until these nodes store ``copies`` live documents in total."""
 
-    def held() -> int:
+    def stored_count() -> int:
         return sum(cluster.status(node)["documents_estimate"] for node in nodes)
 
-    wait_until(lambda: held() == copies, 180.0)
+    wait_until(lambda: stored_count() == copies, 180.0)
 
 
 def _replicate(cluster: Loopback, count: int) -> dict[str, str]:
-    """Hints, repair, a second region, a rebuild, a layout change and a bulk delete."""
+    """Exercise hints, repair, a second region, a rebuild, a layout change and a bulk delete."""
     cluster.stele("stop", "a3")
     expected = _create(cluster, range(count))
     hinted = cluster.status("a1")["hints"]["a3"]["count"]
@@ -76,18 +78,18 @@ def _replicate(cluster: Loopback, count: int) -> dict[str, str]:
     cluster.stele("up")
     _wait_for_copies(cluster, ("a3",), count)
     cluster.wait_settled(*_NODES)
-    _compare(cluster, "a3", expected)
+    _verify_through(cluster, "a3", expected)
     say(f"hints ({hinted} documents) and repair ({count - hinted}): ok")
 
     _wait_for_copies(cluster, _NODES[3:], 3 * count)
-    _compare(cluster, "b2", expected)
+    _verify_through(cluster, "b2", expected)
     say("second region: ok")
 
     cluster.stele("stop", "a2")
     cluster.stele("replace", "a2")
     cluster.wait_settled(*_NODES)
     _wait_for_copies(cluster, ("a2",), count)
-    _compare(cluster, "a2", expected)
+    _verify_through(cluster, "a2", expected)
     say("rebuild: ok")
 
     cluster.stele("layout", "stage", "--add", "a4")
@@ -95,22 +97,22 @@ def _replicate(cluster: Loopback, count: int) -> dict[str, str]:
     _wait_for_copies(cluster, ("a1", "a2", "a3", "a4"), 3 * count)
     moved = cluster.status("a4")["documents_estimate"]
     check(moved, "the new node got no documents")
-    _compare(cluster, "a4", expected)
+    _verify_through(cluster, "a4", expected)
     say(f"layout change ({moved} documents moved): ok")
 
-    doomed = [*expected][: count // 2]
-    body = {"operations": [{"op": "delete", "id": document} for document in doomed]}
+    to_delete = [*expected][: count // 2]
+    body = {"operations": [{"op": "delete", "id": document} for document in to_delete]}
     results = call("POST", cluster.url("b1", "/documents/_bulk?w=all"), body).json["results"]
-    check(all(one["status"] < 300 for one in results), f"the bulk delete failed: {results}")
-    _wait_for_copies(cluster, (*_NODES, "a4"), 6 * (count - len(doomed)))
-    say(f"bulk delete of {len(doomed)}: ok")
-    return {document: one for document, one in expected.items() if document not in doomed}
+    check(all(result["status"] < 300 for result in results), f"the bulk delete failed: {results}")
+    _wait_for_copies(cluster, (*_NODES, "a4"), 6 * (count - len(to_delete)))
+    say(f"bulk delete of {len(to_delete)}: ok")
+    return {document: digest for document, digest in expected.items() if document not in to_delete}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--port-base", type=int, default=18_000)
-    parser.add_argument("--documents", type=int, default=64)
+    parser.add_argument("--port-base", type=int, default=18_000, help="First port to use.")
+    parser.add_argument("--documents", type=int, default=64, help="Number of documents.")
     arguments = parser.parse_args()
     config = _CONFIG.format(hint_bytes=arguments.documents * CONTENT_BYTES_MAX // 2)
     with TemporaryDirectory(prefix="stele-large-") as name:
@@ -132,7 +134,7 @@ def main() -> int:
                 other.up(config, "--nodes", "3", "--regions", "1", "--like", str(first.var))
                 stack.callback(other.stele, "down")
                 other.stele(*command)
-                _compare(other, "a2", expected)
+                _verify_through(other, "a2", expected)
                 say(f"{label}: ok")
     return 0
 

@@ -1,4 +1,4 @@
-"""Commands and requests for a cluster on loopback, which may run another release than this one."""
+"""Commands and requests for a cluster on loopback, which may run a different release."""
 
 import hashlib
 import os
@@ -16,8 +16,8 @@ def say(text: str) -> None:
     sys.stdout.flush()
 
 
-def check(holds: object, problem: str) -> None:
-    if not holds:
+def check(condition: object, problem: str) -> None:
+    if not condition:
         raise ClusterError(problem)
 
 
@@ -26,7 +26,7 @@ def checksum(content: bytes) -> str:
 
 
 class Loopback:
-    """A cluster in ``var``, whose nodes have the ports that ``stele up --port-base`` gives them."""
+    """A cluster in the directory ``var``, with the ports of ``stele up --port-base``."""
 
     def __init__(self, var: Path, port_base: int) -> None:
         self.var = var
@@ -35,13 +35,16 @@ class Loopback:
     def stele(
         self, *arguments: str, env: Mapping[str, str] = os.environ, exit_code: int = 0
     ) -> str:
-        """Run a command of the release that ``env`` finds, and return its output."""
+        """Run ``stele`` from the release on ``env``'s PYTHONPATH, and return its output."""
         command = [sys.executable, "-P", "-m", "cluster", *arguments, "--var", str(self.var)]
-        done = subprocess.run(
+        result = subprocess.run(
             command, env=env, capture_output=True, text=True, check=False, timeout=600
         )
-        output = done.stdout + done.stderr
-        check(done.returncode == exit_code, f"{arguments} exited with {done.returncode}:\n{output}")
+        output = result.stdout + result.stderr
+        check(
+            result.returncode == exit_code,
+            f"{arguments} exited with {result.returncode}:\n{output}",
+        )
         return output
 
     def up(self, config: str, *options: str, env: Mapping[str, str] = os.environ) -> None:

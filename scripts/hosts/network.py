@@ -1,7 +1,7 @@
-"""Hosts on one machine: network namespaces, each with an address of its own.
+"""Test hosts on one machine: network namespaces, each with its own address.
 
-They are joined by a bridge in one more namespace. So their addresses can't collide with those of
-this machine, which has no link to them.
+A bridge in a separate namespace connects them. The machine itself has no link to them, so their
+addresses cannot collide with its own.
 """
 
 import os
@@ -17,97 +17,97 @@ _TABLE: Final = "stele_cut"
 
 
 class NetworkError(Exception):
-    """The hosts can't be made. The message is one whole sentence."""
+    """The test hosts could not be created. The message is a complete sentence."""
 
 
 def missing() -> str:
-    """What this machine lacks for such hosts; empty if it lacks nothing."""
+    """Return why this machine cannot create test hosts, or "" if it can."""
     for program, package in (("ip", "iproute2"), ("nft", "nftables")):
         if which(program) is None:
             return f"{program} is not installed (Debian's package {package})"
     if os.geteuid() != 0:
-        return "only root may make network namespaces"
+        return "only root may create network namespaces"
     name = f"stele{os.getpid()}-try"
-    if _done(["ip", "netns", "add", name]):
+    if _try_run(["ip", "netns", "add", name]):
         return "this system does not allow network namespaces"
-    _done(["ip", "netns", "del", name])
+    _try_run(["ip", "netns", "del", name])
     return ""
 
 
 class Network:
-    """Some hosts, and the commands that run on them."""
+    """A set of test hosts on one bridge."""
 
     def __init__(self) -> None:
         self._prefix = f"stele{os.getpid()}-"
         self._hosts: set[str] = set()
-        self._made = 0
+        self._port_count = 0
 
     def open(self) -> None:
-        switch = self._space(_SWITCH)
+        switch = self._namespace(_SWITCH)
         _run("ip", "netns", "add", switch)
         _run("ip", "-n", switch, "link", "add", "bridge", "type", "bridge")
         _run("ip", "-n", switch, "link", "set", "bridge", "up")
 
     def add(self, name: str, address: str) -> None:
         """Add a host. ``address`` is in 10.0.0.0/24."""
-        space, port = self._space(name), f"p{self._made}"
-        _run("ip", "netns", "add", space)
+        namespace, port = self._namespace(name), f"p{self._port_count}"
+        _run("ip", "netns", "add", namespace)
         self._hosts.add(name)
-        self._made += 1
-        switch = ("-n", self._space(_SWITCH))
-        _run("ip", *switch, "link", "add", port, "type", "veth", "peer", "eth0", "netns", space)
+        self._port_count += 1
+        switch = ("-n", self._namespace(_SWITCH))
+        _run("ip", *switch, "link", "add", port, "type", "veth", "peer", "eth0", "netns", namespace)
         _run("ip", *switch, "link", "set", port, "master", "bridge", "up")
-        _run("ip", "-n", space, "addr", "add", f"{address}/24", "dev", "eth0")
+        _run("ip", "-n", namespace, "addr", "add", f"{address}/24", "dev", "eth0")
         for link in ("eth0", "lo"):
-            _run("ip", "-n", space, "link", "set", link, "up")
+            _run("ip", "-n", namespace, "link", "set", link, "up")
 
     def on(self, name: str, command: Sequence[str | Path]) -> list[str]:
-        """The command that runs another one on a host, in the same process."""
-        return ["ip", "netns", "exec", self._space(name), *map(str, command)]
+        """Return a command line that executes ``command`` on a host, keeping the same pid."""
+        return ["ip", "netns", "exec", self._namespace(name), *map(str, command)]
 
     def cut(self, name: str) -> None:
-        """Drop every packet that comes to a host, without a word to the sender."""
+        """Silently drop every packet that arrives at a host."""
         chain = "type filter hook input priority 0; policy accept;"
         rules = f'table inet {_TABLE} {{\nchain input {{\n{chain}\niif "eth0" drop\n}}\n}}\n'
         subprocess.run(self.on(name, ["nft", "-f", "-"]), input=rules, text=True, check=True)
 
-    def mend(self, name: str) -> None:
-        """End what ``cut`` has begun."""
+    def reconnect(self, name: str) -> None:
+        """Undo ``cut``, so that the host receives packets again."""
         subprocess.run(self.on(name, ["nft", "delete", "table", "inet", _TABLE]), check=True)
 
     def remove(self, name: str) -> None:
-        """Remove a host. Its processes must have ended."""
+        """Remove a host. Its processes must have exited."""
         self._hosts.discard(name)
-        _done(["ip", "netns", "del", self._space(name)])
+        _try_run(["ip", "netns", "del", self._namespace(name)])
 
     def close(self) -> None:
         for name in list(self._hosts):
             self.remove(name)
-        _done(["ip", "netns", "del", self._space(_SWITCH)])
+        _try_run(["ip", "netns", "del", self._namespace(_SWITCH)])
 
-    def _space(self, name: str) -> str:
+    def _namespace(self, name: str) -> str:
         return self._prefix + name
 
 
 @contextmanager
 def network() -> Iterator[Network]:
-    """A network without hosts, which is removed at the end. Raises NetworkError."""
+    """Create an empty network, and remove it when the block exits. Raises NetworkError."""
     if reason := missing():
-        raise NetworkError(f"{reason}, so there are no test hosts.")
-    made = Network()
+        raise NetworkError(f"{reason}, so the test hosts cannot be created.")
+    created = Network()
     try:
-        made.open()
-        yield made
+        created.open()
+        yield created
     finally:
-        made.close()
+        created.close()
 
 
 def _run(*command: str) -> None:
-    if error := _done(command):
+    if error := _try_run(command):
         raise NetworkError(f"`{' '.join(command)}` failed: {error}.")
 
 
-def _done(command: Sequence[str]) -> str:
-    """What a command said when it failed; empty if it did not."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    return (done.stderr.strip() or str(done.returncode)) if done.returncode else ""
+def _try_run(command: Sequence[str]) -> str:
+    """Run a command, and return its error output if it fails, or else ""."""
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    return (result.stderr.strip() or str(result.returncode)) if result.returncode else ""

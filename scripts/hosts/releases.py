@@ -1,7 +1,7 @@
-"""What is installed on the hosts: wheels of the last release and of this tree.
+"""Builds and installs wheels of the last release and of the working tree, for the test hosts.
 
-A wheel lies in a directory of its own and uses the libraries of the environment that runs this
-script, so that nothing is downloaded.
+Each wheel is installed in its own directory, and uses the libraries of the environment that runs
+this script, so that nothing is downloaded.
 """
 
 import os
@@ -17,12 +17,14 @@ RELEASED: Final = "8609ff15"
 
 
 class Release(NamedTuple):
+    """An installed build of Stele."""
+
     version: str
     directory: Path
 
     @property
     def environment(self) -> Mapping[str, str]:
-        """The environment in which it is found, and no checkout."""
+        """The environment variables with which this build runs instead of the checkout."""
         path = f"{self.directory / 'bin'}:{os.environ['PATH']}"
         return {**os.environ, "PYTHONPATH": str(self.directory), "PATH": path}
 
@@ -36,7 +38,7 @@ def install(directory: Path) -> tuple[Release, Release]:
 
 
 def install_released(directory: Path) -> Release:
-    """Build and install the last release from the git history, unless the directory has it."""
+    """Build and install the last release from the git history, unless it is already installed."""
     target = directory / f"stele-{RELEASED}"
     if target.exists():
         return Release(RELEASED, target)

@@ -26,7 +26,7 @@ _LARGE: Final = "\n[documents]\ncontent_bytes_max = 100000\n"
 
 
 class Nodes(Loopback):
-    """Nodes that are started one by one, each with a release of its own."""
+    """Nodes that are started individually, so that each can run a different release."""
 
     def __init__(self, var: Path, port_base: int, regions: int) -> None:
         super().__init__(var, port_base)
@@ -40,7 +40,7 @@ class Nodes(Loopback):
             "--directory": self.var / "nodes" / node,
             "--node": node,
         }
-        arguments = [str(word) for option in options.items() for word in option]
+        arguments = [str(part) for option in options.items() for part in option]
         with self.log(node).open("wb") as log:
             command = [sys.executable, "-P", "-m", "kvnode", "run", *arguments]
             self._running[node] = subprocess.Popen(command, env=env, stdout=log, stderr=log)
@@ -55,6 +55,7 @@ class Nodes(Loopback):
             process.wait(300)
 
     def roll(self, env: Mapping[str, str], *nodes: str) -> None:
+        """Restart nodes one at a time, with the release of ``env``."""
         for node in nodes:
             self.stop(node)
             self.start(node, env)
@@ -67,14 +68,14 @@ class Load(threading.Thread):
     def __init__(self, nodes: Nodes) -> None:
         super().__init__()
         self._nodes = nodes
-        self._is_over = threading.Event()
+        self._stopping = threading.Event()
         #: By id, the acknowledged content; None after an acknowledged delete.
         self.expected: dict[str, str | None] = {}
         self.failed = 0
 
     def run(self) -> None:
         for number in count():
-            if self._is_over.wait(0.1):
+            if self._stopping.wait(0.1):
                 return
             names = self._nodes.names
             node, content = names[number % len(names)], f"document {number}"
@@ -89,18 +90,18 @@ class Load(threading.Thread):
 
     def _send(self, method: str, node: str, path: str, body: object = None) -> Answer | None:
         with suppress(OSError, HTTPException):
-            answer = call(method, self._nodes.url(node, f"/documents{path}?w=quorum"), body)
-            if answer.status < 300:
-                return answer
+            response = call(method, self._nodes.url(node, f"/documents{path}?w=quorum"), body)
+            if response.status < 300:
+                return response
         self.failed += 1
         return None
 
     def end(self) -> None:
-        self._is_over.set()
+        self._stopping.set()
         self.join()
 
 
-def _new_calls(nodes: Nodes, node: str) -> dict[str, Answer]:
+def _send_new_feature_requests(nodes: Nodes, node: str) -> dict[str, Answer]:
     """Send one request for each feature that needs the new format."""
     url = nodes.url(node, "/documents")
     first, second = (call("POST", f"{url}?w=quorum", {"content": "x"}).json["id"] for _ in "12")
@@ -115,28 +116,30 @@ def _new_calls(nodes: Nodes, node: str) -> dict[str, Answer]:
 
 
 def _check_rejected(nodes: Nodes, node: str, *, large: bool) -> None:
-    for name, answer in _new_calls(nodes, node).items():
+    for name, response in _send_new_feature_requests(nodes, node).items():
         if name != "large content" or large:
-            is_named = answer.status == 409 and b"stele upgrade finalize" in answer.body
-            check(is_named, f"{name} before finalizing: {answer.status} {answer.body!r}")
+            has_remedy = response.status == 409 and b"stele upgrade finalize" in response.body
+            check(has_remedy, f"{name} before finalizing: {response.status} {response.body!r}")
 
 
 def _check_documents(nodes: Nodes, expected: Mapping[str, str | None]) -> None:
     for node in nodes.names[::3]:
-        left = dict(expected)
+        remaining = dict(expected)
 
-        def has_all(node: str = node, left: dict[str, str | None] = left) -> bool:
-            for document, content in list(left.items()):
-                answer = call("GET", nodes.url(node, f"/documents/{document}?r=all"))
-                found = answer.json["content"] if answer.status == 200 else answer.status
+        def has_all(node: str = node, remaining: dict[str, str | None] = remaining) -> bool:
+            for document, content in list(remaining.items()):
+                response = call("GET", nodes.url(node, f"/documents/{document}?r=all"))
+                found = response.json["content"] if response.status == 200 else response.status
                 if found == (410 if content is None else content):
-                    del left[document]
-            return not left
+                    del remaining[document]
+            return not remaining
 
         try:
             wait_until(has_all)
         except ClusterError as error:
-            raise ClusterError(f"{node} lacks {len(left)} writes: {[*left][:5]}") from error
+            raise ClusterError(
+                f"{node} lacks {len(remaining)} writes: {[*remaining][:5]}"
+            ) from error
 
 
 def _upgrade(nodes: Nodes, old: Mapping[str, str]) -> None:
@@ -165,19 +168,21 @@ def _upgrade(nodes: Nodes, old: Mapping[str, str]) -> None:
     _check_rejected(nodes, last, large=True)
     say(nodes.stele("upgrade", "status"))
     say(nodes.stele("upgrade", "finalize"))
-    for name, answer in _new_calls(nodes, last).items():
-        check(answer.status < 300, f"{name} after finalizing: {answer.status} {answer.body!r}")
+    for name, response in _send_new_feature_requests(nodes, last).items():
+        check(
+            response.status < 300, f"{name} after finalizing: {response.status} {response.body!r}"
+        )
 
 
 def _check_locked_out(nodes: Nodes, old: Mapping[str, str]) -> None:
-    """The old release neither opens the data nor joins with an empty disk."""
+    """Check that the old release can neither open finalized data nor join with an empty disk."""
     cluster_file = nodes.var / "cluster.toml"
     cluster_file.write_text(cluster_file.read_text("utf-8").replace(_LARGE, ""), "utf-8")
     nodes.stop("a2")
     code = nodes.start("a2", old).wait(300)
-    said = nodes.log("a2").read_text("utf-8")
-    check(code and "format version 5" in said, f"the old release exited with {code}: {said}")
-    say(f"== the old release on finalized data\n{said.splitlines()[-1]}")
+    output = nodes.log("a2").read_text("utf-8")
+    check(code and "format version 5" in output, f"the old release exited with {code}: {output}")
+    say(f"== the old release on finalized data\n{output.splitlines()[-1]}")
     directory = nodes.var / "nodes" / "a2"
     directory.rename(nodes.var / "a2-lost")
     create = [sys.executable, "-P", "-m", "kvnode.storage", "--cluster-file", str(cluster_file)]
@@ -185,7 +190,9 @@ def _check_locked_out(nodes: Nodes, old: Mapping[str, str]) -> None:
     nodes.start("a2", old)
     wait_until(lambda: "stele upgrade finalize" in nodes.log("a2").read_text("utf-8"), 300.0)
     lines = nodes.log("a2").read_text("utf-8").splitlines()
-    say(f"== the old release on an empty disk\n{next(one for one in lines if 'finalize' in one)}")
+    say(
+        f"== the old release on an empty disk\n{next(line for line in lines if 'finalize' in line)}"
+    )
     nodes.roll(os.environ, "a2")
     nodes.wait_settled(*nodes.names)
     view = call("GET", nodes.url("a2", "/admin/upgrade", admin=True)).json
@@ -194,9 +201,9 @@ def _check_locked_out(nodes: Nodes, old: Mapping[str, str]) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--port-base", type=int, default=18_000)
-    parser.add_argument("--regions", type=int, choices=(1, 2), default=2)
-    parser.add_argument("--releases", type=Path, help="keep the built release here, for next time")
+    parser.add_argument("--port-base", type=int, default=18_000, help="First port to use.")
+    parser.add_argument("--regions", type=int, choices=(1, 2), default=2, help="Number of regions.")
+    parser.add_argument("--releases", type=Path, help="Directory that caches the built release.")
     arguments = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="stele-upgrade-")))
@@ -220,7 +227,7 @@ def main() -> int:
     deleted = [*load.expected.values()].count(None)
     say(
         f"Nothing lost: {len(load.expected) - deleted} documents are there and {deleted} stay "
-        f"deleted. {load.failed} requests failed, in a load that also addresses stopped nodes."
+        f"deleted. {load.failed} requests failed, including those sent to stopped nodes."
     )
     return 0
 

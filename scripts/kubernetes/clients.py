@@ -10,7 +10,7 @@ from typing import Final
 from scripts.kubernetes import ledger
 from scripts.kubernetes.release import NAME, TIMEOUT_S, Release
 from scripts.stage import load
-from scripts.stage.play import PROGRAM, Load, at_work
+from scripts.stage.play import LOAD_COMMAND, Load, running_load
 
 _POD: Final = "clients"
 _TOKEN: Final = f"{NAME}-token-shop"
@@ -71,7 +71,9 @@ def inside(release: Release) -> Iterator[Load]:
     """Run the load in a new pod."""
     start_pod(release)
     execute = ("kubectl", f"--namespace={release.namespace}", "exec", "-i", _POD, "--")
-    with at_work((*execute, "python", "-c", _source(load.__file__), *_OPTIONS, _PAUSE)) as running:
+    with running_load(
+        (*execute, "python", "-c", _source(load.__file__), *_OPTIONS, _PAUSE)
+    ) as running:
         yield running
 
 
@@ -83,5 +85,7 @@ def outside(release: Release) -> Iterator[Load]:
         for name, text in release.secret(_TOKEN).items():
             (Path(directory) / name).write_text(text, encoding="ascii")
         options = (f"--token={directory}/token", f"--ca={directory}/ca.crt", _PAUSE)
-        with at_work((*PROGRAM, f"https://{release.setup.address}:{port}", *options)) as running:
+        with running_load(
+            (*LOAD_COMMAND, f"https://{release.setup.address}:{port}", *options)
+        ) as running:
             yield running

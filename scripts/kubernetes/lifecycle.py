@@ -20,7 +20,7 @@ from scripts.kubernetes.release import (
     until,
 )
 from scripts.stage.cluster import ClusterError
-from scripts.stage.play import Play, say
+from scripts.stage.play import LoadMonitor, say
 
 _VALID_CONFIG: Final = "[http]\nidle_timeout_s = 80"
 _INVALID_CONFIG: Final = "[http]\nidle_timeout = 80"
@@ -35,8 +35,8 @@ print(connection.getresponse().status)
 """
 
 
-def succeeded(play: Play) -> bool:
-    return play.end() and not play.failures
+def succeeded(monitor: LoadMonitor) -> bool:
+    return monitor.end() and not monitor.failures
 
 
 def _expect_failure(action: Callable[[], object], text: str) -> None:
@@ -101,13 +101,15 @@ def lifecycle(setup: Setup, *, gitops: bool) -> bool:
         release.deploy(config=_VALID_CONFIG, storage={"size": "1Gi"}, backup={"size": "1Gi"})
         say("installed")
         with clients.inside(release) as load:
-            play = Play({"inside": load})
-            play.act("3 to 5 nodes", partial(release.deploy, nodes=5))
-            play.act("rollback while shrinking", partial(_roll_back_while_shrinking, release))
-            play.act("bad setting, pod restart", partial(_bad_setting, release))
-            play.act("StatefulSet replaced", partial(_replace_statefulset, release))
-            play.act("5 to 3 nodes", partial(_shrink, release))
-            return succeeded(play)
+            monitor = LoadMonitor({"inside": load})
+            monitor.run_step("3 to 5 nodes", partial(release.deploy, nodes=5))
+            monitor.run_step(
+                "rollback while shrinking", partial(_roll_back_while_shrinking, release)
+            )
+            monitor.run_step("bad setting, pod restart", partial(_bad_setting, release))
+            monitor.run_step("StatefulSet replaced", partial(_replace_statefulset, release))
+            monitor.run_step("5 to 3 nodes", partial(_shrink, release))
+            return succeeded(monitor)
 
 
 def restricted(setup: Setup) -> bool:
@@ -130,14 +132,14 @@ def restricted(setup: Setup) -> bool:
         )
         say("installed")
         with clients.inside(release) as load:
-            play = Play({"inside": load})
-            play.act("helm test", partial(release.run, "helm", "test", NAME, "--logs"))
-            play.act("backup", partial(release.run_job, "backup"))
-            play.act("restore in place", partial(release.run_job, "restore"))
-            play.act("3 to 4 nodes", partial(release.deploy, nodes=4))
-            play.act("4 to 3 nodes", partial(_shrink, release))
+            monitor = LoadMonitor({"inside": load})
+            monitor.run_step("helm test", partial(release.run, "helm", "test", NAME, "--logs"))
+            monitor.run_step("backup", partial(release.run_job, "backup"))
+            monitor.run_step("restore in place", partial(release.run_job, "restore"))
+            monitor.run_step("3 to 4 nodes", partial(release.deploy, nodes=4))
+            monitor.run_step("4 to 3 nodes", partial(_shrink, release))
             expect(release.secret(NAME) == {"password": "unrelated"}, "other Secrets are untouched")
-            return succeeded(play)
+            return succeeded(monitor)
 
 
 def _evict(release: Release, pod: str) -> None:
@@ -185,14 +187,14 @@ def faults(setup: Setup) -> bool:
         say("installed")
         with clients.inside(release) as inside, clients.outside(release) as outside:
             written = clients.write_ledger(release)
-            play = Play({"inside": inside, "outside": outside})
+            monitor = LoadMonitor({"inside": inside, "outside": outside})
             update = {"image": {"name": setup.later or setup.image}, "podLabels": {"round": "2"}}
-            play.act("rolling update", partial(release.deploy, **update))
-            play.act("pod evicted", partial(_evict, release, f"{NAME}-1"))
-            play.act("volume lost", partial(_lose_volume, release, f"{NAME}-2"))
-            play.act("tokens revoked", partial(_narrow_and_remove_token, release))
-            play.act("Secret deleted", partial(_lose_secret, release))
-            good = succeeded(play)
+            monitor.run_step("rolling update", partial(release.deploy, **update))
+            monitor.run_step("pod evicted", partial(_evict, release, f"{NAME}-1"))
+            monitor.run_step("volume lost", partial(_lose_volume, release, f"{NAME}-2"))
+            monitor.run_step("tokens revoked", partial(_narrow_and_remove_token, release))
+            monitor.run_step("Secret deleted", partial(_lose_secret, release))
+            good = succeeded(monitor)
         release.run("helm", "uninstall", NAME, *_WAIT)
         until("the pods are gone", lambda: not release.pods())
         release.deploy()
@@ -259,14 +261,14 @@ def upgrade(setup: Setup, *, gitops: bool) -> bool:
         say("installed the previous chart and image")
         new, old = ({"name": name} for name in (setup.image, setup.previous))
         with clients.inside(release) as load:
-            play = Play({"inside": load})
-            play.act("new chart, old image", partial(_upgrade_chart, release))
-            play.act("new image", partial(release.deploy, image=new))
+            monitor = LoadMonitor({"inside": load})
+            monitor.run_step("new chart, old image", partial(_upgrade_chart, release))
+            monitor.run_step("new image", partial(release.deploy, image=new))
             if gitops:
-                play.act("old image", partial(release.deploy, image=old))
+                monitor.run_step("old image", partial(release.deploy, image=old))
             else:
-                play.act("old chart and image", partial(_roll_back_chart, release))
-            play.act("new chart and image", partial(release.deploy, image=new))
-            play.act("finalize", partial(_finalize, release))
-            play.act("4 to 3 nodes", partial(_retire_and_shrink, release))
-            return succeeded(play)
+                monitor.run_step("old chart and image", partial(_roll_back_chart, release))
+            monitor.run_step("new chart and image", partial(release.deploy, image=new))
+            monitor.run_step("finalize", partial(_finalize, release))
+            monitor.run_step("4 to 3 nodes", partial(_retire_and_shrink, release))
+            return succeeded(monitor)

@@ -9,7 +9,7 @@ from kvnode.security.authority import new_authority
 from scripts.kubernetes import clients
 from scripts.kubernetes.lifecycle import succeeded
 from scripts.kubernetes.release import NAME, Object, Release, Setup, expect, namespace, until
-from scripts.stage.play import Play, say
+from scripts.stage.play import LoadMonitor, say
 
 _CREDENTIALS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 #: Authenticates over the Redis protocol, trusting only the certificate on standard input.
@@ -82,15 +82,15 @@ def backup(setup: Setup) -> bool:
         say("installed")
         with clients.inside(original) as load:
             written = clients.write_ledger(original)
-            play = Play({"original": load})
-            play.act("backup to S3", lambda: say(original.run_job("backup").strip()))
+            monitor = LoadMonitor({"original": load})
+            monitor.run_step("backup to S3", lambda: say(original.run_job("backup").strip()))
             before = _fingerprint(original)
-            play.act("Secrets copied", partial(_copy_secrets, original, drill))
-            play.act("restore drill", partial(_restore, original, drill, url, written))
+            monitor.run_step("Secrets copied", partial(_copy_secrets, original, drill))
+            monitor.run_step("restore drill", partial(_restore, original, drill, url, written))
             after = _fingerprint(original)
             changed = [key for key in before if before[key] != after[key]]
             say(f"compared the original's {', '.join(before)}; changed: {changed or 'nothing'}")
-            return succeeded(play) and not changed
+            return succeeded(monitor) and not changed
 
 
 def _new_identity(release: Release) -> dict[str, str]:
@@ -143,13 +143,13 @@ def regions(setup: Setup) -> bool:
         say("installed both regions")
         clients.start_pod(us)
         with clients.inside(eu) as load:
-            play = Play({"eu": load})
-            play.act("eu: 3 to 4 nodes", partial(eu.deploy, nodes=4, names=["eu.example"]))
+            monitor = LoadMonitor({"eu": load})
+            monitor.run_step("eu: 3 to 4 nodes", partial(eu.deploy, nodes=4, names=["eu.example"]))
             written = clients.write_ledger(us)
             until("us has replicated to eu", lambda: not clients.wrong_documents(eu, written))
-            play.act("us is deleted", partial(_lose_region, eu, us, written))
-            play.act("us is declared gone", partial(_forget_region, eu))
-            return succeeded(play) and not clients.wrong_documents(eu, written)
+            monitor.run_step("us is deleted", partial(_lose_region, eu, us, written))
+            monitor.run_step("us is declared gone", partial(_forget_region, eu))
+            return succeeded(monitor) and not clients.wrong_documents(eu, written)
 
 
 def _certificate(release: Release) -> str:

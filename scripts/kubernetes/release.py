@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from scripts.stage.cluster import ClusterError
-from scripts.stage.play import typed
+from scripts.stage.play import print_raw
 
 TREE: Final = Path(__file__).parents[2]
 #: The release's name. It differs from the chart's, so that a change of naming scheme is noticed.
@@ -119,11 +119,11 @@ class Release:
         chart = (NAME, str(self.chart), *files, "--values=-", *options)
         values = json.dumps(self.values)
         if self.gitops:
-            typed(f"$ helm template | kubectl apply  # {json.dumps(changes)}")
+            print_raw(f"$ helm template | kubectl apply  # {json.dumps(changes)}")
             manifests = self.run("helm", "template", *chart, stdin=values)
             self.kubectl("apply", "--filename=-", stdin=manifests)
         else:
-            typed(f"$ helm upgrade --install {' '.join(options)}  # {json.dumps(changes)}")
+            print_raw(f"$ helm upgrade --install {' '.join(options)}  # {json.dumps(changes)}")
             self.run("helm", "upgrade", "--install", *chart, stdin=values)
 
     def deploy(self, **changes: object) -> None:

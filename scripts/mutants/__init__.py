@@ -1,7 +1,7 @@
-"""Makes small mistakes in the code, one at a time, and tells which of them no test notices.
+"""Mutation testing: makes small changes to the code, and reports those that no test detects.
 
-``mistakes`` finds the places, and makes a mistake in memory. ``forks`` copies the process, so that
-it is gone afterwards. ``reach`` knows which tests run which block of the code.
+``mistakes`` generates mutants of Python code, and applies them in memory. ``forks`` runs each
+mutant in a forked process. ``coverage`` records which tests cover which block of code.
 
-For the C++ core, ``cxx`` finds the places, and ``native`` builds and tests each mutant.
+For the C++ core, ``cxx`` generates the mutants, and ``native`` builds and tests each one.
 """

@@ -1,6 +1,6 @@
-"""Make mistakes in the code, and see who notices: ``python -m scripts.mutants``, ``make mutants``.
+"""The mutation testing command: ``python -m scripts.mutants``, ``make mutants``.
 
-Exit codes are those of pytest: 0 when all were tried, or as many as there was time for.
+The exit codes are pytest's. Surviving mutants and the time limit do not make it fail.
 """
 
 import gc
@@ -17,21 +17,21 @@ import pytest
 import typer
 
 from scripts.mutants import native
-from scripts.mutants.forks import in_forks
-from scripts.mutants.mistakes import Functions, Mistake, mistakes_in
-from scripts.mutants.reach import Reach, Suite
+from scripts.mutants.forks import run_in_forks
+from scripts.mutants.mistakes import Functions, Mutation, mutations_in
+from scripts.mutants.reach import Coverage, Suite
 
-#: Processor time of the tests that a mistake has to survive.
-TRIED_S: Final = 60.0
-_OWNERS: Final = "claim watching layout membership ring rings"
-#: Files and folders where a mistake would cost documents, or answer with wrong ones.
+#: The CPU time budget for the tests of one mutant.
+TEST_BUDGET_S: Final = 60.0
+_TOPOLOGY_MODULES: Final = "claim watching layout membership ring rings"
+#: The files and folders in which a bug could lose documents or return wrong ones.
 _MODULES: Final = (
     *("kvnode/record.py", "kvnode/codec.py", "kvnode/coordinator", "kvnode/replica"),
     *("kvnode/services", "docservice/session.py", "docservice/client"),
-    *(f"kvnode/topology/{name}.py" for name in _OWNERS.split()),
+    *(f"kvnode/topology/{name}.py" for name in _TOPOLOGY_MODULES.split()),
 )
-#: All that run in one process, but for those that take safeguards out of the code themselves, or so
-#: long that they would be taken for hanging.
+#: All single-process tests, except those that patch the code themselves and those that are slow
+#: enough to be mistaken for a hang.
 _TESTS: Final = (
     *("tests/simulation", "tests/unit", "tests/http", "tests/contract"),
     *("-m", "not cluster and not long"),
@@ -40,11 +40,11 @@ _TESTS: Final = (
 
 
 class Run(msgspec.Struct):
-    """A plugin of pytest that makes mistakes where pytest would run the tests."""
+    """A pytest plugin that replaces the test loop with mutation testing."""
 
     seed: int = 0
     count: int = 100
-    #: Only mistakes in this folder or file, or on this line of it.
+    #: Restricts the mutants to this folder, file or FILE:LINE.
     at: str = ""
     minutes: float = 30.0
     root: Path = Path(__file__).parents[2]
@@ -52,92 +52,96 @@ class Run(msgspec.Struct):
     tests: Sequence[str] = _TESTS
 
     def play(self) -> int:
-        """Try mistakes, and report. Returns the exit code."""
+        """Test the mutants, print the results, and return the exit code."""
         quiet = ("-qs", "--no-header", "--no-summary", "-p", "no:cacheprovider")
         return int(pytest.main([*quiet, *self.tests], plugins=[self]))
 
     def pytest_configure(self) -> None:
-        """Let property tests stop at the first example that fails; it need not be simple."""
+        """Make property tests stop at the first failing example, without shrinking it."""
         import hypothesis  # noqa: PLC0415 - pytest must import it first, to rewrite its assertions
 
-        # On a busy machine, a test that is slow would seem to have noticed something.
+        # On a busy machine, a failed health check would be mistaken for a killed mutant.
         phases = (hypothesis.Phase.explicit, hypothesis.Phase.generate)
         first = hypothesis.settings(phases=phases, suppress_health_check=[*hypothesis.HealthCheck])
         hypothesis.settings.register_profile("first", first)
         hypothesis.settings.load_profile("first")
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool | None:
-        """Try the mistakes, and report. Without all tests, pytest itself says what is wrong."""
+        """Test the mutants and print the results. If collection failed, let pytest report that."""
         if session.testsfailed:
             return None
-        tried, noticed, end_s = 0, 0, time.monotonic() + self.minutes * 60
-        for mistake, by in self._tried(Suite(session.items)):
-            tried, noticed = tried + 1, noticed + bool(by)
-            typer.echo(f"{mistake}: {f'noticed by {by}' if by else 'NOT NOTICED'}")
+        tried, killed, end_s = 0, 0, time.monotonic() + self.minutes * 60
+        for mutation, killer in self._test_mutants(Suite(session.items)):
+            tried, killed = tried + 1, killed + bool(killer)
+            typer.echo(f"{mutation}: {f'killed by {killer}' if killer else 'SURVIVED'}")
             if time.monotonic() > end_s:
                 break
-        typer.echo(f"\n{noticed} of {tried} mistakes were noticed")
+        typer.echo(f"\n{killed} of {tried} mutants were killed")
         return True
 
-    def _tried(self, suite: Suite) -> Iterator[tuple[Mistake, str]]:
-        """Each mistake, and which test has noticed it, if any."""
+    def _test_mutants(self, suite: Suite) -> Iterator[tuple[Mutation, str]]:
+        """Yield each mutant with the test that killed it, or "" if it survived."""
         functions, root = Functions(), self.root
-        # The copies share this memory, and their garbage collector need not look at it: simulated
-        # clusters call it often.
+        # Forked children share this memory. Freezing it keeps their garbage collector from scanning
+        # it, which matters because simulated clusters collect often.
         gc.collect()
         gc.freeze()
-        tops = [root / name for name in self.modules]
-        paths = [one for top in tops for one in (top, *top.rglob("*.py"))]
-        sources = {str(one.relative_to(root)): one.read_bytes() for one in paths if one.is_file()}
-        reach = Reach(root, sources, root / "mutants" / "reach.json")
-        reach.record(suite, functions)
+        roots = [root / name for name in self.modules]
+        paths = [file for top in roots for file in (top, *top.rglob("*.py"))]
+        sources = {
+            str(file.relative_to(root)): file.read_bytes() for file in paths if file.is_file()
+        }
+        coverage = Coverage(root, sources, root / "mutants" / "reach.json")
+        coverage.record(suite, functions)
 
-        def attempt(mistake: Mistake) -> bytes:
-            mistaken = [*functions.rewritten(mistake.made(root))]
-            right = [(function, function.__code__) for function, _ in mistaken]
-            functions.give(mistaken)
-            tests = reach.tests_of(mistake.path, mistake.right.lineno, TRIED_S)
+        def attempt(mutation: Mutation) -> bytes:
+            mutated_code = [*functions.changed_in(mutation.compiled(root))]
+            original_code = [(function, function.__code__) for function, _ in mutated_code]
+            functions.replace_code(mutated_code)
+            tests = coverage.tests_of(mutation.path, mutation.right.lineno, TEST_BUDGET_S)
             for name, failure in suite.run(tests):
                 if failure:
-                    # A test that fails without the mistake too has noticed nothing.
-                    functions.give(right)
-                    if not any(again for _, again in suite.run([name])):
+                    # A test that also fails without the mutation has not killed the mutant.
+                    functions.replace_code(original_code)
+                    if not any(error for _, error in suite.run([name])):
                         return f"{name}: {failure}".encode()
-                    functions.give(mistaken)
+                    functions.replace_code(mutated_code)
             return b""
 
-        possible = [
-            mistake
+        candidates = [
+            mutation
             for path, source in sorted(sources.items())
-            for mistake in mistakes_in(path, source, functions)
-            if path.startswith(self.at) or self.at == f"{path}:{mistake.right.lineno}"
+            for mutation in mutations_in(path, source, functions)
+            if path.startswith(self.at) or self.at == f"{path}:{mutation.right.lineno}"
         ]
-        random.Random(self.seed).shuffle(possible)
-        # Some change nothing, as when a default is left out that is the default.
-        drawn = (one for one in possible if any(functions.rewritten(one.made(root))))
-        for mistake, result in in_forks(islice(drawn, self.count), attempt):
-            yield mistake, "a test that hangs" if result is None else result.decode()
+        random.Random(self.seed).shuffle(candidates)
+        # Skip mutants that compile to the same code as the original.
+        effective = (
+            mutant for mutant in candidates if any(functions.changed_in(mutant.compiled(root)))
+        )
+        for mutation, result in run_in_forks(islice(effective, self.count), attempt):
+            yield mutation, "a test that hangs" if result is None else result.decode()
 
 
 def command(
-    seed: Annotated[int, typer.Option(min=0, help="Determines which mistakes.")] = 0,
-    count: Annotated[int, typer.Option(min=1, help="How many mistakes.")] = 100,
-    minutes: Annotated[float, typer.Option(min=0.01, help="Stop after so many.")] = 30.0,
+    seed: Annotated[int, typer.Option(min=0, help="Seed for choosing the mutants.")] = 0,
+    count: Annotated[int, typer.Option(min=1, help="Number of mutants.")] = 100,
+    minutes: Annotated[float, typer.Option(min=0.01, help="Time limit in minutes.")] = 30.0,
     at: Annotated[
         str,
         typer.Option(
             metavar="PATH[:LINE]",
-            help=f"Only in this folder, file or line. The C++ core is mutated only if this is in "
-            f"{native.NATIVE}; separate several places there with commas.",
+            help=f"Mutate only this folder, file or line. To mutate the C++ core, give paths in "
+            f"{native.NATIVE}, separated by commas.",
         ),
     ] = "",
 ) -> None:
-    """Make small mistakes in the code, one at a time, and list those that no test notices."""
+    """Make small changes to the code, one at a time, and list those that no test detects."""
     os.chdir(Path(__file__).parents[2])
     if at.startswith(native.NATIVE):
         native.play(seed, count, at.split(","), minutes)
         return
-    # One seed of each scenario: many scenarios notice more than many seeds of one.
+    # Run one seed of each scenario: many scenarios kill more mutants than many seeds of one.
     os.environ.setdefault("STELE_SEEDS", "1")
     raise typer.Exit(Run(seed, count, at, minutes).play())
 

@@ -1,4 +1,4 @@
-"""Finds small mistakes that could be made in C++ source text.
+"""Generates mutants of C++ source text.
 
 The patterns rely on clang-format's layout: binary operators have spaces around them, and template
 brackets have none. A mutant that does not compile is dropped later. Lines that only pass on an
@@ -21,7 +21,7 @@ _CONDITION: Final = rf"!?{_TERM}(?: (?:[<>]=?|[=!]=) {_TERM})?"
 _STATEMENT: Final = r"(?<=[;{}])\s*\n +"
 _CALL: Final = rf"(?!return|const|break|continue)(?=[a-z_]|\w+\(){_TERM}"
 
-#: The kind of mistake, a pattern whose first group is replaced, and the replacement.
+#: The kind of mutation, a pattern whose first group is replaced, and the replacement.
 _RULES: Final = (
     ("a comparison is off by one", r" (<) ", "<="),
     ("a comparison is off by one", r" (<=) ", "<"),
@@ -67,7 +67,7 @@ class Mutant(NamedTuple):
 
 
 def mutants_in(path: str, source: str) -> Iterator[Mutant]:
-    """Yield every mistake that could be made in a file."""
+    """Yield every mutant of a file."""
     code = _NOT_CODE.sub(lambda found: re.sub(r".", _blank(found[0]), found[0]), source)
     lines = code.split("\n")
     for kind, pattern, wrong in _RULES:
@@ -79,5 +79,5 @@ def mutants_in(path: str, source: str) -> Iterator[Mutant]:
 
 
 def _blank(text: str) -> str:
-    """A literal becomes a name of the same length, and anything else becomes spaces."""
+    """Return the filler that masks non-code text: "x" for a literal, or else a space."""
     return "x" if text[0] in "\"'" else " "

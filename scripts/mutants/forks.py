@@ -1,8 +1,8 @@
-"""Runs jobs in copies of this process, so that whatever they do to it ends with them.
+"""Runs jobs in forked processes, so that their side effects do not reach the parent.
 
-A copy begins with all that was imported, at no cost. It has a group of its own, which is killed
-when it has ended or when the caller leaves, so what it has started goes with it. It must set itself
-an alarm: then it ends even if its parent was killed.
+A child inherits all imported modules at no cost. It has its own process group, which is killed when
+the job finishes or the caller exits, so its subprocesses die with it. A job must set its own alarm,
+so that it exits even if its parent is killed.
 """
 
 import contextlib
@@ -19,29 +19,29 @@ from typing import Final, TypeVar
 
 Job = TypeVar("Job")
 
-_FORKING: Final = get_context("fork")
-_INTERRUPTIONS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_FORK_CONTEXT: Final = get_context("fork")
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _CORES: Final = len(os.sched_getaffinity(0))
 
 
-def in_forks(
-    jobs: Iterable[Job], work: Callable[[Job], bytes], at_once: int = _CORES
+def run_in_forks(
+    jobs: Iterable[Job], work: Callable[[Job], bytes], concurrency: int = _CORES
 ) -> Iterator[tuple[Job, bytes | None]]:
-    """Do each job in a process of its own, and yield it with its result; None if it was killed."""
+    """Run each job in a forked process, and yield it with its result, or None if it was killed."""
     waiting, running = iter(jobs), dict[Connection, tuple[Job, ForkProcess]]()
     with tempfile.TemporaryDirectory(prefix="stele-forks-") as directory:
         try:
             while True:
-                for job in islice(waiting, at_once - len(running)):
-                    results, theirs = _FORKING.Pipe(duplex=False)
-                    given = work, job, theirs, directory
-                    process = _FORKING.Process(target=_work, args=given, daemon=True)
-                    # An interruption within a fork would be lost: it waits.
-                    signal.pthread_sigmask(signal.SIG_BLOCK, _INTERRUPTIONS)
+                for job in islice(waiting, concurrency - len(running)):
+                    results, child_end = _FORK_CONTEXT.Pipe(duplex=False)
+                    arguments = work, job, child_end, directory
+                    process = _FORK_CONTEXT.Process(target=_run_child, args=arguments, daemon=True)
+                    # A signal that arrives during a fork would be lost, so signals are blocked.
+                    signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
                     process.start()
                     running[results] = job, process
-                    signal.pthread_sigmask(signal.SIG_UNBLOCK, _INTERRUPTIONS)
-                    theirs.close()
+                    signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+                    child_end.close()
                 if not running:
                     return
                 for ready in wait([*running]):
@@ -50,29 +50,29 @@ def in_forks(
                     with contextlib.suppress(EOFError):
                         error, result = ready.recv()
                     job, process = running.pop(ready)
-                    _end(process)
+                    _kill_group(process)
                     if error:
                         raise ChildProcessError(error)
                     yield job, result
         finally:
             for _, process in running.values():
-                _end(process)
+                _kill_group(process)
 
 
-def _end(process: ForkProcess) -> None:
+def _kill_group(process: ForkProcess) -> None:
     process.kill()
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid or 0, signal.SIGKILL)
     process.join()
 
 
-def _work(work: Callable[[Job], bytes], job: Job, results: Connection, directory: str) -> None:
-    """Do a job, and end the process without what its parent would do at its end."""
+def _run_child(work: Callable[[Job], bytes], job: Job, results: Connection, directory: str) -> None:
+    """Run a job in the child, and exit without running the parent's exit handlers."""
     os.setpgid(0, 0)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _INTERRUPTIONS)
-    nowhere = os.open(os.devnull, os.O_RDWR)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+    devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in range(3):
-        os.dup2(nowhere, descriptor)
+        os.dup2(devnull, descriptor)
     tempfile.tempdir = os.environ["TMPDIR"] = directory
     try:
         results.send(("", work(job)))

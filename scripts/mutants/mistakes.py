@@ -1,11 +1,12 @@
-"""Finds the places in a module where a small mistake could be made, and makes it in memory.
+"""Generates the mutants of a Python module, and applies them in memory.
 
-Each kind resembles a slip that a programmer makes and a reviewer overlooks. What a type checker
-would refuse is not proposed, as far as the names of functions tell. Neither is what can't matter:
-log lines, messages, assertions, annotations, ``__repr__``, estimates of sizes, numbers so large
-that they are a matter of tuning, and whether a time in seconds counts as over at the very moment,
-which no clock ever shows. The code of functions is replaced, for all who refer to them. What a
-module has computed while it was imported stays as it was.
+Each kind of mutation resembles a mistake that a reviewer could overlook. Mutants that a type
+checker would reject are skipped, as far as function names reveal that. So is code that cannot
+affect behaviour in a testable way: log lines, messages, assertions, annotations, ``__repr__``, size
+estimates, large tuning constants, and ``<`` versus ``<=`` between times in seconds.
+
+A mutant is applied by replacing the code objects of functions, so it affects all existing
+references to them. Values that a module computed at import time do not change.
 """
 
 import ast
@@ -22,94 +23,102 @@ from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
-Part = ast.expr | ast.stmt
+Node = ast.expr | ast.stmt
 
 _OFF_BY_ONE: Final = {ast.Lt: ast.LtE, ast.LtE: ast.Lt, ast.Gt: ast.GtE, ast.GtE: ast.Gt}
-_LEAVES: Final = (ast.Return, ast.Raise, ast.Continue, ast.Break)
-_CONFUSED: Final = {"min": "max", "max": "min", "any": "all", "all": "any", "popleft": "pop"}
-_ENDS: Final = {"0": ("last for first", "-1"), "-1": ("first for last", "0")}
-_LOGS: Final = {"debug", "info", "warning", "error", "exception"}
+_EXIT_STATEMENTS: Final = (ast.Return, ast.Raise, ast.Continue, ast.Break)
+_SWAPPED_FUNCTIONS: Final = {
+    "min": "max",
+    "max": "min",
+    "any": "all",
+    "all": "any",
+    "popleft": "pop",
+}
+_SWAPPED_INDEXES: Final = {"0": ("last for first", "-1"), "-1": ("first for last", "0")}
+_LOG_METHODS: Final = {"debug", "info", "warning", "error", "exception"}
 _SECONDS: Final = re.compile(r"_[sS]\b|\btime\(\)")
-_CACHE: Final = type(lru_cache(print))
-#: Larger numbers are sizes and durations, where one more or less is as good.
-_COUNTED_MAX: Final = 3
+_LRU_CACHE_TYPE: Final = type(lru_cache(print))
+#: Larger numbers are sizes and durations, for which an off-by-one does not matter.
+_SMALL_NUMBER_MAX: Final = 3
 
 
-class Mistake(NamedTuple):
-    """A part of a module's syntax tree, and what is there by mistake."""
+class Mutation(NamedTuple):
+    """A mutant: the node ``right`` of a module's syntax tree, and its replacement ``wrong``."""
 
     path: str
     kind: str
     tree: ast.Module
-    right: Part
-    wrong: Part
+    right: Node
+    wrong: Node
 
     def __str__(self) -> str:
-        right, wrong = (ast.unparse(one).partition("\n")[0] for one in (self.right, self.wrong))
+        right, wrong = (ast.unparse(node).partition("\n")[0] for node in (self.right, self.wrong))
         return f"{self.path}:{self.right.lineno}: {self.kind}: `{right}` -> `{wrong}`"
 
-    def made(self, root: Path) -> CodeType:
-        """The module with the mistake in it."""
+    def compiled(self, root: Path) -> CodeType:
+        """Compile the module with the mutation applied."""
         right = copy(self.right)
-        _become(self.right, self.wrong)
+        _replace_node(self.right, self.wrong)
         try:
             return compile(self.tree, str(root / self.path), "exec", dont_inherit=True)
         finally:
-            _become(self.right, right)
+            _replace_node(self.right, right)
 
 
-def _become(node: Part, other: Part) -> None:
-    """Put another part in the place of one, for all that refer to it."""
+def _replace_node(node: Node, other: Node) -> None:
+    """Replace a syntax tree node in place, so that all references to it see the change."""
     node.__class__, node.__dict__ = other.__class__, ast.copy_location(copy(other), node).__dict__
 
 
 class Functions:
-    """All functions and classes that were imported."""
+    """An index of all imported functions and classes, which can swap the code of functions."""
 
     def __init__(self) -> None:
         self._caches: list[Any] = []
-        self._by_place: dict[tuple[str, str, int], list[FunctionType]] = {}
+        self._by_location: dict[tuple[str, str, int], list[FunctionType]] = {}
         self._by_name: dict[str, list[Callable[..., Any]]] = {}
-        # What is frozen is not listed. Objects that load something when they are looked at, as
-        # Django's do, are left alone.
+        # gc.get_objects omits frozen objects. The checks use type(), because isinstance would
+        # trigger lazy objects such as Django's.
         gc.unfreeze()
-        for one in gc.get_objects():
-            if type(one) is FunctionType:
-                self._by_place.setdefault(_place(one.__code__), []).append(one)
-            if type(one) is FunctionType or issubclass(type(one), type):
-                self._by_name.setdefault(one.__name__, []).append(one)
-            if type(one) is _CACHE and one.__module__.startswith(("kvnode.", "docservice.")):
-                self._caches.append(one)
+        for obj in gc.get_objects():
+            if type(obj) is FunctionType:
+                self._by_location.setdefault(_code_location(obj.__code__), []).append(obj)
+            if type(obj) is FunctionType or issubclass(type(obj), type):
+                self._by_name.setdefault(obj.__name__, []).append(obj)
+            if type(obj) is _LRU_CACHE_TYPE and obj.__module__.startswith(
+                ("kvnode.", "docservice.")
+            ):
+                self._caches.append(obj)
 
-    def give(self, codes: Iterable[tuple[FunctionType, CodeType]]) -> None:
-        """Give functions another code. What was computed with the one before is forgotten."""
+    def replace_code(self, codes: Iterable[tuple[FunctionType, CodeType]]) -> None:
+        """Replace the code of functions, and clear all caches that the old code filled."""
         for function, code in codes:
             function.__code__ = code
         for cache in self._caches:
             cache.cache_clear()
 
-    def rewritten(self, changed: CodeType) -> Iterator[tuple[FunctionType, CodeType]]:
-        """The functions of a module whose code is another in its changed version, with that."""
+    def changed_in(self, changed: CodeType) -> Iterator[tuple[FunctionType, CodeType]]:
+        """Yield each function whose code differs in a recompiled module, with its new code."""
         for code in changed.co_consts:
             if isinstance(code, CodeType):
-                for function in self._by_place.get(_place(code), []):
+                for function in self._by_location.get(_code_location(code), []):
                     old = function.__code__
-                    # With other variables of its surroundings, it would have to be made anew.
+                    # A function's code cannot be replaced if its free variables differ.
                     if code != old and code.co_freevars == old.co_freevars:
                         yield function, code
-                yield from self.rewritten(code)
+                yield from self.changed_in(code)
 
     def parameters(self, call: ast.Call, package: str) -> Iterator[Sequence[inspect.Parameter]]:
-        """Those of each function or class of a package that a call may mean."""
-        for one in self._by_name.get(_name_of(call.func), ()):
-            if str(one.__module__).partition(".")[0] == package:
-                # What a subclass of str takes, for example, is not known.
+        """Yield the parameters of each function or class in a package that a call may refer to."""
+        for obj in self._by_name.get(_name_of(call.func), ()):
+            if str(obj.__module__).partition(".")[0] == package:
+                # Some signatures are unavailable, for example that of a subclass of str.
                 with suppress(ValueError):
-                    found = [*inspect.signature(one).parameters.values()]
+                    found = [*inspect.signature(obj).parameters.values()]
                     yield found[bool(found) and found[0].name in {"self", "cls"} :]
 
 
-def _place(code: CodeType) -> tuple[str, str, int]:
+def _code_location(code: CodeType) -> tuple[str, str, int]:
     return code.co_filename, code.co_qualname, code.co_firstlineno
 
 
@@ -120,7 +129,7 @@ def _name_of(function: ast.expr) -> str:
 def functions_of(
     scope: ast.Module | ast.ClassDef, prefix: str = ""
 ) -> Iterator[tuple[str, Function]]:
-    """The functions and methods of a module by qualified name, without those within others."""
+    """Yield a module's functions and methods with their qualified names, except nested ones."""
     for node in scope.body:
         if isinstance(node, Function):
             yield prefix + node.name, node
@@ -128,31 +137,33 @@ def functions_of(
             yield from functions_of(node, f"{prefix}{node.name}.")
 
 
-def mistakes_in(path: str, source: bytes, functions: Functions) -> Iterator[Mistake]:
-    """Every mistake that could be made in the functions of a module."""
+def mutations_in(path: str, source: bytes, functions: Functions) -> Iterator[Mutation]:
+    """Yield every mutant of the functions in a module."""
     tree = ast.parse(source)
     for _, function in functions_of(tree):
-        for node in _parts(function) if function.name not in {"__repr__", "__str__"} else ():
-            found = _of_statement(node, function.name)
+        for node in (
+            _mutable_nodes(function) if function.name not in {"__repr__", "__str__"} else ()
+        ):
+            found = _mutate_statement(node, function.name)
             if isinstance(node, ast.Call):
-                meant = [*functions.parameters(node, path.partition("/")[0])]
-                found = _of_call(node, meant)
-            for kind, wrong in [*found, *_of_expression(node)]:
-                yield Mistake(path, kind, tree, node, wrong)
+                signatures = [*functions.parameters(node, path.partition("/")[0])]
+                found = _mutate_call(node, signatures)
+            for kind, wrong in [*found, *_mutate_expression(node)]:
+                yield Mutation(path, kind, tree, node, wrong)
 
 
-def _parts(function: Function) -> Iterator[Part]:
-    """All that a function consists of, but for what can't matter."""
+def _mutable_nodes(function: Function) -> Iterator[Node]:
+    """Yield the statements and expressions of a function that are worth mutating."""
     left: list[ast.AST] = [*function.body]
     while left:
         node = left.pop()
         match node:
             case ast.Assert() | ast.JoinedStr():
                 continue
-            case ast.Expr(ast.Call(ast.Attribute(attr=name))) if name in _LOGS:
+            case ast.Expr(ast.Call(ast.Attribute(attr=name))) if name in _LOG_METHODS:
                 continue
             case ast.BinOp(ast.Constant(), ast.Mult(), ast.Call(ast.Name("len"))):
-                # So many bytes for each.
+                # This is a size estimate.
                 continue
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 left += node.body
@@ -160,70 +171,79 @@ def _parts(function: Function) -> Iterator[Part]:
                 left += [node.value] if node.value is not None else []
             case _:
                 left += ast.iter_child_nodes(node)
-        if isinstance(node, Part):
+        if isinstance(node, Node):
             yield node
 
 
-def _with(node: ast.AST, **fields: object) -> Any:  # noqa: ANN401 - of the node's own type
+def _copy_with(node: ast.AST, **fields: object) -> Any:  # noqa: ANN401 - of the node's own type
     changed = copy(node)
     vars(changed).update(fields)
     return changed
 
 
-#: Kinds of mistakes, and what stands there then.
-_Wrong = Iterator[tuple[str, Part]]
+#: Pairs of a mutation's description and its replacement node.
+_Mutations = Iterator[tuple[str, Node]]
 
 
-def _of_statement(node: Part, function: str) -> _Wrong:
+def _mutate_statement(node: Node, function: str) -> _Mutations:
     match node:
         case ast.Expr(ast.Call() | ast.Await()) | ast.AugAssign() | ast.Delete():
             yield "a statement is left out", ast.Pass()
         case ast.Assign(targets=[ast.Attribute() | ast.Subscript()]) if function != "__init__":
             yield "a statement is left out", ast.Pass()
-        case ast.If(body=[*_, last], orelse=[]) if isinstance(last, _LEAVES):
+        case ast.If(body=[*_, last], orelse=[]) if isinstance(last, _EXIT_STATEMENTS):
             yield "a special case is left out", ast.Pass()
         case ast.Continue() | ast.Break():
             other = ast.Break() if isinstance(node, ast.Continue) else ast.Continue()
             yield "break for continue", other
 
 
-def _of_expression(node: Part) -> _Wrong:
+def _mutate_expression(node: Node) -> _Mutations:
     match node:
         case ast.Compare(left, ops, comparators):
             operands = [left, *comparators]
-            for at, operator in enumerate(ops):
-                wrong, both = _OFF_BY_ONE.get(type(operator)), operands[at : at + 2]
-                if wrong and not all(_SECONDS.search(ast.unparse(one)) for one in both):
-                    others = [*ops[:at], wrong(), *ops[at + 1 :]]
-                    yield "a comparison is off by one", _with(node, ops=others)
+            for position, operator in enumerate(ops):
+                wrong, both = _OFF_BY_ONE.get(type(operator)), operands[position : position + 2]
+                if wrong and not all(_SECONDS.search(ast.unparse(side)) for side in both):
+                    others = [*ops[:position], wrong(), *ops[position + 1 :]]
+                    yield "a comparison is off by one", _copy_with(node, ops=others)
         case ast.BoolOp(operator, values):
             other = ast.Or() if isinstance(operator, ast.And) else ast.And()
-            yield "and for or", _with(node, op=other)
-            for at in range(len(values)):
-                rest = [*values[:at], *values[at + 1 :]]
-                yield "a condition is left out", _with(node, values=rest) if rest[1:] else rest[0]
+            yield "and for or", _copy_with(node, op=other)
+            for position in range(len(values)):
+                rest = [*values[:position], *values[position + 1 :]]
+                yield (
+                    "a condition is left out",
+                    _copy_with(node, values=rest) if rest[1:] else rest[0],
+                )
         case ast.UnaryOp(ast.Not(), operand):
             yield "not is left out", operand
-        case ast.Constant(int(number)) if type(number) is int and number <= _COUNTED_MAX:
-            yield "one too many", _with(node, value=number + 1)
+        case ast.Constant(int(number)) if type(number) is int and number <= _SMALL_NUMBER_MAX:
+            yield "one too many", _copy_with(node, value=number + 1)
             if number:
-                yield "one too few", _with(node, value=number - 1)
-        case ast.Subscript(slice=index) if end := _ENDS.get(ast.unparse(index)):
-            yield end[0], _with(node, slice=ast.parse(end[1], mode="eval").body)
+                yield "one too few", _copy_with(node, value=number - 1)
+        case ast.Subscript(slice=index) if end := _SWAPPED_INDEXES.get(ast.unparse(index)):
+            yield end[0], _copy_with(node, slice=ast.parse(end[1], mode="eval").body)
 
 
-def _of_call(node: ast.Call, meant: Sequence[Sequence[inspect.Parameter]]) -> _Wrong:
-    if other := _CONFUSED.get(name := _name_of(node.func)):
+def _mutate_call(node: ast.Call, signatures: Sequence[Sequence[inspect.Parameter]]) -> _Mutations:
+    if other := _SWAPPED_FUNCTIONS.get(name := _name_of(node.func)):
         field = "attr" if isinstance(node.func, ast.Attribute) else "id"
-        yield f"{other} for {name}", _with(node, func=_with(node.func, **{field: other}))
-    for at, (one, after) in enumerate(pairwise(node.args)):
-        kinds = [{it.annotation for it in parameters[at : at + 2]} for parameters in meant]
-        alike = all(len(its) == 1 and inspect.Parameter.empty not in its for its in kinds)
-        if meant and alike and ast.unparse(one) != ast.unparse(after):
-            swapped = [*node.args[:at], after, one, *node.args[at + 2 :]]
-            yield "arguments are swapped", _with(node, args=swapped)
+        yield f"{other} for {name}", _copy_with(node, func=_copy_with(node.func, **{field: other}))
+    for position, (before, after) in enumerate(pairwise(node.args)):
+        kinds = [
+            {parameter.annotation for parameter in parameters[position : position + 2]}
+            for parameters in signatures
+        ]
+        same_type = all(len(group) == 1 and inspect.Parameter.empty not in group for group in kinds)
+        if signatures and same_type and ast.unparse(before) != ast.unparse(after):
+            swapped = [*node.args[:position], after, before, *node.args[position + 2 :]]
+            yield "arguments are swapped", _copy_with(node, args=swapped)
     for keyword in node.keywords:
-        optional = [{it.name for it in its if it.default is not it.empty} for its in meant]
-        if meant and all(keyword.arg in names for names in optional):
-            others = [one for one in node.keywords if one is not keyword]
-            yield "an argument is left out", _with(node, keywords=others)
+        optional = [
+            {parameter.name for parameter in group if parameter.default is not parameter.empty}
+            for group in signatures
+        ]
+        if signatures and all(keyword.arg in names for names in optional):
+            others = [kept for kept in node.keywords if kept is not keyword]
+            yield "an argument is left out", _copy_with(node, keywords=others)

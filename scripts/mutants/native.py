@@ -31,10 +31,10 @@ from scripts.mutants.cxx import Mutant, mutants_in
 
 NATIVE: Final = "kvnode/native"
 _COPIED: Final = ("cluster", "docservice", "kvnode", "scripts", "tests")
-#: Tests hang if they take so many times as long as without a mutant, and a minute more.
-_HANGING_TIMES: Final = 3
+#: Tests count as hung after this multiple of their normal time, plus a minute.
+_HANG_FACTOR: Final = 3
 _BASELINE_MAX_S: Final = 1800.0
-#: This program compares the core's classes with a model. It is no test file.
+#: This program compares the core's classes with a model. It is not a pytest file.
 _MODEL: Final = "tests/native/any_calls.py"
 _ENV: Final = ("tests/native/test_env.py", "tests/contract/test_unsynced_data.py")
 _DATABASE: Final = (
@@ -51,7 +51,7 @@ _REQUESTS: Final = (
     *(f"tests/native/test_{name}.py" for name in ("http", "reads", "creates")),
     *("tests/http/test_independence.py", "tests/http/test_sessions.py", _MODEL),
 )
-#: The tests of a file, by its stem. Any other file serves requests.
+#: The tests of each source file, by its stem. Files that are not listed handle requests.
 TESTS: Final = {
     **dict.fromkeys(("env", "pace"), _ENV),
     **dict.fromkeys(("database", "readonly", "writer"), _DATABASE),
@@ -65,7 +65,7 @@ def tests_of(path: str) -> Sequence[str]:
     return TESTS.get(Path(path).stem, TESTS[""])
 
 
-def drawn(seed: int, places: Sequence[str]) -> list[Mutant]:
+def shuffled_mutants(seed: int, places: Sequence[str]) -> list[Mutant]:
     """Return the mutants in some folders, files or lines, in an order that the seed determines."""
     files = sorted([*(ROOT / NATIVE).glob("*.cc"), *(ROOT / NATIVE).glob("*.h")])
     mutants = [
@@ -74,7 +74,10 @@ def drawn(seed: int, places: Sequence[str]) -> list[Mutant]:
         # A core that fails to initialise counts as missing, and its tests are skipped.
         if file.name != "core.cc"
         for mutant in mutants_in(f"{NATIVE}/{file.name}", file.read_text(encoding="utf-8"))
-        if any(mutant.path.startswith(at) or at == f"{mutant.path}:{mutant.line}" for at in places)
+        if any(
+            mutant.path.startswith(place) or place == f"{mutant.path}:{mutant.line}"
+            for place in places
+        )
     ]
     random.Random(seed).shuffle(mutants)
     return mutants
@@ -95,20 +98,20 @@ class Workspace:
         #: The time limit of each set of tests that is known to pass without a mutant.
         self._limits_s: dict[Sequence[str], float] = {}
 
-    def tried(self, mutants: Sequence[Mutant]) -> Iterator[tuple[Mutant, str]]:
-        """Yield each mutant that compiles, and the test that noticed it, if any."""
+    def test_mutants(self, mutants: Sequence[Mutant]) -> Iterator[tuple[Mutant, str]]:
+        """Yield each mutant that compiles, with the test that killed it, or "" if it survived."""
         for mutant in mutants:
             tests, file = tests_of(mutant.path), self._root / mutant.path
             if tests not in self._limits_s:
                 self._build()
-                began_s = time.monotonic()
-                if failure := self._failure(tests):
-                    raise SystemExit(f"{failure} fails without any mistake; fix that first.")
-                self._limits_s[tests] = _HANGING_TIMES * (time.monotonic() - began_s) + 60
+                started_s = time.monotonic()
+                if failure := self._first_failure(tests):
+                    raise SystemExit(f"{failure} fails without any mutation; fix that first.")
+                self._limits_s[tests] = _HANG_FACTOR * (time.monotonic() - started_s) + 60
             file.write_text(mutant.text, encoding="utf-8")
             try:
                 self._build()
-                failure = self._failure(tests)
+                failure = self._first_failure(tests)
             except BuildError:
                 continue
             finally:
@@ -121,7 +124,7 @@ class Workspace:
         objects = self._compiler.compile(list(self._native.glob("*.cc")))
         self._compiler.link(objects, self._native / MODULE)
 
-    def _failure(self, tests: Sequence[str]) -> str:
+    def _first_failure(self, tests: Sequence[str]) -> str:
         """Return the first test that fails; empty if all pass."""
         pytest = ("-m", "pytest", "-x", "-q", "-n", "0", "--tb=no", "-rfE", "-k", "not plyvel")
         limit_s = self._limits_s.get(tests, _BASELINE_MAX_S)
@@ -136,7 +139,8 @@ class Workspace:
 
     def _run(self, arguments: Sequence[str], path: Path, limit_s: float) -> tuple[int, str]:
         """Run Python with modules from ``path``, and return its exit code and output."""
-        # Some tests compile with -Werror. A warning about a mutant is no test that noticed it.
+        # Some tests compile with -Werror, and a compiler warning must not count as killing a
+        # mutant.
         flags = f"{os.environ.get('CXXFLAGS', '')} -w"
         environment = os.environ | {"PYTHONPATH": str(path), "CXXFLAGS": flags}
         with subprocess.Popen(
@@ -160,12 +164,14 @@ class Workspace:
 
 
 def play(seed: int, count: int, places: Sequence[str], minutes: float) -> None:
-    """Try mutants of the core, and report."""
-    tried, noticed, end_s = 0, 0, time.monotonic() + minutes * 60
+    """Test mutants of the native core, and print the results."""
+    tried, killed, end_s = 0, 0, time.monotonic() + minutes * 60
     with TemporaryDirectory(prefix="stele-mutants-") as root:
-        for mutant, by in islice(Workspace(Path(root)).tried(drawn(seed, places)), count):
-            tried, noticed = tried + 1, noticed + bool(by)
-            typer.echo(f"{mutant}: {f'noticed by {by}' if by else 'NOT NOTICED'}")
+        for mutant, killer in islice(
+            Workspace(Path(root)).test_mutants(shuffled_mutants(seed, places)), count
+        ):
+            tried, killed = tried + 1, killed + bool(killer)
+            typer.echo(f"{mutant}: {f'killed by {killer}' if killer else 'SURVIVED'}")
             if time.monotonic() > end_s:
                 break
-    typer.echo(f"\n{noticed} of {tried} mistakes were noticed")
+    typer.echo(f"\n{killed} of {tried} mutants were killed")

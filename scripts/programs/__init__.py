@@ -4,5 +4,5 @@ __main__.py    ``make programs``: runs all scenarios, and kills a node in the mi
 setting.py     installs the programs, and starts a cluster behind HAProxy
 scenarios.py   what each program does before and after the kill
 clients/       small applications of redis-py, node-redis and Django
-benchmark.py   ``make redis-bench``: redis-benchmark beside Valkey, and CPU time beside HTTP
+benchmark.py   ``make redis-bench``: compares the Redis port with Valkey and with HTTP
 """

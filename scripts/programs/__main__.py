@@ -20,7 +20,7 @@ def main() -> None:
             names = [next(scenario) for scenario in scenarios]
             setting.cluster.kill("a1")
             typer.echo("killed a1, the node that all programs were using\n")
-            # Those that are still writing finish first.
+            # The programs that are still writing finish first.
             for name, scenario in reversed(list(zip(names, scenarios, strict=True))):
                 typer.echo(f"{name}: {next(scenario)}")
     except ClusterError as error:

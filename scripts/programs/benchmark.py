@@ -1,4 +1,4 @@
-"""Measures the Redis port: node CPU time beside HTTP, and redis-benchmark beside Valkey.
+"""Benchmarks the Redis port: node CPU time against HTTP, and throughput against Valkey.
 
 Both protocols get the same key-addressed operation at the same consistency, on the same nodes, in
 interleaved rounds. HTTP uses its cheapest route, ``/documents``. CPU time is that of all nodes.
@@ -33,7 +33,7 @@ from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
 _VALUE: Final = "v" * 256
 _STRICT: Final = "consistency=quorum&sloppy=false"
 _CONNECTIONS_PER_NODE: Final = 16
-#: Reads are so much cheaper than writes that a round has this many times as many.
+#: The ratio of reads to writes in a round, because reads are much cheaper.
 _READS_PER_WRITE: Final = 4
 
 
@@ -58,7 +58,7 @@ def _redis_endpoints(cluster: LocalCluster) -> list[Endpoint]:
 async def _fill(to: list[Endpoint], keys: int) -> None:
     async with connected(to, _CONNECTIONS_PER_NODE) as load:
         requests = (Request(resp("SET", _key(n), _VALUE), redis(1)) for n in range(keys))
-        (await load.send(requests)).all_good()
+        (await load.send(requests)).require_success()
 
 
 async def _compare_cpu(cluster: LocalCluster, reads: str, size: int, rounds: int) -> None:
@@ -68,12 +68,12 @@ async def _compare_cpu(cluster: LocalCluster, reads: str, size: int, rounds: int
     async def row(name: str, requests: int, *sides: tuple[Load, Callable[[], Request]]) -> None:
         costs_us: list[list[float]] = [[], []]
         for number in range(rounds):
-            for at in (0, 1) if number % 2 else (1, 0):
-                load, build = sides[at]
+            for side in (0, 1) if number % 2 else (1, 0):
+                load, build = sides[side]
                 _, cpu_us = await servers.burst(load, iter([build() for _ in range(requests)]))
-                costs_us[at].append(cpu_us / requests)
-        ours, theirs = map(median, costs_us)
-        typer.echo(f"{name:<14}{ours:>10.1f}{theirs:>10.1f}   {ratio(*costs_us)}")
+                costs_us[side].append(cpu_us / requests)
+        resp_side, http_side = map(median, costs_us)
+        typer.echo(f"{name:<14}{resp_side:>10.1f}{http_side:>10.1f}   {ratio(*costs_us)}")
 
     def get() -> Request:
         return Request(resp("GET", _key(random.randrange(size))), redis(1))
@@ -91,13 +91,13 @@ async def _compare_cpu(cluster: LocalCluster, reads: str, size: int, rounds: int
 
     await _fill(_redis_endpoints(cluster), size)
     async with (
-        connected(_redis_endpoints(cluster), _CONNECTIONS_PER_NODE) as ours,
-        connected(endpoints(cluster), _CONNECTIONS_PER_NODE) as theirs,
+        connected(_redis_endpoints(cluster), _CONNECTIONS_PER_NODE) as resp_side,
+        connected(endpoints(cluster), _CONNECTIONS_PER_NODE) as http_side,
     ):
         await servers.settle(0.2, 5.0)
-        await row(f"GET, {reads}", _READS_PER_WRITE * size, (ours, get), (theirs, http_get))
+        await row(f"GET, {reads}", _READS_PER_WRITE * size, (resp_side, get), (http_side, http_get))
         if reads == "quorum":
-            await row("SET, quorum", size, (ours, put), (theirs, http_put))
+            await row("SET, quorum", size, (resp_side, put), (http_side, http_put))
 
 
 def _redis_benchmark(name: str, port: int, size: int, *, writes: bool = True) -> list[str]:
@@ -128,7 +128,9 @@ def _reference(directory: Path, server: str, size: int) -> list[str]:
 
 
 def main(
-    size: Annotated[int, typer.Option(min=100, help="Keys, and writes per round.")] = 3000,
+    size: Annotated[
+        int, typer.Option(min=100, help="Number of keys, and of writes per round.")
+    ] = 3000,
     rounds: Annotated[int, typer.Option(min=2, help="Rounds per comparison with HTTP.")] = 10,
 ) -> None:
     """Compare the Redis port with HTTP and with Valkey, or with Redis if Valkey is missing."""

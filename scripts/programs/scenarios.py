@@ -1,7 +1,7 @@
-"""What each program does before and after the node that it uses is killed.
+"""The checks for each third-party program, before and after its node is killed.
 
 A scenario is a generator. It yields the program's name and version when it is ready for the kill,
-and then what it has verified. It raises ClusterError if the program misbehaves.
+and then a summary of its checks. It raises ClusterError if the program misbehaves.
 """
 
 import json

@@ -24,7 +24,7 @@ NODE_MODULES: Final = INSTALLED / "node/node_modules"
 _PYTHON_PACKAGES: Final = ("snappass==1.6.2", "setuptools", "redis==8.2.1", "django>=5.2,<5.3")
 _NODE_PACKAGES: Final = ("redis@6.4.0", "turbo@2.11.14")
 #: The programs that must be on the path, and their Debian packages.
-_NEEDED: Final = {
+_REQUIRED_PROGRAMS: Final = {
     "cc": "gcc",
     "ccache": "ccache",
     "haproxy": "haproxy",
@@ -32,23 +32,25 @@ _NEEDED: Final = {
     "npm": "npm",
     "redis-cli": "redis-tools",
 }
-#: No program may contact its vendor.
-_QUIET: Final = {
+#: These variables turn off telemetry and update checks.
+_NO_TELEMETRY: Final = {
     "DO_NOT_TRACK": "1",
     "NO_UPDATE_NOTIFIER": "1",
     "NPM_CONFIG_UPDATE_NOTIFIER": "false",
     "TURBO_NO_UPDATE_NOTIFIER": "1",
     "TURBO_TELEMETRY_DISABLED": "1",
 }
-_RUN_WITHIN_S: Final = 300.0
+_RUN_TIMEOUT_S: Final = 300.0
 
 
 class Setting(NamedTuple):
+    """The cluster and load balancer that the programs run against."""
+
     cluster: LocalCluster
     #: The ports of HAProxy, which sends all clients to the first node that is up.
     redis_port: int
     http_port: int
-    #: Ends processes when the run is over.
+    #: Stops the programs' processes at the end of the run.
     cleanup: ExitStack
 
     @property
@@ -70,29 +72,31 @@ def redis_port_of(cluster: LocalCluster, node: str) -> int:
 
 
 def environment(variables: Mapping[str, str]) -> dict[str, str]:
-    return {**os.environ, **_QUIET, **variables}
+    return {**os.environ, **_NO_TELEMETRY, **variables}
 
 
 def run(*command: str | Path, cwd: Path | None = None, **variables: str) -> str:
     """Run a program, and return its output. Raises ClusterError if it fails."""
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=cwd,
         env=environment(variables),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=_RUN_WITHIN_S,
+        timeout=_RUN_TIMEOUT_S,
         check=False,
     )
-    if done.returncode:
-        raise ClusterError(f"{command[0]} exited with code {done.returncode}:\n{done.stdout}")
-    return done.stdout
+    if result.returncode:
+        raise ClusterError(f"{command[0]} exited with code {result.returncode}:\n{result.stdout}")
+    return result.stdout
 
 
 def install() -> None:
     """Install the packages from PyPI and npm, unless that was done. Raises ClusterError."""
-    if missing := [package for name, package in _NEEDED.items() if not shutil.which(name)]:
+    if missing := [
+        package for name, package in _REQUIRED_PROGRAMS.items() if not shutil.which(name)
+    ]:
         raise ClusterError(f"programs are missing; run `apt install {' '.join(missing)}`.")
     stamp, wanted = INSTALLED / "installed", "\n".join((*_PYTHON_PACKAGES, *_NODE_PACKAGES))
     if stamp.exists() and stamp.read_text() == wanted:
@@ -107,6 +111,7 @@ def install() -> None:
 
 @contextmanager
 def started(directory: Path) -> Iterator[Setting]:
+    """Start a cluster behind HAProxy for the duration of a ``with`` block."""
     config = f"{REDIS_ENABLED}[documents]\ncontent_bytes_max = 1000000\n"
     with closing(LocalCluster(directory, config=config)) as cluster, ExitStack() as cleanup:
         cluster.up()
@@ -126,7 +131,7 @@ def responds(url: str) -> bool:
 
 
 def _proxy(cluster: LocalCluster, port: int, offset: int) -> str:
-    """Return the section for HAProxy that docs/redis.md shows, but with a preferred node."""
+    """Return the HAProxy section from docs/redis.md, changed to prefer the first node."""
     lines = [
         f"listen port-{port}",
         f"bind 127.0.0.1:{port}",

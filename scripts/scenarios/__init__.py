@@ -1,7 +1,6 @@
-"""Plays what must never go wrong, with real processes.
+"""Failure scenarios on real processes: no acknowledged write is lost, no delete is undone.
 
-Nothing that was acknowledged is lost, and nothing that was deleted comes back. Each scenario is one
-function. Its docstring says what is done and what must be seen; its body does it to a local cluster
-of its own, whose months last seconds. People play scenarios with ``python -m scripts.scenarios``,
-CI with ``tests/cluster/test_chaos.py``.
+Each scenario is a function whose docstring describes the steps and the expected result. It runs on
+its own local cluster, with retention times shortened to seconds. Run the scenarios with ``python -m
+scripts.scenarios``; CI runs them in ``tests/cluster/test_chaos.py``.
 """

@@ -1,7 +1,7 @@
-"""Play scenarios with real processes: ``python -m scripts.scenarios``, ``make scenarios``.
+"""Runs failure scenarios on real processes: ``python -m scripts.scenarios``, ``make scenarios``.
 
-Exit codes: 0 when everything was seen that must be; 1 otherwise; 2 bad arguments; 130 interrupted.
-Whatever the code, nothing that was started still runs, unless --keep asks for it.
+Exit codes: 0 all passed; 1 a scenario failed; 2 bad arguments; 130 interrupted. In every case, all
+started processes are stopped, unless --keep is given.
 """
 
 import inspect
@@ -16,59 +16,60 @@ from scripts.command import run
 from scripts.scenarios.catalogue import SCENARIOS
 from scripts.scenarios.stage import Stage
 from scripts.stage.cluster import ClusterError
-from scripts.stage.play import say, typed
+from scripts.stage.play import print_raw, say
 
 
-def _play(name: str, *, keep: bool) -> bool:
-    """Play one scenario in a directory of its own. Returns whether all was seen."""
+def _run_scenario(name: str, *, keep: bool) -> bool:
+    """Run one scenario in a temporary directory, and return whether it passed."""
     scenario, config = SCENARIOS[name]
     stage = Stage(Path(tempfile.mkdtemp(prefix=f"stele-{name}-")), config=config)
-    typed(f"\n{name}: {inspect.getdoc(scenario)}\n")
-    failure, ended = "", False
+    print_raw(f"\n{name}: {inspect.getdoc(scenario)}\n")
+    failure, finished = "", False
     try:
         stage.up()
         scenario(stage)
-        ended = True
+        finished = True
     except (ClusterError, OSError) as error:
-        failure, ended = str(error), True
+        failure, finished = str(error), True
     finally:
-        if keep and ended:
+        if keep and finished:
             stage.release_ports()
-            typed(f"it still runs: {stage.var.command('stele status')} shows it")
+            print_raw(f"the cluster is still running: {stage.var.command('stele status')}")
         else:
             stage.close()
-        if not (failure or (keep and ended)):
+        if not (failure or (keep and finished)):
             shutil.rmtree(stage.directory, ignore_errors=True)
-    say(f"{name} FAILED: {failure}" if failure else f"{name} passed: all of it was seen")
+    say(f"{name} FAILED: {failure}" if failure else f"{name} passed")
     if failure:
-        typed(f"what its nodes logged is in {stage.var.root / 'log'}")
+        print_raw(f"the node logs are in {stage.var.root / 'log'}")
     return not failure
 
 
-def play(
+def main(
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="All of them otherwise.")
+        list[str] | None,
+        typer.Argument(metavar="[NAME]...", help="Scenarios to run (default: all)."),
     ] = None,
-    show: Annotated[bool, typer.Option("--list", help="Name them and what they do.")] = False,
+    list_only: Annotated[bool, typer.Option("--list", help="List the scenarios and exit.")] = False,
     keep: Annotated[
-        bool, typer.Option("--keep", help="Leave each cluster running, to look at it.")
+        bool, typer.Option("--keep", help="Leave each cluster running for inspection.")
     ] = False,
 ) -> None:
-    """Play scenarios: what must not go wrong, done to real processes whose months last seconds."""
+    """Run failure scenarios on local clusters whose retention times are shortened to seconds."""
     if unknown := {*(names or ())}.difference(SCENARIOS):
-        raise typer.BadParameter(f"there is no {min(unknown)}; there are {', '.join(SCENARIOS)}.")
+        raise typer.BadParameter(f"unknown scenario {min(unknown)}. Use: {', '.join(SCENARIOS)}.")
     chosen = names or list(SCENARIOS)
-    if show:
+    if list_only:
         for name in chosen:
             title = (inspect.getdoc(SCENARIOS[name][0]) or "").partition("\n")[0]
-            typed(f"{name:<22}{title}")
+            print_raw(f"{name:<22}{title}")
         return
-    failed = [name for name in chosen if not _play(name, keep=keep)]
-    typed(f"\n{len(chosen) - len(failed)} of {len(chosen)} passed")
+    failed = [name for name in chosen if not _run_scenario(name, keep=keep)]
+    print_raw(f"\n{len(chosen) - len(failed)} of {len(chosen)} passed")
     if failed:
-        typed(f"FAILED: {', '.join(failed)}")
+        print_raw(f"FAILED: {', '.join(failed)}")
         raise typer.Exit(1)
 
 
 if __name__ == "__main__":
-    run("scenarios", play)
+    run("scenarios", main)

@@ -1,7 +1,7 @@
-"""The stage of a scenario: a cluster of three nodes, and clients that remember their answers.
+"""The three-node cluster on which a scenario runs, with helpers to write and to assert.
 
-Everything that a scenario must see is said by ``check``, ``wait`` or ``expect``. If it is not seen,
-they raise ClusterError. Only acknowledged writes count, so a refusal is a failure here.
+A scenario states its expectations with ``check``, ``wait`` and ``expect``, which raise ClusterError
+if they are not met. Every write must be acknowledged, so a rejected write is a failure too.
 """
 
 import secrets
@@ -19,54 +19,61 @@ Documents = Mapping[str, str]
 
 EVERY_NODE: Final = ("a1", "a2", "a3")
 _BULK: Final = 500
-_WITHIN_S: Final = 60.0
-_AGAIN_S: Final = 0.1
+_TIMEOUT_S: Final = 60.0
+_RETRY_S: Final = 0.1
 #: How long a client waits for a node that may still be starting.
-_IMPATIENT: Final = {"Stele-Timeout-Ms": "500"}
+_SHORT_TIMEOUT: Final = {"Stele-Timeout-Ms": "500"}
 
 
 class Stage(LocalCluster):
-    """A cluster that tells what happens to it, and what is seen."""
+    """A local cluster that prints each action and each expectation that is met."""
 
-    def check(self, seen: object, what: str) -> None:
-        """Fail unless the condition holds."""
-        if not seen:
-            raise ClusterError(f"not seen: {what}; now {self.unready() or 'all nodes are ready'}")
-        say(what)
+    def check(self, holds: object, description: str) -> None:
+        """Print ``description`` if ``holds`` is true, or else raise ClusterError."""
+        if not holds:
+            state = self.unready_reasons() or "all nodes are ready"
+            raise ClusterError(f"expectation failed: {description}; cluster state: {state}")
+        say(description)
 
-    def wait(self, what: str, condition: Callable[[], object]) -> None:
+    def wait(self, description: str, condition: Callable[[], object]) -> None:
         """Wait until the condition holds, and fail if it takes too long."""
         with suppress(ClusterError):
-            wait_until(condition, _WITHIN_S)
-        self.check(condition(), what)
+            wait_until(condition, _TIMEOUT_S)
+        self.check(condition(), description)
 
-    def expect(self, nodes: Sequence[str], documents: Documents, status: int, what: str) -> None:
-        """Check that each of these nodes gives this answer for each of these documents."""
+    def expect(
+        self, nodes: Sequence[str], documents: Documents, status: int, description: str
+    ) -> None:
+        """Check that each of these nodes returns this status for each of these documents."""
         for node in nodes:
             for document_id, content in documents.items():
-                until_s = time.monotonic() + _WITHIN_S
-                # On a busy machine a node may first say that it can't answer in time.
-                while (answer := self._read(node, document_id)).status >= 500:
+                until_s = time.monotonic() + _TIMEOUT_S
+                # On a busy machine, the first reads may time out.
+                while (response := self._read(node, document_id)).status >= 500:
                     if time.monotonic() > until_s:
                         break
-                    time.sleep(_AGAIN_S)
-                if answer.status != status or (status == 200 and answer.json["content"] != content):
-                    self.check(False, f"{what}, but {node} answers GET {document_id} with {answer}")
+                    time.sleep(_RETRY_S)
+                if response.status != status or (
+                    status == 200 and response.json["content"] != content
+                ):
+                    self.check(
+                        False, f"{description}, but {node} returned {response} for {document_id}"
+                    )
         if documents:
-            say(f"{', '.join(nodes)}: {what}")
+            say(f"{', '.join(nodes)}: {description}")
 
     def create(
         self,
         node: str,
         number: int,
-        what: str,
+        description: str,
         *,
         copies: int = 3,
         ttl_s: int | None = None,
         size: int = 100,
     ) -> dict[str, str]:
-        """Create documents through a node, each acknowledged by ``copies`` owners."""
-        # Contents that can't be compressed, so that sizes on disk say something.
+        """Create documents through a node, each acknowledged by ``copies`` replicas."""
+        # The contents are random, so that compression does not distort the sizes on disk.
         contents = [secrets.token_hex(size // 2) for _ in range(number)]
         extra: dict[str, object] = {} if ttl_s is None else {"ttl_seconds": ttl_s}
         results = self._bulk(
@@ -75,13 +82,17 @@ class Stage(LocalCluster):
             copies,
             201,
         )
-        say(f"{node}: {number:,} documents are created on {copies} nodes: {what}")
+        say(f"{node}: {number:,} documents are created on {copies} nodes: {description}")
         return {result["id"]: text for result, text in zip(results, contents, strict=True)}
 
-    def delete(self, node: str, documents: Iterable[str], what: str, *, copies: int = 3) -> None:
-        """Delete documents through a node, each acknowledged by ``copies`` owners."""
-        self._bulk(node, [{"op": "delete", "id": one} for one in documents], copies, 204)
-        say(f"{node}: {what} (204, on {copies} nodes)")
+    def delete(
+        self, node: str, documents: Iterable[str], description: str, *, copies: int = 3
+    ) -> None:
+        """Delete documents through a node, each acknowledged by ``copies`` replicas."""
+        self._bulk(
+            node, [{"op": "delete", "id": document_id} for document_id in documents], copies, 204
+        )
+        say(f"{node}: {description} (204, on {copies} nodes)")
 
     def _bulk(
         self, node: str, operations: Sequence[dict[str, Any]], copies: int, status: int
@@ -89,10 +100,10 @@ class Stage(LocalCluster):
         results: list[dict[str, Any]] = []
         url = f"{self.http_url(node)}/documents/_bulk?w={copies}&sloppy=false"
         for start in range(0, len(operations), _BULK):
-            answer = call("POST", url, {"operations": operations[start : start + _BULK]})
-            results += answer.json.get("results", [answer.json])
-        if wrong := [result for result in results if result["status"] != status]:
-            raise ClusterError(f"{len(wrong)} operations failed, the first with {wrong[0]}")
+            response = call("POST", url, {"operations": operations[start : start + _BULK]})
+            results += response.json.get("results", [response.json])
+        if failed := [result for result in results if result["status"] != status]:
+            raise ClusterError(f"{len(failed)} operations failed, the first with {failed[0]}")
         return results
 
     def crash(self, *nodes: str, because: str = "") -> None:
@@ -100,33 +111,33 @@ class Stage(LocalCluster):
         say(f"kill -9 of {' and '.join(nodes)}{because and f': {because}'}")
 
     def start_watched(self, node: str, *, alive: Documents, gone: Iterable[str]) -> None:
-        """Start a node, and check its answers all the while until it is ready.
+        """Start a node, and check its responses continuously until it is ready.
 
         Args:
-            alive: The node may say that it can't answer, but never that there is no such document.
-            gone: The node may say that it can't answer, but never return the document.
+            alive: Live documents. A read may fail, but must never return 404 or 410.
+            gone: Deleted documents. A read may fail, but must never return the document.
         """
-        self.start_at_once(node)
-        asked, pairs = 0, zip(cycle(alive), cycle(gone), strict=False)
+        self.start_in_background(node)
+        response_count, pairs = 0, zip(cycle(alive), cycle(gone), strict=False)
 
         def ready() -> bool:
-            nonlocal asked
-            one, other = next(pairs)
-            answers = self._read(node, one), self._read(node, other)
-            statuses = [answer.status for answer in answers]
+            nonlocal response_count
+            live_id, deleted_id = next(pairs)
+            responses = self._read(node, live_id), self._read(node, deleted_id)
+            statuses = [response.status for response in responses]
             if statuses[0] in (404, 410) or statuses[1] == 200:
                 raise ClusterError(
-                    f"{node} answered {statuses} for {one} and {other}, which is gone"
+                    f"{node} returned {statuses} for live {live_id} and deleted {deleted_id}"
                 )
-            assert statuses[0] != 200 or answers[0].json["content"] == alive[one]
-            asked += sum(status != _NOTHING.status for status in statuses)
-            return not self.unready()
+            assert statuses[0] != 200 or responses[0].json["content"] == alive[live_id]
+            response_count += sum(status != _NO_RESPONSE.status for status in statuses)
+            return not self.unready_reasons()
 
         wait_until(ready)
-        say(f"{node} is started, and has denied nothing and brought nothing back ({asked} answers)")
+        say(f"{node} is ready; all {response_count} responses during its start were correct")
 
-    def of_each(self, name: str) -> list[Any]:
-        """A value of ``/admin/lifecycle``, for each running node."""
+    def lifecycle_values(self, name: str) -> list[Any]:
+        """Return a field of ``/admin/lifecycle`` for each running node."""
         return [self.view(node, "lifecycle")[name] for node in sorted(self.running())]
 
     def hints(self, holder: str, target: str) -> int:
@@ -135,16 +146,18 @@ class Stage(LocalCluster):
     def size(self, node: str) -> int:
         total = 0
         for file in self.var.node_directory(node).iterdir():
-            # The database has just replaced this file.
+            # The database may have deleted the file since it was listed.
             with suppress(FileNotFoundError):
                 total += file.stat().st_size
         return total
 
     def _read(self, node: str, document_id: str) -> Answer:
-        """The answer of a node; status 599 if it is down or still starting."""
+        """Read a document from a node. The status is 599 if the node is down or still starting."""
         with suppress(OSError):
-            return call("GET", f"{self.http_url(node)}/documents/{document_id}", headers=_IMPATIENT)
-        return _NOTHING
+            return call(
+                "GET", f"{self.http_url(node)}/documents/{document_id}", headers=_SHORT_TIMEOUT
+            )
+        return _NO_RESPONSE
 
 
-_NOTHING: Final = Answer(599, {}, b"")
+_NO_RESPONSE: Final = Answer(599, {}, b"")

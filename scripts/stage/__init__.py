@@ -1,12 +1,10 @@
-"""A cluster to try things on, its clients, and what can be done to it.
+"""Shared parts of scripts and tests that use real processes: a local cluster, load and faults.
 
-Scripts and tests of real processes begin here:
-
-    cluster.py     a cluster that ``stele up`` starts
-    proxied.py     one whose network can fail, by way of proxy.py
-    load.py        clients at work, who notice what can't be hidden from them
-    faults.py      what can happen to nodes, and to the network between them
-    play.py        tells what happens, and what clients saw meanwhile
-    balancers.py   Envoy and HAProxy in front of nodes    disks.py     small ones, to be filled
-    processes.py   what runs on this machine              quantile.py  of latencies
+cluster.py     a local cluster that ``stele up`` starts
+proxied.py     a local cluster whose nodes connect through the proxies of proxy.py
+load.py        clients that generate load and verify the results
+faults.py      injects faults into nodes and the network between them
+play.py        runs steps under load, and reports what the clients observed
+balancers.py   starts Envoy or HAProxy       disks.py     small disks for full-disk tests
+processes.py   lists and kills processes     quantile.py  latency quantiles
 """

@@ -1,4 +1,4 @@
-"""The programs that can be the edge, each started in front of the same cluster."""
+"""Starts Envoy or HAProxy as the load balancer of a local cluster."""
 
 import csv
 import http.client
@@ -23,11 +23,11 @@ from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
 
 ENVOY: Final = "envoy"
 HAPROXY: Final = "haproxy"
-_STOPS_WITHIN_S: Final = 5.0
+_STOP_TIMEOUT_S: Final = 5.0
 
 
 class Balancer(msgspec.Struct, frozen=True):
-    """A running edge."""
+    """A running load balancer."""
 
     name: str
     settings: ClusterSettings
@@ -37,7 +37,7 @@ class Balancer(msgspec.Struct, frozen=True):
         return edge_url(self.settings)
 
     def rotation(self) -> list[str]:
-        """The nodes to which it sends requests."""
+        """Return the nodes to which the load balancer currently sends requests."""
         try:
             if self.name == ENVOY:
                 return nodes_in_rotation(self.settings)
@@ -45,29 +45,29 @@ class Balancer(msgspec.Struct, frozen=True):
         except (NoAnswer, OSError, http.client.HTTPException):
             return []
 
-    def answers(self) -> bool:
-        """Whether the port is open, with nodes behind it or without."""
+    def is_responding(self) -> bool:
+        """Whether the load balancer responds, even if it has no healthy node."""
         try:
             return bool(call("GET", self.url + READY_PATH).status)
         except OSError:
             return False
 
     def wait_for(self, nodes: list[str]) -> None:
-        """Wait until it sends requests to exactly these nodes."""
+        """Wait until exactly these nodes are in rotation."""
         wait_until(lambda: sorted(self.rotation()) == sorted(nodes))
 
 
 def missing(name: str) -> str:
-    """Why this balancer can't run here; empty if it can."""
-    return "" if _program(name) else f"{name} is not installed"
+    """Return why a load balancer cannot run on this machine, or "" if it can."""
+    return "" if _find_program(name) else f"{name} is not installed"
 
 
 @contextmanager
-def balancing(
+def running_balancer(
     name: str, settings: ClusterSettings, directory: Path, secure: SecureEdge | None = None
 ) -> Iterator[Balancer]:
-    """A balancer as the edge of ``settings``. It has asked every node when the block begins."""
-    program = _program(name)
+    """Run a load balancer for ``settings``, and yield it after its first health checks."""
+    program = _find_program(name)
     assert program is not None, missing(name)
     file = directory / f"{name}.conf"
     if name == ENVOY:
@@ -78,24 +78,24 @@ def balancing(
         command = [str(program), "-db", "-f", str(file)]
     with running(command, directory / f"{name}.log"):
         balancer = Balancer(name, settings)
-        wait_until(balancer.rotation if secure else balancer.answers)
+        wait_until(balancer.rotation if secure else balancer.is_responding)
         yield balancer
 
 
 @contextmanager
-def in_front_of(cluster: LocalCluster, name: str) -> Iterator[Balancer]:
-    """A balancer with all nodes of a cluster in rotation. Envoy is the cluster's own edge."""
+def balancer_for(cluster: LocalCluster, name: str) -> Iterator[Balancer]:
+    """Yield a load balancer with all nodes in rotation. Envoy is the one from ``stele up``."""
     if name == ENVOY:
         balancer = Balancer(name, cluster.var.settings())
         balancer.wait_for(cluster.nodes)
         yield balancer
         return
-    with balancing(name, cluster.other_edge, cluster.directory) as balancer:
+    with running_balancer(name, cluster.second_edge, cluster.directory) as balancer:
         balancer.wait_for(cluster.nodes)
         yield balancer
 
 
-def _program(name: str) -> Path | None:
+def _find_program(name: str) -> Path | None:
     if name == ENVOY:
         return find_envoy()
     found = shutil.which("haproxy")
@@ -104,18 +104,18 @@ def _program(name: str) -> Path | None:
 
 @contextmanager
 def running(command: list[str], log: Path) -> Iterator[int]:
-    """Run a program until the block is left. Yields its process id."""
+    """Run a program for the duration of a ``with`` block, and yield its process id."""
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
     try:
         yield process.pid
     except ClusterError as error:
-        said = log.read_text(errors="replace")
-        raise ClusterError(f"{error}\n--- {log.name}\n{said}") from error
+        log_text = log.read_text(errors="replace")
+        raise ClusterError(f"{error}\n--- {log.name}\n{log_text}") from error
     finally:
         process.terminate()
         try:
-            process.wait(_STOPS_WITHIN_S)
+            process.wait(_STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -123,8 +123,8 @@ def running(command: list[str], log: Path) -> Iterator[int]:
 
 def _haproxy_rotation(settings: ClusterSettings) -> list[str]:
     url = f"http://{settings.edge.host}:{settings.edge.admin_port}/;csv"
-    with urllib.request.urlopen(url, timeout=1) as answer:
-        rows = csv.DictReader(answer.read().decode().removeprefix("# ").splitlines())
+    with urllib.request.urlopen(url, timeout=1) as response:
+        rows = csv.DictReader(response.read().decode().removeprefix("# ").splitlines())
     backend, nodes = cluster_of(settings.region_names[0]), [node.id for node in settings.node]
     return [
         row["svname"]

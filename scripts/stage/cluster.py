@@ -1,9 +1,8 @@
 """A cluster of real processes on this host, for one test or script.
 
-Ports: each region of a cluster takes a block of ten below the range from which the kernel takes
-ports for outgoing connections. It holds the block by listening on the first port, which no node
-uses, so runs at the same time don't collide. The blocks of one cluster are 100 ports apart. An edge
-has a block of its own, held in the same way.
+Each region reserves a block of ten ports below the kernel's ephemeral range. It claims the block by
+listening on its first port, which no node uses, so that concurrent runs do not collide. The blocks
+of one cluster are 100 ports apart. A load balancer claims its own block in the same way.
 """
 
 import json
@@ -26,47 +25,49 @@ import msgspec
 from cluster.local import processes, startup
 from cluster.local.vardir import VarDirectory
 from kvnode.topology.settings import ClusterSettings
-from scripts.stage.processes import end_all_under
+from scripts.stage.processes import kill_all_under
 
 NODES_MAX: Final = 10
 _PORT_BASES: Final = [
     base + 10 * block for base in range(20_000, 29_001, 3_000) for block in range(80)
 ]
 _EDGE_BASES: Final = range(19_000, 19_900, 20)
-#: Offsets from the block's first port: the port that holds it, the edge's statistics, and the ports
-#: of another balancer.
-_EDGE_CLAIM, _EDGE_ADMIN, _OTHER_EDGE = 9, 5, 10
-#: Only a failing test ever waits as long as these.
+#: Offsets within a load balancer's block: the claim port, the admin port, and the first port of a
+#: second load balancer.
+_EDGE_CLAIM, _EDGE_ADMIN, _SECOND_EDGE = 9, 5, 10
+#: These timeouts are generous: only a failing test reaches them.
 _COMMAND_TIMEOUT_S: Final = 120.0
-_COMMAND_ENDS_WITHIN_S: Final = 15.0
-_STOPS_WITHIN_S: Final = 20.0
-_WITHIN_S: Final = 60.0
+_TERMINATE_TIMEOUT_S: Final = 15.0
+_STOP_TIMEOUT_S: Final = 20.0
+_WAIT_TIMEOUT_S: Final = 60.0
 _REQUEST_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.02
 
 
 class ClusterError(Exception):
-    """Real processes did not do what they should. One sentence, then the end of their output."""
+    """A cluster or command failed. The message is one sentence, followed by relevant output."""
 
 
 class Answer(NamedTuple):
+    """An HTTP response."""
+
     status: int
     headers: dict[str, str]
     body: bytes
 
     @property
     def json(self) -> dict[str, Any]:
-        """The body, decoded: every body of this API is an object."""
+        """The body as JSON. Every response body of this API is an object."""
         decoded: dict[str, Any] = json.loads(self.body)
         return decoded
 
 
 class LocalCluster:
-    """Regions of ``nodes`` nodes each, a1 and so on, in a VAR under ``directory``.
+    """A local cluster under ``directory``, with ``nodes`` nodes per region: a1, a2 and so on.
 
-    Nothing runs before ``up``, and ``close`` ends everything. With ``edge``, an edge is started if
-    this machine has Envoy. Without one, a node that is stopped need not drain; with one it takes
-    longer than usual, because on a busy machine the edge is slow to hear of it.
+    Nothing runs before ``up``, and ``close`` kills all processes. With ``edge``, a load balancer is
+    started if Envoy is installed. Nodes then drain for longer than by default, because on a busy
+    machine Envoy is slow to notice. Without ``edge``, they do not drain at all.
     """
 
     def __init__(
@@ -101,19 +102,19 @@ class LocalCluster:
     # Commands -----------------------------------------------------------------------------------
 
     def stele(self, *arguments: str, exit_code: int | None = 0) -> subprocess.CompletedProcess[str]:
-        """Run ``stele`` from the directory that holds VAR. ``exit_code`` None accepts any code."""
+        """Run ``stele`` on this cluster, and check its exit code unless ``exit_code`` is None."""
         return self._run(self.command(*arguments), exit_code)
 
     def show(self, *arguments: str) -> float:
-        """Run ``stele``, which shows its own progress. Returns the seconds that it took."""
-        began_s = time.monotonic()
+        """Run ``stele`` with its output on the terminal, and return the elapsed seconds."""
+        started_s = time.monotonic()
         code = subprocess.run(self.command(*arguments), cwd=self.directory, check=False).returncode
         if code:
-            raise ClusterError(f"`stele {arguments[0]}` ended with {code}")
-        return time.monotonic() - began_s
+            raise ClusterError(f"`stele {arguments[0]}` exited with code {code}")
+        return time.monotonic() - started_s
 
     def start_command(self, *arguments: str) -> subprocess.Popen[bytes]:
-        """Start ``stele`` without waiting for its end, to look at something meanwhile."""
+        """Start ``stele`` in the background, and return its process."""
         return subprocess.Popen(
             self.command(*arguments), cwd=self.directory, stdout=subprocess.DEVNULL
         )
@@ -131,16 +132,16 @@ class LocalCluster:
         ]
 
     def up(self, exit_code: int | None = 0) -> subprocess.CompletedProcess[str]:
-        """Create or start the cluster. On return each node is ready and connected to all others."""
-        done = self.stele("up", *self.up_options, exit_code=exit_code)
+        """Create or start the cluster, and wait until all nodes are ready and connected."""
+        result = self.stele("up", *self.up_options, exit_code=exit_code)
         if exit_code == 0:
             self.wait_connected()
-        return done
+        return result
 
     def _run(self, command: list[str], exit_code: int | None) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end. If it is interrupted, it stops what it has started."""
-        # In a session of its own, so that Ctrl-C reaches only this process, which ends the command
-        # gently.
+        """Run a command and check its exit code. On an interrupt, terminate it gracefully."""
+        # The command gets its own session, so that Ctrl-C reaches only this process, which then
+        # terminates the command gracefully.
         with subprocess.Popen(
             command,
             cwd=self.directory,
@@ -154,66 +155,69 @@ class LocalCluster:
             except BaseException:
                 process.terminate()
                 with suppress(subprocess.TimeoutExpired):
-                    process.wait(_COMMAND_ENDS_WITHIN_S)
+                    process.wait(_TERMINATE_TIMEOUT_S)
                 process.kill()
                 raise
         if exit_code is not None and process.returncode != exit_code:
-            what = " ".join(command[2:4])
-            raise ClusterError(f"`{what}` ended with {process.returncode}\n{out}{err}{self.logs()}")
+            name = " ".join(command[2:4])
+            raise ClusterError(
+                f"`{name}` exited with code {process.returncode}\n{out}{err}{self.logs()}"
+            )
         return subprocess.CompletedProcess(command, process.returncode, out, err)
 
     # Processes ----------------------------------------------------------------------------------
 
     def running(self) -> dict[str, int]:
-        """Process ids by node, also of nodes without a pid file."""
+        """Return the process id of each running node, including nodes without a pid file."""
         return {name: process.pid for name, process in processes.running(self.var).items()}
 
     def kill(self, *nodes: str) -> None:
-        """Send SIGKILL, as ``stele stop --kill`` does, and return when the processes have ended."""
+        """Send SIGKILL, as ``stele stop --kill`` does, and wait until the processes have exited."""
         if missing := {*nodes}.difference(processes.stop(self.var, nodes, 0.0, by=signal.SIGKILL)):
             raise ClusterError(f"{', '.join(missing)} is not running\n{self.logs()}")
 
     def stop(self, *nodes: str) -> None:
-        """Stop nodes as ``stele stop`` does, and return when they have ended."""
-        hung = processes.stop(self.var, nodes, _STOPS_WITHIN_S, by=signal.SIGTERM)
-        if any(hung.values()):
-            raise ClusterError(f"{hung}: true did not stop when asked to\n{self.logs()}")
+        """Stop nodes gracefully, as ``stele stop`` does, and wait until they have exited."""
+        hung = processes.stop(self.var, nodes, _STOP_TIMEOUT_S, by=signal.SIGTERM)
+        if names := [node for node, is_hung in hung.items() if is_hung]:
+            raise ClusterError(f"{', '.join(names)} did not stop after SIGTERM\n{self.logs()}")
 
     def send_signal(self, node: str, number: signal.Signals) -> None:
-        """Send a signal, such as SIGSTOP to make a node hang and SIGCONT to let it go on."""
+        """Send a signal to a node, such as SIGSTOP to freeze it or SIGCONT to resume it."""
         os.kill(self.running()[node], number)
 
     def start(self, *nodes: str) -> None:
-        self.start_at_once(*nodes)
+        """Start nodes, and wait until they are ready."""
+        self.start_in_background(*nodes)
         try:
             wait_until(lambda: all(self._is_ready(node) for node in nodes))
         except ClusterError as error:
             raise ClusterError(f"{nodes} not ready: {error}\n{self.logs()}") from error
 
-    def start_at_once(self, *nodes: str) -> None:
+    def start_in_background(self, *nodes: str) -> None:
         """Start nodes without waiting for them."""
         startup.start(self.var, nodes)
 
     def initialise(self, node: str) -> None:
-        """Make an empty database for a node that has lost its own."""
+        """Create an empty database for a node whose data directory was deleted."""
         self._run(processes.make_command(self.var, [node], self.var.cluster_file), 0)
 
     def close(self) -> None:
-        """End all processes and give the ports back. The files stay, for looking into failures."""
-        end_all_under(self.directory.resolve())
+        """Kill all processes and release the ports. The files are kept for debugging."""
+        kill_all_under(self.directory.resolve())
         self.release_ports()
 
     def release_ports(self) -> None:
-        """Release the block of ports, once the nodes are gone or hold it themselves."""
+        """Release the port claims, once the nodes have exited or have bound their ports."""
         for claim in self._claims:
             claim.close()
 
-    # What is waited for -------------------------------------------------------------------------
+    # Waiting ------------------------------------------------------------------------------------
 
-    def make_whole(self) -> None:
-        """Bring back all that a test has stopped or left hanging, and wait until nothing is owed.
+    def restore_all_nodes(self) -> None:
+        """Resume or restart every node that a test has frozen or stopped, and wait for recovery.
 
-        On return each node is ready, connected to all others, and holds no writes for them.
+        On return, each node is ready, is connected to all others, and has no pending hints.
         """
         running = self.running()
         for pid in running.values():
@@ -222,43 +226,49 @@ class LocalCluster:
             self.up()
         self.wait_settled()
 
-    def wait_settled(self, within_s: float = _WITHIN_S) -> None:
-        """Wait until all nodes are connected, and none holds writes for others."""
+    def wait_settled(self, within_s: float = _WAIT_TIMEOUT_S) -> None:
+        """Wait until all nodes are connected and have no pending hints."""
         self.wait_connected(within_s)
         wait_until(lambda: not any(self.status(node)["hints"] for node in self.nodes), within_s)
 
-    def wait_connected(self, within_s: float = _WITHIN_S) -> None:
-        """Wait until all nodes are ready and connected: ?w=all needs more than a quorum."""
+    def wait_connected(self, within_s: float = _WAIT_TIMEOUT_S) -> None:
+        """Wait until all nodes are ready and connected to each other, as ``?w=all`` requires."""
         try:
-            wait_until(lambda: not self.unready(), within_s)
+            wait_until(lambda: not self.unready_reasons(), within_s)
         except ClusterError as error:
-            raise ClusterError(f"{error}: {'; '.join(self.unready())}\n{self.logs()}") from error
+            raise ClusterError(
+                f"{error}: {'; '.join(self.unready_reasons())}\n{self.logs()}"
+            ) from error
 
-    def unready(self) -> list[str]:
-        """Why some nodes don't serve yet, or are not connected with each other."""
+    def unready_reasons(self) -> list[str]:
+        """Return the reasons why nodes are not ready or not connected to each other."""
         reasons = []
         for node in self.nodes:
             try:
                 status, regions = self.status(node), self.view(node, "regions")["regions"]
             except (OSError, ValueError):
-                reasons.append(f"{node} does not answer")
+                reasons.append(f"{node} does not respond")
                 continue
-            seen = {one["id"] for one in status["members"] if one["connected"]} | {node}
-            seen = seen.union(*(region["connected"] for region in regions.values()))
+            connected = {member["id"] for member in status["members"] if member["connected"]} | {
+                node
+            }
+            connected = connected.union(*(region["connected"] for region in regions.values()))
             reasons += [f"{node}: {reason}" for reason in status["reasons"]]
-            reasons += [f"{node} does not reach {one}" for one in self.nodes if one not in seen]
+            reasons += [
+                f"{node} does not reach {peer}" for peer in self.nodes if peer not in connected
+            ]
         return reasons
 
-    def wait_level(self, within_s: float = _WITHIN_S) -> None:
-        """Wait until each node knows that its region has all earlier writes of all regions."""
+    def wait_replicated(self, within_s: float = _WAIT_TIMEOUT_S) -> None:
+        """Wait until every region has received all earlier writes of the other regions."""
         now_ms = time.time() * 1000
         wait_until(
-            lambda: all(self._knows_all_until(node, now_ms) for node in self.nodes), within_s
+            lambda: all(self._has_replicated_until(node, now_ms) for node in self.nodes), within_s
         )
 
-    def _knows_all_until(self, node: str, at_ms: float) -> bool:
+    def _has_replicated_until(self, node: str, at_ms: float) -> bool:
         regions = self.view(node, "regions")["regions"]
-        return all((seen["watermark_ms"] or 0) > at_ms for seen in regions.values())
+        return all((region["watermark_ms"] or 0) > at_ms for region in regions.values())
 
     def _is_ready(self, node: str) -> bool:
         try:
@@ -266,7 +276,7 @@ class LocalCluster:
         except OSError:
             return False
 
-    # What is seen -------------------------------------------------------------------------------
+    # Inspection ---------------------------------------------------------------------------------
 
     def http_url(self, node: str) -> str:
         return f"http://127.0.0.1:{self.port_base + self._offset(node)}"
@@ -282,14 +292,14 @@ class LocalCluster:
         return f"http://127.0.0.1:{self.edge_port}"
 
     @property
-    def other_edge(self) -> ClusterSettings:
-        """The cluster's settings, with ports for a balancer that the test starts itself."""
-        settings, port = self.var.settings(), self.edge_port + _OTHER_EDGE
+    def second_edge(self) -> ClusterSettings:
+        """The cluster's settings, with the ports for a second load balancer that a test starts."""
+        settings, port = self.var.settings(), self.edge_port + _SECOND_EDGE
         replace = msgspec.structs.replace
         return replace(settings, edge=replace(settings.edge, **edge_ports(port)))
 
     def status(self, node: str) -> dict[str, Any]:
-        """What a node reports of itself and of the others."""
+        """Return a node's ``/admin/status``."""
         return self.view(node, "status")
 
     def view(self, node: str, name: str) -> dict[str, Any]:
@@ -303,11 +313,11 @@ class LocalCluster:
         )
 
     def events(self, node: str, name: str) -> list[dict[str, Any]]:
-        """The events with this name in a node's log, over all its starts."""
+        """Return the events with this name in a node's log, across restarts."""
         return [event for event in self.log(node) if event.get("event") == name]
 
     def log(self, node: str) -> list[dict[str, Any]]:
-        lines = whole_lines(self.var.log_file(node))
+        lines = complete_lines(self.var.log_file(node))
         return [json.loads(line) for line in lines if line.startswith("{")]
 
 
@@ -322,67 +332,67 @@ def call(
         headers={"Content-Type": "application/json"} | (headers or {}),
     )
     try:
-        with urllib.request.urlopen(request, timeout=_REQUEST_TIMEOUT_S) as answer:  # noqa: S310
-            return Answer(answer.status, dict(answer.headers), answer.read())
+        with urllib.request.urlopen(request, timeout=_REQUEST_TIMEOUT_S) as response:  # noqa: S310
+            return Answer(response.status, dict(response.headers), response.read())
     except urllib.error.HTTPError as error:
         with error:
             return Answer(error.code, dict(error.headers), error.read())
 
 
-def whole_lines(log: Path) -> list[str]:
-    """The lines of a file, without one that is just being written."""
+def complete_lines(log: Path) -> list[str]:
+    """Return the lines of a file, without a last line that is still being written."""
     return log.read_text(errors="replace").rpartition("\n")[0].splitlines()
 
 
-def wait_until(condition: Callable[[], object], within_s: float = _WITHIN_S) -> None:
-    """Check a condition again and again, for real processes don't signal their progress."""
+def wait_until(condition: Callable[[], object], within_s: float = _WAIT_TIMEOUT_S) -> None:
+    """Poll until a condition holds. Raises ClusterError after ``within_s`` seconds."""
     deadline_s = time.monotonic() + within_s
     while not condition():
         if time.monotonic() >= deadline_s:
-            raise ClusterError(f"not within {within_s:g} s")
+            raise ClusterError(f"timed out after {within_s:g} s")
         time.sleep(_POLL_S)
 
 
 def claim_ports(regions: int) -> tuple[int, list[socket.socket]]:
-    """The first port of a free block for each region, and the sockets that hold the blocks."""
+    """Claim a block of ports for each region. Returns the base port and the claim sockets."""
 
-    def needed(base: int) -> Iterable[int]:
+    def required_ports(base: int) -> Iterable[int]:
         for block in range(base, base + 100 * regions, 100):
             for first in (block + 100, block + 1100, block + 2100):
                 yield from range(first + 1, first + 1 + NODES_MAX)
 
-    return _claim(_PORT_BASES, lambda base: range(base, base + 100 * regions, 100), needed)
+    return _claim(_PORT_BASES, lambda base: range(base, base + 100 * regions, 100), required_ports)
 
 
 def edge_ports(port: int) -> dict[str, int]:
-    """The ports of an edge in the half of a block that begins with ``port``."""
+    """Return the port settings of a load balancer that listens on ``port``."""
     return {"port": port, "admin_port": port + _EDGE_ADMIN}
 
 
 def claim_edge_ports() -> tuple[int, socket.socket]:
-    """The first port of a free block for edges, and the socket that holds it."""
+    """Claim a block of load balancer ports. Returns its first port and the claim socket."""
 
-    def needed(base: int) -> Iterable[int]:
-        return (base + offset for offset in range(2 * _OTHER_EDGE) if offset != _EDGE_CLAIM)
+    def required_ports(base: int) -> Iterable[int]:
+        return (base + offset for offset in range(2 * _SECOND_EDGE) if offset != _EDGE_CLAIM)
 
-    port, (claim,) = _claim(_EDGE_BASES, lambda base: [base + _EDGE_CLAIM], needed)
+    port, (claim,) = _claim(_EDGE_BASES, lambda base: [base + _EDGE_CLAIM], required_ports)
     return port, claim
 
 
 def _claim(
     bases: Sequence[int],
-    held: Callable[[int], Iterable[int]],
-    needed: Callable[[int], Iterable[int]],
+    claim_ports_of: Callable[[int], Iterable[int]],
+    required_ports: Callable[[int], Iterable[int]],
 ) -> tuple[int, list[socket.socket]]:
-    """One of the first ports, and sockets that listen on the ports by which its block is held."""
+    """Claim a random free block. Returns its base port and the sockets that hold the claim."""
     for base in random.sample(bases, len(bases)):
-        claims = [_listen(port) for port in held(base)]
+        claims = [_listen(port) for port in claim_ports_of(base)]
         listening = [claim for claim in claims if claim is not None]
-        if len(listening) == len(claims) and all(map(_is_free, needed(base))):
+        if len(listening) == len(claims) and all(map(_is_free, required_ports(base))):
             return base, listening
         for claim in listening:
             claim.close()
-    raise ClusterError("every block of ports is taken")
+    raise ClusterError("no block of ports is free; stop other test clusters")
 
 
 def _listen(port: int) -> socket.socket | None:

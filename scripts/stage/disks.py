@@ -1,4 +1,4 @@
-"""Small file systems that can really be filled."""
+"""Small tmpfs file systems for full-disk tests."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ _CHUNK_BYTES: Final = 64 * 1024
 
 
 class CannotMount(Exception):
-    """This user, or this machine, can't mount file systems. The message says why."""
+    """A file system could not be mounted, usually for lack of privileges."""
 
 
 @contextmanager
@@ -19,28 +19,29 @@ def small_disk(directory: Path, size_bytes: int) -> Iterator[None]:
     """Mount a small file system on a directory. Raises CannotMount."""
     mount = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(directory)]
     try:
-        done = subprocess.run(mount, capture_output=True, text=True, check=False)
+        result = subprocess.run(mount, capture_output=True, text=True, check=False)
     except FileNotFoundError as error:
         raise CannotMount("there is no mount command") from error
-    if done.returncode != 0:
-        raise CannotMount(f"mounting is not permitted: {done.stderr.strip()}")
+    if result.returncode != 0:
+        raise CannotMount(f"mounting is not permitted: {result.stderr.strip()}")
     try:
         yield
     finally:
-        # Lazily, because a process that was left behind may still have files open.
+        # The unmount is lazy, because a leftover process may still have files open.
         subprocess.run(["umount", "--lazy", str(directory)], check=True)
 
 
 def fill(path: Path, leave_bytes: int = 0) -> None:
-    """Append to a file until only so much of its file system is free, or nothing."""
-    # What somebody frees meanwhile stays free, such as the ballast of a node that notices.
+    """Append to a file until only ``leave_bytes`` of its file system are free."""
+    # The amount is computed once, so space that is freed meanwhile, such as a node's ballast, stays
+    # free.
     left_bytes = _free_bytes(path.parent) - leave_bytes
-    # It ends with an error when the file system is full to the last byte.
+    # A write fails once the file system is completely full.
     with path.open("ab", buffering=0) as filler, suppress(OSError):
         while left_bytes > 0:
             left_bytes -= filler.write(bytes(min(_CHUNK_BYTES, left_bytes)))
 
 
 def _free_bytes(directory: Path) -> int:
-    found = os.statvfs(directory)
-    return found.f_bavail * found.f_frsize
+    stats = os.statvfs(directory)
+    return stats.f_bavail * stats.f_frsize

@@ -1,4 +1,4 @@
-"""What can happen to nodes and to the network between them. Each fault is undone after a while."""
+"""Injects faults into nodes and the network between them, and undoes each after its duration."""
 
 import random
 import shutil
@@ -17,16 +17,18 @@ from cluster.local.processes import last_words
 from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
 from scripts.stage.disks import fill
 from scripts.stage.proxied import ProxiedCluster
-from scripts.stage.proxy import Trouble
+from scripts.stage.proxy import Impairment
 
 _FLAP_S: Final = 0.7
 _RESET_S: Final = 0.3
-_HOLDS: Final = Trouble(holds=True)
-#: What fills a disk.
+_BLOCKED: Final = Impairment(blocks=True)
+#: The name of the file that fills a node's disk.
 _FILLER: Final = "others"
 
 
 class Kind(Enum):
+    """The kinds of faults, by the names used in plans and on the command line."""
+
     KILL = "kill"
     RESTART = "restart"
     RESTART_ALL = "restart-all"
@@ -46,21 +48,23 @@ class Kind(Enum):
     KILL_REGION = "kill-region"
 
 
-#: Faults of the network, and what links suffer from them. The others befall processes.
-_TROUBLES: Final = {
-    **dict.fromkeys((Kind.ISOLATE, Kind.HALVES, Kind.ONE_WAY, Kind.FLAP, Kind.CUT_REGION), _HOLDS),
-    Kind.RESET: Trouble(),
-    Kind.SLOW: Trouble(delay_s=0.15),
-    Kind.CORRUPT: Trouble(flips=0.05),
+#: The network faults and their link impairments. All other faults affect processes.
+_IMPAIRMENTS: Final = {
+    **dict.fromkeys(
+        (Kind.ISOLATE, Kind.HALVES, Kind.ONE_WAY, Kind.FLAP, Kind.CUT_REGION), _BLOCKED
+    ),
+    Kind.RESET: Impairment(),
+    Kind.SLOW: Impairment(delay_s=0.15),
+    Kind.CORRUPT: Impairment(corrupt_share=0.05),
 }
 
 
 class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One fault.
+    """A fault with its start time, its target nodes and its duration.
 
-    ``nodes`` are those that it strikes. For the halves it is one side; for a one-way cut, the node
-    that is not heard and the one that does not hear; for restart-all, all nodes; for faults of a
-    region, all nodes of it.
+    For ``halves``, ``nodes`` is one side of the partition. For ``one-way``, it is the sender and
+    the receiver of the blocked direction. For ``restart-all`` and for region faults, it is all
+    nodes of the cluster or of the region.
     """
 
     at_s: float
@@ -70,11 +74,11 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def stops_processes(self) -> bool:
-        """Whether processes are stopped, or hang."""
-        return self.kind not in _TROUBLES
+        """Whether the fault affects processes rather than the network."""
+        return self.kind not in _IMPAIRMENTS
 
-    def meets(self, other: "Fault") -> bool:
-        """Whether both stop the same process."""
+    def shares_process(self, other: "Fault") -> bool:
+        """Whether ``other`` is a process fault on one of this fault's nodes."""
         return other.stops_processes and not {*self.nodes}.isdisjoint(other.nodes)
 
     def __str__(self) -> str:
@@ -83,30 +87,30 @@ class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Faults:
-    """Carries out faults. Several threads may do so at once."""
+    """Injects faults into a cluster. Several threads may use it at once."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        #: Once it is set, faults that are under way are undone.
+        #: Setting this event ends all active faults early.
         self.stopped = threading.Event()
 
-    def strike(self, fault: Fault) -> None:
-        """Carry out a fault, and return when it is undone. Raises ClusterError."""
+    def inject_fault(self, fault: Fault) -> None:
+        """Inject a fault, wait for its duration, and undo it. Raises ClusterError."""
         if fault.stops_processes:
-            self._stop_processes(fault)
+            self._disrupt_processes(fault)
         else:
-            self._trouble_links(fault)
+            self._impair_links(fault)
 
-    def _stop_processes(self, fault: Fault) -> None:
+    def _disrupt_processes(self, fault: Fault) -> None:
         try:
-            self._begin(fault)
+            self._apply(fault)
             self.stopped.wait(fault.lasts_s)
         finally:
             self._undo(fault)
         for node in fault.nodes:
-            wait_until(partial(self._answers, node))
+            wait_until(partial(self._is_responding, node))
 
-    def _begin(self, fault: Fault) -> None:
+    def _apply(self, fault: Fault) -> None:
         cluster, kind, running = self._cluster, fault.kind, self._cluster.running()
         if kind is Kind.RESTART:
             cluster.stop(*fault.nodes)
@@ -132,22 +136,22 @@ class Faults:
             if fault.kind is Kind.PAUSE:
                 cluster.send_signal(node, signal.SIGCONT)
             (cluster.var.node_directory(node) / _FILLER).unlink(missing_ok=True)
-        # Without any room left, a node ends by itself.
+        # This includes a node that exited because its disk was full.
         if down := [node for node in fault.nodes if node not in cluster.running()]:
-            cluster.start_at_once(*down)
+            cluster.start_in_background(*down)
 
-    def _answers(self, node: str) -> bool:
+    def _is_responding(self, node: str) -> bool:
         with suppress(OSError, ValueError):
             return bool(self._cluster.status(node))
         if node not in self._cluster.running():
-            words = last_words(self._cluster.var.log_file(node), 0)
-            raise ClusterError(f"{node} ended at its start: {words}")
+            reason = last_words(self._cluster.var.log_file(node), 0)
+            raise ClusterError(f"{node} exited during start-up: {reason}")
         return False
 
-    def _trouble_links(self, fault: Fault) -> None:
-        cluster, kind, trouble = self._cluster, fault.kind, _TROUBLES[fault.kind]
+    def _impair_links(self, fault: Fault) -> None:
+        cluster, kind, impairment = self._cluster, fault.kind, _IMPAIRMENTS[fault.kind]
         assert isinstance(cluster, ProxiedCluster)
-        links = cluster.network.around(fault.nodes)
+        links = cluster.network.links_crossing(fault.nodes)
         if kind is Kind.ONE_WAY:
             source, target = fault.nodes
             links = [cluster.network.links[source, target]]
@@ -158,10 +162,10 @@ class Faults:
                 self.stopped.wait(_RESET_S)
                 continue
             for link in links:
-                link.troubles.append(trouble)
+                link.impairments.append(impairment)
             self.stopped.wait(min(left_s, _FLAP_S) if kind is Kind.FLAP else left_s)
             for link in links:
-                link.troubles.remove(trouble)
+                link.impairments.remove(impairment)
             if kind is Kind.FLAP:
                 self.stopped.wait(_FLAP_S)
 

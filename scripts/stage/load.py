@@ -1,15 +1,14 @@
-"""Clients at work while things break, and what they were told: ``python load.py URL...``.
+"""A load generator that verifies its results: ``python load.py URL...``.
 
-Each client creates a document in its region and reads it at once in the next one, with its
-session's token and without. The read without it shows what asynchronous replication gives by
-itself. Now and then the client deletes a document, and reads again. All use the package's own
-client, so what that repeats by itself does not count as a failure.
+Each client creates a document in its region, and immediately reads it in the next region, with and
+without its session token. The read without the token measures the staleness of asynchronous
+replication. Every few rounds, the client deletes a document and reads it in the same way. The
+clients use ``AsyncClient``, so a request that succeeds after retries is not a failure.
 
-The program gets a URL for each node or edge, as ``b=URL`` where there are several regions. For each
-line on standard input it prints what the clients saw since the one before. After the line STOP they
-rest. When the input ends the program reads all documents, and prints how many are not as the
-clients were told. It runs on other hosts and in containers, so it imports nothing but the package's
-client.
+The arguments are the URLs of nodes or load balancers, as ``b=URL`` if there are several regions.
+For each line on standard input, the program prints its counters since the previous line. The line
+"stop" ends the load. At EOF, it reads all documents back, and prints how many differ from the
+acknowledged writes. It also runs on other hosts and in containers, so it imports no server code.
 """
 
 import asyncio
@@ -38,27 +37,29 @@ from docservice.client import (
 )
 
 STOP: Final = "stop"
-#: Of the program: its clients, their pauses, and longer than the others need to notice a failure.
-_AT_ONCE: Final = 4
+#: The program's clients per region, their pause between documents, and their deadline, which is
+#: longer than nodes need to detect a failure.
+_CONCURRENCY: Final = 4
 _PAUSE_S: Final = 0.02
 _DEADLINE_S: Final = 10.0
-_READ_AT_ONCE: Final = 20_000
-#: Every so many rounds, a client deletes the oldest document.
-_DELETES: Final = 5
+_READ_BATCH: Final = 20_000
+#: A client deletes the oldest document once in this many rounds.
+_ROUNDS_PER_DELETE: Final = 5
 T = TypeVar("T")
 
 
 class Tally(msgspec.Struct):
-    """What clients saw in some time."""
+    """The counters of the load clients for one interval."""
 
     requests: int = 0
-    #: Errors in words. "Not found" and "deleted" are answers, not errors.
+    #: The count of each error message. "Not found" and "deleted" are results, not errors.
     failed: dict[str, int] = msgspec.field(default_factory=Counter[str])
     slowest_s: float = 0.0
-    #: What the clients have sent again by themselves.
+    #: The number of automatic retries.
     retried: int = 0
-    #: Reads in the other region that showed less than this client had been told: without its
-    #: session's token, and with it.
+    #: Reads in the other region that missed an acknowledged write. ``stale`` counts those without
+    #: the session token, which is allowed. ``broken`` counts those with it, which violates the
+    #: session.
     stale: int = 0
     broken: int = 0
 
@@ -71,22 +72,22 @@ class Tally(msgspec.Struct):
         self.broken += other.broken
 
 
-class Found(msgspec.Struct):
-    """The documents that clients know of, and how many are not as they were told."""
+class Verification(msgspec.Struct):
+    """The result of the final check: how many documents were read, and how many were wrong."""
 
     documents: int
     wrong: int
 
 
 class LoadClients:
-    """Some clients in each region. ``async with`` opens and closes their connections.
+    """The load clients of all regions. ``async with`` opens and closes their connections.
 
     Args:
-        urls: By region, where its clients connect.
-        contents: The texts that they create.
-        at_once: How many there are in each region.
-        pause_s: How long each rests between two documents.
-        options: Of ``AsyncClient``.
+        urls: The server URLs of each region.
+        contents: The contents of the documents to create, used in rotation.
+        concurrency: The number of concurrent clients in each region.
+        pause_s: Each client's pause between two documents.
+        options: Options for ``AsyncClient``.
     """
 
     def __init__(
@@ -94,24 +95,24 @@ class LoadClients:
         urls: Mapping[str, Sequence[str]],
         contents: Sequence[str],
         *,
-        at_once: int,
+        concurrency: int,
         pause_s: float,
         **options: Unpack[Options],
     ) -> None:
         self.clients: dict[str, AsyncClient] = {}
         for region in urls:
-            own: Options = {**options, "region": region}
-            self.clients[region] = AsyncClient(urls, **own)
-        self._at_once = at_once
+            region_options: Options = {**options, "region": region}
+            self.clients[region] = AsyncClient(urls, **region_options)
+        self._concurrency = concurrency
         self._pause_s = pause_s
-        self._ending = False
+        self._is_stopping = False
         self._contents = cycle(contents)
         self._connected = AsyncExitStack()
         self._tally = Tally()
-        self._retries_taken = 0
+        self._retries_reported = 0
         #: By id, the hash of each content; None once the deletion was acknowledged.
-        self.told: dict[str, int | None] = {}
-        #: What is deleted next.
+        self.acknowledged: dict[str, int | None] = {}
+        #: The ids of live documents, oldest first.
         self._oldest: deque[str] = deque()
 
     async def __aenter__(self) -> "LoadClients":
@@ -123,9 +124,10 @@ class LoadClients:
         await self._connected.aclose()
 
     def take(self) -> Tally:
+        """Return the counters since the previous call, and reset them."""
         taken, self._tally = self._tally, Tally()
         retries = sum(client.retry_count for client in self.clients.values())
-        taken.retried, self._retries_taken = retries - self._retries_taken, retries
+        taken.retried, self._retries_reported = retries - self._retries_reported, retries
         return taken
 
     async def load(self, contents: Iterable[str]) -> None:
@@ -135,120 +137,128 @@ class LoadClients:
         for content, created in zip(contents, await client.create_many(contents), strict=True):
             if isinstance(created, SteleError):
                 raise created
-            self._note(created.id, content)
+            self._record_create(created.id, content)
 
     async def delete_oldest(self, count: int) -> None:
         """Delete documents in the first region. Raises SteleError."""
-        doomed = [self._oldest.popleft() for _ in range(count)]
+        to_delete = [self._oldest.popleft() for _ in range(count)]
         client = next(iter(self.clients.values()))
-        for document_id, error in zip(doomed, await client.delete_many(doomed), strict=True):
+        for document_id, error in zip(to_delete, await client.delete_many(to_delete), strict=True):
             if error is not None:
                 raise error
-            self.told[document_id] = None
+            self.acknowledged[document_id] = None
 
-    def _note(self, document_id: str, content: str) -> None:
-        self.told[document_id] = hash(content)
+    def _record_create(self, document_id: str, content: str) -> None:
+        self.acknowledged[document_id] = hash(content)
         self._oldest.append(document_id)
 
     def end(self) -> None:
-        """Let each client end with the document that it is at.
+        """Tell each client to stop after its current document.
 
-        A request that is cut short may have been carried out, and nobody is told.
+        Cancelling a request instead would leave its outcome unknown.
         """
-        self._ending = True
+        self._is_stopping = True
 
-    async def found(self, clients: Iterable[AsyncClient] = ()) -> Found:
-        """Whether the documents are as the clients were told, in each region.
+    async def verify(self, clients: Iterable[AsyncClient] = ()) -> Verification:
+        """Read all documents back in each region, and compare them with the acknowledged writes.
 
-        All copies are asked, because one alone may not know of the last deletions yet.
+        The reads use consistency "all", because a single replica may not have the latest deletes
+        yet.
 
         Args:
-            clients: Of another cluster, which has what this one had.
+            clients: Clients of a different cluster to check instead, such as a restored one.
         """
         wrong: Counter[str] = Counter()
         for client in clients or self.clients.values():
-            left = iter(self.told.items())
-            while batch := dict(islice(left, _READ_AT_ONCE)):
-                found = await client.get_many(batch, how=How("all"))
-                for now, content in zip(found, batch.values(), strict=True):
+            remaining = iter(self.acknowledged.items())
+            while batch := dict(islice(remaining, _READ_BATCH)):
+                results = await client.get_many(batch, how=How("all"))
+                for result, content in zip(results, batch.values(), strict=True):
                     if content is None:
-                        matches = isinstance(now, Deleted | NotFound)
+                        matches = isinstance(result, Deleted | NotFound)
                     else:
-                        matches = isinstance(now, Document) and hash(now.content) == content
+                        matches = isinstance(result, Document) and hash(result.content) == content
                     if not matches:
-                        wrong[type(now).__name__] += 1
-        for result, count in wrong.items():
+                        wrong[type(result).__name__] += 1
+        for kind, count in wrong.items():
             # A timeout and a lost document both count, and must be told apart.
-            print(f"{count} reads unexpectedly returned {result}", file=sys.stderr)
-        return Found(len(self.told), wrong.total())
+            print(f"{count} reads unexpectedly returned {kind}", file=sys.stderr)
+        return Verification(len(self.acknowledged), wrong.total())
 
     async def work(self) -> None:
+        """Run the load until ``end`` is called."""
         clients = list(self.clients.values())
         async with asyncio.TaskGroup() as tasks:
-            for home, away in zip(clients, [*clients[1:], clients[0]], strict=True):
-                for _ in range(self._at_once):
-                    tasks.create_task(self._work(home, away))
+            for local, remote in zip(clients, [*clients[1:], clients[0]], strict=True):
+                for _ in range(self._concurrency):
+                    tasks.create_task(self._run_client(local, remote))
 
-    async def _work(self, home: AsyncClient, away: AsyncClient) -> None:
-        with home.session() as session:
-            for number in cycle(range(_DELETES)):
-                if self._ending:
+    async def _run_client(self, local: AsyncClient, remote: AsyncClient) -> None:
+        with local.session() as session:
+            for number in cycle(range(_ROUNDS_PER_DELETE)):
+                if self._is_stopping:
                     return
                 content = next(self._contents)
-                created = await self._ask(home.create(content))
+                created = await self._measure(local.create(content))
                 if not isinstance(created, SteleError):
-                    self._note(created.id, content)
-                    await self._look(away, session, created.id, NotFound)
-                if number == _DELETES - 1 and self._oldest:
-                    doomed = self._oldest.popleft()
-                    # Unless it is acknowledged, the document may be there or not.
-                    del self.told[doomed]
-                    if not isinstance(await self._ask(home.delete(doomed)), SteleError):
-                        self.told[doomed] = None
-                        await self._look(away, session, doomed, None)
+                    self._record_create(created.id, content)
+                    await self._check_read(remote, session, created.id, NotFound)
+                if number == _ROUNDS_PER_DELETE - 1 and self._oldest:
+                    to_delete = self._oldest.popleft()
+                    # If the delete is not acknowledged, the document may or may not exist.
+                    del self.acknowledged[to_delete]
+                    if not isinstance(await self._measure(local.delete(to_delete)), SteleError):
+                        self.acknowledged[to_delete] = None
+                        await self._check_read(remote, session, to_delete, None)
                 await asyncio.sleep(self._pause_s)
 
-    async def _look(
-        self, away: AsyncClient, session: Session, document_id: str, stale: type[SteleError] | None
+    async def _check_read(
+        self,
+        remote: AsyncClient,
+        session: Session,
+        document_id: str,
+        stale: type[SteleError] | None,
     ) -> None:
-        """Read in the next region. ``stale`` is the outdated answer; None: a document is."""
+        """Read in the next region. ``stale`` is the stale error, or None for a stale document."""
 
-        def is_stale(found: object) -> bool:
-            return not isinstance(found, SteleError) if stale is None else isinstance(found, stale)
+        def is_stale(verify: object) -> bool:
+            return (
+                not isinstance(verify, SteleError) if stale is None else isinstance(verify, stale)
+            )
 
         if len(self.clients) > 1:
-            self._tally.stale += is_stale(await self._ask(away.get(document_id)))
-        with away.session(session.token):
-            self._tally.broken += is_stale(await self._ask(away.get(document_id)))
+            self._tally.stale += is_stale(await self._measure(remote.get(document_id)))
+        with remote.session(session.token):
+            self._tally.broken += is_stale(await self._measure(remote.get(document_id)))
 
-    async def _ask(self, request: Awaitable[T]) -> T | SteleError:
-        began_s = time.perf_counter()
+    async def _measure(self, request: Awaitable[T]) -> T | SteleError:
+        started_s = time.perf_counter()
         try:
             return await request
-        except (NotFound, Deleted) as answer:
-            return answer
+        except (NotFound, Deleted) as absent:
+            return absent
         except SteleError as error:
             self._tally.failed[f"{type(error).__name__}: {error}"] += 1
             return error
         finally:
             self._tally.requests += 1
-            self._tally.slowest_s = max(self._tally.slowest_s, time.perf_counter() - began_s)
+            self._tally.slowest_s = max(self._tally.slowest_s, time.perf_counter() - started_s)
 
 
-def _print(what: msgspec.Struct) -> None:
-    print(msgspec.json.encode(what).decode(), flush=True)
+def _print(message: msgspec.Struct) -> None:
+    print(msgspec.json.encode(message).decode(), flush=True)
 
 
 async def _serve(arguments: Namespace) -> None:
     loop = asyncio.get_running_loop()
     urls: dict[str, list[str]] = {}
-    for typed in arguments.urls:
-        region, _, url = typed.rpartition("=")
+    for argument in arguments.urls:
+        region, _, url = argument.rpartition("=")
         urls.setdefault(region or "a", []).append(url)
     async with LoadClients(
         urls,
         [f"document {number}" for number in range(1_000)],
-        at_once=_AT_ONCE,
+        concurrency=_CONCURRENCY,
         pause_s=arguments.pause,
         deadline_s=_DEADLINE_S,
         how=How(arguments.consistency),
@@ -262,18 +272,18 @@ async def _serve(arguments: Namespace) -> None:
             _print(clients.take())
         clients.end()
         await working
-        _print(await clients.found())
+        _print(await clients.verify())
 
 
 def main() -> None:
-    # What the client says of single servers would stand between the lines about all of them.
+    # The client's warnings about single servers would clutter the summary lines.
     logging.disable()
     parser = ArgumentParser(description=__doc__)
-    parser.add_argument("urls", nargs="+")
-    parser.add_argument("--token", type=Path, help="the file with the token")
-    parser.add_argument("--ca", type=Path, help="the certificate of the cluster's authority")
-    parser.add_argument("--consistency", help="of reads and writes; the cluster's own otherwise")
-    parser.add_argument("--pause", type=float, default=_PAUSE_S, help="seconds between documents")
+    parser.add_argument("urls", nargs="+", help="Server URLs, each as URL or REGION=URL.")
+    parser.add_argument("--token", type=Path, help="File that contains the bearer token.")
+    parser.add_argument("--ca", type=Path, help="The cluster's CA certificate.")
+    parser.add_argument("--consistency", help="Consistency level (default: the cluster's).")
+    parser.add_argument("--pause", type=float, default=_PAUSE_S, help="Seconds between documents.")
     asyncio.run(_serve(parser.parse_args()))
 
 

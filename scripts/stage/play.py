@@ -1,7 +1,7 @@
-"""Tells what happens to a cluster, act by act, and what clients at work see of it.
+"""Runs a sequence of steps under load, and reports what the clients observed during each.
 
-The clients are those of ``load``, in processes of their own: beside this one, on test hosts, or in
-containers.
+The clients are those of ``load.py``. They run in separate processes: on this machine, on test
+hosts, or in containers.
 """
 
 import subprocess
@@ -20,61 +20,61 @@ from rich.console import Console
 from cluster.commands.tables import FittingTable
 from scripts.stage import load as program
 from scripts.stage.cluster import ClusterError
-from scripts.stage.load import STOP, Found, Tally
+from scripts.stage.load import STOP, Tally, Verification
 
-_BEGAN_S: Final = time.monotonic()
-#: Without -P it would find the modules beside it in the place of the packages.
-PROGRAM: Final = (sys.executable, "-P", program.__file__)
-_TOLD_MAX: Final = 20
-#: What clients notice may come after the act.
-_QUIET_S: Final = 3.0
-_Read = TypeVar("_Read", Tally, Found)
+_STARTED_S: Final = time.monotonic()
+#: Without -P, the modules beside load.py would shadow installed packages.
+LOAD_COMMAND: Final = (sys.executable, "-P", program.__file__)
+_FAILURES_SHOWN_MAX: Final = 20
+#: A step's effects on clients may appear up to this long after it ends.
+_AFTERMATH_S: Final = 3.0
+_Message = TypeVar("_Message", Tally, Verification)
 
 
 def say(text: str) -> None:
-    """Print a line of what happens, with the seconds since the program began."""
-    typed(f"{time.monotonic() - _BEGAN_S:6.1f} s  {text}")
+    """Print a progress message, with the seconds since the program started."""
+    print_raw(f"{time.monotonic() - _STARTED_S:6.1f} s  {text}")
 
 
-def typed(text: str) -> None:
-    """Print commands and their output as they are, so that they can be copied."""
+def print_raw(text: str) -> None:
+    """Print text without wrapping or markup, so that commands can be copied."""
     Console(highlight=False).print(text, markup=False, soft_wrap=True)
 
 
 class Load:
-    """Clients at work in another process."""
+    """A handle for a load generator that runs in another process."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
-    def take(self, word: str = "") -> Tally:
-        """What the clients saw since the last call. After STOP they rest."""
+    def take(self, command_line: str = "") -> Tally:
+        """Return the counters since the previous call. Passing STOP also ends the load."""
         assert self._process.stdin is not None
-        # If they have ended, there is nothing to read either.
+        # If the process has exited, the read below reports that.
         with suppress(BrokenPipeError):
-            self._process.stdin.write(f"{word}\n")
+            self._process.stdin.write(f"{command_line}\n")
             self._process.stdin.flush()
         return self._read(Tally)
 
-    def end(self) -> Found:
-        """Have the clients read all documents again."""
+    def end(self) -> Verification:
+        """Make the clients read all documents back, and return the result."""
         assert self._process.stdin is not None
         self._process.stdin.close()
-        return self._read(Found)
+        return self._read(Verification)
 
-    def _read(self, kind: type[_Read]) -> _Read:
+    def _read(self, kind: type[_Message]) -> _Message:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise ClusterError("the clients ended; see above.")
+            raise ClusterError("the load generator exited unexpectedly; see its output above.")
         return msgspec.json.decode(line, type=kind)
 
 
 @contextmanager
-def at_work(
+def running_load(
     command: Sequence[str], cwd: Path | None = None, env: Mapping[str, str] | None = None
 ) -> Iterator[Load]:
-    """Clients that a command starts, until the block is left."""
+    """Run a load generator for the duration of a ``with`` block."""
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=cwd, env=env
     ) as process:
@@ -84,85 +84,91 @@ def at_work(
             process.kill()
 
 
-class Play:
-    """The acts, how long each took, and what the clients saw meanwhile.
+class LoadMonitor:
+    """Runs steps under load, and records each step's duration and its effect on clients.
 
     Args:
-        loads: The clients, by the name that tells them apart.
-        beside: Says what else is to be seen. If it is given, each second is told.
+        loads: The load generators, by name.
+        beside: Returns extra status text. If it is given, a status line is printed every second.
     """
 
-    def __init__(self, loads: Mapping[str, Load], beside: Callable[[], str] | None = None) -> None:
+    def __init__(
+        self, loads: Mapping[str, Load], status_text: Callable[[], str] | None = None
+    ) -> None:
         self._loads = loads
-        self._beside = beside
+        self._status_text = status_text
         numbers = ("seconds", "requests", "failed", "slowest", "stale reads")
         self._table = FittingTable(("while", *numbers), numbers=numbers)
-        #: How many requests failed, in words.
+        #: The count of failed requests, by step and error message.
         self.failures: Counter[str] = Counter()
-        #: What must not happen, whatever befalls the cluster.
-        self.wrong: list[str] = []
+        #: The consistency violations, which no fault excuses.
+        self.violations: list[str] = []
 
-    def act(self, what: str, does: Callable[[], object]) -> None:
-        """Do something, and note what the clients saw."""
-        began_s, whole, over = time.monotonic(), Tally(), threading.Event()
-        watching = threading.Thread(target=self._tell_seconds, args=(what, whole, over))
-        watching.start()
+    def run_step(self, step: str, action: Callable[[], object]) -> None:
+        """Run one step, and record the clients' counters during it."""
+        started_s, total, finished = time.monotonic(), Tally(), threading.Event()
+        reporter = threading.Thread(target=self._report_every_second, args=(step, total, finished))
+        reporter.start()
         try:
-            does()
-            took_s = time.monotonic() - began_s
-            time.sleep(_QUIET_S)
+            action()
+            duration_s = time.monotonic() - started_s
+            time.sleep(_AFTERMATH_S)
         finally:
-            over.set()
-            watching.join()
-        self._look(what, whole)
-        failed = sum(whole.failed.values())
+            finished.set()
+            reporter.join()
+        self._collect(step, total)
+        failed = sum(total.failed.values())
         self._table.add_row(
-            what,
-            f"{took_s:.0f}",
-            f"{whole.requests:,}",
+            step,
+            f"{duration_s:.0f}",
+            f"{total.requests:,}",
             str(failed),
-            f"{whole.slowest_s:.1f} s",
-            f"{whole.stale:,}" if whole.stale else "",
+            f"{total.slowest_s:.1f} s",
+            f"{total.stale:,}" if total.stale else "",
         )
-        say(f"{what}: {whole.requests:,} requests, {failed} failed")
+        say(f"{step}: {total.requests:,} requests, {failed} failed")
 
-    def _tell_seconds(self, what: str, whole: Tally, over: threading.Event) -> None:
-        while self._beside is not None and not over.wait(1.0):
-            seen = self._look(what, whole)
+    def _report_every_second(self, step: str, total: Tally, finished: threading.Event) -> None:
+        while self._status_text is not None and not finished.wait(1.0):
+            tally = self._collect(step, total)
             say(
-                f"{seen.requests:4} requests {sum(seen.failed.values()):2} failed "
-                f"{seen.slowest_s * 1000:5.0f} ms {seen.stale:3} stale  {self._beside()}"
+                f"{tally.requests:4} requests {sum(tally.failed.values()):2} failed "
+                f"{tally.slowest_s * 1000:5.0f} ms {tally.stale:3} stale  {self._status_text()}"
             )
 
-    def _look(self, what: str, whole: Tally, word: str = "") -> Tally:
-        """What the clients have just seen. It is added to the whole of the act."""
-        now = Tally()
+    def _collect(self, step: str, total: Tally, command_line: str = "") -> Tally:
+        """Collect the clients' latest counters, add them to ``total``, and return them."""
+        latest = Tally()
         for name, load in self._loads.items():
-            seen = load.take(word)
-            now.add(seen)
-            for error, count in seen.failed.items():
-                self.failures[f"{what}, {name}: {error}"] += count
-            if seen.broken:
-                self.wrong.append(f"{what}, {name}: {seen.broken} reads missed what was seen")
-        whole.add(now)
-        return now
+            tally = load.take(command_line)
+            latest.add(tally)
+            for error, count in tally.failed.items():
+                self.failures[f"{step}, {name}: {error}"] += count
+            if tally.broken:
+                self.violations.append(
+                    f"{step}, {name}: {tally.broken} reads violated their session"
+                )
+        total.add(latest)
+        return latest
 
     def end(self, settle: Callable[[], object] = lambda: None) -> bool:
-        """Have all documents read again, and print what was seen. True if nothing was wrong.
+        """Verify all documents, and print the report. Returns True if there was no violation.
 
         Args:
-            settle: Waits until what the clients have written is everywhere.
+            settle: Waits until the clients' writes have reached all replicas.
         """
-        self._look("the last requests", Tally(), STOP)
+        self._collect("the last requests", Tally(), STOP)
         settle()
         for name, load in self._loads.items():
             found = load.end()
-            say(f"{found.documents:,} documents read again, {found.wrong} not as told")
+            say(f"{found.documents:,} documents read back, {found.wrong} wrong")
             if found.wrong:
-                self.wrong.append(f"{name}: {found.wrong} documents not as told")
+                self.violations.append(
+                    f"{name}: {found.wrong} documents differ from what was acknowledged"
+                )
         Console().print(self._table)
-        for what, count in self.failures.most_common(_TOLD_MAX):
-            typed(f"{count} x {what}")
-        for what in self.wrong:
-            typed(f"WRONG: {what}")
-        return not self.wrong
+        for failure, count in self.failures.most_common(_FAILURES_SHOWN_MAX):
+            print_raw(f"{count} x {failure}")
+        for violation in self.violations:
+            print_raw(f"WRONG: {violation}")
+        return not self.violations

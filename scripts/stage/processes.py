@@ -1,4 +1,4 @@
-"""The processes of this machine, by what they were started with."""
+"""Finds and kills local processes by their command lines."""
 
 import os
 import signal
@@ -10,15 +10,15 @@ from cluster.local.processes import command_of
 
 
 def process_table() -> Iterator[tuple[int, list[bytes]]]:
-    """Each process, with the arguments of its command line."""
+    """Yield the id and the command-line arguments of each process."""
     for entry in Path("/proc").glob("[0-9]*"):
         yield int(entry.name), command_of(int(entry.name))
 
 
-def end_all_under(directory: Path) -> None:
-    """Kill every process that was given the path of something in a directory."""
-    below = os.fsencode(directory) + b"/"
+def kill_all_under(directory: Path) -> None:
+    """Kill every process whose arguments include a path under a directory."""
+    prefix = os.fsencode(directory) + b"/"
     for pid, arguments in process_table():
-        if any(argument.startswith(below) for argument in arguments):
+        if any(argument.startswith(prefix) for argument in arguments):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

@@ -1,8 +1,8 @@
 """A cluster whose nodes reach each other through the proxies of ``proxy``.
 
-Each node reads a cluster file of its own, in which the ports of its peers are those of proxies.
-Everything else is the same, so all nodes compute the same ring. ``stele`` and clients use the file
-in VAR and reach the nodes directly. The proxies have a thread of their own.
+Each node reads its own cluster file, in which the ports of its peers are replaced with proxy ports.
+Everything else is the same, so all nodes compute the same ring. ``stele`` and clients use the
+shared cluster file and reach the nodes directly. The proxies run in a separate thread.
 """
 
 import asyncio
@@ -21,15 +21,15 @@ from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.proxy import Network
 
-_ANSWERS_WITHIN_S: Final = 30.0
+_CALL_TIMEOUT_S: Final = 30.0
 
 
 class ProxiedCluster(LocalCluster):
-    """``LocalCluster`` with a ``network`` that can fail. Its databases are made at once.
+    """A ``LocalCluster`` whose ``network`` can be impaired. The constructor creates its files.
 
     Args:
-        seed: The seed of the network.
-        edge: Reserves ports for an edge, which ``balancers`` starts.
+        seed: The seed for the network's random choices.
+        edge: Reserves ports for a load balancer, which ``balancers`` starts.
     """
 
     def __init__(
@@ -58,43 +58,47 @@ class ProxiedCluster(LocalCluster):
         addresses = {node.id: (node.host, node.rpc_port) for node in self.settings.node}
         self.network = Network(addresses, f"{seed}")
         self._loop = asyncio.new_event_loop()
-        self._proxying = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._proxying.start()
+        self._proxy_thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._proxy_thread.start()
 
     def start_all(self) -> None:
         """Start all nodes, and return when they are connected through the proxies."""
-        self._call(self.network.open())
+        self._run_on_loop(self.network.open())
         for node in self.nodes:
-            text = render_cluster_file(self._seen_from(node))
-            self._own_file(node).write_text(text, encoding="utf-8")
-        self.start_at_once(*self.nodes)
+            text = render_cluster_file(self._settings_for(node))
+            self._cluster_file_of(node).write_text(text, encoding="utf-8")
+        self.start_in_background(*self.nodes)
         self.wait_connected()
 
-    def start_at_once(self, *nodes: str) -> None:
+    def start_in_background(self, *nodes: str) -> None:
         """Start nodes, each with its own cluster file."""
         shared = str(self.var.cluster_file.resolve())
         for node in nodes:
             command = processes.run_command(self.var, node)
-            own = [str(self._own_file(node)) if word == shared else word for word in command]
-            process = processes.spawn(own, self.var.log_file(node))
+            node_command = [
+                str(self._cluster_file_of(node)) if argument == shared else argument
+                for argument in command
+            ]
+            process = processes.spawn(node_command, self.var.log_file(node))
             self.var.pid_file(node).write_text(f"{process.pid}\n", encoding="ascii")
-            # It is found by its files. Without a return code, Popen would warn that it still runs.
+            # The node is tracked by its pid file. Without a return code, Popen would warn that it
+            # still runs.
             process.returncode = 0
 
-    def reset(self, one: str, other: str) -> None:
-        self._call(self.network.reset(one, other))
+    def reset(self, first: str, second: str) -> None:
+        self._run_on_loop(self.network.reset(first, second))
 
     def close(self) -> None:
         super().close()
-        self._call(self.network.close())
+        self._run_on_loop(self.network.close())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._proxying.join()
+        self._proxy_thread.join()
         self._loop.close()
 
-    def _call(self, on_network: Coroutine[Any, Any, None]) -> None:
-        asyncio.run_coroutine_threadsafe(on_network, self._loop).result(_ANSWERS_WITHIN_S)
+    def _run_on_loop(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_CALL_TIMEOUT_S)
 
-    def _seen_from(self, node: str) -> ClusterSettings:
+    def _settings_for(self, node: str) -> ClusterSettings:
         replace = msgspec.structs.replace
         peers = tuple(
             peer if peer.id == node else replace(peer, rpc_port=self.network.ports[node, peer.id])
@@ -102,5 +106,5 @@ class ProxiedCluster(LocalCluster):
         )
         return replace(self.settings, node=peers)
 
-    def _own_file(self, node: str) -> Path:
+    def _cluster_file_of(self, node: str) -> Path:
         return (self.directory / f"cluster-of-{node}.toml").resolve()

@@ -1,12 +1,12 @@
-"""The network between nodes: a TCP proxy for each pair of nodes, whose links can be disturbed.
+"""A TCP proxy between each pair of nodes, which can block, delay or corrupt their traffic.
 
 Rules
 -----
 1. A link is one direction between two nodes. A connection uses two links, whichever node opened it.
-   Each link has its own troubles, any number at once. Other threads may add and remove them.
-2. Bytes on a blocked link are late, not lost, as with TCP: they go on when it heals, if both ends
-   still want them. The same holds for the end of a connection.
-3. Nodes don't notice the proxies: the cluster file of each names them as its peers' ports.
+   Each link has its own list of impairments, which other threads may change.
+2. As with TCP, bytes on a blocked link are delayed, not lost. They are delivered when the link
+   recovers, if the connection is still open. The same holds for EOF.
+3. The proxies are transparent: each node's cluster file lists them as the ports of its peers.
 """
 
 import asyncio
@@ -20,72 +20,77 @@ from typing import Final
 import msgspec
 
 _CHUNK_BYTES: Final = 64 * 1024
-#: How soon a blocked link goes on after it has healed.
-_LOOK_S: Final = 0.02
-#: Below the range from which the kernel takes ports for outgoing connections.
+#: How often a blocked link checks whether it has recovered.
+_POLL_S: Final = 0.02
+#: Proxy ports are below the kernel's ephemeral range.
 _PORTS: Final = range(12_000, 19_000)
-#: SO_LINGER with no time, so that closing sends a reset.
+#: SO_LINGER with a zero timeout, so that closing sends a reset.
 _RESET: Final = struct.pack("ii", 1, 0)
 
 Address = tuple[str, int]
 
 
-class Trouble(msgspec.Struct, frozen=True, kw_only=True):
-    """How a link treats bytes."""
+class Impairment(msgspec.Struct, frozen=True, kw_only=True):
+    """A fault of a link: it blocks, delays or corrupts the traffic."""
 
-    holds: bool = False
-    #: For each chunk, so that it also limits how much gets through.
+    blocks: bool = False
+    #: The delay of each chunk, which also limits the throughput.
     delay_s: float = 0.0
     #: The share of chunks in which one bit is flipped.
-    flips: float = 0.0
+    corrupt_share: float = 0.0
 
 
 class Link:
     """One direction between two nodes."""
 
-    def __init__(self, source: str, target: str, chance: random.Random) -> None:
+    def __init__(self, source: str, target: str, rng: random.Random) -> None:
         self.source, self.target = source, target
-        self._chance = chance
-        self.troubles: list[Trouble] = []
+        self._rng = rng
+        self.impairments: list[Impairment] = []
         #: The number of chunks that were changed.
         self.flipped = 0
 
-    async def carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Copy bytes from one end to the other, in order, up to the end of the connection."""
-        chunk = b"begun"
+    async def forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Forward bytes in order, with the link's impairments, until EOF."""
+        chunk = b"not empty"
         while chunk:
             try:
                 chunk = await reader.read(_CHUNK_BYTES)
             except OSError:
-                # A reset ends it as well.
+                # A reset is treated as EOF.
                 chunk = b""
-            if delay_s := sum(one.delay_s for one in self.troubles):
+            if delay_s := sum(item.delay_s for item in self.impairments):
                 await asyncio.sleep(delay_s)
-            while any(one.holds for one in self.troubles):  # noqa: ASYNC110 (threads end it)
-                await asyncio.sleep(_LOOK_S)
+            while any(item.blocks for item in self.impairments):  # noqa: ASYNC110 (threads change it)
+                await asyncio.sleep(_POLL_S)
             if chunk and not writer.is_closing():
-                # Its reader finds out, and passes the end on.
+                # If the write fails, the opposite direction sees the error and closes the
+                # connection.
                 with contextlib.suppress(OSError):
-                    writer.write(self._spoilt(chunk))
+                    writer.write(self._maybe_corrupt(chunk))
                     await writer.drain()
         writer.close()
 
-    def _spoilt(self, chunk: bytes) -> bytes:
-        """The chunk as it arrives, perhaps with a flipped bit."""
-        if not any(self._chance.random() < one.flips for one in self.troubles if one.flips):
+    def _maybe_corrupt(self, chunk: bytes) -> bytes:
+        """Return a chunk, with one bit flipped if a corrupting impairment selects it."""
+        if not any(
+            self._rng.random() < item.corrupt_share
+            for item in self.impairments
+            if item.corrupt_share
+        ):
             return chunk
         self.flipped += 1
         changed = bytearray(chunk)
-        changed[self._chance.randrange(len(changed))] ^= 1 << self._chance.randrange(8)
+        changed[self._rng.randrange(len(changed))] ^= 1 << self._rng.randrange(8)
         return bytes(changed)
 
 
 class Network:
-    """All links between some nodes.
+    """The proxies and links between all pairs of nodes.
 
     Args:
         addresses: Where each node listens.
-        seed: Selects flipped bits and ports.
+        seed: The seed for the choice of ports and of corrupted bits.
         host: Where proxies listen.
     """
 
@@ -110,8 +115,8 @@ class Network:
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     async def open(self) -> None:
-        for dialler, dialled in self.links:
-            await self._serve(dialler, dialled)
+        for source, target in self.links:
+            await self._serve(source, target)
 
     async def close(self) -> None:
         for server in self._servers:
@@ -120,24 +125,25 @@ class Network:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def around(self, nodes: Collection[str]) -> list[Link]:
-        """All links between these nodes and the others, in both directions."""
+    def links_crossing(self, nodes: Collection[str]) -> list[Link]:
+        """Return the links between these nodes and all others, in both directions."""
         return [
             link for link in self.links.values() if (link.source in nodes) != (link.target in nodes)
         ]
 
     async def reset(self, *nodes: str) -> None:
+        """Reset all open connections between two nodes."""
         for writer, ends in list(self._open.items()):
             if ends == {*nodes}:
                 _abort(writer)
 
-    async def _serve(self, dialler: str, dialled: str) -> None:
-        async def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(self, source: str, target: str) -> None:
+        async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             task = asyncio.current_task()
             assert task is not None
             self._tasks[task] = None
             try:
-                await self._connect(dialler, dialled, reader, writer)
+                await self._connect(source, target, reader, writer)
             except asyncio.CancelledError:
                 # The network is being closed. Streams would log the cancellation.
                 _abort(writer)
@@ -146,38 +152,39 @@ class Network:
 
         for port in self._free_ports:
             with contextlib.suppress(OSError):
-                self._servers.append(await asyncio.start_server(accepted, self._host, port))
-                self.ports[dialler, dialled] = port
+                self._servers.append(await asyncio.start_server(on_connection, self._host, port))
+                self.ports[source, target] = port
                 return
         raise OSError("no port is free for a proxy")
 
     async def _connect(
         self,
-        dialler: str,
-        dialled: str,
-        near_reader: asyncio.StreamReader,
-        near_writer: asyncio.StreamWriter,
+        source: str,
+        target: str,
+        client_reader: asyncio.StreamReader,
+        client_writer: asyncio.StreamWriter,
     ) -> None:
         try:
-            far_reader, far_writer = await asyncio.open_connection(*self._addresses[dialled])
+            server_reader, server_writer = await asyncio.open_connection(*self._addresses[target])
         except OSError:
-            _abort(near_writer)
+            _abort(client_writer)
             return
-        self._open[near_writer] = self._open[far_writer] = {dialler, dialled}
-        there, back = self.links[dialler, dialled], self.links[dialled, dialler]
+        self._open[client_writer] = self._open[server_writer] = {source, target}
+        outbound, inbound = self.links[source, target], self.links[target, source]
         try:
             await asyncio.gather(
-                there.carry(near_reader, far_writer), back.carry(far_reader, near_writer)
+                outbound.forward(client_reader, server_writer),
+                inbound.forward(server_reader, client_writer),
             )
         finally:
-            for writer in (near_writer, far_writer):
+            for writer in (client_writer, server_writer):
                 del self._open[writer]
                 _abort(writer)
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:
-    found = writer.get_extra_info("socket")
-    if found is not None:
+    sock = writer.get_extra_info("socket")
+    if sock is not None:
         with contextlib.suppress(OSError):
-            found.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
     writer.transport.abort()

@@ -1,9 +1,9 @@
-"""How many of the values are no larger than one of them: for latencies, mostly."""
+"""Quantiles of measurements such as latencies."""
 
 from collections.abc import Sequence
 from math import ceil
 
 
 def quantile(ordered: Sequence[float], share: float) -> float | None:
-    """The smallest value that at least this share of the values does not exceed."""
+    """Return the nearest-rank quantile of sorted values, or None if there are none."""
     return ordered[max(ceil(share * len(ordered)) - 1, 0)] if ordered else None

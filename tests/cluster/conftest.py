@@ -110,7 +110,7 @@ def shared(tmp_path_factory):
         name = repr(sorted(options.items()))
         if name not in made:
             made[name] = Cluster(tmp_path_factory.mktemp("shared"), **options)
-        made[name].make_whole()
+        made[name].restore_all_nodes()
         return made[name]
 
     yield get

@@ -45,7 +45,7 @@ def test_no_fault_costs_a_document_or_brings_one_back(tmp_path, monkeypatch, cap
     chaos(duration_s, 3, regions, 7, None, tmp_path / "faults.toml")
     told = capfd.readouterr().out
     assert "PASSED: seed 7" in told
-    assert "documents read again, 0 not as told" in told
+    assert "documents read back, 0 wrong" in told
     assert (tmp_path / "chaos" / "seed-7.toml").read_text() == as_text(plan)
 
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 import pytest
 
 from kvnode.native import core
-from scripts.stage.cluster import call, wait_until, whole_lines
+from scripts.stage.cluster import call, complete_lines, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -149,7 +149,7 @@ def test_events_of_all_nodes_come_by_time_and_a_copied_log_goes_on(cluster):
     (created,) = [event for event in told if event.get("document") == document]
     log = cluster.var.log_file(created["node"])
     assert log.read_text().startswith("{")
-    assert created in [json.loads(line) for line in whole_lines(log)]
+    assert created in [json.loads(line) for line in complete_lines(log)]
     table, _ = events(cluster, "--since", "1h")
     assert f"{created['node']}   document.created     document={document}" in table
 

@@ -26,7 +26,7 @@ from cluster.local.vardir import VarDirectory
 from kvnode.security.authority import Authority
 from kvnode.security.tokens import Grant, Scope, Signer
 from scripts.browser import chromium, find_chromium, open_page
-from scripts.stage.cluster import claim_ports, wait_until, whole_lines
+from scripts.stage.cluster import claim_ports, complete_lines, wait_until
 from tests.cluster.conftest import QUICK
 from tests.cluster.conftest import typed as type_stele
 
@@ -229,7 +229,7 @@ def test_certificates_are_renewed_under_running_connections(hosts):
     hosts.running["a2"].send_signal(signal.SIGHUP)
     wait_until(lambda: number() == first)
     log = hosts.root / "a2.log"
-    wait_until(lambda: "\n".join(whole_lines(log)).count('"certificate.renewed"') >= 2)
+    wait_until(lambda: "\n".join(complete_lines(log)).count('"certificate.renewed"') >= 2)
     hosts.wait_ready()
 
 

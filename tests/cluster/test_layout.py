@@ -7,7 +7,7 @@ import pytest
 
 from cluster.local.balancer import find_envoy, nodes_in_rotation
 from scripts.stage.cluster import call, wait_until
-from scripts.stage.play import PROGRAM, at_work
+from scripts.stage.play import LOAD_COMMAND, running_load
 
 pytestmark = pytest.mark.cluster
 
@@ -30,7 +30,7 @@ def test_a_node_joins_and_another_leaves_and_no_client_notices(make_cluster):
     cluster = make_cluster(config=CONFIG, edge=has_edge)
     cluster.up()
     urls = [cluster.edge_url] if has_edge else [cluster.http_url(node) for node in cluster.nodes]
-    with at_work([*PROGRAM, *urls]) as load:
+    with running_load([*LOAD_COMMAND, *urls]) as load:
         _change_owners(cluster)
         seen, found = load.take(), load.end()
     assert (seen.failed, seen.broken, found.wrong) == ({}, 0, 0)

@@ -29,7 +29,7 @@ def read(cluster, node, document_id):
 def test_a_region_that_is_lost_is_missed_by_nobody_elsewhere_and_catches_up(two):
     """Its nodes are killed with what they had acknowledged and not yet told the other region."""
     known = create(two, "a2", "before")
-    two.wait_level()
+    two.wait_replicated()
     last_words = create(two, "b1", "told by a node that is killed next")
     two.kill(*two.regions["b"])
     meanwhile = [create(two, node, f"meanwhile {node}") for node in two.regions["a"]]
@@ -49,7 +49,7 @@ def test_a_region_that_is_lost_is_missed_by_nobody_elsewhere_and_catches_up(two)
     assert table.count("no response (unreachable)") == 3
     assert two.events("a1", "region.cut_off")
     two.start(*two.regions["b"])
-    two.wait_level()
+    two.wait_replicated()
     two.wait_connected()
     assert "ok: 6 of 6 nodes are ready" in two.stele("status").stdout
     for document_id in (known, *meanwhile):
@@ -73,7 +73,7 @@ def _gives_itself_up(cluster, node):
 def test_a_region_that_is_said_to_be_gone_serves_nothing_until_it_is_back_and_rebuilt(two):
     """Wrongly, for it lives: its clients are refused, and nobody waits for it; then it is back."""
     kept = [create(two, node, f"kept, {node}") for node in two.nodes]
-    two.wait_level()
+    two.wait_replicated()
     refused = two.stele("region", "gone", "b", exit_code=1)
     assert "b1, b2, b3 still respond" in refused.stderr
     given_up = two.stele("region", "gone", "--yes", "b").stdout
@@ -91,7 +91,7 @@ def test_a_region_that_is_said_to_be_gone_serves_nothing_until_it_is_back_and_re
     told = two.stele("region", "back", "b").stdout
     assert "b1, b2, b3 rebuilt and ready" in told
     two.wait_connected()
-    two.wait_level()
+    two.wait_replicated()
     for document_id in (*kept, meanwhile):
         for node in two.regions["b"]:
             assert read(two, node, document_id).status == 200

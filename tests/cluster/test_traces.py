@@ -33,10 +33,10 @@ def test_a_documents_create_read_and_delete_are_found_by_its_id(two):
     """With all that was asked of replicas for each, on both sides of a region's edge."""
     created, create = ask(two, "a1", "POST", "/documents?w=2", "found by its id")
     document = f"/documents/{created.json['id']}"
-    two.wait_level()
+    two.wait_replicated()
     _, read = ask(two, "a2", "GET", f"{document}?r=2")
     _, delete = ask(two, "b1", "DELETE", f"{document}?consistency=each_quorum")
-    two.wait_level()
+    two.wait_replicated()
 
     traces = shown(two, created.json["id"])
     assert list(traces) == [delete, read, create], "the newest first"
@@ -67,7 +67,7 @@ def test_a_documents_create_read_and_delete_are_found_by_its_id(two):
 def test_a_collector_gets_every_span(two, collector):
     """What the nodes remember and what they send is the same: ids, causes, times, attributes."""
     created, create = ask(two, "a2", "POST", "/documents?w=2", "for the collector")
-    two.wait_level()
+    two.wait_replicated()
     trace: dict[str, Any] = {}
 
     def all_are_sent():

@@ -161,7 +161,7 @@ def moments(lost):
     that are lost at a moment, but not to the moments.
     """
     count, last_s = 0, -inf
-    for one in sorted(lost, key=lambda one: one.at_s + one.took_s):
+    for one in sorted(lost, key=lambda one: one.at_s + one.latency_s):
         if one.at_s > last_s:
-            count, last_s = count + 1, one.at_s + one.took_s
+            count, last_s = count + 1, one.at_s + one.latency_s
     return count

@@ -6,7 +6,7 @@ from http.client import HTTPConnection
 import pytest
 
 from cluster.edge.policy import READY_PATH
-from scripts.stage.balancers import balancing
+from scripts.stage.balancers import running_balancer
 from scripts.stage.cluster import call, wait_until
 from tests.edge.fakes import fake_cluster
 
@@ -27,7 +27,7 @@ def running(request, program, tmp_path_factory):
     limits = {"header_timeout_s": 1.0, "body_timeout_s": 1.0}
     with (
         fake_cluster("a1", cors_origins=request.param, **limits) as (settings, nodes),
-        balancing(program, settings, tmp_path_factory.mktemp(program)) as balancer,
+        running_balancer(program, settings, tmp_path_factory.mktemp(program)) as balancer,
     ):
         yield balancer, nodes["a1"]
 

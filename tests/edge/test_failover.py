@@ -10,8 +10,8 @@ import pytest
 
 from cluster.edge.haproxy import TRY_S
 from cluster.edge.policy import RETRIES_MAX, SILENCE_S
-from scripts.failover import REPEATABLE, strike
-from scripts.stage.balancers import ENVOY, HAPROXY, in_front_of
+from scripts.failover import REPEATABLE, inject_fault
+from scripts.stage.balancers import ENVOY, HAPROXY, balancer_for
 from scripts.stage.cluster import LocalCluster
 from tests.edge.fakes import moments
 
@@ -33,7 +33,7 @@ def site(program, tmp_path_factory):
     cluster = LocalCluster(tmp_path_factory.mktemp("edge"), regions=2, config=config, edge=True)
     with closing(cluster):
         cluster.up()
-        with in_front_of(cluster, program) as balancer:
+        with balancer_for(cluster, program) as balancer:
             yield cluster, balancer
 
 
@@ -54,7 +54,7 @@ def test_clients_lose_what_was_in_flight_with_killed_nodes_and_nothing_else(
     """A create without a key may be lost with its node; of a whole region, the next one serves."""
     cluster, balancer = site
     nodes = cluster.regions["a"][:count]
-    seen = strike(fault, nodes, cluster, balancer, per_second=PER_SECOND)
+    seen = inject_fault(fault, nodes, cluster, balancer, per_second=PER_SECOND)
     failures = seen.failures(*REPEATABLE, "keyless")
     if fault == "kill":
         # HAProxy has no other region for the last attempt.

@@ -31,7 +31,7 @@ def started(tmp_path_factory):
 @pytest.fixture
 def single(started):
     """The same, whatever the test before has done to them."""
-    started.make_whole()
+    started.restore_all_nodes()
     return started
 
 

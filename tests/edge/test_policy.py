@@ -29,7 +29,7 @@ from kvnode.security.authority import new_authority
 from kvnode.security.contexts import NodeContexts
 from scripts.failover import REPEATABLE as REPEATABLE_KINDS
 from scripts.failover import prepare, watch
-from scripts.stage.balancers import ENVOY, balancing
+from scripts.stage.balancers import ENVOY, running_balancer
 from scripts.stage.cluster import call, wait_until
 from tests.edge.fakes import fake_cluster, moments
 
@@ -49,7 +49,7 @@ def running(program, tmp_path_factory):
     """Two regions of two nodes behind a balancer."""
     with (
         fake_cluster("a1", "a2", "b1", "b2") as (settings, nodes),
-        balancing(program, settings, tmp_path_factory.mktemp(program)) as balancer,
+        running_balancer(program, settings, tmp_path_factory.mktemp(program)) as balancer,
     ):
         yield balancer, nodes
 
@@ -288,7 +288,7 @@ def test_the_loss_of_a_region_costs_at_most_what_was_in_flight(program, tmp_path
     """All its nodes at once, at 200 requests a second."""
     with (
         fake_cluster("a1", "a2", "a3", "b1", "b2", "b3") as (settings, nodes),
-        balancing(program, settings, tmp_path) as balancer,
+        running_balancer(program, settings, tmp_path) as balancer,
     ):
         balancer.wait_for(list(nodes))
 
@@ -342,7 +342,7 @@ def test_the_edge_takes_https_and_asks_only_nodes_of_the_cluster(program, tmp_pa
 
     with (
         fake_cluster("a1", "a2", "a3", tls=tls) as (settings, nodes),
-        balancing(program, settings, tmp_path, secure) as balancer,
+        running_balancer(program, settings, tmp_path, secure) as balancer,
     ):
         balancer.wait_for(["a1", "a2"])
         url = f"https://127.0.0.1:{settings.edge.port}"

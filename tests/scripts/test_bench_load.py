@@ -73,11 +73,11 @@ def test_an_answer_is_judged_once_however_it_is_cut(judge, answer, good, cuts):
     """TCP may deliver any bytes at a time; a connection sends again only after a whole answer."""
     edges = sorted({0, len(answer), *(cut for cut in cuts if cut < len(answer))})
     server = Server(*(answer[start:end] for start, end in pairwise(edges)))
-    answers = asyncio.run(load(server).send(repeat(Request(b"a request", judge), 3)))
-    assert (server.asked, answers.count, answers.refused) == (3, 3, 0 if good else 3)
+    responses = asyncio.run(load(server).send(repeat(Request(b"a request", judge), 3)))
+    assert (server.asked, responses.count, responses.refused) == (3, 3, 0 if good else 3)
     if not good:
-        with pytest.raises(LoadError, match="of 3 answers 3 were no success"):
-            answers.all_good()
+        with pytest.raises(LoadError, match="3 of 3 responses were errors"):
+            responses.require_success()
 
 
 async def test_connections_share_a_burst_and_can_send_the_next_one():
@@ -88,8 +88,8 @@ async def test_connections_share_a_burst_and_can_send_the_next_one():
         assert (await sending.send(repeat(REQUEST, 8))).count == 8
         assert sum(server.asked for server in servers) == 8 * burst
         assert all(server.asked for server in servers)
-    with pytest.raises(LoadError, match="of 0 answers"):
-        (await sending.send(iter(()))).all_good()
+    with pytest.raises(LoadError, match="of 0 responses"):
+        (await sending.send(iter(()))).require_success()
 
 
 @pytest.mark.parametrize("rate_per_s", [None, 2000])
@@ -107,17 +107,17 @@ async def test_a_stall_counts_for_all_who_wait_through_it():
     """A load that waited for the answer would show one slow request, and hide the others."""
     rate_per_s, stall_s = 2000, 0.05
     server = Server(OK, first_after_s=stall_s)
-    answers = await load(server).send(repeat(REQUEST, 200), rate_per_s)
-    took_ms = answers.took_ms["read"]
+    responses = await load(server).send(repeat(REQUEST, 200), rate_per_s)
+    took_ms = responses.took_ms["read"]
     assert len(took_ms) == server.asked == 200
     assert sum(one > stall_s * 1000 / 5 for one in took_ms) > rate_per_s * stall_s / 2
-    assert answers.seconds >= 199 / rate_per_s
+    assert responses.seconds >= 199 / rate_per_s
 
 
 async def test_the_late_part_of_a_request_is_a_separate_later_write():
     server, written = Server(), asyncio.Queue()
     server.write = written.put_nowait
-    server.link.ask(Request(b"head", requests.succeeds, late=b"body"), lambda _: None)
+    server.link.send(Request(b"head", requests.succeeds, late=b"body"), lambda _: None)
     assert written.get_nowait() == b"head"
     assert written.empty()
     assert await written.get() == b"body"
@@ -129,13 +129,13 @@ async def test_each_server_gets_its_share_of_each_kind():
     seen = {0: [], 1: []}
     servers = [Server(OK) for _ in range(16)]
     for number, server in enumerate(servers):
-        ask = server.link.ask
+        ask = server.link.send
 
         def noted(request, then, ask=ask, of=seen[number % 2]):
             of.append(request.kind)
             ask(request, then)
 
-        server.link.ask = noted
+        server.link.send = noted
     await load(*servers).send(islice(kinds * 100, 200), 4000)
     for of in seen.values():
         assert 20 < of.count("read") < 80

@@ -50,7 +50,7 @@ def test_a_version_has_the_files_of_its_commit(repository, tmp_path):
 @pytest.mark.parametrize("commit", ["after", "--all", "HEAD:code.py", ""])
 def test_what_names_no_commit_is_refused(commit, repository, tmp_path):
     """Before any cluster is started."""
-    with pytest.raises(ClusterError, match="is no commit"):
+    with pytest.raises(ClusterError, match="is not a commit"):
         check_out(commit, tmp_path / "old")
 
 
@@ -83,7 +83,7 @@ def test_a_checked_out_version_is_reused(repository, tmp_path):
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
-        (["--only", "read-3"], "there is no row read-3"),
+        (["--only", "read-3"], "unknown row read-3"),
         (["--rounds", "1"], "x>=2"),
         (["--only", "read-key", "--page"], "use --only requests"),
     ],
@@ -130,8 +130,8 @@ async def test_a_peer_serves_each_of_its_operations_and_is_stopped(peer):
             assert side.works.keys() <= {row.name for row in peers.OPERATIONS}
             for work in side.works.values():
                 async with connected(work.endpoints, 2) as load:
-                    answers, cpu_us = await side.servers.burst(load, islice(work.requests, 50))
-                    assert answers.count == 50
+                    responses, cpu_us = await side.servers.burst(load, islice(work.requests, 50))
+                    assert responses.count == 50
                     assert cpu_us > 0
     for side in sides:
         with pytest.raises(ClusterError):

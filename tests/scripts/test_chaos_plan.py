@@ -8,15 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scripts.chaos.plan import (
-    CALM_S,
-    HOLDS_S,
-    OF_REGIONS,
+    DESTRUCTIVE,
+    DURATION_S,
+    REGION_FAULTS,
     REST_S,
-    STRIKES,
+    WARMUP_S,
     BadPlan,
     as_text,
-    kinds_named,
     parse,
+    parse_kinds,
     random_plan,
 )
 from scripts.scenarios.catalogue import SCENARIOS
@@ -41,7 +41,7 @@ def test_a_seed_gives_the_same_plan_again(seed, count):
     assert drawn(seed, count) == drawn(seed, count)
 
 
-@pytest.mark.parametrize("chosen", [[Kind.KILL, Kind.SLOW], list(STRIKES)])
+@pytest.mark.parametrize("chosen", [[Kind.KILL, Kind.SLOW], list(DESTRUCTIVE)])
 def test_seeds_give_different_plans(chosen):
     """Or a hundred runs would be one."""
     assert len({as_text(drawn(seed, chosen=chosen)) for seed in range(20)}) == 20
@@ -53,24 +53,24 @@ def test_a_plan_has_only_the_kinds_that_were_asked_for_in_order(seed, count, cho
     plan = drawn(seed, count, chosen)
     assert {fault.kind for fault in plan} <= set(chosen)
     assert plan == sorted(plan, key=lambda fault: fault.at_s)
-    assert all(fault.at_s >= CALM_S for fault in plan)
+    assert all(fault.at_s >= WARMUP_S for fault in plan)
 
 
 @given(seeds, counts)
 def test_what_passes_leaves_a_node_alone_before_it_strikes_it_again(seed, count):
     """Else nodes would be away for so long that the others go on without them, unplanned."""
-    plan = [fault for fault in drawn(seed, count) if fault.kind not in STRIKES]
+    plan = [fault for fault in drawn(seed, count) if fault.kind not in DESTRUCTIVE]
     for node in NODES[:count]:
         struck = [one for one in plan if node in one.nodes or one.kind is Kind.HALVES]
         for earlier, later in pairwise(struck):
             assert later.at_s >= earlier.at_s + earlier.lasts_s + REST_S - 0.2
-        assert all(one.lasts_s <= HOLDS_S[1] for one in struck)
+        assert all(one.lasts_s <= DURATION_S[1] for one in struck)
 
 
 @given(seeds, counts)
 def test_what_destroys_copies_comes_one_at_a_time(seed, count):
     """Of N copies at most one, until the cluster has healed."""
-    plan = [fault for fault in drawn(seed, count) if fault.kind in STRIKES]
+    plan = [fault for fault in drawn(seed, count) if fault.kind in DESTRUCTIVE]
     for earlier, later in pairwise(plan):
         assert later.at_s > earlier.at_s + earlier.lasts_s
     assert all(len(fault.nodes) == 1 for fault in plan)
@@ -87,12 +87,12 @@ def test_a_plan_reads_back_as_it_was_written(seed, count):
 def test_faults_of_regions_strike_all_nodes_of_one_where_there_are_several(seed, regions):
     """A plan of theirs reads back; the cut of a single region would cut nothing."""
     nodes = [f"{region}{number}" for region in regions for number in (1, 2, 3)]
-    plan = random_plan(seed, nodes, 60.0, OF_REGIONS, away_s=AWAY_S)
+    plan = random_plan(seed, nodes, 60.0, REGION_FAULTS, away_s=AWAY_S)
     assert plan
     for fault in plan:
         assert list(fault.nodes) in [nodes[start : start + 3] for start in range(0, len(nodes), 3)]
     assert parse(as_text(plan), nodes) == plan
-    assert random_plan(seed, NODES, 60.0, OF_REGIONS, away_s=AWAY_S) == []
+    assert random_plan(seed, NODES, 60.0, REGION_FAULTS, away_s=AWAY_S) == []
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def test_faults_of_regions_strike_all_nodes_of_one_where_there_are_several(seed,
     [
         ("[[fault]]", "missing"),
         ("fault = 1", "Expected"),
-        ("[[fault]\n", "can't be read"),
+        ("[[fault]\n", "is not valid"),
         ('[[fault]]\nat_s = 1\nkind = "burn"\nnodes = ["a1"]\nlasts_s = 1', "burn"),
         ('[[fault]]\nat_s = 1\nkind = "kill"\nnodes = ["a9"]\nlasts_s = 1', "a9"),
         ('[[fault]]\nat_s = 1\nkind = "kill"\nnodes = []\nlasts_s = 1', "too few"),
@@ -118,9 +118,9 @@ def test_a_plan_that_cannot_be_carried_out_is_refused(text, says):
 def test_kinds_are_named_as_they_are_typed():
     """``partition`` is all that cuts links."""
     cuts = [Kind.ISOLATE, Kind.HALVES, Kind.ONE_WAY, Kind.FLAP, Kind.CUT_REGION]
-    assert kinds_named("kill, partition,kill") == [Kind.KILL, *cuts]
+    assert parse_kinds("kill, partition,kill") == [Kind.KILL, *cuts]
     with pytest.raises(BadPlan, match="burn"):
-        kinds_named("burn")
+        parse_kinds("burn")
 
 
 def test_a_scenario_says_what_is_done_and_what_must_be_seen():
@@ -128,4 +128,4 @@ def test_a_scenario_says_what_is_done_and_what_must_be_seen():
     for scenario, _ in SCENARIOS.values():
         told = getdoc(scenario) or ""
         assert told.partition("\n")[0].endswith("."), scenario
-        assert "Must be seen: " in told, scenario
+        assert "Expected: " in told, scenario

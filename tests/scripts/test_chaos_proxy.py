@@ -9,14 +9,14 @@ import contextlib
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scripts.stage.proxy import Network, Trouble
+from scripts.stage.proxy import Impairment, Network
 from tests.simulation.loop import SimLoop
 from tests.unit.two_machines import PORT, SETTLED_S, End, in_loop, listen
 
 PROXY = "proxy"
 #: Two links are longer than one.
 ARRIVED_S = 2 * SETTLED_S
-HOLDS = Trouble(holds=True)
+HOLDS = Impairment(blocks=True)
 
 
 class Path:
@@ -62,7 +62,7 @@ async def _dial(network):
 
 def heal(network):
     for link in network.links.values():
-        link.troubles.clear()
+        link.impairments.clear()
 
 
 def _has_ended(end):
@@ -99,11 +99,11 @@ def test_whatever_holds_or_slows_a_link_every_byte_arrives_once_and_in_order(see
                     end = path.near if event == "there" else path.far
                     end.transport.write(chunk)
                 case "hold":
-                    there.troubles.append(HOLDS)
+                    there.impairments.append(HOLDS)
                 case "hold back":
-                    back.troubles.append(HOLDS)
+                    back.impairments.append(HOLDS)
                 case "slow":
-                    there.troubles.append(Trouble(delay_s=0.5))
+                    there.impairments.append(Impairment(delay_s=0.5))
                 case "heal":
                     heal(path.network)
                 case _:
@@ -122,18 +122,18 @@ def test_whatever_holds_or_slows_a_link_every_byte_arrives_once_and_in_order(see
 @proxied
 async def test_a_link_that_holds_lets_nothing_through_until_all_its_troubles_are_over(loop, path):
     """The node at the end hears nothing, neither bytes nor the end; the way back is open."""
-    troubles = path.network.links["a", "b"].troubles
-    troubles += [HOLDS, HOLDS]
+    impairments = path.network.links["a", "b"].impairments
+    impairments += [HOLDS, HOLDS]
     path.near.transport.write(b"held")
     path.far.transport.write(b"back")
     await asyncio.sleep(ARRIVED_S)
     assert path.near.received == b"back"
     path.near.transport.close()
-    troubles.remove(HOLDS)
+    impairments.remove(HOLDS)
     await asyncio.sleep(60.0)
     assert path.far.received == b""
     assert not _has_ended(path.far)
-    troubles.remove(HOLDS)
+    impairments.remove(HOLDS)
     await asyncio.sleep(ARRIVED_S)
     assert path.far.received == b"held"
     assert _has_ended(path.far)
@@ -142,7 +142,7 @@ async def test_a_link_that_holds_lets_nothing_through_until_all_its_troubles_are
 @proxied
 async def test_a_slow_link_delays_each_chunk(loop, path):
     """So the next one waits for it, and less gets through."""
-    path.network.links["a", "b"].troubles.append(Trouble(delay_s=2.0))
+    path.network.links["a", "b"].impairments.append(Impairment(delay_s=2.0))
     path.near.transport.write(b"late")
     await asyncio.sleep(1.9)
     assert path.far.received == b""
@@ -170,7 +170,7 @@ async def test_a_reset_breaks_both_ends_and_a_new_connection_works(loop, path):
 async def test_a_corrupting_link_changes_one_bit_of_a_chunk_and_not_its_length(loop, path):
     """So a frame still ends where it ended, and only its checksum can tell."""
     link = path.network.links["a", "b"]
-    link.troubles.append(Trouble(flips=1.0))
+    link.impairments.append(Impairment(corrupt_share=1.0))
     sent = bytes(1000)
     path.near.transport.write(sent)
     await asyncio.sleep(ARRIVED_S)

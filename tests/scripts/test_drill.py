@@ -27,7 +27,7 @@ def test_each_document_that_is_missing_changed_or_risen_is_named(tmp_path):
     changed = replace(lines[5], created_at_ms=7)
     wrong = open_backup(write_backup(tmp_path / "wrong", [*lines[:5], changed, *lines[6:-1]]))
     assert list(differences(expected, wrong, 10)) == [
-        f"{ids[1]} is not as it was",
-        f"{ids[5]} is not as it was",
+        f"{ids[1]} differs from the backup",
+        f"{ids[5]} differs from the backup",
         f"{ids[-1]} is missing",
     ]

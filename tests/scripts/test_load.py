@@ -68,7 +68,7 @@ def test_what_the_other_region_shows_too_early_is_counted_apart_from_failures():
     """With the token it shows everything, so that every read without one is stale."""
     deleted = {}
     urls = {"a": ["http://a"], "b": ["http://b"]}
-    clients = LoadClients(urls, ["text"], at_once=2, pause_s=0.15)
+    clients = LoadClients(urls, ["text"], concurrency=2, pause_s=0.15)
     clients.clients = {region: Region(deleted) for region in urls}
 
     async def watch():
@@ -81,9 +81,9 @@ def test_what_the_other_region_shows_too_early_is_counted_apart_from_failures():
         loop.run(watch())
     seen = clients.take()
     assert deleted
-    assert {one for one, text in clients.told.items() if text is None} == deleted.keys()
+    assert {one for one, text in clients.acknowledged.items() if text is None} == deleted.keys()
     assert [error.partition(":")[0] for error in seen.failed] == ["Unavailable"]
-    creates = len(clients.told)
+    creates = len(clients.acknowledged)
     assert (seen.stale, seen.broken) == (creates + len(deleted), 0)
     assert seen.requests == 3 * (creates + len(deleted)) + sum(seen.failed.values())
     assert clients.take() == Tally()

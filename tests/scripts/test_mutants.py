@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from docservice.http.replies import acks
-from scripts.mutants.forks import in_forks
-from scripts.mutants.mistakes import Functions, mistakes_in
-from scripts.mutants.reach import Reach
+from scripts.mutants.forks import run_in_forks
+from scripts.mutants.mistakes import Functions, mutations_in
+from scripts.mutants.reach import Coverage
 
 ROOT = Path(__file__).parents[2]
 _DEADLINE_S = 60.0
@@ -37,9 +37,9 @@ def wrong_versions(functions, body):
     """The kinds of mistakes that could be made in a function with this body, with the results."""
     source = f"async def h(a, b, c):\n{textwrap.indent(textwrap.dedent(body), '    ')}"
     found = {}
-    for mistake in mistakes_in("tests/some.py", source.encode(), functions):
-        mistake.made(Path())
-        found[str(mistake).rpartition(" -> ")[2].strip("`")] = mistake.kind
+    for mutation in mutations_in("tests/some.py", source.encode(), functions):
+        mutation.compiled(Path())
+        found[str(mutation).rpartition(" -> ")[2].strip("`")] = mutation.kind
     return found
 
 
@@ -115,11 +115,11 @@ def test_a_mistake_reaches_all_who_have_the_function_already(gate, tmp_path):
     assert (lets(0), lets(1)) == (True, False)
 
     def version(text):
-        return functions.rewritten(compile(text, str(path), "exec"))
+        return functions.changed_in(compile(text, str(path), "exec"))
 
     assert [*version(_MODULE)] == []
     for old, new in ((b"size <", b"size <="), (b"return 1", b"return 2")):
-        functions.give(version(_MODULE.replace(old, new)))
+        functions.replace_code(version(_MODULE.replace(old, new)))
         assert lets(1)
     assert path.read_bytes() == _MODULE
 
@@ -127,7 +127,7 @@ def test_a_mistake_reaches_all_who_have_the_function_already(gate, tmp_path):
 def test_what_was_computed_with_a_mistake_is_forgotten(functions):
     """Else the test that noticed it would fail without the mistake too, and not count."""
     assert acks(1, 2, 3)
-    functions.give([])
+    functions.replace_code([])
     assert acks.cache_info().currsize == 0
 
 
@@ -139,7 +139,7 @@ def test_a_job_has_a_process_of_its_own():
             os.kill(os.getpid(), signal.SIGALRM)
         return f"{os.getpid()}".encode()
 
-    ended = dict(in_forks(range(4), work, 2))
+    ended = dict(run_in_forks(range(4), work, 2))
     assert ended.pop(2) is None
     assert len({*ended.values()} - {b"%d" % os.getpid()}) == 3
 
@@ -147,7 +147,7 @@ def test_a_job_has_a_process_of_its_own():
 def test_a_job_that_raises_ends_the_run():
     """That is a mistake of the runner's, not one that it has made on purpose."""
     with pytest.raises(ChildProcessError, match="ZeroDivisionError"):
-        [*in_forks(range(4), lambda number: 1 // 0, 2)]
+        [*run_in_forks(range(4), lambda number: 1 // 0, 2)]
 
 
 _PROJECT = {
@@ -209,8 +209,8 @@ def test_a_run_lists_what_no_test_notices(started, tmp_path):
     """With the place and the change. A test that fails anyway has noticed nothing."""
     told, _ = started().communicate(timeout=_DEADLINE_S)
     assert "shop/sums.py:3: a comparison is off by one: `pieces > 10` -> `pieces >= 10`" in told
-    assert told.count("NOT NOTICED") == 1
-    assert "3 of 4 mistakes were noticed\n" in told
+    assert told.count("SURVIVED") == 1
+    assert "3 of 4 mutants were killed\n" in told
     assert (tmp_path / "shop/sums.py").read_text() == textwrap.dedent(_PROJECT["shop/sums.py"])
 
 
@@ -231,11 +231,11 @@ def test_ctrl_c_ends_a_run_with_all_its_processes(started, tmp_path):
 
 def test_many_quick_tests_are_chosen_before_slow_ones(tmp_path):
     """Those that run the block, as far as there is time."""
-    reach = Reach(tmp_path, {"gates.py": _MODULE}, tmp_path / "reach.json")
+    coverage = Coverage(tmp_path, {"gates.py": _MODULE}, tmp_path / "reach.json")
     line = _MODULE.split(b"\n").index(b"            return True") + 1
-    (block,) = [number for at, number in reach._lines["gates.py"] if at == line]
+    (block,) = [number for at, number in coverage._lines["gates.py"] if at == line]
     tests = {f"quick {n}": (0.01, [block]) for n in range(300)} | {"other": (0.0, [block + 1])}
     slow = {f"slow {n}": (4.0, [block]) for n in range(9)}
-    reach._known.update({"a": ("", slow), "b": ("", tests)})
-    chosen = reach.tests_of("gates.py", line, 20.0)
+    coverage._known.update({"a": ("", slow), "b": ("", tests)})
+    chosen = coverage.tests_of("gates.py", line, 20.0)
     assert [name.partition(" ")[0] for name in chosen] == ["quick"] * 300 + ["slow"] * 4

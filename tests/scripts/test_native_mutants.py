@@ -4,7 +4,7 @@ import pytest
 
 from scripts.corebuild.options import ROOT
 from scripts.mutants.cxx import mutants_in
-from scripts.mutants.native import NATIVE, TESTS, drawn
+from scripts.mutants.native import NATIVE, TESTS, shuffled_mutants
 
 
 def wrong_versions(statement):
@@ -50,11 +50,11 @@ def test_comments_literals_declarations_and_error_propagation_are_left_alone(sta
 
 def test_the_seed_and_the_place_determine_the_mutants():
     place = f"{NATIVE}/writer.cc"
-    mutants = drawn(1, [place])
-    assert mutants == drawn(1, [place]) != drawn(2, [place])
+    mutants = shuffled_mutants(1, [place])
+    assert mutants == shuffled_mutants(1, [place]) != shuffled_mutants(2, [place])
     assert {mutant.path for mutant in mutants} == {place}
     line = mutants[0].line
-    assert {mutant.line for mutant in drawn(1, [f"{place}:{line}"])} == {line}
+    assert {mutant.line for mutant in shuffled_mutants(1, [f"{place}:{line}"])} == {line}
 
 
 def test_the_table_of_tests_names_only_files_that_exist():

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from scripts.mutants.forks import in_forks
+from scripts.mutants.forks import run_in_forks
 from tests.simulation.cluster import SimCluster
 from tests.simulation.histories import (
     random_clocks,
@@ -124,7 +124,7 @@ def play(case):
 
 def play_apart(cases, at_once=1):
     """Play each case in a process of its own. One that dies or hangs fails its case, no other."""
-    for case, result in in_forks(cases, _played, at_once):
+    for case, result in run_in_forks(cases, _played, at_once):
         if result is None:
             what = f"its process died, or nothing was heard of it for {HUNG_S} s"
             report = f"{case} FAILED: {what}\nreplay: {REPLAY} {case}"

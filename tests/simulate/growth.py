@@ -18,7 +18,7 @@ from random import Random
 from kvnode.storage.identity import Replaced
 from kvnode.storage.keys import REPLACED_KEY
 from scripts.bench.growth import CREATES_PER_S, MIX
-from scripts.bench.results import Table, lines_of, renew
+from scripts.bench.results import Table, lines_of, write_to_docs
 from tests.simulation.checker.history import Kind
 from tests.simulation.cluster import DOCS, SimCluster, settings_of
 from tests.simulation.loop import Order, SimLoop
@@ -158,7 +158,7 @@ async def events(cluster):
 
 
 def main(sizes):
-    """Measure on all cores, the largest cluster first, and renew the page."""
+    """Measure on all cores, the largest cluster first, and write_to_docs the page."""
     sizes = sorted(sizes, key=len, reverse=True)
     for name, measure in (("simulated", traffic), ("events", events)):
         with ProcessPoolExecutor() as cores:
@@ -166,7 +166,7 @@ def main(sizes):
         known = {line["nodes"]: line for line in (*lines_of(name), *lines)}
         table = Table(name, [known[nodes] for nodes in sorted(known)])
         print(f"{table}\n")
-        renew(table)
+        write_to_docs(table)
 
 
 if __name__ == "__main__":

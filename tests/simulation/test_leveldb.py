@@ -140,7 +140,7 @@ def written_on_after_a_full_disk(self, original, error):
 @instead(
     LevelDBEngine,
     "get",
-    "a majority of its owners has nothing",
+    "a majority of its replicas do not have it",
     first_failing(test_a_document_that_no_owner_can_read_is_not_absent),
 )
 def checksums_of_blocks_not_compared(self, key):

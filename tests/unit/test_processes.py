@@ -24,7 +24,7 @@ from cluster.local.startup import Starting, wait_until_ready
 from cluster.local.supervisor import Supervisor
 from cluster.local.vardir import VarDirectory
 from kvnode.views.nodes import Readiness
-from scripts.stage.processes import end_all_under
+from scripts.stage.processes import kill_all_under
 
 #: Says that it is there, then sleeps; its arguments after the script are free.
 #: With the kernel's own action, a signal that comes just before the pause isn't lost.
@@ -221,7 +221,7 @@ def test_kills_only_the_leftover_processes_of_a_test_run(tmp_path):
         processes.spawn([*command, str(mine / "file")], tmp_path / "log") as ended,
         processes.spawn([*command, str(other / "file")], tmp_path / "log") as left,
     ):
-        end_all_under(mine)
+        kill_all_under(mine)
         assert ended.wait(60) == -9
         assert left.poll() is None
         left.kill()

@@ -1,13 +1,13 @@
 """Compares Stele with other stores, which get the same work in the same rounds.
 
     hosting.py    starts their processes       table.py      the operations, loads and results
-    postgres.py   valkey.py   etcd.py          floor.py      the least that three copies cost
+    postgres.py   valkey.py   etcd.py          floor.py      a minimal C baseline
 
 Rules
 -----
 1. Each store keeps three copies, as Stele does, and syncs a write before it is acknowledged.
    All other settings are the defaults.
-2. A store takes part in a row only if it can promise what Stele promises there.
+2. A store appears in a row only if it gives the same guarantee as Stele does in that row.
 3. Programs are taken from the path. A missing one is named, with the command that installs it.
-4. They listen only on loopback, on free ports, and write to a directory of the run.
+4. The stores listen only on loopback, on free ports, and write to a temporary directory.
 """

@@ -1,4 +1,4 @@
-"""Three members of etcd, over its JSON gateway. Each serves clients, and forwards writes."""
+"""A three-member etcd cluster, used through its JSON gateway. Every member serves clients."""
 
 import shutil
 from functools import partial
@@ -25,14 +25,14 @@ async def start(host: Host) -> list[Store]:
     ports = free_ports(2 * COPIES)
     endpoints = [Endpoint(HOST, port) for port in ports[:COPIES]]
     urls = {f"etcd-{port}": f"http://{HOST}:{port}" for port in ports[COPIES:]}
-    everyone = ",".join(f"{name}={url}" for name, url in urls.items())
+    initial_cluster = ",".join(f"{name}={url}" for name, url in urls.items())
     pids = []
     for (name, url), endpoint in zip(urls.items(), endpoints, strict=True):
         client = f"http://{HOST}:{endpoint.port}"
         command = f"""etcd --name {name} --data-dir data --log-outputs stderr
             --listen-peer-urls {url} --initial-advertise-peer-urls {url}
             --listen-client-urls {client} --advertise-client-urls {client}
-            --initial-cluster {everyone} --initial-cluster-state new"""
+            --initial-cluster {initial_cluster} --initial-cluster-state new"""
         pids.append(host.run(name, *command.split()))
     for endpoint in endpoints:
         # A member is healthy when it knows a leader.

@@ -32,12 +32,12 @@ class Store(NamedTuple):
 
     name: str
     servers: Servers
-    #: By the name of an operation in ``table.OPERATIONS``.
+    #: The work for each operation, by its name in ``table.OPERATIONS``.
     works: Mapping[str, Work]
 
 
 class Host:
-    """Runs programs until ``running`` ends.
+    """Starts the processes of other stores, and stops them when ``running`` is closed.
 
     Args:
         texts: The documents that each store is filled with.
@@ -61,16 +61,16 @@ class Host:
 
     def puts(self, put: Put, name: str) -> Iterator[Request]:
         """Return endless requests that each store a text under a new key."""
-        return (put(f"{name}-{turn}", text) for turn, text in zip(count(), cycle(self.texts)))
+        return (put(f"{name}-{number}", text) for number, text in zip(count(), cycle(self.texts)))
 
     def on_loaded(self, request: Callable[[str], Request]) -> Iterator[Request]:
         """Return a request for each key that ``fill`` stores, in random order, endlessly."""
         order = Random(1).sample(range(len(self.texts)), len(self.texts))
-        return (request(f"loaded-{turn}") for turn in cycle(order))
+        return (request(f"loaded-{number}") for number in cycle(order))
 
     async def fill(self, endpoints: Sequence[Endpoint], put: Put) -> None:
         async with connected(endpoints, 8) as load:
-            (await load.send(islice(self.puts(put, "loaded"), len(self.texts)))).all_good()
+            (await load.send(islice(self.puts(put, "loaded"), len(self.texts)))).require_success()
 
 
 def _stop(process: subprocess.Popen[bytes]) -> None:
@@ -105,7 +105,7 @@ async def wait_until_served(endpoint: Endpoint, request: Request) -> None:
     while True:
         try:
             async with connected([endpoint], 1) as load:
-                (await load.send(iter([request]))).all_good()
+                (await load.send(iter([request]))).require_success()
                 return
         except LoadError:
             if time.monotonic() > deadline_s:

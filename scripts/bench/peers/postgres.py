@@ -37,10 +37,10 @@ _SYNC: Final = b"S\0\0\0\4"
 
 
 def missing() -> str:
-    return "" if _bin() else "PostgreSQL is not installed: `apt install postgresql`"
+    return "" if _bin_directory() else "PostgreSQL is not installed: `apt install postgresql`"
 
 
-def _bin() -> Path | None:
+def _bin_directory() -> Path | None:
     """Return the directory of the server's programs. Debian keeps them off the path."""
     packaged = sorted(Path("/usr/lib/postgresql").glob("[0-9][0-9]/bin/postgres"))
     found = shutil.which("postgres") or (packaged[-1] if packaged else None)
@@ -55,20 +55,24 @@ async def start(host: Host) -> list[Store]:
     copy = "pg_basebackup", "--write-recovery-conf", "--checkpoint=fast", f"--host={HOST}"
     pids += [_start_server(host, port, *copy, f"--port={ports[0]}") for port in ports[1:]]
     # The primary gets as many connections as three nodes.
-    alone, with_replica = ([_endpoint(ports[0], level)] * COPIES for level in ("local", "on"))
-    everyone = [_endpoint(port, "local") for port in ports]
-    await host.fill(alone, _put)
-    for endpoint in everyone:
+    primary_only, with_replica = (
+        [_endpoint(ports[0], level)] * COPIES for level in ("local", "on")
+    )
+    all_servers = [_endpoint(port, "local") for port in ports]
+    await host.fill(primary_only, _put)
+    for endpoint in all_servers:
         await wait_until_served(endpoint, _get(f"loaded-{len(host.texts) - 1}"))
     works = {
-        "read-1": Work(everyone, host.on_loaded(_get)),
-        "read-2": Work(alone, host.on_loaded(_get)),
-        "create-1": Work(alone, host.puts(_put, "create-1")),
+        "read-1": Work(all_servers, host.on_loaded(_get)),
+        "read-2": Work(primary_only, host.on_loaded(_get)),
+        "create-1": Work(primary_only, host.puts(_put, "create-1")),
         "create-2": Work(with_replica, host.puts(_put, "create-2")),
         "keyed-2": Work(with_replica, host.puts(_put, "keyed-2")),
         "delete-2": Work(with_replica, host.on_loaded(lambda key: _execute(b"delete", key))),
     }
-    return [Store(with_version("PostgreSQL", f"{_bin()}/postgres"), ProcessTrees(pids), works)]
+    return [
+        Store(with_version("PostgreSQL", f"{_bin_directory()}/postgres"), ProcessTrees(pids), works)
+    ]
 
 
 def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
@@ -81,13 +85,13 @@ def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
         user = pwd.getpwnam("nobody").pw_uid
         host.directory.chmod(0o711)
         os.chown(directory, user, -1)
-    command = [f"{_bin()}/{program}", "--pgdata=data", "--username=bench", *arguments]
-    done = subprocess.run(
+    command = [f"{_bin_directory()}/{program}", "--pgdata=data", "--username=bench", *arguments]
+    result = subprocess.run(
         command, cwd=directory, user=user, capture_output=True, text=True, check=False
     )
-    if done.returncode:
+    if result.returncode:
         raise LoadError(
-            f"{program} failed: {done.stderr.strip()}\nIf it cannot reach {host.directory}, pass "
+            f"{program} failed: {result.stderr.strip()}\nIf it cannot reach {host.directory}, pass "
             "--directory with a path that the user nobody can enter."
         )
     settings = (
@@ -96,7 +100,7 @@ def _start_server(host: Host, port: int, program: str, *arguments: str) -> int:
         "synchronous_standby_names=ANY 1 (*)",
     )
     options = [word for setting in (f"port={port}", *settings) for word in ("-c", setting)]
-    return host.run(name, f"{_bin()}/postgres", "-D", "data", *options, user=user)
+    return host.run(name, f"{_bin_directory()}/postgres", "-D", "data", *options, user=user)
 
 
 def _endpoint(port: int, synchronous_commit: str) -> Endpoint:
@@ -138,19 +142,19 @@ def _message(kind: bytes, body: bytes) -> bytes:
 
 def _messages(received: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the kind and the body of each complete message."""
-    at = 0
-    while (end := at + 1 + int.from_bytes(received[at + 1 : at + 5])) <= len(received):
-        if at + 5 > len(received):
+    offset = 0
+    while (end := offset + 1 + int.from_bytes(received[offset + 1 : offset + 5])) <= len(received):
+        if offset + 5 > len(received):
             return
-        yield received[at : at + 1], received[at + 5 : end]
-        at = end
+        yield received[offset : offset + 1], received[offset + 5 : end]
+        offset = end
 
 
 def judge(*, rows: int | None) -> Judge:
-    """Return a judge of the messages up to ReadyForQuery. ``rows`` is the expected row count."""
+    """Return a response checker for messages up to ReadyForQuery, which expects ``rows`` rows."""
     ending = b" %d\0" % rows if rows is not None else b""
 
-    def judged(received: bytes) -> bool | None:
+    def check(received: bytes) -> bool | None:
         bodies = dict(_messages(received))
         if b"E" in bodies and b"SFATAL" in bodies[b"E"]:
             return False
@@ -158,7 +162,7 @@ def judge(*, rows: int | None) -> Judge:
             return None
         return b"E" not in bodies and bodies.get(b"C", b"").endswith(ending)
 
-    return judged
+    return check
 
 
 _ONE_ROW: Final = judge(rows=1)

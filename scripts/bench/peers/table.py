@@ -27,7 +27,7 @@ OPERATIONS: Final = (
 
 
 class Pace(NamedTuple):
-    """How requests arrive."""
+    """A load pattern: saturated, a single client, or a fixed rate."""
 
     name: str
     title: str
@@ -79,13 +79,13 @@ async def measure_peers(
     """Start all stores in an empty directory, measure the named rows, and stop them.
 
     Raises:
-        ClusterError: nothing that was started still runs.
+        ClusterError: The measurement failed. All started processes have been stopped.
     """
     notes, rows = (
         list(machine(directory)),
         [row for name, row in ROWS_BY_NAME.items() if name in names],
     )
-    # No document may be deleted twice, in the warm-up round and on new connections either.
+    # Load enough documents that none is deleted twice, counting warm-up and new connections.
     deleted = (rounds + 1) * sum(pace.requests + 3 * CONNECTIONS for pace in PACES)
     texts = list(contents(max(documents or 0, deleted), Random(1)))
     with ExitStack() as running:
@@ -95,7 +95,9 @@ async def measure_peers(
             for number, (name, source) in enumerate(versions.items())
         ]
         peers = await start_peers(Host(directory, texts, running), [row.name for row, _ in rows])
-        await measure_idle([[one.servers for one in ours], *([one.servers] for one in peers)])
+        await measure_idle(
+            [[store.servers for store in ours], *([store.servers] for store in peers)]
+        )
         lines = []
         for row, pace in rows:
             say(f"{row.title}, {pace.title} ...")

@@ -44,13 +44,13 @@ async def start(host: Host) -> list[Store]:
         if endpoint != primary:
             words += ["--replicaof", HOST, str(primary.port)]
         pids.append(host.run(f"valkey-{endpoint.port}", *words))
-    everywhere = _write(COPIES - 1, "SET", "a key", "a text")
-    await wait_until_served(primary, everywhere)
+    replicated_write = _write(COPIES - 1, "SET", "a key", "a text")
+    await wait_until_served(primary, replicated_write)
     # The primary gets as many connections as three nodes.
     primaries = [primary] * COPIES
     await host.fill(primaries, partial(_write, 0, "SET"))
     # Replicas serve reads too, so they must have caught up.
-    await wait_until_served(primary, everywhere)
+    await wait_until_served(primary, replicated_write)
     works = {
         "read-1": Work(endpoints, host.on_loaded(_get)),
         "read-2": Work(primaries, host.on_loaded(_get)),
@@ -103,15 +103,15 @@ def resp(*words: str) -> bytes:
 
 
 def redis(replies: int, least: int = 0) -> Judge:
-    """Return a judge of replies in the Redis protocol.
+    """Return a response checker for replies in the Redis protocol.
 
     Args:
         replies: How many commands were sent at once.
-        least: What a reply must be at least if it is a number.
+        least: The minimum value of an integer reply.
     """
 
     def judge(received: bytes) -> bool | None:
-        good, start = True, 0
+        succeeded, start = True, 0
         for _ in range(replies):
             line_end = received.find(b"\r\n", start)
             if line_end < 0:
@@ -121,7 +121,7 @@ def redis(replies: int, least: int = 0) -> Judge:
             if kind == b"$" and rest != b"-1":
                 start += int(rest) + 2
             elif kind != b"+":
-                good = good and kind == b":" and int(rest) >= least
-        return good if len(received) >= start else None
+                succeeded = succeeded and kind == b":" and int(rest) >= least
+        return succeeded if len(received) >= start else None
 
     return judge

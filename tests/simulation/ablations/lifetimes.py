@@ -113,7 +113,9 @@ def leases_that_never_end(answered_s, lease_s):
     return _ever(answered_s)
 
 
-@instead(CheckIn, "_may_answer", "a majority of its owners has nothing", first_failing(_KNOWS_MORE))
+@instead(
+    CheckIn, "_may_answer", "a majority of its replicas do not have it", first_failing(_KNOWS_MORE)
+)
 def first_answer_believed(self, peer, now_s):
     """The first answer of an owner is enough, though another one knows better."""
     return False

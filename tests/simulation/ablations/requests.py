@@ -233,7 +233,7 @@ def votes_changed(self, original, document_id, fingerprint, done):
 @instead(
     Read,
     "_repair",
-    "a majority of its owners has nothing",
+    "a majority of its replicas do not have it",
     partial(test_reading.test_a_quorum_read_that_found_a_lone_copy_spreads_it, 0),
 )
 def stale_replicas_not_repaired(self, merged, *_, **__):

@@ -16,7 +16,7 @@ Rules
 import asyncio
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 import msgspec
 
@@ -34,9 +34,6 @@ from kvnode.rpc.liveness import HEARTBEAT_S, HeartbeatMonitor, LivenessMonitor, 
 from kvnode.rpc.operations import BAD_ANSWER, OPEN_REQUESTS_MAX, Fields, Op, validate_response
 from kvnode.rpc.timers import Coalescing, DeadlineSweep
 from kvnode.security.listener import MIXED, TLS_FIRST_BYTE
-
-if TYPE_CHECKING:
-    from kvnode.rpc.transport import Transport
 
 #: A frame is sent before the end of the tick once this many bytes are queued. This is well below
 #: the frame size limit.
@@ -120,6 +117,22 @@ class ResponseStats(msgspec.Struct):
     total_s: float = 0.0
 
 
+class ConnectionListener(Protocol):
+    """The owner of a connection, which receives its events (``kvnode.rpc.transport``)."""
+
+    def established(self, connection: "Connection", peer: str) -> None:
+        """Handle a completed handshake with ``peer``."""
+
+    def request_received(self, connection: "Connection", message: Message) -> None:
+        """Handle an incoming request. Raises ProtocolError if it is malformed."""
+
+    def on_unresponsive(self, connection: "Connection") -> None:
+        """Handle a watched peer's failure to respond to a probe."""
+
+    def closed(self, connection: "Connection", reason: str) -> None:
+        """Handle the end of a connection."""
+
+
 class Connection(asyncio.Protocol):
     """One end of a connection between two nodes.
 
@@ -136,7 +149,7 @@ class Connection(asyncio.Protocol):
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
         handshake: Handshake,
-        listener: "Transport",
+        listener: ConnectionListener,
         check_peer: Callable[["Connection"], str] = lambda _: "",
         coalescing: Coalescing | None = None,
     ) -> None:

@@ -24,21 +24,19 @@ Rules
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 import msgspec
 
+from kvnode.ports import Clock, Entropy
 from kvnode.rpc.connection import UNSENT_BYTES_MAX, Connection, Lost, OnOutcome, Outcome
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
 from kvnode.rpc.timers import DeadlineSweep
 from kvnode.topology.ids import NodeId
 from kvnode.tracing import CURRENT
-
-if TYPE_CHECKING:
-    from kvnode.rpc.transport import Transport
 
 DIAL_BACKOFF_MIN_S: Final = 0.05
 DIAL_BACKOFF_MAX_S: Final = 2.0
@@ -62,10 +60,28 @@ _DIAL_SPACING_S: Final = 0.01
 _SWEEP_TICK_S: Final = 0.05
 
 
+class LinkOwner(Protocol):
+    """The part of ``kvnode.rpc.transport.Transport`` that ``Dialer`` and ``IdlePeers`` use."""
+
+    name: str
+    clock: Clock
+    entropy: Entropy
+    links: dict[NodeId, Connection]
+    peers: dict[NodeId, Connection]
+    dialling: "Dialer"
+    resting: "IdlePeers"
+    may_talk: Callable[[NodeId], bool]
+    may_rest: Callable[[NodeId], bool]
+    on_peer_change: Callable[[NodeId, bool, str], None]
+
+    async def connect(self, node: NodeId) -> bool:
+        """Dial a node once, and wait until the connection closes. Returns whether it had opened."""
+
+
 class Dialer:
     """Dials each peer that needs a link, and retries with backoff."""
 
-    def __init__(self, transport: "Transport") -> None:
+    def __init__(self, transport: LinkOwner) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport, self._links = transport, transport.links
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
@@ -169,7 +185,7 @@ class QueuedRequest(msgspec.Struct):
 class IdlePeers:
     """The peers that count as connected without a link, and the requests queued for them."""
 
-    def __init__(self, transport: "Transport") -> None:
+    def __init__(self, transport: LinkOwner) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport, self._links = transport, transport.links
         #: The idle peers, the peers that other nodes report as up, and the peers whose links must

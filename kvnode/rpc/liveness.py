@@ -17,13 +17,10 @@ Rules
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvnode.ports import Clock
 from kvnode.rpc.timers import Coalescing
-
-if TYPE_CHECKING:
-    from kvnode.rpc.connection import Connection
 
 HEARTBEAT_S: Final = 1.0
 #: This allows for two missed heartbeats, plus a process pause of half a second.
@@ -42,6 +39,31 @@ _PAUSE_THRESHOLD_S: Final = 0.5
 _CHECK_DELAY_MIN_S: Final = 0.01
 
 
+class MonitoredConnection(Protocol):
+    """The part of ``kvnode.rpc.connection.Connection`` that a monitor uses."""
+
+    #: The times of the last receive, the last send, and the start of the incoming frame.
+    heard_s: float
+    wrote_s: float
+    began_s: float
+
+    @property
+    def in_frame(self) -> bool:
+        """Whether a frame has been partly received."""
+
+    def send_heartbeat(self) -> None:
+        """Send an empty frame."""
+
+    def send_probe(self) -> None:
+        """Request a heartbeat from the peer."""
+
+    def on_unresponsive(self) -> None:
+        """Report that the peer has not responded to a probe."""
+
+    def abort(self, reason: str) -> None:
+        """Close the connection and discard queued messages."""
+
+
 class LivenessMonitor:
     """The base class for the two ways of monitoring a connection.
 
@@ -53,7 +75,7 @@ class LivenessMonitor:
         self,
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
-        connection: "Connection",
+        connection: MonitoredConnection,
         coalescing: Coalescing | None,
         *,
         probes_first: bool,

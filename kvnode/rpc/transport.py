@@ -158,7 +158,8 @@ class Transport:
         self._connections: dict[Connection, asyncio.Event] = {}
         #: Accepted connections that have not completed the handshake.
         self._unauthenticated: dict[Connection, None] = {}
-        self.dialling, self.resting = Dialer(self), IdlePeers(self)
+        self.dialling: Dialer = Dialer(self)
+        self.resting: IdlePeers = IdlePeers(self)
         self._server: asyncio.Server | SecureServer | None = None
         #: Response statistics by peer and operation, accumulated across reconnects.
         self.answered: dict[NodeId, dict[Op, ResponseStats]] = {

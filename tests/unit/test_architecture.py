@@ -1,7 +1,8 @@
-"""Who may import whom, who may touch the outside world, and what the collector need not see."""
+"""Enforces the import rules, the isolation of IO, and the safety of structs without GC."""
 
 import ast
 import enum
+import graphlib
 import importlib
 import pkgutil
 import sys
@@ -21,8 +22,8 @@ import scripts
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("kvnode", "docservice", "cluster")
 
-#: Lowest first. A module may import what stands in its own line or above. Entry points stand under
-#: everything: they alone read the files that ``cluster`` has written.
+#: The layers, lowest first. A module may import from its own line and from earlier lines. Entry
+#: points (``__main__``) are above all layers.
 LAYERS = """
     kvnode.errors kvnode.log kvnode.topology
     kvnode.security kvnode.views
@@ -46,8 +47,8 @@ LAYERS = """
 """
 ORDER = {name: at for at, names in enumerate(LAYERS.split("\n")) for name in names.split()}
 
-#: What the simulation has its own of: clock, randomness, disk, network, processes. ``cluster`` is
-#: no part of it, nor is the client, which runs in other programs.
+#: The modules that the simulation replaces: clock, randomness, disk, network and processes. Only
+#: ADAPTERS may import them. ``cluster`` and the client are never simulated.
 WORLD = """
     os random resource secrets signal socket subprocess threading time uuid uvloop
 """
@@ -56,7 +57,7 @@ ADAPTERS = """
     kvnode.rpc.transport kvnode.security.listener docservice.standin
     docservice.client cluster
 """
-#: Decisions: values in, values out. They wait for nothing and open nothing.
+#: Pure logic, which must not import any module in IO_MODULES.
 PURE = """
     kvnode.record kvnode.codec kvnode.topology kvnode.views kvnode.tracing
     kvnode.security.identity kvnode.security.tokens kvnode.capacity.capacity kvnode.rpc.frames
@@ -66,69 +67,105 @@ PURE = """
     kvnode.clocks kvnode.coordinator.timestamps
     kvnode.services.budget docservice.session docservice.documents cluster.sizing cluster.edge
 """
-#: Whoever runs one of these tests has parsed the whole source.
+#: Run in one worker, so that the source is parsed only once.
 pytestmark = pytest.mark.xdist_group("the source")
-WAITING = {"asyncio", "aiohttp", "http", "io", "pathlib", "select", "ssl", "tempfile"}
+IO_MODULES = {"asyncio", "aiohttp", "http", "io", "pathlib", "select", "ssl", "tempfile"}
+
+
+def parse(root, packages):
+    """Return the syntax tree of each module in the packages, by module name."""
+    paths = [path for package in packages for path in sorted((root / package).rglob("*.py"))]
+    names = [".".join(path.relative_to(root).with_suffix("").parts) for path in paths]
+    return {
+        name.removesuffix(".__init__"): ast.parse(path.read_text())
+        for name, path in zip(names, paths, strict=True)
+    }
 
 
 @pytest.fixture(scope="module")
 def modules():
-    """Syntax trees by name. They are too many objects to keep: each collection would visit them."""
-    return {
-        ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): ast.parse(
-            path.read_text()
-        )
-        for package in PACKAGES
-        for path in sorted((ROOT / package).rglob("*.py"))
-    }
+    """Not cached for the session: every garbage collection would have to visit the trees."""
+    return parse(ROOT, PACKAGES)
 
 
 def within(module, names):
     return any(f"{module}.".startswith(f"{name}.") for name in names)
 
 
-@pytest.fixture(scope="module")
-def imports(modules):
+def imports_in(modules):
+    """Return (importer, imported) pairs, including type-only imports and those in functions."""
     found = []
     for module, tree in modules.items():
-        for_types = [
-            inner
-            for node in tree.body
-            if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-            for inner in node.body
-        ]
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):
                 found += [(module, alias.name) for alias in node.names]
-            elif isinstance(node, ast.ImportFrom) and node not in for_types:
-                whole = {f"{node.module}.{one.name}" for one in node.names} & modules.keys()
-                found += [(module, one) for one in whole or {node.module}]
-    return found
+            elif isinstance(node, ast.ImportFrom):
+                assert not node.level, f"{module} has a relative import"
+                names = [f"{node.module}.{alias.name}" for alias in node.names]
+                found += [(module, name if name in modules else node.module) for name in names]
+    return list(dict.fromkeys(found))
 
 
-def test_no_import_points_down(imports):
-    """What stands higher knows nothing of what is built on it."""
+@pytest.fixture(scope="module")
+def imports(modules):
+    return imports_in(modules)
 
+
+def find_cycle(imports):
+    """Return the modules of one import cycle, or an empty list."""
+    graph = graphlib.TopologicalSorter()
+    for importer, imported in imports:
+        graph.add(importer, imported)
+    try:
+        graph.prepare()
+    except graphlib.CycleError as error:
+        return error.args[1][::-1]
+    return []
+
+
+def test_there_are_no_import_cycles(modules):
+    tools = parse(ROOT, ["scripts"]) | parse(ROOT / "deploy" / "helm", ["stele_chart"])
+    assert {"scripts", "stele_chart"} <= tools.keys()
+    assert find_cycle(imports_in(modules | tools)) == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import app.first",
+        "from app import first",
+        "from app import constant, first",
+        "if TYPE_CHECKING:\n    from app.first import First",
+        "def late():\n    from app.first import First",
+    ],
+)
+def test_cycle_detection_sees_every_kind_of_import(source):
+    sources = {"app": "", "app.first": "from app.second import Second", "app.second": source}
+    modules = {name: ast.parse(text) for name, text in sources.items()}
+    assert set(find_cycle(imports_in(modules))) == {"app.first", "app.second"}
+
+
+def test_no_module_imports_a_higher_layer(imports):
     @cache
-    def place(module):
+    def layer(module):
         if module.endswith("__main__"):
             return len(ORDER)
-        return ORDER[max((one for one in ORDER if within(module, [one])), key=len)]
+        return ORDER[max((item for item in ORDER if within(module, [item])), key=len)]
 
     ours = [(a, b) for a, b in imports if within(b, PACKAGES) and b not in PACKAGES]
-    assert [(a, b) for a, b in ours if a not in PACKAGES and place(b) > place(a)] == []
+    assert [(a, b) for a, b in ours if a not in PACKAGES and layer(b) > layer(a)] == []
 
 
-def test_only_adapters_ask_the_world(imports):
-    """The simulation has its own clock, disk and network: nobody may go around them."""
-    asking = [(a, b) for a, b in imports if within(b, WORLD.split()) and not a.endswith("__main__")]
-    assert [(a, b) for a, b in asking if not within(a, ADAPTERS.split())] == []
-    waiting = [(a, b) for a, b in imports if within(a, PURE.split()) and within(b, WAITING)]
-    assert waiting == []
+def test_only_adapters_perform_io(imports):
+    """No code may bypass the simulation's clock, disk and network."""
+    impure = [(a, b) for a, b in imports if within(b, WORLD.split()) and not a.endswith("__main__")]
+    assert [(a, b) for a, b in impure if not within(a, ADAPTERS.split())] == []
+    blocking = [(a, b) for a, b in imports if within(a, PURE.split()) and within(b, IO_MODULES)]
+    assert blocking == []
 
 
-def test_the_client_needs_nothing_of_the_server(imports):
-    """Whoever uses it must not have to install a storage engine."""
+def test_the_client_imports_no_server_code(imports):
+    """Users of the client must not have to install a storage engine."""
     used = {b.split(".")[0] for a, b in imports if within(a, ["docservice.client"])}
     assert used - sys.stdlib_module_names == {"aiohttp", "msgspec", "docservice"}
     assert all(
@@ -138,7 +175,7 @@ def test_the_client_needs_nothing_of_the_server(imports):
     )
 
 
-def test_the_http_server_knows_no_documents_and_the_service_no_http(imports):
+def test_the_http_server_and_the_service_are_independent(imports):
     """So a second protocol gets authentication, quotas, events and batching from the service."""
     server = ["docservice.http.server"]
     used = {b for a, b in imports if within(a, server) and not within(b, server)}
@@ -155,18 +192,18 @@ def test_the_http_server_knows_no_documents_and_the_service_no_http(imports):
         assert [(a, b) for a, b in service if within(b, protocol) and not within(a, protocol)] == []
 
 
-def test_a_seed_plays_the_same_history_each_time(modules):
-    """Nodes share an interpreter, so no module has state. Sets have another order each time."""
+def test_no_module_has_global_state_or_iterates_over_a_set(modules):
+    """Simulated nodes share an interpreter, and set order would make seeds irreproducible."""
     empty = {"[]", "{}", "set()", "dict()", "list()", "deque()"}
     wrong = []
     for module, tree in modules.items():
         for node in ast.walk(tree):
             loops = [node] if isinstance(node, ast.For) else getattr(node, "generators", [])
-            over = [one.iter for one in loops]
+            over = [item.iter for item in loops]
             is_set = any(
-                isinstance(one, ast.Set | ast.SetComp)
-                or (isinstance(one, ast.Call) and ast.unparse(one.func) in {"set", "frozenset"})
-                for one in over
+                isinstance(item, ast.Set | ast.SetComp)
+                or (isinstance(item, ast.Call) and ast.unparse(item.func) in {"set", "frozenset"})
+                for item in over
             )
             shared = isinstance(node, ast.Assign | ast.AnnAssign) and node in tree.body
             if is_set or isinstance(node, ast.Global):
@@ -179,21 +216,21 @@ def test_a_seed_plays_the_same_history_each_time(modules):
 _LEAVES = (bytes, int, str, float, bool, NoneType, enum.Enum, PurePath)
 
 
-def unseen_structs():
+def structs_without_gc():
     for package in (cluster, docservice, kvnode, scripts):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             if module.name.endswith("__main__"):
                 continue
-            for one in vars(importlib.import_module(module.name)).values():
-                if not (isinstance(one, type) and issubclass(one, msgspec.Struct)):
+            for item in vars(importlib.import_module(module.name)).values():
+                if not (isinstance(item, type) and issubclass(item, msgspec.Struct)):
                     continue
-                if one.__module__ == module.name and one.__struct_config__.gc is False:
-                    yield one
+                if item.__module__ == module.name and item.__struct_config__.gc is False:
+                    yield item
 
 
 def is_plain(hint):
     hint = getattr(hint, "__supertype__", hint)
-    arguments = [one for one in typing.get_args(hint) if one is not Ellipsis]
+    arguments = [item for item in typing.get_args(hint) if item is not Ellipsis]
     origin = typing.get_origin(hint)
     if origin is typing.Annotated:
         return is_plain(arguments[0])
@@ -210,9 +247,9 @@ def is_plain(hint):
     return issubclass(hint, _LEAVES)
 
 
-def test_what_the_collector_does_not_see_is_plain():
-    """One held a future, that its failure, that a traceback, and that the struct: for ever."""
-    hints = {one: typing.get_type_hints(one, include_extras=True) for one in unseen_structs()}
+def test_structs_without_gc_cannot_form_reference_cycles():
+    """Regression: a struct leaked through its future, the exception and the traceback."""
+    hints = {one: typing.get_type_hints(item, include_extras=True) for item in structs_without_gc()}
     assert hints
-    fields = [(one, name) for one in hints for name in one.__struct_fields__]
-    assert [(one, name) for one, name in fields if not is_plain(hints[one][name])] == []
+    fields = [(item, name) for item in hints for name in item.__struct_fields__]
+    assert [(item, name) for item, name in fields if not is_plain(hints[item][name])] == []

@@ -97,7 +97,7 @@ def open_database(directory: Path, *, read_only: bool = False) -> leveldb.DB:
             corruption: str | None = "its CURRENT file is missing"
         else:
             with locked(directory):
-                corruption = inspect_files(directory).corruption
+                corruption = inspect_files(directory).damage
         if corruption is None and read_only:
             _sync_logs(directory)
             return _open(directory, create_if_missing=False, read_only=True)

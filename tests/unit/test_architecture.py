@@ -249,7 +249,9 @@ def is_plain(hint):
 
 def test_structs_without_gc_cannot_form_reference_cycles():
     """Regression: a struct leaked through its future, the exception and the traceback."""
-    hints = {one: typing.get_type_hints(item, include_extras=True) for item in structs_without_gc()}
+    hints = {
+        item: typing.get_type_hints(item, include_extras=True) for item in structs_without_gc()
+    }
     assert hints
     fields = [(item, name) for item in hints for name in item.__struct_fields__]
     assert [(item, name) for item, name in fields if not is_plain(hints[item][name])] == []

@@ -8,6 +8,7 @@ import pkgutil
 import sys
 import typing
 from functools import cache
+from importlib.util import resolve_name
 from pathlib import Path, PurePath
 from types import NoneType, UnionType
 
@@ -95,14 +96,16 @@ def within(module, names):
 def imports_in(modules):
     """Return (importer, imported) pairs, including type-only imports and those in functions."""
     found = []
+    parents = {module.rpartition(".")[0] for module in modules}
     for module, tree in modules.items():
+        package = module if module in parents else module.rpartition(".")[0]
         for node in ast.walk(tree):
             if isinstance(node, ast.Import):
                 found += [(module, alias.name) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
-                assert not node.level, f"{module} has a relative import"
-                names = [f"{node.module}.{alias.name}" for alias in node.names]
-                found += [(module, name if name in modules else node.module) for name in names]
+                source = resolve_name("." * node.level + (node.module or ""), package)
+                names = [f"{source}.{alias.name}" for alias in node.names]
+                found += [(module, name if name in modules else source) for name in names]
     return list(dict.fromkeys(found))
 
 
@@ -134,6 +137,8 @@ def test_there_are_no_import_cycles(modules):
     [
         "import app.first",
         "from app import first",
+        "from .first import First",
+        "from . import first",
         "from app import constant, first",
         "if TYPE_CHECKING:\n    from app.first import First",
         "def late():\n    from app.first import First",

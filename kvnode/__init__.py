@@ -1,22 +1,25 @@
 """A storage node of a cluster.
 
-A node keeps records on its disk, answers other nodes, and coordinates requests of clients over the
-replicas of a document. Read the folders in this order:
+A node stores records on its disk, serves other nodes, and coordinates clients' requests across a
+document's replicas. Read the package in this order:
 
-    topology/             names, settings, members, and who owns what
-    security/             who may talk to a secure cluster
-    record.py, codec.py   what a replica knows of a document; ``merge`` is the only way it changes
-    attributes.py         what is stored beside the content, such as its media type
+    topology/             ids, settings, membership, and the consistent-hashing ring
+    security/             TLS certificates and bearer tokens
+    record.py, codec.py   a replica's state of a document, ``merge``, and its encoding
+    attributes.py         a document's metadata, such as its media type
+    store.py              the interface through which the document service reaches records
     work.py               runs a coroutine without a task
-    ports.py              clock, entropy and disk: what touches the outside world
-    storage/              bytes on disk                  rpc/   messages between nodes
-    replica/              what this node holds
-    coordinator/          a client's request, over several replicas
+    ports.py              the interfaces to the clock, randomness and disk space
+    clocks/               how far the wall clock can be trusted
+    storage/              LevelDB and group commit
+    rpc/                  the protocol between nodes
+    replica/              this node's records, hints and outbox
+    coordinator/          a client's request, across several replicas
     services/             background work
-    node.py               one node, put together
-    views/, doctor.py     answers for operators as values, and what is wrong in them
-    admin/, console/      what operators see and start
-    capacity/             connections, memory and open files: how much there is for clients
+    node.py               assembles a node from these parts
+    views/                the values that operators see, and the diagnosis of a cluster
+    admin/                the admin API, metrics and the console
+    capacity/             limits on clients' connections, memory and open files
 
-``client.py`` is the store for a document service that runs in a process of its own.
+``client.py`` is the store of a document service that runs in its own process.
 """

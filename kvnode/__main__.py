@@ -1,6 +1,6 @@
-"""``python -m kvnode run`` runs a node, with the document API on top of it.
+"""``python -m kvnode run`` runs a node and serves the document API.
 
-``python -m kvnode.storage`` must have made the node's database before.
+Create the node's database first, with ``python -m kvnode.storage``.
 """
 
 import argparse
@@ -51,18 +51,22 @@ from kvnode.views.pasting import RemoteTyping
 def _arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m kvnode", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    run = commands.add_parser("run", help="serve a database")
-    run.add_argument("--cluster-file", type=Path, required=True)
-    run.add_argument("--node", help="the node's id in the cluster file; default: whose file it is")
-    run.add_argument("--directory", type=Path, required=True, help="its database")
-    run.add_argument("--secret-file", type=Path, help="default: the secret is in the node's file")
+    run = commands.add_parser("run", help="Run a node.")
+    run.add_argument("--cluster-file", type=Path, required=True, help="Cluster file or node file.")
+    run.add_argument("--node", help="Node id. Default: the node that the node file belongs to.")
+    run.add_argument("--directory", type=Path, required=True, help="The node's data directory.")
+    run.add_argument(
+        "--secret-file",
+        type=Path,
+        help="Cluster secret file. Default: the secret in the node file.",
+    )
     return parser.parse_args(argv)
 
 
 def _open_engine(
     directory: Path, identity: Identity, storage: StorageSettings, disk: DiskGuard, log: Log
 ) -> LevelDBEngine:
-    """Open the node's database, or an empty one in its place if it is damaged.
+    """Open the node's database, or replace it with an empty one if it is corrupt.
 
     Raises CannotStart.
     """
@@ -72,20 +76,22 @@ def _open_engine(
             # Services that wait for a commit would never finish.
             log.info("node.stopped", detail="the disk is full; unacknowledged writes are dropped")
             os._exit(0)
-        # It is no longer known which writes are durable. Only a new start can find out.
+        # It is no longer known which writes are durable. Only a restart can find out.
         try:
             if is_corruption(error):
-                _start_anew(directory, text_of(error), log)
+                _restart_with_new_database(directory, text_of(error), log)
         except OSError as reason:
-            detail = f"the database is damaged, which the next start must find by itself: {reason}"
+            detail = (
+                f"the database is corrupt, but the corruption marker cannot be written: {reason}"
+            )
             log.error("database.unmarked", detail=detail)
         finally:
-            detail = f"a write failed, this node ends: {text_of(error)}"
+            detail = f"exiting because a write failed: {text_of(error)}"
             log.error("engine.failed", detail=detail)
             os._exit(1)
 
     def make_room() -> None:
-        log.warning("disk.filled", detail="a write found no space; any ballast is released")
+        log.warning("disk.filled", detail="a write ran out of space; releasing the ballast file")
         try:
             disk.release()
         except OSError as error:
@@ -117,23 +123,23 @@ def _open_engine(
 
 
 def _recover(directory: Path, identity: Identity, storage: StorageSettings, log: Log) -> None:
-    """Repair what a crash left, or replace a damaged database. Raises CannotStart."""
-    _heed_last_fault(directory, log)
+    """Recover from a crash, or replace a corrupt database. Raises CannotStart."""
+    _check_last_crash(directory, log)
     for cut in truncate_torn_writes(directory, synced=storage.fsync == "always"):
-        detail = f"a write was under way when this node last ended; {cut} were cut off"
+        detail = f"a write was in flight when this node last stopped; truncated {cut}"
         log.warning("database.mended", detail=detail)
     replaced = replace_if_corrupt(directory, identity, SystemClock().wall_ms())
     if replaced is not None:
         detail = (
-            f"the database was damaged and is in {directory / replaced.aside} now; this node "
-            "starts with an empty one and gets its documents from its peers; remove the old one "
-            "when all nodes are well"
+            f"the database was corrupt and has been moved to {directory / replaced.aside}; this "
+            "node starts with an empty one and is rebuilt from its peers; remove the old one once "
+            "all nodes are healthy"
         )
         log.error("database.replaced", reason=replaced.reason, detail=detail)
 
 
-def _heed_last_fault(directory: Path, log: Log) -> None:
-    """Check the tables if the last process ended with SIGBUS (``kvnode.storage.recovery.mapped``).
+def _check_last_crash(directory: Path, log: Log) -> None:
+    """Check all tables if the previous process was killed by SIGBUS.
 
     Raises CannotStart.
     """
@@ -142,27 +148,27 @@ def _heed_last_fault(directory: Path, log: Log) -> None:
         return
     try:
         if fault := last_fault(directory):
-            detail = f"the last process of this node ended by a signal: {fault}"
+            detail = f"the previous process was killed by a signal: {fault}"
             if fault == BUS_ERROR:
-                detail += "; the disk may have failed to read, so all tables are read first"
+                detail += "; a disk read may have failed, so all tables are being checked"
             log.error("node.crashed", detail=detail)
-        if fault == BUS_ERROR and (damage := unreadable_table(directory)):
-            mark_corrupt(directory, damage)
+        if fault == BUS_ERROR and (corruption := unreadable_table(directory)):
+            mark_corrupt(directory, corruption)
         watch_for_faults(directory)
     except OSError as error:
         raise CannotStart(f"cannot check the database in {directory}: {error}") from error
 
 
-def _start_anew(directory: Path, reason: str, log: Log) -> None:
-    """Mark the database as damaged, and run this process's command again, which puts it aside.
+def _restart_with_new_database(directory: Path, reason: str, log: Log) -> None:
+    """Mark the database as corrupt and re-execute this process, which then sets it aside.
 
-    If a database was put aside before, this only marks the database and returns. Then the disk may
-    be failing, and a human must decide whether to trust it.
+    If a database was set aside before, this only marks the database and returns. The disk may be
+    failing, and an operator must decide whether to keep using it.
     """
     before = has_set_aside(directory)
     mark_corrupt(directory, reason)
     if not before:
-        log.error("database.damaged", detail=f"this node starts anew: {reason}")
+        log.error("database.damaged", detail=f"restarting with an empty database: {reason}")
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606 (the command that is running)
 
 
@@ -171,13 +177,13 @@ async def _start(node: Node, directory: Path, log: Log) -> None:
         await node.start()
     except CorruptBlock as error:
         try:
-            _start_anew(directory, str(error), log)
+            _restart_with_new_database(directory, str(error), log)
         except OSError as reason:
             raise CannotStart(
-                f"{error}, and the database can't be marked as damaged: {reason}"
+                f"{error}, and the database can't be marked as corrupt: {reason}"
             ) from error
         raise CannotStart(
-            f"{error}, though a damaged database was put aside before: is the disk sound?"
+            f"{error}; a corrupt database was set aside here before, so check the disk"
         ) from error
 
 
@@ -211,7 +217,7 @@ def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> N
 async def _run(arguments: argparse.Namespace, program: Program) -> None:
     if not arguments.node:
         raise UsageError(
-            f"{arguments.cluster_file} is not the file of one node; say which with --node."
+            f"{arguments.cluster_file} is not a node file. Specify the node with --node."
         )
     given = read_credentials(
         arguments.cluster_file, arguments.node, arguments.secret_file, program.log

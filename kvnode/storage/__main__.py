@@ -1,8 +1,8 @@
-"""``python -m kvnode.storage`` makes databases of nodes, empty and with each node's name in it.
+"""``python -m kvnode.storage`` creates empty databases for nodes.
 
-It can also take back a database that was put aside (``kvnode.replica.takeback``). It is a command
-of its own because it needs only a small part of a node, and a new cluster makes many databases. For
-the same reason, what making one does not need is imported where it is used.
+It can also merge back a database that was set aside (``kvnode.replica.takeback``). It is a separate
+command because it needs only a small part of a node, and a new cluster creates many databases. For
+the same reason, modules that creating does not need are imported lazily.
 """
 
 import argparse
@@ -23,13 +23,15 @@ from kvnode.system import SystemClock
 
 def _arguments(argv: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m kvnode.storage", description=__doc__)
-    parser.add_argument("--cluster-file", type=Path, required=True)
+    parser.add_argument(
+        "--cluster-file", type=Path, required=True, help="Cluster file or node file."
+    )
     parser.add_argument(
         "--node",
         required=True,
         action="append",
         dest="nodes",
-        help="the node's id in the cluster file; several make one database each",
+        help="Node id in the cluster file. Repeat it to create several databases.",
     )
     parser.add_argument(
         "--directory",
@@ -37,34 +39,34 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
         required=True,
         action="append",
         dest="directories",
-        help="where it is to be: one for each --node",
+        help="Data directory. Give one for each --node.",
     )
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument(
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
         "--find-aside",
         action="store_const",
         const=_find_aside,
         dest="act",
-        help="make nothing; print, as JSON, which of its old databases can be taken back",
+        help="Instead of creating a database, list the recoverable set-aside ones as JSON.",
     )
-    what.add_argument(
+    mode.add_argument(
         "--take-back",
         action="store_const",
         const=_take_back,
         dest="act",
-        help="make nothing; take them back, and join what the node has got since",
+        help="Instead of creating a database, merge the set-aside ones into the current one.",
     )
-    what.add_argument(
+    mode.add_argument(
         "--replace",
         action="store_true",
-        help="in place of a lost one: the node is rebuilt from its peers first",
+        help="Replace a lost database. The node is rebuilt from its peers before it serves reads.",
     )
     arguments = parser.parse_args(argv)
     if len(arguments.nodes) != len(arguments.directories):
         parser.error("each --node needs its --directory")
     arguments.node, arguments.directory = arguments.nodes[0], arguments.directories[0]
     if len(arguments.nodes) > 1 and arguments.act:
-        parser.error("old databases are looked for and taken back for one node at a time")
+        parser.error("--find-aside and --take-back accept only one --node")
     return arguments
 
 
@@ -89,7 +91,7 @@ def _find_aside(arguments: argparse.Namespace) -> None:
 
 
 def _take_back(arguments: argparse.Namespace) -> None:
-    """Take back old databases; as at a start, a database that is damaged is set aside first."""
+    """Merge back set-aside databases. As at start-up, a corrupt one is replaced first."""
     from kvnode.replica.takeback import take_back  # noqa: PLC0415
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
 
@@ -102,7 +104,7 @@ def _take_back(arguments: argparse.Namespace) -> None:
 
 
 def main() -> int:
-    """Run the command. The exit code is 0, or 1 after a log line that says why."""
+    """Run the command, and return the exit code: 0, or 1 after logging the error."""
     attach()
     arguments = _arguments(sys.argv[1:])
     try:

@@ -13,6 +13,7 @@ import msgspec
 
 from kvnode.node import CONNECT_GRACE_S, Node
 from kvnode.replica.quarantine import State
+from kvnode.rpc.rejections import Refusal
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import Code
 from kvnode.views.doctor import APART_S, LAYOUT_STUCK_S
@@ -187,7 +188,7 @@ def _quorum(node: Node) -> str:
     return f"{few}, it {refused}" if (refused := _refused(node)) else few
 
 
-def refused_by(node: Node) -> dict[str, str]:
+def refused_by(node: Node) -> dict[str, Refusal]:
     """For each peer that answers but fails the handshake, the reason.
 
     Empty for a node that is no member yet: peers refuse it until they have heard of it. Former
@@ -201,11 +202,11 @@ def refused_by(node: Node) -> dict[str, str]:
     for region in node.replica.region_states.gone:
         if region != node.region:
             expected.difference_update(node.rings.nodes_of(region))
-    return {peer: reason for peer, reason in refused.items() if peer in expected}
+    return {peer: refusal for peer, refusal in refused.items() if peer in expected}
 
 
 def _refused(node: Node) -> str:
-    refused = refused_by(node)
+    refused = {peer: refusal.reason for peer, refusal in refused_by(node).items()}
     reasons = dict.fromkeys(refused.values())
     return ", ".join(
         f"cannot connect to {' and '.join(name for name, why in refused.items() if why == reason)}"

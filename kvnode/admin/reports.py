@@ -42,6 +42,7 @@ def status(node: "Node", *, brief: bool = False) -> nodes.NodeStatus:
     checks, between, records = health.check(node), regions(node), node.replica.records
     reasons = health.troubles(checks, health.Weight.UNREADY)
     trouble = {one.name: one.trouble for one in checks}
+    refused = health.refused_by(node)
     return nodes.NodeStatus(
         version=version("stele"),
         compiled=not WITHOUT_CORE,
@@ -54,7 +55,8 @@ def status(node: "Node", *, brief: bool = False) -> nodes.NodeStatus:
         reasons=reasons,
         stage=node.background.draining.stage,
         warnings=health.troubles(checks, health.Weight.WARNING),
-        refused=health.refused_by(node),
+        refused={peer: refusal.reason for peer, refusal in refused.items()},
+        refused_codes={peer: refusal.code.value for peer, refusal in refused.items()},
         returned=node.access_news.returned,
         late=trouble[health.LAG],
         provider=trouble["provider"],

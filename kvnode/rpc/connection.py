@@ -29,11 +29,13 @@ from kvnode.rpc.frames import (
     ProtocolError,
     encode_frame,
 )
-from kvnode.rpc.handshake import NODE_FEATURES, Handshake
+from kvnode.rpc.handshake import NODE_FEATURES, Handshake, HandshakeError
 from kvnode.rpc.liveness import HEARTBEAT_S, HeartbeatMonitor, LivenessMonitor, ProbeMonitor
 from kvnode.rpc.operations import BAD_ANSWER, OPEN_REQUESTS_MAX, Fields, Op, validate_response
+from kvnode.rpc.rejections import Refusal
 from kvnode.rpc.timers import Coalescing, DeadlineSweep
 from kvnode.security.listener import MIXED, TLS_FIRST_BYTE
+from kvnode.views.rejections import Rejection, classify
 
 #: A frame is sent before the end of the tick once this many bytes are queued. This is well below
 #: the frame size limit.
@@ -169,8 +171,8 @@ class Connection(asyncio.Protocol):
         )
         self._established = False
         self._close_reason = ""
-        #: The reason why either end rejected the other; empty if neither did.
-        self.refusal = ""
+        #: Why either end rejected the other; None if neither did.
+        self.refusal: Refusal | None = None
         #: The times of the last receive, the last send, and the start of the incoming frame.
         self.heard_s = self.wrote_s = self.began_s = clock.monotonic_s()
         self._handshake_timer: asyncio.TimerHandle | None = None
@@ -193,9 +195,9 @@ class Connection(asyncio.Protocol):
             # The transport closed this connection while it was still being set up.
             self._transport.abort()
             return
-        self.refusal = self._check_peer(self)
-        if self.refusal:
-            self.abort(self.refusal)
+        if reason := self._check_peer(self):
+            self.refusal = Refusal(reason, Rejection.OTHER)
+            self.abort(reason)
             return
         self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
         self.send([Op.HELLO, *self.handshake.hello()], 0)
@@ -226,7 +228,11 @@ class Connection(asyncio.Protocol):
         except ProtocolError as error:
             # A TLS record header reads as a frame that is too long for a HELLO.
             is_tls = not self._established and data.startswith(TLS_FIRST_BYTE)
-            self._refuse(MIXED if is_tls else str(error))
+            code = error.code if isinstance(error, HandshakeError) else Rejection.OTHER
+            refusal = (
+                Refusal(MIXED, Rejection.TLS_MISMATCH) if is_tls else Refusal(str(error), code)
+            )
+            self._refuse(refusal)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all requests in flight. The peer may or may not have executed them."""
@@ -305,11 +311,11 @@ class Connection(asyncio.Protocol):
             self._flush()
             self._transport.close()
 
-    def refuse(self, reason: str) -> None:
+    def refuse(self, refusal: Refusal) -> None:
         """Send the peer a rejection, and close. This does not count as a protocol error."""
-        self.refusal = self.refusal or reason
-        self.send([Op.REFUSED, reason], 0)
-        self.close(reason)
+        self.refusal = self.refusal or refusal
+        self.send([Op.REFUSED, *refusal], 0)
+        self.close(refusal.reason)
 
     def abort(self, reason: str) -> None:
         """Close and discard queued messages. The listener's ``closed`` is called later."""
@@ -438,17 +444,19 @@ class Connection(asyncio.Protocol):
 
     def _receive_rejection(self, message: Message) -> None:
         text = message[1] if len(message) > 1 and isinstance(message[1], str) else "no reason given"
-        self.refusal = self.refusal or "".join(filter(str.isprintable, text))[:_REASON_LENGTH_MAX]
-        self.close(f"refused by peer: {self.refusal}")
+        reason = "".join(filter(str.isprintable, text))[:_REASON_LENGTH_MAX]
+        code = message[2] if len(message) > 2 else None
+        self.refusal = self.refusal or Refusal(reason, classify(reason, code))
+        self.close(f"refused by peer: {self.refusal.reason}")
 
-    def _refuse(self, reason: str) -> None:
+    def _refuse(self, refusal: Refusal) -> None:
         if not self._established:
-            self.refusal = self.refusal or reason
-        self.send([Op.REFUSED, reason], 0)
-        self.close(f"protocol error: {reason}")
+            self.refusal = self.refusal or refusal
+        self.send([Op.REFUSED, *refusal], 0)
+        self.close(f"protocol error: {refusal.reason}")
 
     def _on_handshake_timeout(self) -> None:
-        self.refusal = self.refusal or "no handshake in time"
+        self.refusal = self.refusal or Refusal("no handshake in time", Rejection.NO_HANDSHAKE)
         self.abort("no handshake in time")
 
     # Liveness

@@ -10,7 +10,7 @@ Rules
    files. They would route documents differently, so they reject each other. Different epochs are
    accepted, because the node with the older layout will soon receive the newer one
    (``kvnode.services.layout.phases``).
-3. A rejection includes a reason for the operator, which reveals only which field differed.
+3. A rejection has a code and a reason for the operator, which reveal only which field differed.
 4. A link without TLS may lead to an older release, which rejects a HELLO with unknown fields. On
    such links the nonce starts with MARK and carries the sender's feature flags. (TLS 1.3 signals
    downgrades in the server's random in the same way: RFC 8446, section 4.1.3.)
@@ -29,6 +29,7 @@ from kvnode.rpc.frames import Message, ProtocolError
 from kvnode.security.identity import subject_of
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from kvnode.topology.rings import Version
+from kvnode.views.rejections import Rejection
 
 PROTOCOL_VERSION: Final = 2
 #: The features that all nodes support and document services do not: liveness probes, closing idle
@@ -58,6 +59,14 @@ _RELEASE_LENGTH_MAX: Final = 32
 #: The positions of these HELLO fields are fixed across protocol versions, so that a version
 #: mismatch can always be reported.
 _VERSION, _NAME, _RELEASE = 0, 2, 5
+
+
+class HandshakeError(ProtocolError):
+    """The two ends are incompatible. ``code`` identifies the difference."""
+
+    def __init__(self, code: Rejection, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
 
 
 class _Hello(msgspec.Struct, array_like=True):
@@ -139,21 +148,24 @@ class Handshake:
         if isinstance(fields[_VERSION], int) and fields[_VERSION] != self._own_fields[_VERSION]:
             # Check the version first, because another version may differ in everything else, even
             # in the number of fields.
-            raise ProtocolError(self._describe_version_mismatch(fields))
+            raise HandshakeError(
+                Rejection.PROTOCOL_VERSION, self._describe_version_mismatch(fields)
+            )
         try:
             hello = msgspec.convert(fields, _Hello)
         except msgspec.ValidationError as error:
             raise ProtocolError("not a hello") from error
         if hello.cluster_id != self._cluster_id:
-            raise ProtocolError("cluster id differs")
+            raise HandshakeError(Rejection.CLUSTER_ID, "cluster id differs")
         if not 0 < len(hello.name.encode()) <= _NAME_BYTES_MAX:
             raise ProtocolError("name is not a short string")
         for region, epoch, digest in hello.layouts:
             known = self._epochs.get(region)
             if known is not None and epoch == known[0] and digest != known[1]:
-                raise ProtocolError(
+                raise HandshakeError(
+                    Rejection.LAYOUT,
                     f"layouts of region {region} differ at epoch {epoch}: the two sides read "
-                    "different cluster files"
+                    "different cluster files",
                 )
         self.peer_layouts = hello.layouts
         self.peer_features = hello.features | _extract_features(hello.nonce)
@@ -180,7 +192,7 @@ class Handshake:
             raise ProtocolError("not a proof")
         expected = self._proof(self._peer_fields, self._own_fields, dialer=not self.dialer)
         if not hmac.compare_digest(expected, message[1]):
-            raise ProtocolError("cluster secret differs")
+            raise HandshakeError(Rejection.SECRET, "cluster secret differs")
         name: str = self._peer_fields[2]
         # Free the memory: the connection retains this object, and a node may have a thousand
         # connections.

@@ -8,12 +8,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from kvnode.log import Sampler
-
-#: The endings of rejection messages about a peer's name. Released nodes match these texts, so do
-#: not reword them.
-UNKNOWN: Final = "is no node that is known here"
-TAKEN: Final = "is connected already, by another process of that name"
-REPLACED: Final = "now, and the host that it was on is refused"
+from kvnode.views.rejections import Rejection
 
 #: How long a rejection stays current. A rejected peer redials and is rejected again sooner.
 REJECTION_TTL_S: Final = 10.0
@@ -23,21 +18,29 @@ LOG_AGAIN_S: Final = 60.0
 _PEERS_MAX: Final = 256
 
 
-def is_name_rejection(reason: str) -> bool:
-    """Return whether a node was rejected because its name is unknown or belongs to another host."""
-    return reason.endswith((UNKNOWN, TAKEN, REPLACED))
+class Refusal(NamedTuple):
+    """The content of a REFUSED message: a reason for operators, and a code for programs."""
+
+    reason: str
+    code: Rejection
+
+    @property
+    def is_about_name(self) -> bool:
+        """Whether a node was rejected because its name is unknown or belongs to another host."""
+        return self.code in (Rejection.UNKNOWN_NODE, Rejection.NAME_IN_USE, Rejection.HOST_REPLACED)
 
 
-def outdated_release(peer: str, supported: int, required: int) -> str:
-    """Build the rejection message for a peer whose release does not support the cluster format."""
-    return (
+def outdated_release(peer: str, supported: int, required: int) -> Refusal:
+    """Build the rejection of a peer whose release does not support the cluster format."""
+    reason = (
         f"cluster format is {required} since `stele upgrade finalize`, and the release of {peer} "
         f"supports only {supported}: upgrade {peer}"
     )
+    return Refusal(reason, Rejection.CLUSTER_FORMAT)
 
 
 class _Entry(NamedTuple):
-    reason: str = ""
+    refusal: Refusal
     recorded_s: float = -inf
     #: The reason that was last logged, and when.
     logged: str = ""
@@ -51,30 +54,32 @@ class RecentRejections:
         self._peers: dict[str, _Entry] = {}
         self._log_sampler = Sampler(per_s=1)
 
-    def note(self, peer: str, reason: str, now_s: float) -> bool:
+    def note(self, peer: str, refusal: Refusal, now_s: float) -> bool:
         """Record a failed handshake, and return whether it should be logged.
 
         Args:
             peer: The node that was dialled, or the name that the peer claims; empty if neither is
                 known.
         """
-        before = self._peers.pop(peer, _Entry())
+        before, reason = self._peers.pop(peer, _Entry(refusal)), refusal.reason
         is_new = reason != before.logged or now_s - before.logged_s >= LOG_AGAIN_S
         is_logged = is_new and self._log_sampler.admit(now_s) is not None
         logged, logged_s = (reason, now_s) if is_logged else (before.logged, before.logged_s)
-        self._peers[peer] = _Entry(reason, now_s, logged, logged_s)
+        self._peers[peer] = _Entry(refusal, now_s, logged, logged_s)
         if len(self._peers) > _PEERS_MAX:
             del self._peers[next(iter(self._peers))]
         return is_logged
 
     def forget(self, peer: str) -> None:
+        """Mark a peer's rejection as obsolete, because its handshake has succeeded."""
         if peer in self._peers:
             self._peers[peer] = self._peers[peer]._replace(recorded_s=-inf)
 
-    def current(self, now_s: float) -> dict[str, str]:
+    def current(self, now_s: float) -> dict[str, Refusal]:
+        """Return the rejections that are still current, by peer."""
         known = self._peers.items()
         return {
-            peer: entry.reason
+            peer: entry.refusal
             for peer, entry in known
             if now_s - entry.recorded_s < REJECTION_TTL_S
         }

@@ -42,19 +42,14 @@ from kvnode.rpc.handshake import (
 )
 from kvnode.rpc.links import Dialer, IdlePeers, QueuedRequest
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.rejections import (
-    TAKEN,
-    UNKNOWN,
-    RecentRejections,
-    is_name_rejection,
-    outdated_release,
-)
+from kvnode.rpc.rejections import RecentRejections, Refusal, outdated_release
 from kvnode.rpc.timers import Coalescing
 from kvnode.security.contexts import NodeContexts
 from kvnode.security.listener import MIXED, NOT_ACCEPTED, SecureServer, permanent_failure_reason
 from kvnode.topology.formats import OLDEST_FORMAT
 from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Version
+from kvnode.views.rejections import TAKEN, UNKNOWN, Rejection, classify
 
 DIAL_TIMEOUT_S: Final = 2.0
 #: The idle time before TCP keepalives start. Firewalls drop connections that are idle for a few
@@ -192,8 +187,10 @@ class Transport:
         self._server = SecureServer(
             self._accept,
             self._tls.accept_nodes,
-            plaintext_response=encode_frame([[Op.REFUSED, MIXED]]),
-            on_refused=lambda address, reason: self._record_rejection("", f"{reason} ({address})"),
+            plaintext_response=encode_frame([[Op.REFUSED, MIXED, Rejection.TLS_MISMATCH]]),
+            on_refused=lambda address, reason: self._record_rejection(
+                "", Refusal(f"{reason} ({address})", classify(reason))
+            ),
             handshakes_max=self._unauthenticated_max(),
         )
         await self._server.start(host, port)
@@ -224,22 +221,22 @@ class Transport:
                 self.dialling.begin(node)
 
     @property
-    def refused(self) -> dict[str, str]:
-        """The reason for each current handshake failure, by node name."""
+    def refused(self) -> dict[str, Refusal]:
+        """The current handshake failures, by node name."""
         # An unauthenticated peer may claim the name of a linked node. And rejecting another host
         # for using a peer's name implies nothing about the peer itself.
         return {
-            name: reason
-            for name, reason in self._rejections.current(self.clock.monotonic_s()).items()
+            name: refusal
+            for name, refusal in self._rejections.current(self.clock.monotonic_s()).items()
             if name in self._addresses and name not in self.links
-            if not (is_name_rejection(reason) and reason.startswith(f"{name} "))
+            if not (refusal.is_about_name and refusal.reason.startswith(f"{name} "))
         }
 
     def reject_replaced_hosts(self) -> None:
         """Recheck all linked peers with ``outdated``, and reject former hosts (rule 7)."""
         for node, link in list(self.links.items()):
             if reason := self.outdated(node, link):
-                link.refuse(reason)
+                link.refuse(Refusal(reason, Rejection.HOST_REPLACED))
 
     def require_format(self, number: int) -> None:
         """Reject all current and future peers that do not support a cluster format (rule 8)."""
@@ -389,17 +386,20 @@ class Transport:
         self._names[connection] = peer
         self._unauthenticated.pop(connection, None)
         if subject := self._certificate_mismatch(connection, peer):
-            connection.refuse(f"{peer} shows the certificate of {subject}")
+            reason = f"{peer} shows the certificate of {subject}"
+            connection.refuse(Refusal(reason, Rejection.WRONG_CERTIFICATE))
             return
         if self._reject_if_too_old(connection, peer) or peer.startswith(CLIENT_PREFIX):
             return
         node = NodeId(peer)
         expected = self._dialled.get(connection, node)
         if node != expected:
-            connection.refuse(f"{peer} answers where {expected} is looked for")
+            connection.refuse(
+                Refusal(f"{peer} responds at the address of {expected}", Rejection.OTHER)
+            )
             return
         if node not in self._addresses:
-            connection.refuse(f"{peer} {UNKNOWN}")
+            connection.refuse(Refusal(f"{peer} {UNKNOWN}", Rejection.UNKNOWN_NODE))
             return
         if self._reject_if_duplicate(node, connection):
             return
@@ -431,14 +431,15 @@ class Transport:
     def _reject_if_duplicate(self, node: NodeId, connection: Connection) -> bool:
         """Reject a peer whose name is in use elsewhere (rule 7), and return whether it was."""
         reason, link = self.outdated(node, connection), self.links.get(node)
+        code = Rejection.HOST_REPLACED
         if not reason and link is not None:
             processes = {link.handshake.peer_process, connection.handshake.peer_process}
             # Older releases send no process id.
             if len(processes - {b""}) > 1:
-                reason = f"{node} {TAKEN}"
+                reason, code = f"{node} {TAKEN}", Rejection.NAME_IN_USE
                 link.doubt()
         if reason:
-            connection.refuse(reason)
+            connection.refuse(Refusal(reason, code))
         return bool(reason)
 
     def request_received(self, connection: Connection, message: Message) -> None:
@@ -478,7 +479,9 @@ class Transport:
         was_cut_off = reason.startswith(("closed by peer", "connection lost"))
         if dialled and self._tls is not None and was_cut_off and not connection.handshake.claimed:
             # In TLS 1.3, a client learns late, if at all, that its certificate was rejected.
-            connection.refusal = connection.refusal or NOT_ACCEPTED
+            connection.refusal = connection.refusal or Refusal(
+                NOT_ACCEPTED, Rejection.OWN_CERTIFICATE_NOT_ACCEPTED
+            )
         if connection.refusal:
             self._record_rejection(
                 dialled or peer or connection.handshake.claimed, connection.refusal
@@ -497,16 +500,16 @@ class Transport:
         if not self.dialling.dials(node):
             self.dialling.dial(node)
 
-    def _record_rejection(self, name: str, reason: str) -> None:
-        if self._rejections.note(name, reason, self.clock.monotonic_s()):
-            self._on_refused(name, reason)
+    def _record_rejection(self, name: str, refusal: Refusal) -> None:
+        if self._rejections.note(name, refusal, self.clock.monotonic_s()):
+            self._on_refused(name, refusal.reason)
 
     def _check_dialled_peer(self, connection: Connection) -> str:
         """Return a rejection message if a dial has reached the wrong node (rule 6)."""
         expected = self._dialled.get(connection)
         subject = self._certificate_mismatch(connection, expected) if expected else ""
         who = subject.removeprefix("node ")
-        return f"{who} answers where {expected} is looked for" if subject else ""
+        return f"{who} responds at the address of {expected}" if subject else ""
 
     def _certificate_mismatch(self, connection: Connection, peer: str) -> str:
         """Return the certificate's subject if it does not match the peer's name (rule 6)."""
@@ -586,7 +589,7 @@ class Transport:
             if not isinstance(error, OSError | TimeoutError | UnicodeError):
                 raise
             if reason := permanent_failure_reason(error):
-                self._record_rejection(node, reason)
+                self._record_rejection(node, Refusal(reason, classify(reason)))
             return False
         await closed_event.wait()
         return True

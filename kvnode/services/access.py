@@ -21,12 +21,12 @@ from kvnode.replica.access import PAGE, AccessRegistry, Entry
 from kvnode.rpc.connection import Connection, Handler, Responder
 from kvnode.rpc.handshake import CLIENT_PREFIX
 from kvnode.rpc.operations import Fields, Op
-from kvnode.rpc.rejections import REPLACED
 from kvnode.security.identity import place_of
 from kvnode.security.tokens import Grant
 from kvnode.services.context import NodePart, ServiceContext
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address, Quota
+from kvnode.views.rejections import REPLACED
 
 #: For how long a host that was replaced is said to come back. While a service manager starts it
 #: again and again, it is refused more often than that.

@@ -448,7 +448,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
         "hellos": FindingType(
             Severity.CRITICAL,
             symptom=lambda v: f"cannot connect to {text(v['others'])}: {text(v['why'])}",
-            advice=lambda v: remedy(first(v["why"])),
+            advice=lambda v: remedy(first(v["why"]), first(v.get("rejection", ""))),
             cause=(
                 "The handshake fails because secrets, cluster files, certificates or releases "
                 "differ."

@@ -29,6 +29,7 @@ from kvnode.views.findings import Finding, Severity, found
 from kvnode.views.formatting import counted
 from kvnode.views.layout import LayoutView, copies_in_one_zone, moved
 from kvnode.views.nodes import NodeStatus
+from kvnode.views.rejections import classify
 
 #: The owners of each partition of a region.
 Owners = Sequence[Sequence[str]]
@@ -177,16 +178,18 @@ def _backups(views: Sequence[NodeView]) -> Iterator[Finding]:
 
 def _rejected_handshakes(views: Sequence[NodeView]) -> Iterator[Finding]:
     """Attribute failed handshakes to as few nodes as possible, with one finding for each."""
-    pairs: dict[tuple[str, str], str] = {}
+    pairs: dict[tuple[str, str], tuple[str, str]] = {}
     for view in views:
+        codes = view.status.refused_codes if view.status else {}
         for peer, reason in view.status.refused.items() if view.status else ():
             first, second = sorted((view.node.id, peer))
-            pairs.setdefault((first, second), reason)
+            pairs.setdefault((first, second), (reason, classify(reason, codes.get(peer)).value))
     while pairs:
         ((suspect, _),) = Counter(node for pair in pairs for node in pair).most_common(1)
         its = [pair for pair in pairs if suspect in pair]
         others = [second if first == suspect else first for first, second in its]
-        yield found("hellos", suspect, others=others, why=pairs[its[0]])
+        reason, code = pairs[its[0]]
+        yield found("hellos", suspect, others=others, why=reason, rejection=code)
         pairs = {pair: why for pair, why in pairs.items() if pair not in its}
 
 

@@ -163,6 +163,8 @@ class NodeStatus(msgspec.Struct):
     warnings: list[str] = []
     #: Nodes that answer and with which this node can't talk: the reason by node id.
     refused: dict[str, str] = {}
+    #: The code of each of these rejections (``kvnode.views.rejections``). Older releases omit it.
+    refused_codes: dict[str, str] = {}
     #: Where hosts are that were replaced and try to come back, by the id of their node.
     returned: dict[str, str] = {}
     #: The warning that the node has too much to do; empty when it keeps up.

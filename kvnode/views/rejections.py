@@ -1,16 +1,18 @@
-"""Classifies the reasons for which a peer rejects a connection, and gives the fix for each class.
+"""The codes with which a peer rejects a connection, and the fix for each.
 
-The reasons are English texts from ``kvnode.rpc`` and ``kvnode.security.listener``. Released nodes send
-and parse them, so the prefixes below are part of the protocol and must stay recognised.
+Nodes send the code together with an English reason (``kvnode/rpc/PROTOCOL.md``). Release 0.1.0
+sends only the reason, and matches it by its text. The texts below are therefore part of the
+protocol: they must still be sent, and must stay recognised.
 """
 
 from collections.abc import Mapping
-from enum import Enum, auto
+from contextlib import suppress
+from enum import StrEnum, auto
 from typing import Final
 
 
-class Rejection(Enum):
-    """Why two nodes, or a node and an operator, cannot connect."""
+class Rejection(StrEnum):
+    """Why a connection was rejected. The lower-case names are on the wire: never change them."""
 
     SECRET = auto()
     CLUSTER_ID = auto()
@@ -26,9 +28,21 @@ class Rejection(Enum):
     UNKNOWN_HOST = auto()
     TLS_MISMATCH = auto()
     TLS_REQUIRED = auto()
+    UNKNOWN_NODE = auto()
+    NAME_IN_USE = auto()
+    HOST_REPLACED = auto()
     OTHER = auto()
 
 
+#: The endings of the reasons that concern a node's name.
+UNKNOWN: Final = "is no node that is known here"
+TAKEN: Final = "is connected already, by another process of that name"
+REPLACED: Final = "now, and the host that it was on is refused"
+_SUFFIXES: Final = {
+    UNKNOWN: Rejection.UNKNOWN_NODE,
+    TAKEN: Rejection.NAME_IN_USE,
+    REPLACED: Rejection.HOST_REPLACED,
+}
 #: The first prefix that matches counts, so a longer prefix precedes a shorter one.
 _PREFIXES: Final = {
     "cluster secret": Rejection.SECRET,
@@ -79,20 +93,30 @@ REMEDIES: Final[Mapping[Rejection, str]] = {
     Rejection.TLS_REQUIRED: (
         "pass the directory of the secure cluster, as in `stele --cluster DIR status`"
     ),
+    Rejection.UNKNOWN_NODE: (
+        "its peers do not know this node; check that all nodes use the same cluster.toml"
+    ),
+    Rejection.NAME_IN_USE: "two processes use the same node file; stop one of them",
+    Rejection.HOST_REPLACED: "the node was moved to another host; stop it on its former host",
     Rejection.OTHER: (
         "check that all nodes use the same cluster.toml, and that its ports are correct"
     ),
 }
 
 
-def classify(reason: str) -> Rejection:
-    """Return the class of a rejection, given its text."""
+def classify(reason: str, code: object = None) -> Rejection:
+    """Return a rejection's code. If it is missing or unknown, derive it from the reason's text."""
+    with suppress(ValueError):
+        return Rejection(str(code))
+    for suffix, rejection in _SUFFIXES.items():
+        if reason.endswith(suffix):
+            return rejection
     if "shows the certificate of" in reason:
         return Rejection.WRONG_CERTIFICATE
     matches = (rejection for prefix, rejection in _PREFIXES.items() if reason.startswith(prefix))
     return next(matches, Rejection.OTHER)
 
 
-def remedy(reason: str) -> str:
-    """Return advice for a connection that was rejected with this text."""
-    return REMEDIES[classify(reason)]
+def remedy(reason: str, code: object = None) -> str:
+    """Return advice for a connection that was rejected with this reason and code."""
+    return REMEDIES[classify(reason, code)]

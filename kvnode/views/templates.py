@@ -33,6 +33,8 @@ class Values(TypedDict, total=False):
     #: Selects an entry of ``FindingType.advice_by_kind``.
     kind: Texts
     why: Texts
+    #: The code of the rejection whose reason is ``why``.
+    rejection: Texts
     reasons: Texts
     others: Texts
     names: Texts

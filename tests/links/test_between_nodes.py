@@ -12,7 +12,7 @@ import pytest
 from kvnode.security import listener
 from kvnode.security.contexts import NodeContexts
 from kvnode.topology.ids import NodeId
-from kvnode.views.rejections import REMEDIES, Rejection, remedy
+from kvnode.views.rejections import REMEDIES, Rejection, classify, remedy
 from tests.support.peers import HOST, RawPeer, echo
 from tests.support.trusted import authority, contexts, credentials
 
@@ -84,9 +84,9 @@ async def test_whoever_is_refused_is_told_apart(link, case):
 
     assert dialler.refusals[0] == ("a2", said_by_first)
     assert acceptor.refusals[0][1].removesuffix(f" ({HOST})") == said_by_second
-    assert dialler.transport.refused == {"a2": said_by_first}
+    assert dialler.transport.refused == {"a2": (said_by_first, classify(said_by_first))}
     assert not acceptor.changes
-    assert remedy(said_by_first) != REMEDIES, Rejection
+    assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
 
 
 async def test_a_node_at_another_ones_address_does_not_even_hear_who_calls(link):
@@ -99,7 +99,7 @@ async def test_a_node_at_another_ones_address_does_not_even_hear_who_calls(link)
     dialler.transport.add_addresses({NodeId("a6"): dialler.transport._addresses[NodeId("a2")]})
     await dialler.until(lambda: bool(dialler.refusals))
 
-    assert dialler.refusals == [("a6", "a2 answers where a6 is looked for")]
+    assert dialler.refusals == [("a6", "a2 responds at the address of a6")]
     assert acceptor.connection("a1") is good
     assert await dialler.ask("a2", b"x").outcome() == [b"x"]
 

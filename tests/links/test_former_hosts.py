@@ -7,12 +7,12 @@ import pytest
 from kvnode.replica.access import AccessRegistry
 from kvnode.rpc import links
 from kvnode.rpc.operations import Op
-from kvnode.rpc.rejections import REPLACED, TAKEN
 from kvnode.security.contexts import NodeContexts
 from kvnode.services.access import AccessNews
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
+from kvnode.views.rejections import REPLACED, TAKEN
 from tests.support.context import context_of
 from tests.support.peers import echo
 from tests.support.trusted import CLUSTER, authority, contexts
@@ -47,7 +47,7 @@ async def test_a_former_host_is_refused_and_told_where_its_node_is(new_peer, mon
 
     reason = f"{name} is at {NEW} {REPLACED}"
     assert former.refusals == [("a2", reason)]
-    assert former.transport.refused == {"a2": reason}
+    assert former.transport.refused == {"a2": (reason, "host_replaced")}
     (_, _, message), *_ = former.requests
     assert (message[0], message[3]) == (Op.ACCESS, [list(one) for one in news._book.page()])
     assert news.returned == {name: OLD}

@@ -3,7 +3,9 @@
 import asyncio
 
 from kvnode.admin.health import Weight, check, refused_by, troubles
+from kvnode.rpc.rejections import Refusal
 from kvnode.security.listener import UNKNOWN_HOST
+from kvnode.views.rejections import Rejection
 from tests.simulation.cluster import settings_of
 from tests.simulation.run import simulated
 from tests.simulation.test_ringchange import changed
@@ -17,7 +19,7 @@ async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(
     await changed(cluster)
     cluster.kill("a3", "a4")
     await asyncio.sleep(1.0)
-    node.transport._record_rejection("a4", UNKNOWN_HOST)
+    node.transport._record_rejection("a4", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
     assert not [text for text in troubles(check(node), Weight.WARNING) if "a4" in text]
-    node.transport._record_rejection("a3", UNKNOWN_HOST)
+    node.transport._record_rejection("a3", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
     assert refused_by(node) == {"a3": UNKNOWN_HOST}

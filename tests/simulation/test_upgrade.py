@@ -91,6 +91,6 @@ async def test_the_previous_release_is_refused_after_finalizing(cluster):
         await cluster.lose("a3")
         cluster.nodes["a3"].start()
         await cluster.until(lambda: "a3" in first.refused, 10.0, "a3 was not refused")
-        assert first.refused["a3"].endswith("supports only 4: upgrade a3")
+        assert first.refused["a3"].reason.endswith("supports only 4: upgrade a3")
         assert not first.connected("a3")
     await cluster.ready()

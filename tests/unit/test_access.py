@@ -175,7 +175,7 @@ def test_operators_are_refused_when_the_book_is_full_and_peers_are_not(monkeypat
     book = AccessRegistry()
     book.revoke("a", NOW_S, SKEW_S)
     book.revoke("b", NOW_S, SKEW_S)
-    with pytest.raises(Refused, match=r"2 revoked tokens, and the limit is 2 .* 400 days"):
+    with pytest.raises(Refused, match=r"2 revoked tokens, and the limit is 2;.* 400 days"):
         book.revoke("c", NOW_S, SKEW_S)
     book.revoke("a", NOW_S + DAY_S, SKEW_S)
     book.set_quota("", Quota(1), NOW_S)

@@ -6,7 +6,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.topology.claim import _first_claim, _Shares, claim
+from kvnode.topology.claim import _Assignment, _first_claim, claim
 from kvnode.topology.ids import NodeId
 from tests.support.rings import candidate
 
@@ -143,8 +143,8 @@ def test_a_region_of_hundreds_of_nodes_is_as_balanced_and_moves_as_little(monkey
     def counted(method):
         return lambda *given: calls.update([method.__name__]) or method(*given)
 
-    for method in (_Shares._cheapest_paths, _Shares._takers):
-        monkeypatch.setattr(_Shares, method.__name__, counted(method))
+    for method in (_Assignment._cheapest_paths, _Assignment._takers):
+        monkeypatch.setattr(_Assignment, method.__name__, counted(method))
     nodes = [candidate(NodeId(f"n{i}"), f"z{i % 3}", f"h{i}") for i in range(300)]
     _first_claim.cache_clear()
     before = claim(nodes, 1024, 3)

@@ -31,6 +31,7 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import changed
 from kvnode.topology.settings import LifecycleSettings
 from kvnode.views.nodes import Address
+from kvnode.views.rejections import Rejection, classify
 from tests.support.peers import (
     CLUSTER,
     HOST,
@@ -465,7 +466,7 @@ async def test_a_request_that_its_handler_refuses_ends_the_connection(listening)
     peer.answer = refuse
     friend = await listening.introduce("a1")
     friend.send([Op.MERGE, 1, 1000], [Op.MERGE, 2, 1000])
-    assert await friend.rest() == [[Op.REFUSED, "bad fields"]]
+    assert await friend.rest() == [[Op.REFUSED, "bad fields", "other"]]
     assert len(peer.requests) == 1
 
 
@@ -487,7 +488,7 @@ async def test_whoever_does_not_finish_the_handshake_is_cut_off(listening, monke
         ({"secret": b"x" * 32}, "cluster secret differs"),
         ({"cluster_id": "f" * 32}, "cluster id differs"),
         ({"layouts": [("a", 1, b"copies=2")]}, "layouts of region a differ at epoch 1"),
-        ({"name": "a3"}, "a3 answers where a2 is looked for"),
+        ({"name": "a3"}, "a3 responds at the address of a2"),
         ({"addresses": {NodeId("a3"): (HOST, 1)}}, "a1 is no node that is known here"),
     ],
 )
@@ -512,7 +513,8 @@ async def test_both_sides_of_a_refused_hello_say_why_and_not_at_every_try(
     await eventually(lambda: tries > 10 and dialler.refusals and acceptor.refusals)
     assert [(peer, why[: len(reason)]) for peer, why in dialler.refusals] == [("a2", reason)]
     assert [(peer, why[: len(reason)]) for peer, why in acceptor.refusals] == [("a1", reason)]
-    assert dialler.transport.refused[A2].startswith(reason)
+    assert dialler.transport.refused[A2].reason.startswith(reason)
+    assert dialler.transport.refused[A2].code == classify(reason), "code and text agree"
     await dialler.transport.close()
     await acceptor.transport.close()
 
@@ -525,7 +527,7 @@ async def test_a_later_protocol_version_is_named_whatever_else_it_changed(listen
     stranger.send([Op.HELLO, later, *hello[1:], ["one more"]])
     speak = f"a2 speaks {PROTOCOL_VERSION}, a1 speaks {later}"
     refused = f"protocol version differs: {speak}; upgrade release by release"
-    assert (await stranger.rest())[-1] == [Op.REFUSED, refused]
+    assert (await stranger.rest())[-1] == [Op.REFUSED, refused, "protocol_version"]
     await eventually(lambda: listening.peer.refusals == [("a1", refused)])
 
 
@@ -534,9 +536,47 @@ async def test_a_proven_peer_that_no_file_names_is_sent_away_unheard(listening):
     peer = listening.peer
     request = encode_frame([[Op.MERGE, 1, 1000, bytes(16), b"", None]])
     stranger = await listening.introduce("z9", then=request)
-    assert await stranger.rest() == [[Op.REFUSED, "z9 is no node that is known here"]]
+    assert await stranger.rest() == [
+        [Op.REFUSED, "z9 is no node that is known here", "unknown_node"]
+    ]
     assert peer.requests == []
     assert peer.changes == []
+
+
+#: The reasons that release 0.1.0 sends without a code, and matches by their text.
+RELEASED_REASONS = {
+    "cluster secret differs": Rejection.SECRET,
+    "cluster id differs": Rejection.CLUSTER_ID,
+    "protocol version differs: a1 speaks 2, a2 speaks 3; upgrade release by release": (
+        Rejection.PROTOCOL_VERSION
+    ),
+    "layouts of region a differ at epoch 1: the two sides read different cluster files": (
+        Rejection.LAYOUT
+    ),
+    "one side speaks TLS, the other plain text": Rejection.TLS_MISMATCH,
+    "a2 shows the certificate of node a3": Rejection.WRONG_CERTIFICATE,
+    "a2 is no node that is known here": Rejection.UNKNOWN_NODE,
+    "a2 is connected already, by another process of that name": Rejection.NAME_IN_USE,
+    "a2 is at there now, and the host that it was on is refused": Rejection.HOST_REPLACED,
+    "not a hello": Rejection.OTHER,
+}
+
+
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        *(([reason], code) for reason, code in RELEASED_REASONS.items()),
+        (["a reworded reason", "name_in_use"], Rejection.NAME_IN_USE),
+        (["cluster id differs", "secret"], Rejection.SECRET),
+        (["cluster id differs", "code_of_a_later_release"], Rejection.CLUSTER_ID),
+        (["cluster id differs", [1]], Rejection.CLUSTER_ID),
+    ],
+)
+async def test_a_rejection_is_classified_by_its_code_or_else_by_its_text(listening, fields, code):
+    friend = await listening.introduce("a1")
+    friend.send([Op.REFUSED, *fields])
+    await eventually(lambda: listening.peer.transport.refused)
+    assert listening.peer.transport.refused == {"a1": (fields[0], code)}
 
 
 async def test_a_client_is_served_and_is_no_peer(listening):
@@ -592,7 +632,7 @@ async def test_an_idle_side_gives_signs_of_life_and_one_that_hears_nothing_close
     assert await friend.rest() == []
     assert friend.frame_sizes[-3:] == [0, 0, 0]
     await peer.until(lambda: len(peer.changes) == 2)
-    assert peer.changes[1] == ("a1", False, "nothing heard for 0.2 s")
+    assert peer.changes[1] == ("a1", False, "nothing received for 0.2 s")
 
 
 async def test_closing_does_not_wait_for_a_dial_that_hangs(monkeypatch):

@@ -214,7 +214,7 @@ class NotYetDurable:
 
 def test_a_database_without_an_identity_is_refused():
     """Somebody else's LevelDB, or a half-made one."""
-    with pytest.raises(CannotStart, match=r"not made by 'python -m kvnode\.storage'"):
+    with pytest.raises(CannotStart, match=r"not created by 'python -m kvnode\.storage'"):
         decode_identity(None)
 
 

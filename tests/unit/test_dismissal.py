@@ -11,15 +11,20 @@ from msgspec.structs import replace
 
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
-from kvnode.rpc.rejections import LOG_AGAIN_S, REJECTION_TTL_S, TAKEN, UNKNOWN, RecentRejections
+from kvnode.rpc.rejections import LOG_AGAIN_S, REJECTION_TTL_S, RecentRejections, Refusal
 from kvnode.services.membership.dismissal import ALONE_S, TOLD_S, Dismissal
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
+from kvnode.views.rejections import TAKEN, UNKNOWN, classify
 from tests.support.context import context_of
 from tests.support.rings import member, rings_with
 
 #: There is at most one line in this time.
 _LINES_S = 1.0
+
+
+def refusal(reason):
+    return Refusal(reason, classify(reason))
 
 
 @given(tries=st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["x", "y"])), max_size=200))
@@ -30,11 +35,11 @@ def test_a_reason_is_told_when_it_is_new_and_then_once_a_minute(tries):
         now_s += after_s
         before_s, before = told[-1] if told else (-inf, "")
         due = reason != before or now_s - before_s >= LOG_AGAIN_S
-        if refusals.note("a2", reason, now_s):
+        if refusals.note("a2", refusal(reason), now_s):
             told.append((now_s, reason))
         elif now_s - before_s > _LINES_S:
             assert not due
-        assert refusals.current(now_s) == {"a2": reason}
+        assert refusals.current(now_s) == {"a2": refusal(reason)}
     for (before_s, before), (then_s, then) in pairwise(told):
         assert then != before or then_s - before_s >= LOG_AGAIN_S
     assert refusals.current(now_s + REJECTION_TTL_S + 1) == {}
@@ -43,7 +48,9 @@ def test_a_reason_is_told_when_it_is_new_and_then_once_a_minute(tries):
 def test_whoever_knocks_under_ever_new_names_fills_neither_memory_nor_log():
     """A scanner, or a program that has the wrong port."""
     refusals = RecentRejections()
-    lines = sum(refusals.note(f"n{number}", "not a hello", number / 1000) for number in range(9999))
+    lines = sum(
+        refusals.note(f"n{number}", refusal("not a hello"), number / 1000) for number in range(9999)
+    )
     assert lines <= 11
     assert len(refusals.current(0.0)) < 1000
 
@@ -51,7 +58,7 @@ def test_whoever_knocks_under_ever_new_names_fills_neither_memory_nor_log():
 class Node:
     def __init__(self, reason, *, linked=(), is_member=True, issued_at_s=None):
         self.linked = [*linked]
-        self.refused = {"a2": reason} if reason else {}
+        self.refused = {"a2": refusal(reason)} if reason else {}
         self.book = AccessRegistry()
         self.now_s = 0.0
         self.distrusted = 0

@@ -187,7 +187,14 @@ def test_the_node_that_all_others_refuse_is_named_once():
     says(views, "a3", refused={"a1": why, "a2": why})
     (one,) = findings(views)
     assert (one.severity, one.code, one.nodes) == (CRITICAL, "hellos", ["a3"])
-    assert one.values == {"others": ["a1", "a2"], "why": why}
+    assert one.values == {"others": ["a1", "a2"], "why": why, "rejection": "secret"}
+
+
+def test_advice_for_a_rejection_follows_its_code_whatever_the_text():
+    views = sound()
+    says(views, "a1", "a2", refused={"a3": "reworded"}, refused_codes={"a3": "secret"})
+    (finding,) = findings(views)
+    assert "same cluster.secret" in describe(finding).do
 
 
 def test_fully_fenced_partition_is_the_only_finding():

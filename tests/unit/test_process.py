@@ -149,7 +149,7 @@ def test_a_signal_waits_for_a_process_that_has_only_begun_to_start(tmp_path):
         (
             ExceptionGroup("", [ExceptionGroup("", [CannotStart("the disk is gone")])]),
             "node.failed",
-            "this node ends: the disk is gone",
+            "this node is exiting: the disk is gone",
         ),
     ],
 )

@@ -21,7 +21,6 @@ from typing import Final
 
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
-from kvnode.rpc.rejections import is_name_rejection
 from kvnode.security.certificates import Certificates
 from kvnode.security.identity import Place
 from kvnode.services.context import NodePart, ServiceContext
@@ -90,7 +89,8 @@ class Dismissal(NodePart):
         is_member = self._node in self._rings.layouts[self._region].ids
         if not is_member or self._transport.linked_peers():
             return ""
-        return next(filter(is_name_rejection, self._transport.refused.values()), "")
+        refusals = self._transport.refused.values()
+        return next((refusal.reason for refusal in refusals if refusal.is_about_name), "")
 
     def _set(self, reason: str) -> None:
         before, self.reason = self.reason, reason

@@ -212,10 +212,10 @@ def describe_gone(until_ms: int, now_ms: int) -> str:
         until_ms: The tombstone's purge time, or the time at which the document expired.
     """
     if until_ms <= now_ms:
-        return "it has expired; its key can make another one when it has left the disks"
+        return "it has expired; its key can be reused once it has been removed from disk"
     # Retention may have been set to thousands of years.
     until = datetime.fromtimestamp(min(until_ms // 1000, _YEAR_9999_S), UTC)
-    return f"it was deleted; its key can't make another one before {until:%Y-%m-%dT%H:%M:%SZ}"
+    return f"it was deleted; its key can be reused after {until:%Y-%m-%dT%H:%M:%SZ}"
 
 
 def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
@@ -232,7 +232,7 @@ def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
         raise KeyDeleted(describe_gone(held.tombstone.purge_at_ms, now_ms))
     assert held.create is not None
     if held.create.fingerprint != fingerprint:
-        raise KeyReused("the key's document has another body")
+        raise KeyReused("the key was already used with a different body")
     if held.status(now_ms) is not Status.ACTIVE:
         raise KeyDeleted(describe_gone(held.create.expires_at_ms, now_ms))
     return held.create

@@ -106,17 +106,18 @@ class Capacity:
         since_s, warnings = self._now_s() - WARNING_TTL_S, {}
         if not self._has_memory(0):
             warnings[Resource.MEMORY] = (
-                "refuses large requests and new clients: only "
+                "is rejecting large requests and new clients: only "
                 f"{(self._left_bytes or 0) // _MIB:,} MiB of memory are left"
             )
         elif self._refused_s[Resource.MEMORY] > since_s:
             warnings[Resource.MEMORY] = (
-                "refused large requests lately: all clients together may hold "
-                f"{self.held_bytes_max // _MIB:,} MiB of its memory"
+                "recently rejected large requests: clients reached their memory limit of "
+                f"{self.held_bytes_max // _MIB:,} MiB"
             )
         if self._refused_s[Resource.CONNECTIONS] > since_s:
             warnings[Resource.CONNECTIONS] = (
-                f"refused new clients lately: all {self.connections_max:,} connections were in use"
+                "recently rejected new clients: "
+                f"all {self.connections_max:,} connections were in use"
             )
         return warnings
 

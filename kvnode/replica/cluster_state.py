@@ -124,7 +124,7 @@ class Incarnations:
             self.copied_ms = 0
             self._engine.put(PLACE_KEY, bytes(_COPIED.size) + row[_COPIED.size :])
 
-    def meet(
+    def check_in(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
     ) -> list[Incarnation]:
         """Confirm and store a peer's incarnation, if the peer knows all its earlier ones (rule 2).
@@ -137,7 +137,7 @@ class Incarnations:
             self._store(peer, [incarnation])
         return unknown
 
-    def when_remembered(self, peer: NodeId, done: Callable[[], None]) -> None:
+    def when_stored(self, peer: NodeId, done: Callable[[], None]) -> None:
         """Call ``done`` when a peer's newest incarnation is durable, even on a full disk."""
         key = incarnation_key(peer)
         row, note = self._engine.latest(key), None
@@ -149,17 +149,19 @@ class Incarnations:
         """Restore the peer incarnations that earlier runs recorded while the disk was full."""
 
         def put(noted: bytes) -> None:
-            self.hear(NodeId(noted[_ROW.size :].decode()), Incarnation(*_ROW.unpack_from(noted)))
+            self.store_reported(
+                NodeId(noted[_ROW.size :].decode()), Incarnation(*_ROW.unpack_from(noted))
+            )
 
         self._engine.replay_notes(_PEER, put)
 
-    def hear(self, peer: NodeId, incarnation: Incarnation) -> None:
+    def store_reported(self, peer: NodeId, incarnation: Incarnation) -> None:
         """Store a peer's incarnation that a third node has reported (rule 4)."""
         remembered = self._stored(peer)
         if all(entry.number < incarnation.number for entry in remembered):
             self._store(peer, [*remembered[:1], incarnation])
 
-    def told(
+    def newest_known(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
     ) -> list[tuple[NodeId, Incarnation]]:
         """Return the newest stored incarnation of each of ``peers``, or of all peers, for gossip.

@@ -78,7 +78,7 @@ class PurgeState(msgspec.Struct, frozen=True):
             self.fenced,
         )
 
-    def meet(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
+    def merge_mark(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
         """Merge a peer's purge mark. The result is fenced if this node never promised it."""
         if bucket <= self.purged_up_to:
             return self

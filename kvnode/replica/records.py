@@ -314,7 +314,7 @@ class RecordStore:
                         return bucket
         return None
 
-    def some_of(self, partition: int, limit: int) -> list[tuple[DocumentId, bytes]]:
+    def first_page_of(self, partition: int, limit: int) -> list[tuple[DocumentId, bytes]]:
         """Return some of a partition's durable records, in no particular order."""
         return self.in_span(self.forest.span_of(partition), b"", limit)
 

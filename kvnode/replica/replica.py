@@ -580,7 +580,9 @@ class Replica:
         lifecycle = self.lifecycle
         theirs = lifecycle.rewound(PurgeState(bucket, bucket, newest_deleted_ms))
         ours = lifecycle.purge_state(partition)
-        self.set_purge_state(partition, ours.meet(theirs.purged_up_to, theirs.newest_deleted_ms))
+        self.set_purge_state(
+            partition, ours.merge_mark(theirs.purged_up_to, theirs.newest_deleted_ms)
+        )
 
     def repair_purge_marks(self) -> int:
         """Move back purge marks that lie in the future, and return how many there were."""

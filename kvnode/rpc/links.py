@@ -213,7 +213,7 @@ class IdlePeers:
 
     # Tracking idle peers
 
-    def see(self, nodes: Collection[NodeId]) -> None:
+    def set_reported_up(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers that other nodes report as up."""
         before, self._reported_up = self._reported_up, frozenset(nodes)
         for node in sorted(self._reported_up - before - self._links.keys() - self._peers.keys()):

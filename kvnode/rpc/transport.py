@@ -325,7 +325,7 @@ class Transport:
             lost = Lost("unreachable", f"{node} is not connected", sent=False)
             self._loop.call_soon(on_outcome, lost)
 
-    def tell(
+    def broadcast(
         self,
         op: Op,
         fields: Fields,
@@ -363,10 +363,10 @@ class Transport:
                 self._connect(node, link)
         self.resting.review()
 
-    def see(self, nodes: Collection[NodeId]) -> None:
+    def set_reported_up(self, nodes: Collection[NodeId]) -> None:
         """Replace the set of peers that other nodes report as up."""
         if self.dialling.is_on:
-            self.resting.see([node for node in nodes if node in self._addresses])
+            self.resting.set_reported_up([node for node in nodes if node in self._addresses])
 
     async def close(self) -> None:
         self.resting.close()

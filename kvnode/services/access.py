@@ -142,7 +142,7 @@ class AccessNews(NodePart):
         if self._transport.is_secure:
             fields = [entries, self._caught_up.is_set()]
             size_bytes = _size(entries)
-            self._transport.tell(
+            self._transport.broadcast(
                 Op.ACCESS, fields, self._deadline_s(), only=only, size_bytes=size_bytes
             )
 

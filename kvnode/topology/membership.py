@@ -318,7 +318,7 @@ class Membership:
         known = [self._members[node] for node in nodes if node in self._members]
         return tuple(Doubt(member.node, member.incarnation, member.heartbeat) for member in known)
 
-    def judge(self, now_s: float) -> list[MemberChanged]:
+    def check_timeouts(self, now_s: float) -> list[MemberChanged]:
         """Mark silent peers as suspect or dead. Call this once per interval, after ``receive``."""
         since_s = now_s - self._checked_s
         self._checked_s = now_s

@@ -246,8 +246,8 @@ async def test_starts_on_a_full_disk_serve_reads_and_are_remembered(tmp_path, cr
             writer.confirmed = crashed
             writer.check()
             incarnations, remembered = Incarnations(writer.engine), asyncio.Event()
-            incarnations.meet(peer, met, [])
-            incarnations.when_remembered(peer, remembered.set)
+            incarnations.check_in(peer, met, [])
+            incarnations.when_stored(peer, remembered.set)
             await asyncio.wait_for(remembered.wait(), PATIENCE_S)
             await writer.engine.close()
             assert isinstance(writer.failed.result(), ClosedWhileFull)
@@ -257,7 +257,7 @@ async def test_starts_on_a_full_disk_serve_reads_and_are_remembered(tmp_path, cr
     await writer.engine.durable()
     assert incarnations.knows(Incarnation(number - 2, b"first id"))
     assert incarnations.knows(Incarnation(number - 1, b"secondid"))
-    assert incarnations.told() == [(peer, met)]
+    assert incarnations.newest_known() == [(peer, met)]
     assert list(tmp_path.glob("note-*")) == []
     await writer.engine.close()
 

@@ -110,7 +110,7 @@ async def test_a_deleted_documents_key_says_how_long_it_is_used(served):
             ),
         ):
             assert answer.problem.code == "deleted"
-            assert "can't make another one before 2026-01-01T01:00:00Z" in answer.problem.detail
+            assert "can be reused after 2026-01-01T01:00:00Z" in answer.problem.detail
     other = await served.call("POST", "/documents", b'{"content":"no key"}')
     await served.call("DELETE", other.headers["location"])
     assert "key" not in (await served.call("GET", other.headers["location"])).problem.detail
@@ -130,7 +130,7 @@ async def test_an_expired_documents_key_says_so_too(served):
         await served.call("GET", by_key("k")),
         await served.call("POST", "/documents", body, Idempotency_Key="k"),
     ):
-        assert "it has expired; its key can make another one" in answer.problem.detail
+        assert "it has expired; its key can be reused" in answer.problem.detail
 
 
 async def test_a_token_reaches_the_keys_of_its_tenant_and_scope_alone():

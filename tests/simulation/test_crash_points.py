@@ -91,7 +91,7 @@ def promise_before_it_is_durable(self, connection, request_id, _, fields):
 
 
 @instead(
-    Incarnations, "meet", "I22: ", cut_at("rebuild of an empty disk", "power", "a3", stride=11)
+    Incarnations, "check_in", "I22: ", cut_at("rebuild of an empty disk", "power", "a3", stride=11)
 )
 def incarnations_only_numbered(self, original, peer, incarnation, known):
     """A wiped disk that starts twice has the number of starts that its peers wait for."""

@@ -321,7 +321,7 @@ class Nodes:
                     node,
                     rings=rings_with({"a": [tuple(names)]}),
                     transport=SimpleNamespace(
-                        tell=self._teller(node),
+                        broadcast=self._teller(node),
                         reject_replaced_hosts=partial(self.reviewed.add, node),
                         is_secure=True,
                     ),

@@ -53,7 +53,7 @@ def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
     assert capacity.troubles == {}
     capacity.refuse(Resource.CONNECTIONS)
     ((missing, why),) = capacity.troubles.items()
-    assert why == "refused new clients lately: all 7 connections were in use"
+    assert why == "recently rejected new clients: all 7 connections were in use"
     assert "connections_max" in describe(found(missing.value, "a1", why=why)).do
     now_s[0] += WARNING_TTL_S
     assert capacity.trouble == ""

@@ -211,7 +211,7 @@ def test_an_incarnation_that_this_disk_does_not_know_makes_it_doubt_all_it_has(i
     (peer, fields, _) = node.sent[0]
     assert (peer, fields[1]) == (A2, [OTHER, later])
     node.clock.run_all()
-    assert node.replica.incarnations.told() == [(A3, Incarnation(4, b"the 4th."))]
+    assert node.replica.incarnations.newest_known() == [(A3, Incarnation(4, b"the 4th."))]
     assert node.replica.fenced == ([False] * 4 if is_known else [True, True, True, False])
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
@@ -266,7 +266,7 @@ def test_in_a_large_cluster_few_peers_tell_of_all_others(monkeypatch):
     node.rings.adopt(msgspec.structs.replace(layout, old=owners, new=owners, target=owners))
     node.checkin.review()
     for one in (A2, A3, B1, stranger):
-        node.replica.incarnations.hear(one, OTHER)
+        node.replica.incarnations.store_reported(one, OTHER)
     node.clock.run_all()
     for nodes_max in (0, 33):
         monkeypatch.setattr(watching, "LINKED_NODES", nodes_max)

@@ -122,7 +122,9 @@ def _ignore(*_, **__):
 
 
 TRANSPORT = SimpleNamespace(
-    **dict.fromkeys(("tell", "review", "reject_replaced_hosts", "connected", "doubt"), _ignore),
+    **dict.fromkeys(
+        ("broadcast", "review", "reject_replaced_hosts", "connected", "doubt"), _ignore
+    ),
     require_format=_ignore,
     is_secure=True,
 )

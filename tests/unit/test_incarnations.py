@@ -111,7 +111,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         listener = self.peers[PEERS[1 - PEERS.index(teller)]]
         for node, remembered in Incarnations(self.peers[teller].engine).told():
             assert node == NODE
-            Incarnations(listener.engine).hear(node, remembered)
+            Incarnations(listener.engine).store_reported(node, remembered)
         listener.loop.run_all()
 
     @rule(
@@ -136,7 +136,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
         if not self._arrives():
             heard(Lost("timeout", "the request is lost", sent=True))
             return
-        remembered = Incarnations(there.engine).meet(NODE, fields[0], fields[1])
+        remembered = Incarnations(there.engine).check_in(NODE, fields[0], fields[1])
         there.loop.run_all()  # durable before it answers
         if not remembered:
             if not self.replica.fenced[0]:
@@ -200,12 +200,12 @@ TestDisksThatAreLost.settings = settings(max_examples=60, stateful_step_count=30
 def test_an_incarnation_is_confirmed_once_it_is_said_which_one_is_remembered():
     incarnations = Incarnations(Disk({}).engine)
     first, later = Incarnation(1, b"the 1st."), Incarnation(9, b"another.")
-    assert incarnations.meet(NODE, first, []) == []
-    assert incarnations.meet(NODE, later, []) == [first]
-    assert incarnations.meet(NODE, later, [Incarnation(1, b"unknown.")]) == [first]
-    assert incarnations.meet(NODE, first, []) == [], "the same incarnation may come again"
-    assert incarnations.meet(NODE, later, [first]) == []
-    assert incarnations.meet(NODE, first, []) == [later]
+    assert incarnations.check_in(NODE, first, []) == []
+    assert incarnations.check_in(NODE, later, []) == [first]
+    assert incarnations.check_in(NODE, later, [Incarnation(1, b"unknown.")]) == [first]
+    assert incarnations.check_in(NODE, first, []) == [], "the same incarnation may come again"
+    assert incarnations.check_in(NODE, later, [first]) == []
+    assert incarnations.check_in(NODE, first, []) == [later]
 
 
 def test_an_incarnation_is_read_from_a_message_if_a_disk_can_hold_it():
@@ -227,19 +227,19 @@ def test_what_was_heard_is_remembered_beside_what_was_met():
         Incarnation(8, b"another."),
         Incarnation(5, b"the 5th."),
     )
-    incarnations.meet(NODE, met, [])
-    incarnations.hear(NODE, older)
-    assert incarnations.meet(NODE, heard, []) == [met]
+    incarnations.check_in(NODE, met, [])
+    incarnations.store_reported(NODE, older)
+    assert incarnations.check_in(NODE, heard, []) == [met]
     disk.loop.run_all()
-    assert incarnations.told() == [(NODE, met)]
-    incarnations.hear(NODE, heard)
-    incarnations.hear(NODE, Incarnation(8, b"a third."))
+    assert incarnations.newest_known() == [(NODE, met)]
+    incarnations.store_reported(NODE, heard)
+    incarnations.store_reported(NODE, Incarnation(8, b"a third."))
     disk.loop.run_all()
-    assert incarnations.told() == [(NODE, heard)], "the newest"
-    assert incarnations.meet(NODE, heard, []) == [met]
-    assert incarnations.meet(NODE, Incarnation(9, b"the 9th."), []) == [met, heard]
-    incarnations.hear(NODE, later := Incarnation(10, b"the 10th"))
-    assert incarnations.meet(NODE, Incarnation(11, b"the 11th"), []) == [met, later]
+    assert incarnations.newest_known() == [(NODE, heard)], "the newest"
+    assert incarnations.check_in(NODE, heard, []) == [met]
+    assert incarnations.check_in(NODE, Incarnation(9, b"the 9th."), []) == [met, heard]
+    incarnations.store_reported(NODE, later := Incarnation(10, b"the 10th"))
+    assert incarnations.check_in(NODE, Incarnation(11, b"the 11th"), []) == [met, later]
 
 
 def test_a_copied_disk_is_in_doubt_until_a_peer_remembers_what_was_before():
@@ -263,10 +263,10 @@ def test_a_copied_disk_is_in_doubt_until_a_peer_remembers_what_was_before():
         assert started(number, b"there", 20).copied_ms == 20
     incarnations = started(5, b"elsewhere", 30)
     assert incarnations.copied_ms == 30
-    incarnations.hear(PEERS[0], known[1])
-    incarnations.hear(PEERS[1], known[1])
+    incarnations.store_reported(PEERS[0], known[1])
+    incarnations.store_reported(PEERS[1], known[1])
     disk.loop.run_all()
-    assert incarnations.told(PEERS[0]) == [(PEERS[1], known[1])], (
+    assert incarnations.newest_known(PEERS[0]) == [(PEERS[1], known[1])], (
         "it may have forgotten a later one"
     )
     for number in (3, 4, 5):
@@ -278,8 +278,8 @@ def test_a_copied_disk_is_in_doubt_until_a_peer_remembers_what_was_before():
 
     incarnations.vouched_for([known[5], known[2]])
     assert incarnations.copied_ms == 0
-    assert [node for node, _ in incarnations.told(PEERS[0])] == [*PEERS]
-    assert incarnations.told(PEERS[0], PEERS[:1]) == incarnations.told()[:1]
+    assert [node for node, _ in incarnations.newest_known(PEERS[0])] == [*PEERS]
+    assert incarnations.newest_known(PEERS[0], PEERS[:1]) == incarnations.newest_known()[:1]
     incarnations = started(6, b"elsewhere", 50)
     assert incarnations.copied_ms == 0
     incarnations = started(6, b"again", 60)

@@ -80,7 +80,7 @@ def test_a_purge_only_grows_and_one_that_was_never_promised_is_doubted(
         state.fenced,
     )
     assert state.advance(bucket, newest_deleted_ms) == agreed
-    met = state.meet(bucket, newest_deleted_ms)
+    met = state.merge_mark(bucket, newest_deleted_ms)
     if bucket <= state.purged_up_to:
         assert met is state
     else:

@@ -427,7 +427,7 @@ _ADD, _ADMIT, _ADVANCE = Difference.add, Lifecycle.admit, PurgeState.advance
 #: What is left out of the production code, without which the model finds a failure.
 ABLATIONS = {
     "leaves not logged": {(LeafLog, "put"): lambda *_: None},
-    "who was away for too long is believed": {(PurgeState, "meet"): _forgetful},
+    "who was away for too long is believed": {(PurgeState, "merge_mark"): _forgetful},
     "untrusted owners push": {
         (Difference, "add"): lambda *pages, push, pull: _ADD(*pages, push=True, pull=pull)
     },
@@ -439,7 +439,7 @@ ABLATIONS = {
         (Agreement, "promise"): lambda *_: None,
     },
     "promises forgotten": {(PurgeState, "promise"): lambda self, _: self},
-    "purges undone": {(PurgeState, "meet"): _undone},
+    "purges undone": {(PurgeState, "merge_mark"): _undone},
     "newest deletion not told": {
         (PurgeState, "advance"): lambda self, bucket, _: _ADVANCE(self, bucket, 0)
     },

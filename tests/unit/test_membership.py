@@ -97,7 +97,7 @@ def test_a_cluster_converges_from_any_confusion(size, random, steps):
             b.receive(a.news_for(b.digest()), now_s)  # the other leg is lost
         elif step < 9:
             for second in range(random.choice([1, 10, 60])):
-                a.judge(now_s + second)
+                a.check_timeouts(now_s + second)
             now_s += 60
         else:
             at = nodes.index(b)
@@ -282,7 +282,7 @@ def test_knowledge_follows_the_rules(seed, interval_s):
         deed = random.random()
         if deed < 0.4:
             now_s += random.choice([0, 1, 1, 1, 1, 2, 4, 5, 8, 30]) * interval_s
-            changes = sorted(membership.judge(now_s), key=astuple)
+            changes = sorted(membership.check_timeouts(now_s), key=astuple)
             assert changes == sorted(model.judge(now_s), key=astuple)
         elif deed < 0.5:
             doubt = Doubt(*astuple(_row(random, model.known))[:3])

@@ -31,7 +31,7 @@ class Links:
         )
         transport = SimpleNamespace(
             review=lambda: self.done.append(("review",)),
-            tell=lambda op, fields, _, only: self.done.append((op, fields, only)),
+            broadcast=lambda op, fields, _, only: self.done.append((op, fields, only)),
             resting=SimpleNamespace(link_all=lambda: self.done.append(("link all",))),
         )
         self.links = RegionLinks(

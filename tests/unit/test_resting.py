@@ -58,7 +58,7 @@ class Peer:
         return outcome
 
     def see(self, *nodes):
-        self.do(self.transport.see, nodes)
+        self.do(self.transport.set_reported_up, nodes)
 
     def keep(self, *nodes):
         self.do(self.transport.resting.keep, nodes)

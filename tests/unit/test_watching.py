@@ -139,7 +139,7 @@ class Node:
     def doubt(self, nodes):
         self.doubted |= {*nodes}
 
-    def see(self, nodes):
+    def set_reported_up(self, nodes):
         self.seen = {*nodes}
 
     def lose(self, *nodes):

@@ -179,7 +179,7 @@ class Transfer(NodePart):
             if replica.fenced[partition]
             and not replica.owns(partition)
             and partition not in self._moved
-            and replica.records.some_of(partition, 1)
+            and replica.records.first_page_of(partition, 1)
         ]
 
     async def _give_some(self, partition: PartitionId, *, entrusted: bool = True) -> Work:

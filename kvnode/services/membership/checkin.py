@@ -127,7 +127,7 @@ class CheckIn(NodePart):
 
     def _meet(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, incarnation, known = fields
-        remembered = self._replica.incarnations.meet(
+        remembered = self._replica.incarnations.check_in(
             NodeId(peer),
             incarnation_from_wire(incarnation),
             list(map(incarnation_from_wire, known)),
@@ -135,16 +135,16 @@ class CheckIn(NodePart):
         purges, told = self._replica.purges(), self._told(NodeId(peer))
         size_bytes = 32 * (len(purges) + len(told))
         met = partial(connection.reply, request_id, [remembered, purges, told], size_bytes)
-        self._replica.incarnations.when_remembered(NodeId(peer), met)
+        self._replica.incarnations.when_stored(NodeId(peer), met)
 
     def _told(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
         """The incarnations that a peer hears of; see rule 6."""
         incarnations, rings = self._replica.incarnations, self._rings
         if not may_rest(len(rings.region_of)) or peer in self._lenders:
-            return incarnations.told(peer)
+            return incarnations.newest_known(peer)
         shared = rings.partitions_of(peer)
         owners = (owner for partition in shared for owner in rings.owners(partition))
-        return incarnations.told(peer, {peer, *owners})
+        return incarnations.newest_known(peer, {peer, *owners})
 
     def confirmed_by(self, peers: Sequence[NodeId]) -> list[NodeId]:
         """Which of some peers have confirmed this node's disk; none while it is not sure of it."""
@@ -191,7 +191,7 @@ class CheckIn(NodePart):
             self._learn_purges(peer, purges)
             for node, incarnation in of_others:
                 if node != self._node:
-                    self._replica.incarnations.hear(
+                    self._replica.incarnations.store_reported(
                         NodeId(node), incarnation_from_wire(incarnation)
                     )
         except (TypeError, ValueError, IndexError) as error:

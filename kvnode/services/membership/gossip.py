@@ -80,7 +80,7 @@ class Gossip(NodePart):
         epoch = self._rings.by_region[self._region].epoch
         if membership.own().ring_epoch != epoch:
             membership.beat(epoch)
-        self._report(membership.judge(now_s))
+        self._report(membership.check_timeouts(now_s))
         self._ask_about(membership.due_doubts(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
         for node in choose_peers(peers, self._context.entropy.uniform(0.0, 1.0)):

@@ -130,7 +130,7 @@ class Neighbours(NodePart):
             self._pass_on()
 
     def _pass_on(self) -> None:
-        self._transport.see(frozenset[NodeId]().union(*self._seen.values()))
+        self._transport.set_reported_up(frozenset[NodeId]().union(*self._seen.values()))
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.FOLLOW: self._answer, Op.SEEN: self._hear, Op.SILENT: self._hear_silence}

@@ -40,7 +40,9 @@ class Upgrade(NodePart):
         """Send the number to a peer on a new connection; see rule 2."""
         # At the oldest format, the peer may be of a release without this operation.
         if self._format.number > OLDEST_FORMAT:
-            self._transport.tell(Op.FORMAT, [self._format.number], self._deadline_s(), only=peer)
+            self._transport.broadcast(
+                Op.FORMAT, [self._format.number], self._deadline_s(), only=peer
+            )
 
     def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
         peer, number = fields
@@ -53,7 +55,7 @@ class Upgrade(NodePart):
         if self._format.raise_to(number):
             self._log.info("upgrade.finalized", format=number, source=source)
             self._transport.require_format(number)
-            self._transport.tell(Op.FORMAT, [number], self._deadline_s())
+            self._transport.broadcast(Op.FORMAT, [number], self._deadline_s())
 
     async def finalize(self) -> UpgradeView:
         """Raise the number if rule 1 allows it. The result says if not. Raises Refused."""

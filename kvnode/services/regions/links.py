@@ -131,4 +131,4 @@ class RegionLinks(NodePart):
 
     def _tell(self, only: NodeId | None = None) -> None:
         rows = [list(row) for row in sorted(self._region_states.declared.items())]
-        self._transport.tell(Op.STANDING, [rows], self._deadline_s(), only=only)
+        self._transport.broadcast(Op.STANDING, [rows], self._deadline_s(), only=only)

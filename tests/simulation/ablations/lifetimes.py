@@ -76,7 +76,7 @@ def stale_copies_merged(self, partition, ending, vouched):
     return Admission.STORE
 
 
-@instead(PurgeState, "meet", "which is gone", first_failing(_AWAY))
+@instead(PurgeState, "merge_mark", "which is gone", first_failing(_AWAY))
 def unpromised_purges_not_minded(self, bucket, newest_deleted_ms):
     """A node adopts a purge to which it has never agreed."""
     return self.advance(bucket, newest_deleted_ms) if bucket > self.purged_up_to else self
@@ -91,7 +91,7 @@ def untrusted_deletions_swept(self, partition, first_kept):
 
 @instead(
     Incarnations,
-    "meet",
+    "check_in",
     r"events\('node.fenced'\)",
     first_failing(partial(_STARTED_OFTEN, wiped=False)),
 )
@@ -121,7 +121,7 @@ def first_answer_believed(self, peer, now_s):
     return False
 
 
-@instead(Incarnations, "told", "a1 has not heard", first_failing(_MISSED_AN_INCARNATION))
+@instead(Incarnations, "newest_known", "a1 has not heard", first_failing(_MISSED_AN_INCARNATION))
 def incarnations_not_told(*_):
     """Each node knows only the incarnations that it has met itself."""
     return []

@@ -1,6 +1,6 @@
-# Prometheus over a Stele cluster. Beside it: rules.yml, and targets.json from
-# `stele prometheus targets`. A look each second shows a fault within five, and costs a node about
-# 3 ms of CPU; 15s is enough for most.
+# Prometheus configuration for a Stele cluster. Put rules.yml in the same directory, and create
+# targets.json there with `stele prometheus targets`. Scraping every second detects a fault within
+# five seconds, and costs a node about 3 ms of CPU time per scrape. 15s suits most clusters.
 global:
   scrape_interval: 1s
   scrape_timeout: 900ms
@@ -11,7 +11,7 @@ rule_files:
 
 scrape_configs:
   - job_name: stele
-    # Labels: node, node_region, zone. `region` is left to metrics that are about one.
+    # Target labels: node, node_region and zone. Metrics use `region` for the region they describe.
     file_sd_configs:
       - files: [targets.json]
         refresh_interval: 5s

@@ -1,11 +1,11 @@
-# Recording rules for dashboards, and alerts that say what to do.
+# Recording rules for the dashboard, and alerts. Each alert's `do` annotation has the fix.
 groups:
   - name: stele-recorded
     rules:
       - record: stele:requests:rate1m
         expr: sum by (node_region, http_request_method) (rate(http_server_request_duration_seconds_count{http_route=~"/documents.*"}[1m]))
       - record: stele:errors:ratio1m
-        # Where nothing has failed yet there is no series of failures: that is none, and not unknown.
+        # Until a request fails there is no error series, so fall back to 0 instead of no data.
         expr: |
           (
             sum by (node_region) (rate(http_server_request_duration_seconds_count{http_route=~"/documents.*",http_response_status_code=~"5..|429"}[1m]))
@@ -16,14 +16,14 @@ groups:
         expr: histogram_quantile(0.5, sum by (node_region, le) (rate(http_server_request_duration_seconds_bucket{http_route=~"/documents.*"}[1m])))
       - record: stele:latency_seconds:p99_1m
         expr: histogram_quantile(0.99, sum by (node_region, le) (rate(http_server_request_duration_seconds_bucket{http_route=~"/documents.*"}[1m])))
-      # The least that a node of a region knows of another one's lag is the region's.
+      # Each node's watermark holds for its whole region, so the smallest lag is the region's lag.
       - record: stele:region_lag_seconds:min
         expr: min by (node_region, region) (stele_region_lag_seconds)
 
   - name: stele-nodes
     rules:
       - alert: SteleNodeDown
-        # Nobody waits for the nodes of a region that was given up.
+        # Nodes of a region that was declared gone are not expected to be up.
         expr: |
           up{job="stele"} == 0
           unless on (node_region) label_replace(max by (region) (stele_region_gone) == 1, "node_region", "$1", "region", "(.*)")
@@ -45,7 +45,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} cannot reach a node that others can"
-          do: "This is a partial network partition. `stele doctor` names the node and port; look at the network and the firewalls between the two."
+          do: "This is a partial network partition. `stele doctor` names the node and port; check the network and the firewalls between the two."
       - alert: SteleNotReady
         expr: stele_trouble{weight="unready",check!~"draining|membership"} == 1
         for: 2s
@@ -59,7 +59,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has been drained for 15 minutes"
-          do: "An operator drained the node. If that was forgotten, run `stele drain --back {{ $labels.node }}`."
+          do: "An operator drained the node. To put it back in service, run `stele drain --back {{ $labels.node }}`."
       - alert: SteleNoQuorum
         expr: max by (node_region) (stele_partitions_without_quorum) > 0
         for: 2s
@@ -75,7 +75,7 @@ groups:
           summary: "{{ $value }} partitions of region {{ $labels.node_region }} are under-replicated"
           do: "A node has been down for five minutes. Start it, or replace it with `stele replace NODE`."
       - alert: SteleLayoutStuck
-        # A node that fills its disk for hours goes on all the time, and counts for nothing here.
+        # A node that copies data for hours is making progress, and does not trigger this alert.
         expr: max by (node_region) (stele_layout_still_seconds) > 300
         for: 2s
         labels: {severity: warning}
@@ -121,7 +121,7 @@ groups:
           summary: "{{ $labels.node }} cannot fetch the identity provider's keys"
           do: "`stele doctor` shows the reason. The node uses its cached keys meanwhile; without any, it returns 503 for the provider's tokens."
       - alert: SteleCertificateEnds
-        # What clients see may come from a program that renews it a few weeks before its end.
+        # The client-facing certificate may be renewed automatically a few weeks before it expires.
         expr: |
           stele_certificate_expires_timestamp_seconds{certificate!="clients"} - time() < 30 * 86400
           or stele_certificate_expires_timestamp_seconds{certificate="clients"} - time() < 10 * 86400
@@ -143,7 +143,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "region {{ $labels.node_region }} cannot reach region {{ $labels.region }}"
-          do: "Bring the region or the network back. Both regions keep serving and catch up by themselves; purges wait."
+          do: "Bring the region or the network back. Both regions keep serving and catch up automatically. Tombstones are not purged meanwhile."
       - alert: SteleRegionLags
         expr: stele:region_lag_seconds:min > 60
         for: 30s
@@ -179,7 +179,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} may hold erased or expired content {{ $value | humanizeDuration }} past the erasure deadline"
-          do: "Run `stele doctor`: a full disk, a wrong clock or replicas that are down delay erasure. If all is healthy, raise lifecycle.erasure_deadline_s."
+          do: "Run `stele doctor`: a full disk, a wrong clock or replicas that are down delay erasure. If the cluster is healthy, raise lifecycle.erasure_deadline_s."
       - alert: SteleRemovedAlive
         expr: stele_purge_contradicted_total > 0
         labels: {severity: critical}
@@ -202,7 +202,7 @@ groups:
   - name: stele-backups
     rules:
       - alert: SteleBackupOld
-        # The last word counts for 30 days, so the alert also fires when the host that takes the backups is gone.
+        # The last sample counts for 30 days, so the alert also fires if the backup host is gone.
         expr: time() - max_over_time(stele_backup_complete_timestamp_seconds[30d]) > 26 * 3600
         labels: {severity: warning}
         annotations:

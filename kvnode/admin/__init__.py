@@ -1,14 +1,20 @@
-"""The admin API: reports a node's state to operators, and runs their commands.
+"""Serves the operations port: health checks, the admin API, metrics and the web console.
 
-    listener.py    the server on the operations port, and its cross-site checks
+The types of the responses, and the diagnosis of a cluster, are in ``kvnode.views``.
+
+    listener.py    the HTTP server, and its cross-site checks
     operators.py   authentication in a secure cluster
-    views.py       the routes that report state
-    actions.py     the routes that change state
+    actions.py     the table of routes, and the actions on nodes and regions
+    reports.py     the routes that report state
+    access.py      the routes for tokens, quotas, addresses and certificates
+    recovery.py    the route that recovers a deleted document
+    erasure.py     the route that erases a document
     health.py      the health checks
-    metrics.py     the Prometheus metrics
     events.py      recent log events, in memory and as a stream
     traces.py      ``GET /admin/traces``
     otlp.py        exports spans to an OpenTelemetry collector
+    metrics/       the Prometheus metrics
+    console/       the web console at ``/ui``
 
 Invariant: no client request waits for anything in this package.
 """

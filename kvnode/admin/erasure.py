@@ -1,18 +1,19 @@
 """``POST /admin/erase`` erases a document on every node, and returns their receipts.
 
-The first request stores an erasing delete like a client's, so that hints and the outbox bring it to
-nodes that are down. Every request then sends ERASE to all members, which start the work or report
-its state (``kvnode.services.removal.receipts``). The tombstone follows from the time in the
-receipt, so this node keeps no state and any node can serve the next poll.
+The first request stores an erasing delete like a client's, so that hinted handoff and the outbox
+deliver it to nodes that are down. Every request then sends ERASE to all members, which start the
+work or report its state (``kvnode.services.removal.receipts``). The tombstone is derived from the
+time in the receipt, so this node keeps no state and any node can serve the next poll.
 """
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from kvnode.codec import encode
 from kvnode.errors import Malformed, Refused, StoreError
+from kvnode.node import Node
 from kvnode.record import Record, Tombstone
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
@@ -29,52 +30,49 @@ from kvnode.topology.ids import (
 )
 from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 
-if TYPE_CHECKING:
-    from kvnode.node import Node
-
-_WITHIN_S: Final = 4.0
+_TIMEOUT_S: Final = 4.0
 _KEY_BYTES_MAX: Final = 255
-#: For how long an erasure can be polled.
-_POLLED_MS: Final = 86_400_000
+#: How long after its start an erasure can be polled.
+_POLLING_WINDOW_MS: Final = 86_400_000
 
 
-async def erase(node: "Node", request: EraseRequest, operator: str) -> Receipt:
-    """Start or poll an erasure. Raises Malformed, Refused."""
+async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
+    """Start an erasure, or poll one that has started. Raises Malformed or Refused."""
     document_id = _document_id(node, request)
     stored_id = node.stored_id(document_id, request.tenant)
     guard, by = node.replica.clock_guard, operator or request.by
     now_ms = guard.latest_ms()
     if guard.is_wrong:
-        raise Refused(f"{node.own.id} can't date the erasure: {guard.trouble}")
+        raise Refused(f"{node.own.id} cannot timestamp the erasure: {guard.trouble}")
     erased_ms = now_ms if request.erased_at_ms is None else request.erased_at_ms
-    if not now_ms - _POLLED_MS <= erased_ms <= now_ms + guard.tolerance_ms:
+    if not now_ms - _POLLING_WINDOW_MS <= erased_ms <= now_ms + guard.tolerance_ms:
         raise Malformed(f"erased_at_ms {erased_ms} is not within the last day: omit it")
     tombstone = Tombstone(erased_ms, erased_ms + node.replica.lifecycle.retention_ms, erased=True)
-    text, record = format_document_id(document_id), Record(tombstone=tombstone)
+    id_text, record = format_document_id(document_id), Record(tombstone=tombstone)
     try:
         node.replica.format.require_v2("erasure")
         if request.erased_at_ms is None:
-            deadline_s = node.clock.monotonic_s() + _WITHIN_S
+            deadline_s = node.clock.monotonic_s() + _TIMEOUT_S
             await node.coordinator.delete(stored_id, record, WriteOptions(1, True), deadline_s)
-            whose = {"tenant": request.tenant} if request.tenant else {}
-            node.log.info("erasure.requested", document=text, by=by, **whose)
+            tenant_field = {"tenant": request.tenant} if request.tenant else {}
+            node.log.info("erasure.requested", document=id_text, by=by, **tenant_field)
     except StoreError as error:
-        raise Refused(f"{text} could not be erased: {error}") from error
-    outcomes = await _ask_all(node, stored_id, tombstone)
+        raise Refused(f"{id_text} could not be erased: {error}") from error
+    outcomes = await _send_erase_to_all(node, stored_id, tombstone)
     backed_up_s = node.access.backed_up_s
     return Receipt(
         cluster_id=node.settings.cluster_id,
-        id=text,
+        id=id_text,
         tenant=request.tenant,
         requested_by=by,
-        erased_at=_time(erased_ms),
+        erased_at=_iso_time(erased_ms),
         erased_at_ms=erased_ms,
         nodes=[_receipt(node, name, outcome) for name, outcome in outcomes.items()],
-        last_backup_at=_time(backed_up_s * 1000) if backed_up_s else None,
+        last_backup_at=_iso_time(backed_up_s * 1000) if backed_up_s else None,
     )
 
 
-def _document_id(node: "Node", request: EraseRequest) -> DocumentId:
+def _document_id(node: Node, request: EraseRequest) -> DocumentId:
     if request.tenant and not node.settings.secure:
         raise Malformed("only secure clusters have tenants: omit the tenant")
     if request.tenant and not is_name(request.tenant):
@@ -83,7 +81,7 @@ def _document_id(node: "Node", request: EraseRequest) -> DocumentId:
         raise Malformed("specify either an id or a key")
     if request.key is not None:
         if not 0 < len(request.key.encode()) <= _KEY_BYTES_MAX:
-            raise Malformed(f"a key has 1 to {_KEY_BYTES_MAX} bytes")
+            raise Malformed(f"a key must have 1 to {_KEY_BYTES_MAX} bytes")
         return uuid8_of_key(bytes.fromhex(node.settings.cluster_id), request.tenant, request.key)
     document_id = parse_document_id(request.id or "")
     if document_id is None:
@@ -91,10 +89,12 @@ def _document_id(node: "Node", request: EraseRequest) -> DocumentId:
     return document_id
 
 
-async def _ask_all(node: "Node", stored_id: bytes, tombstone: Tombstone) -> dict[NodeId, Outcome]:
+async def _send_erase_to_all(
+    node: Node, stored_id: bytes, tombstone: Tombstone
+) -> dict[NodeId, Outcome]:
     fields = [stored_id, encode(stored_id, Record(tombstone=tombstone))]
-    asker = Requester(node.transport, node.clock, _WITHIN_S)
-    outcomes = dict(await asker.send_all(node.all_peers(), Op.ERASE, fields))
+    requester = Requester(node.transport, node.clock, _TIMEOUT_S)
+    outcomes = dict(await requester.send_all(node.all_peers(), Op.ERASE, fields))
     try:
         own = node.background.erase_requests.request(stored_id, tombstone)
         outcomes[node.own.node_id] = list(msgspec.structs.astuple(own))
@@ -103,7 +103,7 @@ async def _ask_all(node: "Node", stored_id: bytes, tombstone: Tombstone) -> dict
     return {name: outcomes[name] for name in (*node.rings.nodes, *outcomes) if name in outcomes}
 
 
-def _receipt(node: "Node", name: NodeId, outcome: Outcome) -> NodeReceipt:
+def _receipt(node: Node, name: NodeId, outcome: Outcome) -> NodeReceipt:
     region = node.rings.region_of.get(name, node.region)
     if isinstance(outcome, Lost):
         if node.replica.region_states.is_gone(region):
@@ -113,7 +113,7 @@ def _receipt(node: "Node", name: NodeId, outcome: Outcome) -> NodeReceipt:
         return NodeReceipt(name, region, "unreachable" if is_down else "failed", reason=reason)
     try:
         progress = msgspec.convert(outcome, Progress)
-        completed_at = None if progress.ended_ms is None else _time(progress.ended_ms)
+        completed_at = None if progress.ended_ms is None else _iso_time(progress.ended_ms)
     except (ValueError, OverflowError, OSError) as error:
         return NodeReceipt(name, region, "failed", reason=f"its response is malformed: {error}")
     if completed_at is None:
@@ -131,5 +131,5 @@ def _receipt(node: "Node", name: NodeId, outcome: Outcome) -> NodeReceipt:
     )
 
 
-def _time(unix_ms: int) -> str:
+def _iso_time(unix_ms: int) -> str:
     return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,6 +1,6 @@
-"""The latest events of one process are kept in memory, and ``GET /admin/events`` streams them.
+"""Keeps a process's latest log events in memory, and streams them at ``GET /admin/events``.
 
-An event is a line of the log. The stream has the form of server-sent events.
+An event is one line of the log. The stream uses server-sent events.
 
 Rules
 -----
@@ -8,9 +8,9 @@ Rules
    with the process, so an event id also contains the incarnation.
 2. A reader is only a position, with no queue that could grow. It is disconnected and counted if its
    next event was evicted, or if it reads nothing for STALLED_S. Nothing waits for a reader.
-3. A reader resumes after the event in its Last-Event-ID header, and is told how many events it
+3. A reader resumes after the event in its Last-Event-ID header, and learns how many events it
    missed. A new reader first gets all events in memory. The comment ``live`` follows, and then new
-   events every LOOK_S.
+   events every POLL_INTERVAL_S.
 4. After HEARTBEAT_S without an event, a comment is sent, so that both sides detect a dead
    connection.
 
@@ -25,11 +25,11 @@ from typing import Final, NamedTuple
 from aiohttp import web
 
 EVENTS_KEPT: Final = 2_000
-LOOK_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 HEARTBEAT_S: Final = 5.0
 STALLED_S: Final = 10.0
 READERS_MAX: Final = 32
-_BATCH: Final = 100
+_BATCH_EVENTS: Final = 100
 Feed = Callable[[web.Request, web.StreamResponse], Awaitable[None]]
 
 
@@ -42,7 +42,10 @@ class Event(NamedTuple):
 
 
 class EventRing:
-    """The events in memory. The incarnation consists of letters and digits."""
+    """A ring buffer of the latest log events.
+
+    ``incarnation`` identifies this run of the process in event ids, and must be alphanumeric.
+    """
 
     def __init__(self, incarnation: str, kept_max: int = EVENTS_KEPT) -> None:
         assert incarnation.isalnum()
@@ -58,17 +61,19 @@ class EventRing:
         return self.newest - len(self._events)
 
     def append(self, line: str) -> None:
+        """Add a log line, evicting the oldest event if the buffer is full."""
         self.newest += 1
         self._events.append(Event(self.newest, line))
 
     def id_of(self, event: Event) -> str:
-        """The id that a reader sends to continue after this event."""
+        """Return an event's id, which a reader sends to resume after it."""
         return f"{self._incarnation}-{event.number}"
 
     def resume(self, last_id: str | None) -> tuple[int, int]:
-        """Where a reader continues whose last event was ``last_id``, and how many it has missed.
+        """Return the position after the event ``last_id``, and how many later events were evicted.
 
-        With None, or with an id of another incarnation, it gets all events in memory.
+        Without an id, or with one from another incarnation, the position is before the oldest
+        event.
         """
         incarnation, _, digits = (last_id or "").partition("-")
         if not last_id or not (digits.isascii() and digits.isdigit()):
@@ -78,7 +83,10 @@ class EventRing:
         return position, position - seen
 
     def after(self, position: int, limit: int) -> list[Event]:
-        """The next events, oldest first. Raises TimeoutError if the first of them was dropped."""
+        """Return up to ``limit`` events after a position, oldest first.
+
+        Raises TimeoutError if the reader is so slow that its next event was evicted.
+        """
         first = position - self._evicted
         if first < 0:
             raise TimeoutError
@@ -86,10 +94,10 @@ class EventRing:
 
 
 class Streams:
-    """Streams server-sent events to a bounded number of readers.
+    """Serves server-sent events to a limited number of readers.
 
-    Args:
-        feed: Sends them until this process stops. Raises TimeoutError if a reader doesn't keep up.
+    ``feed`` writes the events until the process stops, and raises TimeoutError if a reader is too
+    slow.
     """
 
     def __init__(self, feed: Feed, readers_max: int, headers: Mapping[str, str]) -> None:
@@ -110,7 +118,7 @@ class Streams:
             await response.prepare(request)
             await self._feed(request, response)
         except (ConnectionResetError, TimeoutError):
-            # The reader has disconnected, or must be.
+            # The reader has disconnected, or is too slow.
             if request.transport is not None:
                 request.transport.abort()
         finally:
@@ -132,23 +140,29 @@ class EventStreams(Streams):
     async def _follow(self, request: web.Request, response: web.StreamResponse) -> None:
         ring = self._ring
         position, missed = ring.resume(request.headers.get("Last-Event-ID"))
-        told = f"event: missed\ndata: {missed}\n\n" if missed else ""
-        silent_s, silence = 0.0, ": live\n\n"
+        pending = f"event: missed\ndata: {missed}\n\n" if missed else ""
+        heartbeat_in_s, heartbeat = 0.0, ": live\n\n"
         try:
             while not self._is_stopping:
-                events = ring.after(position, _BATCH)
-                told += "".join(f"id: {ring.id_of(one)}\ndata: {one.line}\n\n" for one in events)
-                if not events and silent_s <= 0:
-                    told, silent_s, silence = told + silence, HEARTBEAT_S, ": still here\n\n"
-                if told:
+                events = ring.after(position, _BATCH_EVENTS)
+                pending += "".join(
+                    f"id: {ring.id_of(event)}\ndata: {event.line}\n\n" for event in events
+                )
+                if not events and heartbeat_in_s <= 0:
+                    pending, heartbeat_in_s, heartbeat = (
+                        pending + heartbeat,
+                        HEARTBEAT_S,
+                        ": still here\n\n",
+                    )
+                if pending:
                     async with asyncio.timeout(STALLED_S):
-                        await response.write(told.encode())
-                    told = ""
+                        await response.write(pending.encode())
+                    pending = ""
                 if events:
-                    position, silent_s = events[-1].number, silent_s and HEARTBEAT_S
+                    position, heartbeat_in_s = events[-1].number, heartbeat_in_s and HEARTBEAT_S
                 else:
-                    await asyncio.sleep(LOOK_S)
-                    silent_s -= LOOK_S
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                    heartbeat_in_s -= POLL_INTERVAL_S
         except TimeoutError:
             ring.dropped_readers += 1
             raise

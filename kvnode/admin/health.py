@@ -1,8 +1,8 @@
-"""The health checks of a node, one for each thing that can go wrong.
+"""The health checks of a node.
 
-Readiness checks produce a text for ``/readyz``. The other checks produce findings
-(``kvnode.views.findings``), except where only ``kvnode.views.doctor`` can tell which node is at
-fault.
+A failing readiness check produces a reason for ``/readyz``. The other checks produce findings
+(``kvnode.views.findings``), except where only ``kvnode.views.doctor`` can determine which node is
+at fault.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,31 +22,33 @@ from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import Values
 
-#: These checks are also shown on their own.
+#: The names of the checks that other modules look up.
 LAG: Final = "lag"
 MEMBERSHIP: Final = "membership"
-#: Every request takes longer by the lag of the event loop. The lag is an average over the latest
-#: wake-ups, so a single short stall is not reported.
-LAG_TOLD_S: Final = 1.0
-#: A disk is reported as slow when a write takes this long on average. A healthy disk peaks at 0.1
-#: s.
+#: Event loop lag above this is reported, because it delays every request. The lag is an average
+#: over recent wake-ups, so a single short stall is not reported.
+LAG_WARNING_S: Final = 1.0
+#: A disk is reported as slow when a write takes this long on average. A healthy disk stays below
+#: 0.1 s.
 _COMMIT_SLOW_S: Final = 0.3
 #: A purge is reported as stuck after waiting this long for a node.
 PURGE_STUCK_S: Final = 300.0
 #: Anti-entropy is reported as late after this many missed rounds, and at least this many seconds.
-_ROUNDS_LATE: Final = 3
-_LATE_S: Final = 60.0
-#: If gossip about a peer is this much more recent than the disconnection, other nodes reach it.
+_REPAIR_LATE_ROUNDS: Final = 3
+_REPAIR_LATE_MIN_S: Final = 60.0
+#: If gossip about a peer is this much newer than the lost connection, other nodes still reach it.
 _GOSSIP_MARGIN_S: Final = 1.0
-#: After a shorter downtime of the whole cluster, removals are not delayed enough to mention it.
+#: A shorter downtime of the whole cluster delays removals too little to report.
 _DOWNTIME_REPORTED_S: Final = 3_600.0
 INSECURE: Final = describe(found("openness", "")).what
-#: If only these checks fail, the node still serves whatever the running nodes can serve together,
+#: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
-_SERVES_WITH: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
-#: These checks do not indicate reduced redundancy or headroom.
-_NOTES: Final = frozenset({"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"})
-_DRAINING: Final = {
+_LAST_RESORT_CHECKS: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
+#: These checks have the weight NOTE, because they indicate no loss of redundancy or headroom.
+_NOTE_CHECKS: Final = frozenset(
+    {"commits", "conflicts", "damage", "orphans", "comparisons", "downtime"}
+)
+_DRAIN_REASONS: Final = {
     DrainState.SERVING: "",
     DrainState.DRAINING: "an operator is draining it",
     DrainState.DRAINED: "an operator has drained it",
@@ -61,7 +63,7 @@ class Weight(Enum):
     UNREADY = "unready"
     #: The node serves requests, with reduced redundancy or headroom.
     WARNING = "warning"
-    #: Nothing is wrong with the node, but an operator should know.
+    #: The node serves requests normally, but an operator should know about the condition.
     NOTE = "note"
 
 
@@ -70,100 +72,117 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: str
     weight: Weight
-    #: The problem, as a text that follows the node's name; empty if the check passes.
+    #: The problem, phrased to follow the node's name; empty if the check passes.
     trouble: str
     findings: Sequence[Finding] = ()
 
 
 def check(node: Node) -> list[Check]:
     """Run all health checks of a node."""
-    joining = sum(node.placement.answers[one] for one in node.checkin.joining)
-    fenced = sum(node.placement.answers[one] for one in node.background.ledger.fenced())
+    joining = sum(node.placement.answers[partition] for partition in node.checkin.joining)
+    fenced = sum(node.placement.answers[partition] for partition in node.background.ledger.fenced())
     is_gone = node.replica.region_states.is_own_gone
     unready = {
-        "draining": _DRAINING[node.background.draining.stage],
+        "draining": _DRAIN_REASONS[node.background.draining.stage],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
         MEMBERSHIP: membership(node),
         "time": node.replica.clock_guard.trouble,
-        "quorum": _quorum(node),
-        "peers": _peers(node),
+        "quorum": _quorum_problem(node),
+        "peers": _startup_problem(node),
         "joining": f"{joining} partitions wait for a peer to confirm this disk" if joining else "",
         "fences": f"{fenced} partitions are being rebuilt" if fenced else "",
     }
-    warned = {"hellos": _refused(node), "regions": _regions(node), "layout": _layout(node)}
+    warnings = {
+        "hellos": _handshake_problem(node),
+        "regions": _region_problem(node),
+        "layout": _layout_problem(node),
+    }
     return [
         *(Check(name, Weight.UNREADY, text) for name, text in unready.items()),
-        *(Check(name, Weight.WARNING, text) for name, text in warned.items()),
-        Check("links", Weight.NOTE, _apart(node)),
-        *(_checked(node, name, its) for name, its in findings(node).items()),
+        *(Check(name, Weight.WARNING, text) for name, text in warnings.items()),
+        Check("links", Weight.NOTE, _link_problem(node)),
+        *(_check_result(node, name, results) for name, results in findings(node).items()),
     ]
 
 
-def _checked(node: Node, name: str, found_: Sequence[Finding]) -> Check:
-    said = [(one.nodes == [node.own.id], describe(one)) for one in found_]
-    texts = [one.what if own else f"reports that {one.about} {one.what}" for own, one in said]
-    weight = Weight.NOTE if name in _NOTES else Weight.WARNING
-    return Check(name, weight, ", and ".join(texts), found_)
+def _check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
+    """Build the result of a check from its findings."""
+    messages = [(finding.nodes == [node.own.id], describe(finding)) for finding in results]
+    texts = [
+        message.what if is_own else f"reports that {message.about} {message.what}"
+        for is_own, message in messages
+    ]
+    weight = Weight.NOTE if name in _NOTE_CHECKS else Weight.WARNING
+    return Check(name, weight, ", and ".join(texts), results)
 
 
 def findings(node: Node) -> dict[str, list[Finding]]:
     """Return the findings that a running node detects itself, by the name of the check."""
     own, replica, background = node.own.id, node.replica, node.background
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
-    copied_ms, met = replica.incarnations.copied_ms, len(replica.conflicts)
-    orphans, asked = (replica.quarantine.counts[one] for one in (State.ORPHAN, State.ASKED))
-    lag_s, removed = background.budget.lag_s, background.verify.contradicted_count
-    damaged, healed = background.scrub.corrupt_count, background.scrub.healed_count
-    damage: Code = "damage" if healed >= damaged else "damage-left"
+    copied_ms, conflict_count = replica.incarnations.copied_ms, len(replica.conflicts)
+    orphans, quarantined = (
+        replica.quarantine.counts[state] for state in (State.ORPHAN, State.ASKED)
+    )
+    lag_s, contradicted = background.budget.lag_s, background.verify.contradicted_count
+    corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
+    damage: Code = "damage" if healed >= corrupt else "damage-left"
     why = certificates.provider_warning() if certificates else ""
     guard = replica.clock_guard
-    # A clock that is wrong has a finding of its own.
+    # A wrong clock is reported by the clock check, and not also as a jump.
     jump_s = 0.0 if guard.is_wrong else guard.jump_ms / 1000
-    pending = Values(jump_s=abs(jump_s), left_s=guard.confirmed_in_s)
+    jump = Values(jump_s=abs(jump_s), left_s=guard.confirmed_in_s)
 
-    def one(code: Code, applies: object, **values: Unpack[Values]) -> list[Finding]:
+    def finding_if(code: Code, applies: object, **values: Unpack[Values]) -> list[Finding]:
         return [found(code, own, **values)] if applies else []
 
     return {
-        "disk": one("disk", replica.disk_low),
-        "copy": one("copy", copied_ms, at_ms=copied_ms),
-        LAG: one(LAG, lag_s > LAG_TOLD_S, lag_s=lag_s),
-        "provider": one("provider", why, why=why),
-        "openness": one("openness", node.settings.insecure),
-        "removals": one("removals", removed, count=removed),
-        "commits": one("commits", replica.commit_s >= _COMMIT_SLOW_S, commit_s=replica.commit_s),
-        "conflicts": one("conflicts", met, count=met),
-        "clock": list(_clock(node)),
-        "jump": [
-            *one("clock-ahead", jump_s > 0 and guard.has_stepped, **pending),
-            *one("clock-back", jump_s < 0, **pending),
-        ],
-        "downtime": one(
-            "downtime", jump_s > _DOWNTIME_REPORTED_S and not guard.has_stepped, **pending
+        "disk": finding_if("disk", replica.disk_low),
+        "copy": finding_if("copy", copied_ms, at_ms=copied_ms),
+        LAG: finding_if(LAG, lag_s > LAG_WARNING_S, lag_s=lag_s),
+        "provider": finding_if("provider", why, why=why),
+        "openness": finding_if("openness", node.settings.insecure),
+        "removals": finding_if("removals", contradicted, count=contradicted),
+        "commits": finding_if(
+            "commits", replica.commit_s >= _COMMIT_SLOW_S, commit_s=replica.commit_s
         ),
-        "capacity": [found(of.value, own, why=text) for of, text in node.capacity.troubles.items()],
+        "conflicts": finding_if("conflicts", conflict_count, count=conflict_count),
+        "clock": list(_clock_findings(node)),
+        "jump": [
+            *finding_if("clock-ahead", jump_s > 0 and guard.has_stepped, **jump),
+            *finding_if("clock-back", jump_s < 0, **jump),
+        ],
+        "downtime": finding_if(
+            "downtime", jump_s > _DOWNTIME_REPORTED_S and not guard.has_stepped, **jump
+        ),
+        "capacity": [
+            found(resource.value, own, why=text)
+            for resource, text in node.capacity.troubles.items()
+        ],
         "certificate": (
             list(certificate_findings(own, certificates.ending(now_s))) if certificates else []
         ),
-        "purge": list(_purge(node)),
-        "damage": one(damage, damaged, count=damaged, replaced=healed),
+        "purge": list(_purge_findings(node)),
+        "damage": finding_if(damage, corrupt, count=corrupt, replaced=healed),
         "orphans": [
-            *one("orphans", orphans, count=orphans),
-            *one("quarantine", asked, count=asked),
+            *finding_if("orphans", orphans, count=orphans),
+            *finding_if("quarantine", quarantined, count=quarantined),
         ],
-        "comparisons": list(_comparisons(node)),
+        "comparisons": list(_antientropy_findings(node)),
     }
 
 
 def troubles(checks: list[Check], weight: Weight) -> list[str]:
     """Return the texts of the failing checks with this weight."""
-    return [one.trouble for one in checks if one.trouble and one.weight is weight]
+    return [result.trouble for result in checks if result.trouble and result.weight is weight]
 
 
 def serves(checks: list[Check]) -> bool:
-    """Whether clients may be sent to a node while no node is ready."""
-    unready = {one.name for one in checks if one.trouble and one.weight is Weight.UNREADY}
-    return unready <= _SERVES_WITH
+    """Whether a node can still serve some requests, as a last resort while no node is ready."""
+    unready = {
+        result.name for result in checks if result.trouble and result.weight is Weight.UNREADY
+    }
+    return unready <= _LAST_RESORT_CHECKS
 
 
 def membership(node: Node) -> str:
@@ -177,23 +196,23 @@ def membership(node: Node) -> str:
     return "not a member of its region: `stele layout` shows whether it is staged to join"
 
 
-def _quorum(node: Node) -> str:
+def _quorum_problem(node: Node) -> str:
     if not node.layouts.is_member:
         # The node serves no partition yet, and may be connected to no other node.
         return ""
     share = node.placement.quorum_share(node.settings.replication.copies // 2 + 1)
     if share > 0.5:
         return ""
-    few = f"only {share:.0%} of the partitions have a quorum of nodes up"
-    return f"{few}, it {refused}" if (refused := _refused(node)) else few
+    problem = f"only {share:.0%} of the partitions have a quorum of nodes up"
+    return f"{problem}, it {refused}" if (refused := _handshake_problem(node)) else problem
 
 
 def refused_by(node: Node) -> dict[str, Refusal]:
-    """For each peer that answers but fails the handshake, the reason.
+    """Return the rejection for each peer that is reachable but fails the handshake.
 
-    Empty for a node that is no member yet: peers refuse it until they have heard of it. Former
-    members are omitted, and so are the nodes of other regions that were declared gone. The
-    transport keeps dialling them, but their host names may be gone or belong to other machines.
+    Empty if this node is not a member yet, because peers reject it until they learn the new layout.
+    Former members and the nodes of other regions that were declared gone are omitted. The transport
+    keeps dialling them, but their host names may no longer exist or may belong to other machines.
     """
     refused = node.transport.refused
     if not (refused and node.layouts.is_member):
@@ -205,7 +224,7 @@ def refused_by(node: Node) -> dict[str, Refusal]:
     return {peer: refusal for peer, refusal in refused.items() if peer in expected}
 
 
-def _refused(node: Node) -> str:
+def _handshake_problem(node: Node) -> str:
     refused = {peer: refusal.reason for peer, refusal in refused_by(node).items()}
     reasons = dict.fromkeys(refused.values())
     return ", ".join(
@@ -216,12 +235,12 @@ def _refused(node: Node) -> str:
 
 
 def apart_s(node: Node, peer: NodeId) -> float:
-    """How long this node has not been connected to another one; 0 while it is."""
+    """Return the seconds since this node lost its connection to a peer (0 = connected)."""
     since_ms = node.reachability.apart_ms.get(peer)
     return 0.0 if since_ms is None else (node.clock.wall_ms() - since_ms) / 1000
 
 
-def _apart(node: Node) -> str:
+def _link_problem(node: Node) -> str:
     """Report members that are disconnected from this node, but that other nodes still reach."""
     if not node.layouts.is_member:
         return ""
@@ -237,24 +256,24 @@ def _apart(node: Node) -> str:
     return f"cannot reach {', '.join(apart)}, although other nodes can" if apart else ""
 
 
-def _peers(node: Node) -> str:
+def _startup_problem(node: Node) -> str:
     if not node.layouts.is_member or node.met_peers or node.up_s >= CONNECT_GRACE_S:
         return ""
     absent = [peer for peer in node.peers if not node.transport.connected(peer)]
     return f"waiting for {', '.join(absent)} to connect" if absent else ""
 
 
-def _regions(node: Node) -> str:
+def _region_problem(node: Node) -> str:
     region_states = node.replica.region_states
     others = [] if region_states.is_own_gone else region_states.others
     since_ms = {name: node.reachability.cut_off_since_ms(name) for name in others}
     # A node that has just started is not connected to other regions yet.
     cut_off = [name for name, ms in since_ms.items() if ms is not None]
-    met = node.up_s >= CONNECT_GRACE_S
-    return f"cannot reach region {' or '.join(cut_off)}" if cut_off and met else ""
+    is_past_startup = node.up_s >= CONNECT_GRACE_S
+    return f"cannot reach region {' or '.join(cut_off)}" if cut_off and is_past_startup else ""
 
 
-def _layout(node: Node) -> str:
+def _layout_problem(node: Node) -> str:
     still_s = node.layout_changes.still_s
     if still_s < LAYOUT_STUCK_S:
         return ""
@@ -266,10 +285,10 @@ def _layout(node: Node) -> str:
     return f"has waited {still_s:.0f} s for {', '.join(waits_for)} to continue a layout change"
 
 
-def _clock(node: Node) -> Iterator[Finding]:
-    """Report a clock that is far from the clocks of most peers.
+def _clock_findings(node: Node) -> Iterator[Finding]:
+    """Report this node's clock if it is far from the clocks of most peers.
 
-    This node's clock is then the wrong one. With only two nodes, it may be either.
+    With only two nodes, either clock may be the wrong one.
     """
     guard, most_s = node.replica.clock_guard, node.settings.lifecycle.clock_skew_max_s
     far = guard.far
@@ -280,28 +299,32 @@ def _clock(node: Node) -> Iterator[Finding]:
         yield found("clock", node.own.id, severity=severity, **values)
 
 
-def _purge(node: Node) -> Iterator[Finding]:
+def _purge_findings(node: Node) -> Iterator[Finding]:
+    """Report each node that has blocked a purge for PURGE_STUCK_S."""
     since_ms: dict[tuple[NodeId, str], int] = {}
     for veto in node.background.purge.vetoes.values():
-        held = veto.node, veto.reason
-        since_ms[held] = min(veto.since_ms, since_ms.get(held, veto.since_ms))
+        blocker = veto.node, veto.reason
+        since_ms[blocker] = min(veto.since_ms, since_ms.get(blocker, veto.since_ms))
     for (name, reason), at_ms in since_ms.items():
         for_s = (node.clock.wall_ms() - at_ms) / 1000
         if for_s >= PURGE_STUCK_S:
             yield found("purge", name, kind=reason, for_s=for_s)
 
 
-def _comparisons(node: Node) -> Iterator[Finding]:
+def _antientropy_findings(node: Node) -> Iterator[Finding]:
+    """Report anti-entropy repairs that are overdue, or pending because hints were dropped."""
     settings, now_ms = node.settings, node.clock.wall_ms()
-    every_s = {node.region: settings.antientropy.interval_s}
+    intervals_s = {node.region: settings.antientropy.interval_s}
     late: dict[str, float] = {}
     for peer, round_ in node.background.antientropy.rounds.items():
         since_s = (now_ms - round_.complete_ms) / 1000 if round_.complete_ms else node.up_s
-        due_s = every_s.get(node.rings.region_of[peer], settings.regions.compare_interval_s)
-        if since_s > max(_LATE_S, _ROUNDS_LATE * due_s) and node.transport.connected(peer):
+        due_s = intervals_s.get(node.rings.region_of[peer], settings.regions.compare_interval_s)
+        if since_s > max(
+            _REPAIR_LATE_MIN_S, _REPAIR_LATE_ROUNDS * due_s
+        ) and node.transport.connected(peer):
             late[peer] = since_s
     if late:
         yield found("comparisons", node.own.id, others=list(late), for_s=max(late.values()))
-    if owed := node.replica.hints.pending_repairs():
-        others = list(dict.fromkeys(debt.target for debt in owed))
-        yield found("owed", node.own.id, others=others, count=len(owed))
+    if pending := node.replica.hints.pending_repairs():
+        others = list(dict.fromkeys(repair.target for repair in pending))
+        yield found("owed", node.own.id, others=others, count=len(pending))

@@ -14,7 +14,7 @@ Rules
 3. Two clusters on one machine may be configured with the same ports, so each response names its
    cluster. A request that names another cluster is rejected; one that names none is served.
 4. This server must respond while the HTTP API is overloaded, so it has its own connection limit.
-   Above CONNECTIONS_MAX, the oldest idle connection is closed. At REFUSED_FROM connections, when
+   Above CONNECTIONS_MAX, the oldest idle connection is closed. At CONNECTIONS_HARD_MAX, when
    nearly all are busy, new ones are rejected.
 5. An event stream is closed soon after its reader's token expires or is revoked.
 
@@ -50,48 +50,52 @@ from kvnode.topology.settings import is_address
 from kvnode.views.backup import REQUEST_BYTES_MAX
 from kvnode.views.nodes import DEGRADED_HEADER
 
-_GUARDED: Final = ("/admin/", "/ui")
-#: Values of the header Host that name this machine.
+#: Paths under these prefixes require a trusted Host header (rule 1).
+_HOST_CHECKED_PREFIXES: Final = ("/admin/", "/ui")
+#: Host headers that name this machine.
 _LOOPBACK: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d{1,5})?")
 _PORT: Final = re.compile(r":\d{1,5}\Z")
 #: The request key for the authenticated operator, in a secure cluster.
 OPERATOR: Final = web.RequestKey("operator", Grant)
-_HARMLESS: Final = frozenset({"GET", "HEAD"})
+_SAFE_METHODS: Final = frozenset({"GET", "HEAD"})
 #: The extra response headers for each error status.
-_REFUSED_WITH: Final = {
+_ERROR_HEADERS: Final = {
     401: {hdrs.WWW_AUTHENTICATE: 'Bearer realm="stele operators"'},
     429: {hdrs.RETRY_AFTER: "1"},
     503: {hdrs.RETRY_AFTER: "1"},
 }
 #: How often a long-running response checks its operator's credentials again; see rule 5.
-ADMITTED_AGAIN_S = 5.0
-#: Both bounds include event streams; see rule 4.
+REAUTHENTICATE_S = 5.0
+#: Both connection limits include event streams; see rule 4.
 CONNECTIONS_MAX: Final = 48
-REFUSED_FROM: Final = 64
-#: Room for a token in a header line.
+CONNECTIONS_HARD_MAX: Final = 64
+#: The size limit of a header line, which must fit a token.
 _LINE_BYTES_MAX: Final = TOKEN_LENGTH_MAX + 1024
-#: A connection that waits for its next request is closed after this time.
+#: An idle keep-alive connection is closed after this time.
 IDLE_S: Final = 75.0
-_TOO_MANY: Final = b"too many connections to the operations port; close some, or retry later\n"
-_REFUSAL: Final = (
+_TOO_MANY_CONNECTIONS: Final = (
+    b"too many connections to the operations port; close some, or retry later\n"
+)
+_OVERLOAD_RESPONSE: Final = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 2\r\nConnection: close\r\n"
-    b"Content-Type: text/plain\r\nContent-Length: %d\r\n\r\n%b" % (len(_TOO_MANY), _TOO_MANY)
+    b"Content-Type: text/plain\r\nContent-Length: %d\r\n\r\n%b"
+    % (len(_TOO_MANY_CONNECTIONS), _TOO_MANY_CONNECTIONS)
 )
 
-#: A route's result. A job is sent as its state with status 202, None as the readiness after the
-#: action, and bytes unchanged. A GET without path parameters also gets the release's version.
-Answer = Job | msgspec.Struct | dict[str, Any] | bytes | None
+#: A route's result. A job is sent as its state with status 202, None as the node's readiness after
+#: the action, and bytes unchanged. A GET without path parameters also gets a ``version`` field.
+RouteResult = Job | msgspec.Struct | dict[str, Any] | bytes | None
 
 
 class Route(NamedTuple):
     """One route of the admin API."""
 
     method: Literal["GET", "POST", "DELETE"]
-    #: The path below ``/admin/``. Texts in place of names in braces are passed to ``run`` in order.
-    #: In place of ``{document_id}`` only the id of a document is accepted.
+    #: The path below ``/admin/``. The values of ``{parameters}`` are passed to ``run`` in order.
+    #: ``{document_id}`` is validated and parsed first.
     path: str
-    #: It may raise Malformed (400) or Refused (409).
-    run: Callable[..., Answer | Awaitable[Answer]]
+    #: The handler. It may raise Malformed (400) or Refused (409).
+    run: Callable[..., RouteResult | Awaitable[RouteResult]]
     #: The type into which the JSON body is decoded for ``run``; ``bytes`` passes it unchanged.
     body: Any = None
     #: Whether ``run`` also gets the operator's name, which is empty without authentication.
@@ -101,40 +105,40 @@ class Route(NamedTuple):
 
 
 class Operations(msgspec.Struct):
-    """Everything that one process offers its operators."""
+    """The routes, checks, metrics and credentials that a process serves on its operations port."""
 
     cluster_id: str
     registry: CollectorRegistry
     #: Runs all checks of the process; ``/readyz`` reports the result.
     checks: Callable[[], list[Check]]
-    #: Everything below ``/admin/`` except jobs, events and traces.
+    #: All routes below ``/admin/`` except jobs, events and traces.
     routes: Sequence[Route]
     jobs: Jobs
     events: EventRing
     traces: TraceViews
     #: Adds the pages of ``kvnode.admin.console``.
     add_pages: Callable[[web.Application], None] | None = None
-    #: Decides who is served, and has what TLS needs; both or none.
+    #: The authenticator and the TLS context of a secure cluster. Set both or neither.
     operators: Operators | None = None
     tls: ssl.SSLContext | None = None
-    #: The names of nodes in an insecure cluster; see rule 1.
+    #: The nodes' host names, if the cluster sets ``insecure = true``; see rule 1.
     hosts: frozenset[str] | None = None
 
 
 class AdminListener:
-    """The listener of one process. It listens from ``start`` until ``cleanup``."""
+    """The HTTP server on a process's operations port. It runs from ``start`` to ``cleanup``."""
 
     def __init__(self, operations: Operations) -> None:
-        self._offered = operations
-        #: The connections whose request is being answered.
+        self._operations = operations
+        #: The connections with a request in flight.
         self._busy: set[object] = set()
         self._server: asyncio.Server | SecureServer | None = None
         streams = EventStreams(operations.events)
         app = web.Application(
-            middlewares=[self._guard, self._admit], client_max_size=REQUEST_BYTES_MAX
+            middlewares=[self._guard, self._authenticate], client_max_size=REQUEST_BYTES_MAX
         )
         app.on_shutdown.append(streams.stop)
-        app.on_response_prepare.append(self._name_cluster)
+        app.on_response_prepare.append(self._add_cluster_header)
         app.add_routes(
             [
                 web.get("/livez", self._livez),
@@ -151,7 +155,7 @@ class AdminListener:
         )
         for route in operations.routes:
             # Unlike ``add_route``, this serves HEAD wherever it serves GET.
-            serve = partial(self._serve, route)
+            serve = partial(self._serve_route, route)
             app.add_routes([web.route(route.method, f"/admin/{route.path}", serve)])
         if operations.add_pages is not None:
             operations.add_pages(app)
@@ -166,19 +170,19 @@ class AdminListener:
     async def start(
         self, host: str, port: int, on_refused: Callable[[str, str], None] = lambda *_: None
     ) -> "AdminListener":
-        """Start to listen. Raises OSError if the port is taken.
+        """Start listening. Raises OSError if the port is in use.
 
-        Args:
-            on_refused: Hears the address of whoever fails the TLS handshake, and why.
+        ``on_refused`` is called with the client's address and the reason when a TLS handshake
+        fails.
         """
         await self._runner.setup()
-        if self._offered.tls is None:
+        if self._operations.tls is None:
             loop = asyncio.get_running_loop()
             self._server = await loop.create_server(self._new_connection, host, port)
         else:
             self._server = SecureServer(
                 self._new_connection,
-                self._offered.tls,
+                self._operations.tls,
                 plaintext_response=NEEDS_TLS,
                 on_refused=on_refused,
                 handshakes_max=CONNECTIONS_MAX,
@@ -188,86 +192,97 @@ class AdminListener:
 
     @property
     def port(self) -> int:
-        """The port that the socket is bound to, also if port 0 was requested."""
+        """The port to which the socket is bound, even if port 0 was requested."""
         assert self._server is not None
         return int(self._server.sockets[0].getsockname()[1])
 
     async def cleanup(self) -> None:
+        """Stop listening, and close all connections."""
         if self._server is not None:
             self._server.close()
         await self._runner.cleanup()
 
     def _new_connection(self) -> asyncio.Protocol:
-        serve = self._runner.server
-        assert serve is not None, "set up first"
-        connections = serve.connections
-        if len(connections) >= REFUSED_FROM:
-            return _Refusal()
-        idle = [one for one in connections if one not in self._busy]
+        create_protocol = self._runner.server
+        assert create_protocol is not None, "set up first"
+        connections = create_protocol.connections
+        if len(connections) >= CONNECTIONS_HARD_MAX:
+            return _RejectConnection()
+        idle = [connection for connection in connections if connection not in self._busy]
         for oldest in idle[: max(0, len(connections) + 1 - CONNECTIONS_MAX)]:
             oldest.force_close()
-        return serve()
+        return create_protocol()
 
-    # Who is served, and what is refused
+    # Middleware
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuse what rules 2 and 3 forbid, and answer errors with their reason."""
+        """Reject cross-site requests and those for another cluster, and map errors to statuses."""
         self._busy.add(request.protocol)
-        own_id = self._offered.cluster_id
+        own_id = self._operations.cluster_id
         try:
-            if request.method not in _HARMLESS and _is_foreign(request):
-                return _refused(403, "Cross-site requests are not allowed.")
+            if request.method not in _SAFE_METHODS and _is_cross_site(request):
+                return _error_response(403, "Cross-site requests are not allowed.")
             if request.headers.get(CLUSTER_HEADER, own_id) != own_id:
-                return _refused(421, f"This is cluster {own_id}.")
+                return _error_response(
+                    421, f"The request is for another cluster. This is cluster {own_id}."
+                )
             return await handler(request)
         except (Malformed, Refused) as error:
-            return _refused(400 if isinstance(error, Malformed) else 409, str(error))
+            return _error_response(400 if isinstance(error, Malformed) else 409, str(error))
         except RecursionError:
-            return _refused(400, "the body is nested too deeply")
+            return _error_response(400, "the body is nested too deeply")
         except (web.HTTPNotFound, web.HTTPMethodNotAllowed) as error:
-            is_known = error.status == 405 and request.method not in ("GET", "POST")
+            is_wrong_method = error.status == 405 and request.method not in ("GET", "POST")
             if (
-                is_known
+                is_wrong_method
                 or request.match_info.http_exception is None
                 or not request.path.startswith("/admin/")
             ):
                 raise
-            known = [one.path for one in self._offered.routes if one.method == request.method]
+            known = [
+                route.path for route in self._operations.routes if route.method == request.method
+            ]
             known += ["jobs", "events", "traces"] if request.method == "GET" else []
-            return _refused(404, f"there is {', '.join(known) or 'nothing'}")
+            available = ", ".join(known) or "none"
+            return _error_response(404, f"no such route; {request.method} routes: {available}")
         finally:
             self._busy.discard(request.protocol)
 
-    async def _name_cluster(self, _: web.Request, response: web.StreamResponse) -> None:
-        response.headers[CLUSTER_HEADER] = self._offered.cluster_id
+    async def _add_cluster_header(self, _: web.Request, response: web.StreamResponse) -> None:
+        response.headers[CLUSTER_HEADER] = self._operations.cluster_id
 
     @web.middleware
-    async def _admit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Serve operators only, and show browsers the way in; without TLS see rule 1."""
-        operators = self._offered.operators
+    async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Authenticate the operator, and redirect browsers to the sign-in page.
+
+        Without TLS there are no credentials, so only the Host header is checked (rule 1).
+        """
+        operators = self._operations.operators
         if operators is None:
-            why = self._misnamed(request)
-            return _refused(403, why) if why else await handler(request)
+            why = self._host_error(request)
+            return _error_response(403, why) if why else await handler(request)
         if operators.is_open(request.path):
             return await handler(request)
         authorization = request.headers.get(hdrs.AUTHORIZATION)
-        shown, cookie = request.get_extra_info("peercert"), request.cookies.get(COOKIE)
+        certificate, cookie = request.get_extra_info("peercert"), request.cookies.get(COOKIE)
         address = request.remote or ""
-        ask = partial(operators.admit, request.path, shown, authorization, cookie, address)
+        authenticate = partial(
+            operators.admit, request.path, certificate, authorization, cookie, address
+        )
         try:
-            request[OPERATOR] = ask()
+            request[OPERATOR] = authenticate()
         except NotAdmitted as error:
-            if request.path in ("/", "/ui") and authorization is None and not error.may_pass:
+            if request.path in ("/", "/ui") and authorization is None and not error.is_transient:
                 raise web.HTTPSeeOther(SIGN_IN) from error
-            return _refused(error.status, str(error))
-        with _while_admitted(request, ask):
+            return _error_response(error.status, str(error))
+        with _abort_when_revoked(request, authenticate):
             return await handler(request)
 
-    def _misnamed(self, request: web.Request) -> str:
-        """Why the name under which a request came is not served; empty if it is (rule 1)."""
-        hosts = self._offered.hosts
-        if not request.path.startswith(_GUARDED) or _LOOPBACK.fullmatch(request.host):
+    def _host_error(self, request: web.Request) -> str:
+        """Return why a request's Host header is not allowed, or "" if it is."""
+        hosts = self._operations.hosts
+        if not request.path.startswith(_HOST_CHECKED_PREFIXES) or _LOOPBACK.fullmatch(request.host):
             return ""
         if hosts is None:
             return "Host name not allowed. Use localhost or a loopback address."
@@ -276,13 +291,13 @@ class AdminListener:
             return ""
         return "Host name not allowed. Use an IP address, or a host name from the cluster file."
 
-    # Answers
+    # Handlers
 
     async def _livez(self, _: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
     async def _readyz(self, request: web.Request) -> web.Response:
-        checks = self._offered.checks()
+        checks = self._operations.checks()
         body = _readiness(checks)
         if "verbose" in request.query:
             body["checks"] = [
@@ -295,13 +310,13 @@ class AdminListener:
         return web.json_response(body, status=503)
 
     async def _version(self, _: web.Request) -> web.Response:
-        return _answer({"compiled": not WITHOUT_CORE, "without_core": WITHOUT_CORE})
+        return _versioned_response({"compiled": not WITHOUT_CORE, "without_core": WITHOUT_CORE})
 
     async def _metrics(self, _: web.Request) -> web.Response:
-        body = generate_latest(self._offered.registry)
+        body = generate_latest(self._operations.registry)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
-    async def _serve(self, route: Route, request: web.Request) -> web.StreamResponse:
+    async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
         arguments = [
             document_id_in(text) if name == "document_id" else text
             for name, text in request.match_info.items()
@@ -311,90 +326,92 @@ class AdminListener:
         if route.takes_operator:
             arguments.append(request[OPERATOR].name if OPERATOR in request else "")
         brief = {"brief": "brief" in request.query} if route.takes_brief else {}
-        answer = route.run(*arguments, **brief)
-        if isinstance(answer, Awaitable):
-            answer = await answer
-        if answer is None:
-            return web.json_response(_readiness(self._offered.checks()))
-        if isinstance(answer, Job):
-            view, job = self._offered.jobs.view(answer), f"/admin/jobs/{answer.id}"
+        result = route.run(*arguments, **brief)
+        if isinstance(result, Awaitable):
+            result = await result
+        if result is None:
+            return web.json_response(_readiness(self._operations.checks()))
+        if isinstance(result, Job):
+            view, job = self._operations.jobs.view(result), f"/admin/jobs/{result.id}"
             return web.json_response(view, status=202, headers={"Location": job})
-        if isinstance(answer, bytes):
-            return web.Response(body=answer)
+        if isinstance(result, bytes):
+            return web.Response(body=result)
         if route.method == "GET" and not arguments:
-            return _answer(answer)
-        return web.json_response(msgspec.to_builtins(answer))
+            return _versioned_response(result)
+        return web.json_response(msgspec.to_builtins(result))
 
     async def _jobs(self, _: web.Request) -> web.Response:
-        jobs = self._offered.jobs
+        jobs = self._operations.jobs
         return web.json_response({"jobs": [jobs.view(job) for job in jobs.known.values()]})
 
     async def _job(self, request: web.Request) -> web.Response:
-        """Show a job, and cancel it first if that is asked."""
-        jobs = self._offered.jobs
+        """Return a job's state. A DELETE request cancels the job first."""
+        jobs = self._operations.jobs
         job = jobs.known.get(request.match_info["id"])
         if job is None:
-            return _refused(404, "no such job, or it ended long ago; see /admin/jobs")
+            return _error_response(
+                404, "no such job, or it finished too long ago; /admin/jobs lists the known jobs"
+            )
         if request.method == "DELETE":
             jobs.cancel(job)
         return web.json_response(jobs.view(job))
 
     async def _traces(self, request: web.Request) -> web.Response:
-        return _answer(await self._offered.traces.listed(request.query))
+        return _versioned_response(await self._operations.traces.listed(request.query))
 
     async def _trace(self, request: web.Request) -> web.Response:
-        found = await self._offered.traces.trace(request.match_info["id"])
-        return _answer(found, status=200 if found.traces else 404)
+        view = await self._operations.traces.trace(request.match_info["id"])
+        return _versioned_response(view, status=200 if view.traces else 404)
 
 
-class _Refusal(asyncio.Protocol):
-    """Answers that there are too many connections, and closes."""
+class _RejectConnection(asyncio.Protocol):
+    """Responds with 503 because there are too many connections, and closes the connection."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         stream = cast("asyncio.Transport", transport)
-        stream.write(_REFUSAL)
+        stream.write(_OVERLOAD_RESPONSE)
         stream.close()
 
 
 @contextmanager
-def _while_admitted(request: web.Request, ask: Callable[[], object]) -> Iterator[None]:
-    """Cut the answer off when ``ask`` no longer admits its reader; see rule 5."""
+def _abort_when_revoked(request: web.Request, authenticate: Callable[[], object]) -> Iterator[None]:
+    """Abort a long-running response once ``authenticate`` rejects its reader (rule 5)."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
-    def ask_again() -> None:
+    def reauthenticate() -> None:
         nonlocal timer
         try:
-            ask()
+            authenticate()
         except NotAdmitted as error:
-            # The reader was already authenticated, so a transient failure does not end the stream.
-            if not error.may_pass:
+            # The reader was already authenticated, so the stream survives a transient failure.
+            if not error.is_transient:
                 if request.transport is not None:
                     request.transport.abort()
                 return
-        timer = loop.call_later(ADMITTED_AGAIN_S, ask_again)
+        timer = loop.call_later(REAUTHENTICATE_S, reauthenticate)
 
-    timer = loop.call_later(ADMITTED_AGAIN_S, ask_again)
+    timer = loop.call_later(REAUTHENTICATE_S, reauthenticate)
     try:
         yield
     finally:
         timer.cancel()
 
 
-def _is_foreign(request: web.Request) -> bool:
+def _is_cross_site(request: web.Request) -> bool:
     own = f"{request.scheme}://{request.host}"
     site = request.headers.get("Sec-Fetch-Site", "same-origin")
-    # "none" means that a person typed the address or opened a bookmark. No page can cause that.
+    # "none" means that the user typed the address or opened a bookmark. No page can cause that.
     return site not in {"same-origin", "none"} or request.headers.get("Origin", own) != own
 
 
-def _refused(status: int, why: str) -> web.Response:
-    return web.Response(status=status, text=f"{why}\n", headers=_REFUSED_WITH.get(status))
+def _error_response(status: int, why: str) -> web.Response:
+    return web.Response(status=status, text=f"{why}\n", headers=_ERROR_HEADERS.get(status))
 
 
-def _answer(answer: msgspec.Struct | dict[str, Any], status: int = 200) -> web.Response:
-    """An answer with the release that gives it."""
-    body = {"version": version("stele"), **msgspec.to_builtins(answer)}
+def _versioned_response(result: msgspec.Struct | dict[str, Any], status: int = 200) -> web.Response:
+    """Build a JSON response that also contains this release's version."""
+    body = {"version": version("stele"), **msgspec.to_builtins(result)}
     return web.json_response(body, status=status)
 
 
@@ -409,9 +426,9 @@ def _readiness(checks: list[Check]) -> dict[str, Any]:
     }
 
 
-def decoded(body: bytes, form: Any) -> Any:  # noqa: ANN401 (what a route takes)
+def decoded(body: bytes, body_type: Any) -> Any:  # noqa: ANN401 (the type is only known at run time)
     """Decode a request body as the type ``form``. Raises Malformed."""
     try:
-        return body if form is bytes else msgspec.json.decode(body, type=form)
+        return body if body_type is bytes else msgspec.json.decode(body, type=body_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Malformed(str(error)) from error

@@ -7,7 +7,7 @@ Rules
    balancers use them.
 2. A node's certificate grants only the snapshot that the console polls.
 3. A browser sends a token once, at sign-in, and gets a cookie with a new token that lasts at most
-   SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the first token also ends it.
+   SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the first token revokes both.
 4. An operator file is revoked like a token, under the name from ``name_of_operator``.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
 6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). Certificates are
@@ -28,21 +28,22 @@ from kvnode.security.tokens import Grant, Rejected, Scope, Signer, Unverifiable,
 from kvnode.topology.settings import ClusterSettings
 
 SIGN_IN: Final = "/ui/sign-in"
-#: Paths that are open to everybody, and those that nodes may ask for.
-_OPEN: Final = frozenset({"/livez", "/readyz", SIGN_IN, "/ui/style.css", "/ui/icon.svg"})
-_OF_NODES: Final = frozenset({"/ui/glance"})
-_METRICS: Final = "/metrics"
-#: Browsers take a cookie whose name begins like this only over TLS and from the host itself.
+#: Paths that need no credentials.
+_OPEN_PATHS: Final = frozenset({"/livez", "/readyz", SIGN_IN, "/ui/style.css", "/ui/icon.svg"})
+#: Paths that a node's certificate grants.
+_NODE_PATHS: Final = frozenset({"/ui/glance"})
+_METRICS_PATH: Final = "/metrics"
+#: Browsers accept a cookie with the prefix ``__Host-`` only over TLS, and only for the exact host.
 COOKIE: Final = "__Host-stele-operator"
 SESSION_S: Final = 8 * 3600
 #: The lifetime of the token for one document request of the console.
-_REQUEST_S: Final = 60
+_REQUEST_TOKEN_S: Final = 60
 
-_HOW: Final = (
-    "Use the operator's file (`stele --cluster FILE ...`), or send a token with the scope operate: "
+_CREDENTIALS_ADVICE: Final = (
+    "Use an operator file (`stele --cluster FILE ...`), or send a token with the scope operate: "
     "Authorization: Bearer TOKEN."
 )
-_TOO_MANY: Final = (
+_TOO_MANY_INVALID: Final = (
     "Too many invalid tokens were sent recently. Retry in a second, or use an operator file."
 )
 
@@ -58,7 +59,7 @@ class NotAdmitted(Exception):
     def __init__(self, text: str, status: int = 401) -> None:
         super().__init__(text)
         self.status = status
-        self.may_pass = status in (429, 503)
+        self.is_transient = status in (429, 503)
 
 
 class Operators:
@@ -74,14 +75,17 @@ class Operators:
     ) -> None:
         self._cluster_id = settings.cluster_id
         self._signer = Signer(secret, settings.cluster_id)
-        self._checks = TokenCache(verifier, clock)
-        verifier.changed.append(self._checks.forget)
+        self._token_cache = TokenCache(verifier, clock)
+        verifier.changed.append(self._token_cache.forget)
         self._revocations = revocations
         self._clock = clock
-        self._open = _OPEN | {_METRICS} if settings.auth.metrics_open else _OPEN
+        self._open_paths = (
+            _OPEN_PATHS | {_METRICS_PATH} if settings.auth.metrics_open else _OPEN_PATHS
+        )
 
     def is_open(self, path: str) -> bool:
-        return path in self._open
+        """Whether a path is served without credentials."""
+        return path in self._open_paths
 
     def admit(
         self,
@@ -103,37 +107,41 @@ class Operators:
         if authorization is not None:
             scheme, _, token = authorization.partition(" ")
             if scheme.lower() != "bearer":
-                raise NotAdmitted(f"The Authorization header has no bearer token. {_HOW}")
+                raise NotAdmitted(
+                    f"The Authorization header has no bearer token. {_CREDENTIALS_ADVICE}"
+                )
             return self.check(token.strip(), address, path)
         subject = subject_of(certificate)
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
             name = name_of_operator(subject.name)
             if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
                 raise NotAdmitted(f"The file of operator {subject.name} was revoked.", 403)
-            if subject.kind == "operator" or path in _OF_NODES:
+            if subject.kind == "operator" or path in _NODE_PATHS:
                 now_s = self._now_s
-                return Grant(subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_S)
-            text = f"The certificate of {subject.kind} {subject.name} grants no access here. {_HOW}"
-            raise NotAdmitted(text, 403)
+                return Grant(subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_TOKEN_S)
+            text = f"The certificate of {subject.kind} {subject.name} grants no access here."
+            raise NotAdmitted(f"{text} {_CREDENTIALS_ADVICE}", 403)
         if cookie is not None:
             return self.check(cookie, address)
-        raise NotAdmitted(f"Operator credentials are required. {_HOW}")
+        raise NotAdmitted(f"Operator credentials are required. {_CREDENTIALS_ADVICE}")
 
     def check(self, token: str, address: str, path: str = "") -> Grant:
         """Verify that a token grants a path, or all paths if none is given. Raises NotAdmitted."""
         try:
-            grant = self._checks.grant(token, address)
+            grant = self._token_cache.grant(token, address)
         except Rejected as error:
             raise NotAdmitted(str(error)) from error
         except Unverifiable as error:
-            raise NotAdmitted(f"Retry in a moment: {error}.", 503) from error
+            raise NotAdmitted(
+                f"The token cannot be verified yet: {error}. Retry shortly.", 503
+            ) from error
         except TooManyInvalidTokens:
-            raise NotAdmitted(_TOO_MANY, 429) from None
+            raise NotAdmitted(_TOO_MANY_INVALID, 429) from None
         if self._is_revoked(grant.name, grant.issued_s):
             raise NotAdmitted("The token was revoked.")
         if Scope.OPERATE in grant.scopes:
             return grant
-        if path != _METRICS:
+        if path != _METRICS_PATH:
             raise NotAdmitted("The token lacks the scope operate.", 403)
         if Scope.METRICS not in grant.scopes:
             raise NotAdmitted("The token lacks the scope metrics.", 403)
@@ -146,8 +154,11 @@ class Operators:
             raise NotAdmitted(f"Credentials cannot be checked yet: {error}.", 503) from error
 
     def begin_session(self, token: str, address: str) -> tuple[str, int]:
-        """The token for a browser's cookie, and how many seconds it counts. Raises NotAdmitted."""
-        return self._shortened(self.check(token, address), SESSION_S)
+        """Exchange an operator's token for a session cookie's token and its lifetime in seconds.
+
+        Raises NotAdmitted if the token is not valid for operators.
+        """
+        return self._sign_short_lived(self.check(token, address), SESSION_S)
 
     def token_for_documents(self, operator: Grant, tenant: str) -> str:
         """Issue a short-lived token for the console's document requests.
@@ -158,11 +169,14 @@ class Operators:
         if tenant and not is_name(tenant):
             raise ValueError(f"{tenant!r} is not a valid tenant name")
         grant = replace(operator, scopes=frozenset(Scope), tenant=tenant)
-        return self._shortened(grant, _REQUEST_S)[0]
+        return self._sign_short_lived(grant, _REQUEST_TOKEN_S)[0]
 
-    def _shortened(self, grant: Grant, longest_s: int) -> tuple[str, int]:
-        ends_s = min(grant.expires_s, self._now_s + longest_s)
-        return self._signer.sign_unvalidated(replace(grant, expires_s=ends_s)), ends_s - self._now_s
+    def _sign_short_lived(self, grant: Grant, lifetime_max_s: int) -> tuple[str, int]:
+        """Sign a copy of a grant with a limited lifetime. Return the token and that lifetime."""
+        expiry_s = min(grant.expires_s, self._now_s + lifetime_max_s)
+        return self._signer.sign_unvalidated(
+            replace(grant, expires_s=expiry_s)
+        ), expiry_s - self._now_s
 
     @property
     def _now_s(self) -> int:

@@ -1,13 +1,13 @@
-"""Sends spans to an OpenTelemetry collector, without delaying the requests they belong to.
+"""Exports spans to an OpenTelemetry collector, without delaying the requests they belong to.
 
 Rules
 -----
-1. A request only appends its ended spans to a queue. The queue is bounded: a span that finds it
-   full is dropped and counted.
-2. Every INTERVAL_S the queue is sent in batches, one after the other. A thread encodes and sends
-   each. The library retries for SEND_WITHIN_S if the collector asks for that; a batch that fails is
-   dropped and counted. Some versions of the library report failure by an exception, and some can't
-   encode every span, so no error of the library ends the sending.
+1. A request only appends its finished spans to a queue. If the queue is full, the span is dropped
+   and counted.
+2. Every INTERVAL_S the queue is sent in batches, one at a time, by a worker thread. The library
+   retries for up to SEND_TIMEOUT_S if the collector requests it. A batch that fails is dropped and
+   counted. Some versions of the library report failure by an exception, and some cannot encode
+   every span, so no exception from the library stops the exporter.
 3. The library (the extra ``otel``) is imported only if an endpoint is set. It reads certificates
    and headers from its own environment variables (OTEL_EXPORTER_OTLP_...).
 """
@@ -27,26 +27,23 @@ from kvnode.tracing import Span, Tracer
 
 INTERVAL_S: Final = 1.0
 BATCH_SPANS: Final = 512
-SEND_WITHIN_S: Final = 5.0
-#: Least time between two log lines about lost batches, for a collector that comes and goes.
-TOLD_EVERY_S: Final = 60.0
-#: Longest time to send what is left when the process stops.
-LAST_WITHIN_S: Final = 2.0
+SEND_TIMEOUT_S: Final = 5.0
+#: The minimum time between two warnings about dropped batches, in case the collector flaps.
+WARNING_INTERVAL_S: Final = 60.0
+#: The time limit for sending the remaining spans at shutdown.
+FLUSH_TIMEOUT_S: Final = 2.0
 _PATH: Final = "/v1/traces"
-_MISSING: Final = (
-    "trace.otlp_endpoint is set, and the library that sends traces is not installed: "
-    "pip install 'stele[otel]', or leave it empty"
+_LIBRARY_MISSING: Final = (
+    "trace.otlp_endpoint is set, but the OpenTelemetry library is not installed: "
+    "run pip install 'stele[otel]', or clear the setting"
 )
 
-#: Sends a batch, however long that takes, and returns whether it arrived.
+#: Sends a batch, blocking as long as necessary, and returns whether the collector accepted it.
 Send = Callable[[Sequence[Span]], bool]
 
 
 class OtlpExporter:
-    """Queues ended spans and sends them in batches until ``stop``.
-
-    ``send`` is called in a thread.
-    """
+    """Queues finished spans, and sends them in batches from a worker thread until ``stop``."""
 
     def __init__(self, send: Send, *, queue_max: int, log: Log) -> None:
         self._send = send
@@ -56,22 +53,23 @@ class OtlpExporter:
         self._stopping = asyncio.Event()
         self._task = asyncio.create_task(self._run(), name="otlp")
         #: Whether a loss was logged, and no batch has arrived since.
-        self._is_told = False
-        self._told_s = -inf
+        self._is_loss_logged = False
+        self._loss_logged_s = -inf
         self.sent_count = 0
         self.overflow_count = 0
         self.lost_count = 0
 
     def put(self, span: Span) -> None:
+        """Queue a finished span, or drop and count it if the queue is full."""
         if len(self.queue) >= self._queue_max:
             self.overflow_count += 1
         else:
             self.queue.append(span)
 
     async def stop(self) -> None:
-        """Send the rest of the queue. What is not sent within LAST_WITHIN_S is lost."""
+        """Flush the queue and stop. Spans that are not sent within FLUSH_TIMEOUT_S are lost."""
         self._stopping.set()
-        await asyncio.wait([self._task], timeout=LAST_WITHIN_S)
+        await asyncio.wait([self._task], timeout=FLUSH_TIMEOUT_S)
         self._task.cancel()
 
     async def _run(self) -> None:
@@ -92,13 +90,13 @@ class OtlpExporter:
             arrived, reason = False, type(error).__name__
         if arrived:
             self.sent_count += len(batch)
-            if self._is_told:
-                self._is_told = False
+            if self._is_loss_logged:
+                self._is_loss_logged = False
                 self._log.info("trace.exported", spans=len(batch), lost=self.lost_count)
             return
         self.lost_count += len(batch)
-        if not self._is_told and loop.time() - self._told_s >= TOLD_EVERY_S:
-            self._is_told, self._told_s = True, loop.time()
+        if not self._is_loss_logged and loop.time() - self._loss_logged_s >= WARNING_INTERVAL_S:
+            self._is_loss_logged, self._loss_logged_s = True, loop.time()
             self._log.warning("trace.dropped", spans=len(batch), reason=reason)
 
 
@@ -106,14 +104,14 @@ class OtlpExporter:
 async def exporting(
     tracer: Tracer, settings: TraceSettings, log: Log
 ) -> AsyncIterator[OtlpExporter | None]:
-    """Send all spans to the endpoint in the settings, if there is one, until the context ends.
+    """Export all spans while the context is open, if the settings name an endpoint.
 
-    Raises CannotStart if the library is missing, or can't be set up.
+    Raises CannotStart if the OpenTelemetry library is missing or cannot be configured.
     """
     if not settings.otlp_endpoint:
         yield None
         return
-    send = _sender(settings.otlp_endpoint, tracer.node)
+    send = _create_sender(settings.otlp_endpoint, tracer.node)
     exporter = OtlpExporter(send, queue_max=settings.otlp_queue_max, log=log)
     tracer.export = exporter.put
     try:
@@ -122,7 +120,7 @@ async def exporting(
         await exporter.stop()
 
 
-def _sender(endpoint: str, node: str) -> Send:
+def _create_sender(endpoint: str, node: str) -> Send:
     try:
         from opentelemetry import trace  # noqa: PLC0415
         from opentelemetry.exporter.otlp.proto.http import Compression, trace_exporter  # noqa: PLC0415
@@ -130,7 +128,7 @@ def _sender(endpoint: str, node: str) -> Send:
         from opentelemetry.sdk.trace import ReadableSpan  # noqa: PLC0415
         from opentelemetry.sdk.trace.export import SpanExportResult  # noqa: PLC0415
     except ImportError as error:
-        raise CannotStart(_MISSING) from error
+        raise CannotStart(_LIBRARY_MISSING) from error
     # The library would print to standard error, between the lines of the log. The event
     # ``trace.dropped`` reports its failures instead.
     logging.getLogger("opentelemetry").addHandler(logging.NullHandler())
@@ -138,10 +136,10 @@ def _sender(endpoint: str, node: str) -> Send:
     resource = Resource({"service.name": "stele", "service.instance.id": node})
     try:
         exporter = trace_exporter.OTLPSpanExporter(
-            endpoint.rstrip("/") + _PATH, timeout=SEND_WITHIN_S, compression=Compression.Gzip
+            endpoint.rstrip("/") + _PATH, timeout=SEND_TIMEOUT_S, compression=Compression.Gzip
         )
     except Exception as error:
-        msg = f"the library that sends traces can't be set up, see OTEL_EXPORTER_OTLP_...: {error}"
+        msg = f"cannot configure the trace exporter: {error}; check OTEL_EXPORTER_OTLP_*"
         raise CannotStart(msg) from error
 
     def context(span: Span, span_id: bytes) -> trace.SpanContext:
@@ -152,7 +150,7 @@ def _sender(endpoint: str, node: str) -> Send:
             trace_flags=trace.TraceFlags(trace.TraceFlags.SAMPLED),
         )
 
-    def readable(span: Span) -> ReadableSpan:
+    def to_otel_span(span: Span) -> ReadableSpan:
         status = trace.StatusCode.ERROR if span.error else trace.StatusCode.UNSET
         return ReadableSpan(
             span.name,
@@ -166,4 +164,4 @@ def _sender(endpoint: str, node: str) -> Send:
             end_time=(span.started_us + span.duration_us) * 1000,
         )
 
-    return lambda spans: exporter.export([*map(readable, spans)]) is SpanExportResult.SUCCESS
+    return lambda spans: exporter.export([*map(to_otel_span, spans)]) is SpanExportResult.SUCCESS

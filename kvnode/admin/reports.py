@@ -1,15 +1,15 @@
-"""What a node shows to operators: functions for most routes below ``GET /admin/``.
+"""Builds the responses of the ``GET /admin/...`` routes that report a node's state.
 
-The answers are the structs of ``kvnode.views``, from which commands and the console read them.
+The responses are the structs of ``kvnode.views``, which commands and the console decode.
 
-Tools that ask all nodes of a large cluster want ``brief`` answers. What each of a thousand nodes
-says of all others is a hundred megabytes together, and nearly all of it is the same. A brief answer
-leaves out members that are well, and what a layout says of other nodes.
+Tools that query all nodes of a large cluster request ``brief`` responses, which omit healthy
+members and the layout entries of other nodes. With a thousand nodes, the full responses would add
+up to a hundred megabytes of nearly identical data.
 """
 
 from collections import Counter
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
@@ -17,6 +17,7 @@ from kvnode.admin import health
 from kvnode.admin.traces import ASK_WITHIN_S
 from kvnode.codec import DELETED, EXPIRING, Family
 from kvnode.native import WITHOUT_CORE
+from kvnode.node import Node
 from kvnode.replica.conflicts import conflict_fields
 from kvnode.replica.handlers import Held, Inspection, from_wire, inspect
 from kvnode.replica.quarantine import State
@@ -30,18 +31,17 @@ from kvnode.views import nodes
 from kvnode.views.backup import About
 from kvnode.views.layout import LayoutView, shown
 
-if TYPE_CHECKING:
-    from kvnode.node import Node
-
-#: Most entries of a list in an answer.
+#: The limit on entries in a list in a response.
 _LISTED_MAX: Final = 100
 
 
-def status(node: "Node", *, brief: bool = False) -> nodes.NodeStatus:
-    its = {one.node_id: one for one in (node.own, *node.rings.layouts[node.region].members)}
-    checks, between, records = health.check(node), regions(node), node.replica.records
+def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
+    """Report the node's readiness, findings, members, hints, layout and storage."""
+    in_region = (node.own, *node.rings.layouts[node.region].members)
+    settings_by_id = {member.node_id: member for member in in_region}
+    checks, region_view, records = health.check(node), regions(node), node.replica.records
     reasons = health.troubles(checks, health.Weight.UNREADY)
-    trouble = {one.name: one.trouble for one in checks}
+    problems = {check.name: check.trouble for check in checks}
     refused = health.refused_by(node)
     return nodes.NodeStatus(
         version=version("stele"),
@@ -58,9 +58,9 @@ def status(node: "Node", *, brief: bool = False) -> nodes.NodeStatus:
         refused={peer: refusal.reason for peer, refusal in refused.items()},
         refused_codes={peer: refusal.code.value for peer, refusal in refused.items()},
         returned=node.access_news.returned,
-        late=trouble[health.LAG],
-        provider=trouble["provider"],
-        findings=[one for each in checks for one in each.findings],
+        late=problems[health.LAG],
+        provider=problems["provider"],
+        findings=[finding for check in checks for finding in check.findings],
         fenced=[*node.background.ledger.fenced()],
         apart={
             peer: round(health.apart_s(node, peer), 3)
@@ -73,18 +73,18 @@ def status(node: "Node", *, brief: bool = False) -> nodes.NodeStatus:
             owned=len(node.rings.partitions_of(node.own.node_id)),
         ),
         members=[
-            _member(node, its[member.node], member)
+            _member_view(node, settings_by_id[member.node], member)
             for member in node.gossip.membership.members()
             if not brief or not node.is_up(member.node)
         ],
         hints=hints(node).targets,
         layout=layout(node, brief=brief),
         regions={
-            region: replace(seen, connected=[]) if brief else seen
-            for region, seen in between.regions.items()
+            region: replace(link, connected=[]) if brief else link
+            for region, link in region_view.regions.items()
         },
-        gone=between.gone,
-        unaware=between.unaware,
+        gone=region_view.gone,
+        unaware=region_view.unaware,
         background_pace=round(node.background.budget.pace, 3),
         documents_estimate=records.count - records.deleted_count,
         copied_ms=node.replica.incarnations.copied_ms,
@@ -105,8 +105,9 @@ def status(node: "Node", *, brief: bool = False) -> nodes.NodeStatus:
     )
 
 
-def hints(node: "Node") -> nodes.HintsView:
-    book, now_ms = node.replica.hints, node.clock.wall_ms()
+def hints(node: Node) -> nodes.HintsView:
+    """Report the hints that the node holds for each target, and its hint counters."""
+    store, now_ms = node.replica.hints, node.clock.wall_ms()
     return nodes.HintsView(
         targets={
             target: nodes.HintsKept(
@@ -115,22 +116,23 @@ def hints(node: "Node") -> nodes.HintsView:
                 oldest_s=round((now_ms - (held.oldest_ms or now_ms)) / 1000, 3),
                 left_alone_s=round(node.background.handoff.left_alone_s(target), 3),
             )
-            for target, held in book.targets()
+            for target, held in store.targets()
         },
-        created=book.created,
-        delivered=book.delivered,
-        superseded=book.superseded,
-        dropped=dict(book.dropped.items()),
-        comparisons_owed=dict(Counter(str(debt.target) for debt in book.pending_repairs())),
+        created=store.created,
+        delivered=store.delivered,
+        superseded=store.superseded,
+        dropped=dict(store.dropped.items()),
+        comparisons_owed=dict(Counter(str(repair.target) for repair in store.pending_repairs())),
     )
 
 
-def lifecycle(node: "Node") -> nodes.LifecycleView:
+def lifecycle(node: Node) -> nodes.LifecycleView:
+    """Report the state of expiry, purging, anti-entropy repair and scrubbing."""
     forest, background = node.replica.records.forest, node.background
     totals, scrub, vetoes = background.antientropy.totals, background.scrub, background.purge.vetoes
     now_ms = node.clock.wall_ms()
 
-    def waiting(family: Family) -> int:
+    def partitions_with(family: Family) -> int:
         partitions = range(forest.partitions)
         return sum(forest.oldest(family, partition) is not None for partition in partitions)
 
@@ -141,8 +143,8 @@ def lifecycle(node: "Node") -> nodes.LifecycleView:
         up_s=round(node.up_s, 3),
         records=node.replica.records.count,
         tombstones=node.replica.records.deleted_count,
-        partitions_with_deleted=waiting(DELETED),
-        partitions_with_expiring=waiting(EXPIRING),
+        partitions_with_deleted=partitions_with(DELETED),
+        partitions_with_expiring=partitions_with(EXPIRING),
         purged=background.sweep.purged_count,
         expired=background.sweep.expired_count,
         verified=background.verify.verified_count,
@@ -171,23 +173,25 @@ def lifecycle(node: "Node") -> nodes.LifecycleView:
     )
 
 
-def quarantine(node: "Node") -> nodes.QuarantineView:
-    found = node.replica.quarantine
+def quarantine(node: Node) -> nodes.QuarantineView:
+    """Report the stale copies that the node has quarantined."""
+    store = node.replica.quarantine
     return nodes.QuarantineView(
-        asked=found.counts[State.ASKED],
-        orphans=found.counts[State.ORPHAN],
+        asked=store.counts[State.ASKED],
+        orphans=store.counts[State.ORPHAN],
         copies=[
             {
-                "id": format_document_id(one.document_id),
-                "state": one.state.name.lower(),
-                "held_at_ms": one.held_at_ms,
+                "id": format_document_id(copy.document_id),
+                "state": copy.state.name.lower(),
+                "held_at_ms": copy.held_at_ms,
             }
-            for one in found.copies(b"", _LISTED_MAX)
+            for copy in store.copies(b"", _LISTED_MAX)
         ],
     )
 
 
-def backup(node: "Node") -> About:
+def backup(node: Node) -> About:
+    """Report the cluster parameters that a backup needs."""
     is_gone = node.replica.region_states.is_gone
     copies = len(node.placement.ring.primaries(PartitionId(0)))
     return About(
@@ -200,10 +204,10 @@ def backup(node: "Node") -> About:
         records=node.replica.records.count
         // max(1, len(node.rings.partitions_of(node.own.node_id))),
         members={
-            one: region
+            name: region
             for region in node.rings.by_region
             if not is_gone(region)
-            for one in node.rings.nodes_of(region)
+            for name in node.rings.nodes_of(region)
         },
         secret_id=node.secret_id,
         now_ms=node.clock.wall_ms(),
@@ -213,144 +217,151 @@ def backup(node: "Node") -> About:
     )
 
 
-def conflicts(node: "Node") -> dict[str, Any]:
-    """How many keys were given two bodies, as far as this node has met them, and the newest."""
-    met = node.replica.conflicts
-    return {"held": len(met), "conflicts": list(map(conflict_fields, met.newest(_LISTED_MAX)))}
+def conflicts(node: Node) -> dict[str, Any]:
+    """Report how many key conflicts this node has recorded, and list the newest."""
+    recorded = node.replica.conflicts
+    return {
+        "held": len(recorded),
+        "conflicts": list(map(conflict_fields, recorded.newest(_LISTED_MAX))),
+    }
 
 
-def ring(node: "Node") -> nodes.RingView:
-    others = {region: _ring(node, region) for region in node.rings.by_region}
+def ring(node: Node) -> nodes.RingView:
+    """Report the assignment of partitions to nodes in every region."""
+    others = {region: _region_ring(node, region) for region in node.rings.by_region}
     own = others.pop(node.region)
     return nodes.RingView(**asdict(own), other_regions=others)
 
 
-def _ring(node: "Node", region: str) -> nodes.RegionRing:
-    ring_, layout_ = node.rings.by_region[region], node.rings.layouts[region]
-    owned = Counter(owner for owners in ring_.owners for owner in owners)
+def _region_ring(node: Node, region: str) -> nodes.RegionRing:
+    region_ring, region_layout = node.rings.by_region[region], node.rings.layouts[region]
+    owned = Counter(owner for owners in region_ring.owners for owner in owners)
     quorum = node.settings.replication.copies // 2 + 1
     return nodes.RegionRing(
         region=region,
-        epoch=ring_.epoch,
-        digest=layout_.digest().hex(),
-        partitions=ring_.partitions,
-        copies=ring_.copies,
+        epoch=region_ring.epoch,
+        digest=region_layout.digest().hex(),
+        partitions=region_ring.partitions,
+        copies=region_ring.copies,
         nodes=[
-            nodes.NodeShare(id=one.id, zone=one.zone, weight=one.weight, owned=owned[one.node_id])
-            for one in layout_.members
+            nodes.NodeShare(
+                id=member.id, zone=member.zone, weight=member.weight, owned=owned[member.node_id]
+            )
+            for member in region_layout.members
         ],
-        under_replicated=ring_.under_replicated(node.is_up),
-        quorum_share=round(ring_.quorum_share(quorum, node.is_up), 4),
-        owners=ring_.owners,
+        under_replicated=region_ring.under_replicated(node.is_up),
+        quorum_share=round(region_ring.quorum_share(quorum, node.is_up), 4),
+        owners=region_ring.owners,
     )
 
 
-def members(node: "Node", *, brief: bool = False) -> dict[str, Any]:
-    """All nodes, those of this node's region first."""
-    known = {member.node: member for member in node.gossip.membership.members()}
-    every = [one for layout in node.rings.layouts.values() for one in layout.members]
-    every.sort(key=lambda one: one.region != node.region)
-    shown = [one for one in every if not brief or not node.is_up(one.node_id)]
-    told = [_member(node, one, known.get(one.node_id)) for one in shown]
-    return {"node": node.own.id, "region": node.region, "members": told}
+def members(node: Node, *, brief: bool = False) -> dict[str, Any]:
+    """Report all members of the cluster, starting with this node's region."""
+    gossiped = {member.node: member for member in node.gossip.membership.members()}
+    all_members = [member for layout in node.rings.layouts.values() for member in layout.members]
+    all_members.sort(key=lambda member: member.region != node.region)
+    included = [member for member in all_members if not brief or not node.is_up(member.node_id)]
+    views = [_member_view(node, member, gossiped.get(member.node_id)) for member in included]
+    return {"node": node.own.id, "region": node.region, "members": views}
 
 
-def _member(node: "Node", one: NodeSettings, known: Member | None) -> nodes.MemberView:
-    """A node as this one sees it; of one in another region, only link and watermark are known."""
-    name, one = one.node_id, node.access.placed(one)
+def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> nodes.MemberView:
+    """Build this node's view of a member. Gossip state exists only for the node's own region."""
+    name, member = member.node_id, node.access.placed(member)
     skew = node.replica.clock_guard.skews.get(name)
     view = nodes.MemberView(
-        id=one.id,
-        region=one.region,
-        zone=one.zone,
-        address=f"{one.host}:{one.rpc_port}",
+        id=member.id,
+        region=member.region,
+        zone=member.zone,
+        address=f"{member.host}:{member.rpc_port}",
         connected=node.own.node_id == name or node.transport.connected(name),
         state="alive" if node.is_up(name) else "unreachable",
         apart_s=round(health.apart_s(node, name), 3),
         clock_ahead_s=None if skew is None else round(skew.ahead_s, 4),
         clock_error_s=None if skew is None else round(skew.error_s, 4),
     )
-    if known is None:
+    if gossiped is None:
         return replace(view, told_ms=node.watermarks.told_ms(name) or None)
     return replace(
         view,
-        state=known.status.name.lower(),
-        incarnation=known.incarnation,
-        heartbeat=known.heartbeat,
-        ring_epoch=known.ring_epoch,
+        state=gossiped.status.name.lower(),
+        incarnation=gossiped.incarnation,
+        heartbeat=gossiped.heartbeat,
+        ring_epoch=gossiped.ring_epoch,
         silent_s=round(node.gossip.membership.silent_s(name, node.clock.monotonic_s()), 3),
     )
 
 
-async def owners(node: "Node", tenant: str, document_id: DocumentId) -> nodes.OwnersView:
-    """What each node holds of a document, without its content.
+async def owners(node: Node, tenant: str, document_id: DocumentId) -> nodes.OwnersView:
+    """Report each node's record of a document, without the content.
 
-    Owners come first, and among them those of this region. If the id is one that a tenant's clients
-    have, ``stored_id`` is the one under which nodes know the document, in their logs for example.
+    Replicas are listed first, starting with those in this region. For a tenant's document,
+    ``stored_id`` is the id that nodes use internally, for example in their logs.
     """
     if tenant:
-        found = await owners(node, "", node.stored_id(document_id, tenant))
-        return replace(found, id=format_document_id(document_id), stored_id=found.id)
+        view = await owners(node, "", node.stored_id(document_id, tenant))
+        return replace(view, id=format_document_id(document_id), stored_id=view.id)
     partition = partition_of(document_id, node.rings.partitions)
-    near = node.rings.owners_in(node.region, partition)
-    primaries = list(dict.fromkeys([*near, *node.rings.owners(partition)]))
+    local = node.rings.owners_in(node.region, partition)
+    primaries = list(dict.fromkeys([*local, *node.rings.owners(partition)]))
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own.node_id]
-    asker = Requester(node.transport, node.clock, ASK_WITHIN_S)
-    answers: dict[NodeId, Outcome | Inspection] = {
+    requester = Requester(node.transport, node.clock, ASK_WITHIN_S)
+    responses: dict[NodeId, Outcome | Inspection] = {
         node.own.node_id: inspect(node.replica, document_id, partition)
     }
-    answers |= await asker.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
+    responses |= await requester.send_all(dict.fromkeys(peers), Op.INSPECT, [document_id])
     return nodes.OwnersView(
         format_document_id(document_id),
         partition,
         [*primaries],
         [
-            _replica(name, node.rings.region_of[name], answers[name])
-            for name in dict.fromkeys([*primaries, *answers])
+            _replica_view(name, node.rings.region_of[name], responses[name])
+            for name in dict.fromkeys([*primaries, *responses])
         ],
     )
 
 
-def _replica(name: NodeId, region: str, answer: Outcome | Inspection) -> nodes.ReplicaView:
+def _replica_view(name: NodeId, region: str, response: Outcome | Inspection) -> nodes.ReplicaView:
     try:
-        held = answer if isinstance(answer, Inspection | Lost) else from_wire(answer)
+        held = response if isinstance(response, Inspection | Lost) else from_wire(response)
     except ValueError as error:
-        held = Lost(f"its answer is none: {error}", "", sent=True)
+        held = Lost(f"invalid response: {error}", "", sent=True)
     if isinstance(held, Lost):
         return nodes.ReplicaView(name, region, answered=False, reason=held.code)
-    said: dict[str, Any] = asdict(held) | {
-        "record": _record(held.record),
+    fields: dict[str, Any] = asdict(held) | {
+        "record": _record_view(held.record),
         "hints_for": [*held.hints_for],
     }
-    return nodes.ReplicaView(name, region, answered=True, **said)
+    return nodes.ReplicaView(name, region, answered=True, **fields)
 
 
-def _record(held: Held | None) -> nodes.RecordView | None:
+def _record_view(held: Held | None) -> nodes.RecordView | None:
     if held is None:
         return None
-    times: dict[str, Any] = asdict(held)
-    times["checksum"] = None if held.checksum is None else held.checksum.hex()
-    return nodes.RecordView("created" if held.deleted_at_ms is None else "deleted", **times)
+    fields: dict[str, Any] = asdict(held)
+    fields["checksum"] = None if held.checksum is None else held.checksum.hex()
+    return nodes.RecordView("created" if held.deleted_at_ms is None else "deleted", **fields)
 
 
-def regions(node: "Node") -> nodes.RegionsView:
+def regions(node: Node) -> nodes.RegionsView:
+    """Report the state of replication with each other region, and the regions declared gone."""
     region_states = node.replica.region_states
     others = [] if region_states.is_own_gone else region_states.others
     return nodes.RegionsView(
         region=node.region,
-        regions={region: _region(node, region) for region in others},
+        regions={region: _region_view(node, region) for region in others},
         gone=region_states.gone,
         words=dict(sorted(region_states.declared.items())),
         unaware=[*node.region_links.unaware],
     )
 
 
-def _region(node: "Node", region: str) -> nodes.RegionSeen:
+def _region_view(node: Node, region: str) -> nodes.RegionSeen:
     outbox, shipping = node.replica.outbox, node.background.shipping[region]
     watermark_ms, now_ms = node.watermarks.of(region), node.clock.wall_ms()
-    its = node.rings.nodes_of(region)
+    region_nodes = node.rings.nodes_of(region)
     return nodes.RegionSeen(
-        connected=[one for one in its if node.transport.connected(one)],
+        connected=[name for name in region_nodes if node.transport.connected(name)],
         cut_off_since_ms=node.reachability.cut_off_since_ms(region),
         watermark_ms=watermark_ms or None,
         lag_s=round((now_ms - watermark_ms) / 1000, 3) if watermark_ms else None,
@@ -365,14 +376,15 @@ def _region(node: "Node", region: str) -> nodes.RegionSeen:
     )
 
 
-def layout(node: "Node", *, brief: bool = False) -> LayoutView:
+def layout(node: Node, *, brief: bool = False) -> LayoutView:
+    """Report the layout of each region, and the progress of a layout change in this region."""
     layouts, transfer, layout_changes = node.layouts, node.background.transfer, node.layout_changes
     done, total = transfer.progress()
-    regions = {region: shown(one) for region, one in node.rings.layouts.items()}
+    regions = {region: shown(current) for region, current in node.rings.layouts.items()}
     if brief:
         own = regions[node.region]
-        its = [one for one in own.members if one.id == node.own.id]
-        regions = {node.region: replace(own, members=its)}
+        only_own = [member for member in own.members if member.id == node.own.id]
+        regions = {node.region: replace(own, members=only_own)}
     return LayoutView(
         node=node.own.id,
         region=node.region,

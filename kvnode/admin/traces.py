@@ -24,74 +24,83 @@ from kvnode.topology.ids import DocumentId, NodeId, parse_document_id
 from kvnode.tracing import TRACES_MAX, Span, Tracer, spans_for, spans_from_wire
 from kvnode.views.traces import SpanView, TracesView, TraceView
 
-#: How long an operator waits for a node that does not answer.
+#: The timeout for peers when a node queries them on an operator's behalf.
 ASK_WITHIN_S: Final = 2.0
 _LIMIT_MAX: Final = 500
-_LIMIT: Final = 50
+_LIMIT_DEFAULT: Final = 50
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
 
 
 class TraceViews(msgspec.Struct):
-    """Answers the requests that the module's docstring describes."""
+    """Serves ``/admin/traces`` from this process's spans and those of its peers."""
 
     tracer: Tracer
-    #: Asks peers, with a deadline of ``ASK_WITHIN_S``.
+    #: Sends requests to peers, with a timeout of ``ASK_WITHIN_S``.
     asker: Requester
-    #: Returns the nodes that may remember more spans of a trace.
+    #: Returns the nodes that may hold more spans of a trace.
     peers: Callable[[], Sequence[NodeId]]
 
     async def listed(self, query: Mapping[str, str]) -> TracesView:
+        """List the traces that a query selects. Raises Malformed if the query is invalid."""
         for name in query:
             if name not in ("order", "limit", "document"):
-                raise Malformed("unknown parameter; use order, limit or document")
-        order, limit = query.get("order", "newest"), query.get("limit", str(_LIMIT))
+                raise Malformed("unknown query parameter; use order, limit or document")
+        order, limit = query.get("order", "newest"), query.get("limit", str(_LIMIT_DEFAULT))
         if order not in ("newest", "slowest"):
             raise Malformed("order must be newest or slowest")
         if not (limit.isascii() and limit.isdigit() and 1 <= int(limit) <= _LIMIT_MAX):
             raise Malformed(f"limit must be a number from 1 to {_LIMIT_MAX}")
-        silent: list[NodeId] = []
+        unresponsive: list[NodeId] = []
         if "document" in query:
-            found, silent = await self._of_document(document_id_in(query["document"]))
-            traces = [summary(spans, whole=True) for spans in found]
+            matches, unresponsive = await self._document_traces(document_id_in(query["document"]))
+            traces = [summary(spans, with_spans=True) for spans in matches]
         else:
             traces = [summary(spans) for spans in self.tracer.store.traces()]
-        traces.sort(key=lambda one: one.started_us if order == "newest" else one.duration_us)
-        return TracesView(self.tracer.node, traces[::-1][: int(limit)], list(map(str, silent)))
+        traces.sort(key=lambda trace: trace.started_us if order == "newest" else trace.duration_us)
+        return TracesView(
+            self.tracer.node, traces[::-1][: int(limit)], list(map(str, unresponsive))
+        )
 
     async def trace(self, text: str) -> TracesView:
+        """Collect one trace from all nodes. Raises Malformed if the trace id is invalid."""
         trace_id = bytes.fromhex(text) if _TRACE_ID.fullmatch(text) else None
         if trace_id is None:
             raise Malformed("a trace id must have 32 hexadecimal digits, in lower case")
-        spans, silent = await self._gather(self.peers(), [[trace_id], b""])
-        traces = [summary(spans, whole=True)] if spans else []
-        return TracesView(self.tracer.node, traces, list(map(str, silent)))
+        spans, unresponsive = await self._collect_spans(self.peers(), [[trace_id], b""])
+        traces = [summary(spans, with_spans=True)] if spans else []
+        return TracesView(self.tracer.node, traces, list(map(str, unresponsive)))
 
-    async def _of_document(self, document_id: DocumentId) -> tuple[list[list[Span]], list[NodeId]]:
-        """Find the traces that concern a document, and the nodes that did not answer.
+    async def _document_traces(
+        self, document_id: DocumentId
+    ) -> tuple[list[list[Span]], list[NodeId]]:
+        """Return the traces that involve a document, and the nodes that did not respond.
 
-        This takes two rounds: a node that only took part in a trace may not know its document.
+        This takes two rounds, because a node that only served an RPC may not know the trace's
+        document.
         """
-        about, silent = await self._gather(self.peers(), [[], document_id])
-        trace_ids = list(dict.fromkeys(span.trace_id for span in about))[:TRACES_MAX]
-        answering = [peer for peer in self.peers() if peer not in silent]
-        spans, silent_now = await self._gather(answering, [trace_ids, b""])
+        matching, unresponsive = await self._collect_spans(self.peers(), [[], document_id])
+        trace_ids = list(dict.fromkeys(span.trace_id for span in matching))[:TRACES_MAX]
+        responding = [peer for peer in self.peers() if peer not in unresponsive]
+        spans, newly_unresponsive = await self._collect_spans(responding, [trace_ids, b""])
         by_trace: dict[bytes, list[Span]] = {}
         for span in spans:
             by_trace.setdefault(span.trace_id, []).append(span)
-        return list(by_trace.values()), [*silent, *silent_now]
+        return list(by_trace.values()), [*unresponsive, *newly_unresponsive]
 
-    async def _gather(
+    async def _collect_spans(
         self, peers: Sequence[NodeId], fields: Fields
     ) -> tuple[list[Span], list[NodeId]]:
-        """Collect the spans of this process and of peers, and the peers that did not answer."""
-        answers = await self.asker.send_all(peers, Op.TRACES, fields)
-        silent = [peer for peer, answer in answers if isinstance(answer, Lost)]
+        """Return the matching spans of this process and its peers, and the unresponsive peers."""
+        responses = await self.asker.send_all(peers, Op.TRACES, fields)
+        unresponsive = [peer for peer, response in responses if isinstance(response, Lost)]
         spans = spans_for(self.tracer, fields)
-        for _, answer in answers:
-            if not isinstance(answer, Lost):
-                spans += spans_from_wire(answer)
+        for _, response in responses:
+            if not isinstance(response, Lost):
+                spans += spans_from_wire(response)
         by_id = {span.span_id: span for span in spans}
-        return sorted(by_id.values(), key=lambda span: (span.started_us, span.span_id)), silent
+        return sorted(
+            by_id.values(), key=lambda span: (span.started_us, span.span_id)
+        ), unresponsive
 
 
 def document_id_in(text: str) -> DocumentId:
@@ -102,21 +111,22 @@ def document_id_in(text: str) -> DocumentId:
     return document_id
 
 
-def summary(spans: Sequence[Span], *, whole: bool = False) -> TraceView:
+def summary(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
+    """Build the view of a trace from its spans. The spans themselves are included on request."""
     known = {span.span_id for span in spans}
     by_start = sorted(spans, key=lambda span: span.started_us)
-    first = next((span for span in by_start if span.parent_id not in known), by_start[0])
+    root = next((span for span in by_start if span.parent_id not in known), by_start[0])
     documents = dict.fromkeys(span.document for span in by_start if span.document is not None)
     return TraceView(
-        trace_id=first.trace_id.hex(),
-        name=first.name,
-        node=first.node,
-        started_us=first.started_us,
-        duration_us=first.duration_us,
+        trace_id=root.trace_id.hex(),
+        name=root.name,
+        node=root.node,
+        started_us=root.started_us,
+        duration_us=root.duration_us,
         error=next((span.error for span in by_start if span.error), None),
         span_count=len(spans),
         nodes=list(dict.fromkeys(span.node for span in by_start)),
-        documents=[str(one) for one in documents],
+        documents=[str(document) for document in documents],
         spans=[
             SpanView(
                 span_id=span.span_id.hex(),
@@ -129,6 +139,6 @@ def summary(spans: Sequence[Span], *, whole: bool = False) -> TraceView:
                 error=span.error or None,
                 attributes=dict(span.attributes),
             )
-            for span in (spans if whole else ())
+            for span in (spans if with_spans else ())
         ],
     )

@@ -1,11 +1,18 @@
-"""The data that nodes report to operators. Nodes fill it in; commands and the console display it.
+"""The data that nodes report to operators, and the diagnosis of a cluster from that data.
+
+This package does no IO and imports no part of a running node. Lower layers can therefore fill in
+its types, and the ``stele`` command starts quickly. ``kvnode.admin`` serves the data over HTTP.
 
     nodes.py        the responses of a node's admin API
-    cluster.py      node states and replication lag, derived from all responses
     layout.py       the plan and progress of a layout change
-    traces.py       traces, joined across nodes
+    traces.py       traces, merged across nodes
     rates.py        request rates and latency percentiles
     backup.py       the messages of backups and restores
+    erasure.py      the request and the receipt of an erasure
+
+    cluster.py      node states and replication lag, derived from all responses
+    poller.py       the state of repeated polling, for the console and live commands
+    doctor.py       the findings and the overall state of a cluster
     tables.py       tables that both the console and commands show
 
     findings.py     problems as data, and their conversion into messages

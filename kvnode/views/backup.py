@@ -1,10 +1,10 @@
-"""The requests and responses of backup and restore, and a record as a line of JSON.
+"""The messages of backup and restore, and the JSON line that stores a record in a backup.
 
 Backup messages are MessagePack, because they are mostly digests and encoded lines. A node responds
 with one limited page, and with the position at which to continue.
 
-Fields have the names and meanings of ``kvnode.record``. Absent parts are omitted: a document that
-was never deleted has no ``deleted_at_ms``, and a bare tombstone has no ``content``.
+A line's fields have the meanings given in ``kvnode.record``. Absent parts are omitted: a document
+that was never deleted has no ``deleted_at_ms``, and a bare tombstone has no ``content``.
 
 Token revocations and tenant quotas are entries with a key and a value. Of two values for a key, the
 greater wins. Only nodes interpret entries (``kvnode.replica.access``).
@@ -18,42 +18,42 @@ import msgspec
 
 #: Families of records, as in ``kvnode.codec``.
 LASTING, EXPIRING, DELETED = range(3)
-#: Partitions whose trees one question may ask for.
+#: The limit on partitions per request for Merkle trees.
 TREES_MAX: Final = 64
-#: Ids of which one question may ask what all owners have.
+#: The limit on ids per request for records.
 IDS_MAX: Final = 128
-#: Entries that one request may bring to a node.
+#: The limit on token and quota entries per restore request.
 ENTRIES_MAX: Final = 1_000
-#: The most lines that a batch may have.
+#: The limit on lines per restore batch.
 LINES_MAX: Final = 256
-#: The limit of a request body on the operations listener. It holds a batch with one document of
-#: the largest size in Base64.
+#: The size limit of a request body on the operations port. It fits a batch with one document of the
+#: largest size in Base64.
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
-#: ``kvnode.record.V1_CONTENT_BYTES_MAX``, which views can't import.
+#: A copy of ``kvnode.record.V1_CONTENT_BYTES_MAX``, which this layer cannot import.
 V1_CONTENT_BYTES_MAX: Final = 2048
-#: The key of the entry that says how old the latest backup is.
+#: The key of the entry that records the time of the latest backup.
 BACKUP_KEY: Final = b"b"
 
 Entry = tuple[bytes, bytes]
 
 
 class Line(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that a cluster knows of one document. The last line of an id counts."""
+    """One document's record in a backup. If an id has several lines, the last one applies."""
 
     #: The id under which the document is stored; see ``kvnode.topology.ids``, rule 4.
     id: str
     content: str | None = None
     created_at_ms: int = 0
-    #: 0: never.
+    #: 0 if the document never expires.
     expires_at_ms: int = 0
-    #: Of the body that came with an idempotency key, in hexadecimal digits.
+    #: The fingerprint of a keyed create's request body, in hexadecimal.
     fingerprint: str = ""
-    #: The SHA-256 of the content, in hexadecimal digits; left out if it is just that.
+    #: The stored checksum in hexadecimal; omitted if it equals the SHA-256 of ``content``.
     checksum: str = ""
     deleted_at_ms: int | None = None
-    #: When the deletion may be forgotten.
+    #: When the tombstone may be purged.
     delete_at_ms: int = 0
-    #: The cluster has forgotten the document, after its deletion. Nothing else is known of it.
+    #: Whether the document was deleted and its tombstone purged. No other field is set then.
     purged: bool = False
     #: Set if ``content`` is not the text itself. Content that is not UTF-8 needs it.
     encoding: Literal["base64"] | None = None
@@ -76,7 +76,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def ends_at_ms(self) -> int:
-        """When the document expires or, after an ordinary delete, may be purged. 0: never."""
+        """When the document expires or, after an ordinary delete, may be purged (0 = never)."""
         if self.deleted_at_ms is None:
             return self.expires_at_ms
         return 0 if self.erased else self.delete_at_ms
@@ -88,25 +88,25 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class About(msgspec.Struct, frozen=True):
-    """Answer of ``GET /admin/backup``: what a backup must know of the cluster."""
+    """Response to ``GET /admin/backup``: the cluster parameters that a backup needs."""
 
     node: str
     region: str
     cluster_id: str
     partitions: int
-    #: The length of a bucket of records that end.
+    #: The time range that one bucket of expiring or deleted records covers.
     bucket_ms: int
-    #: How many of a partition's owners in one region are a majority.
+    #: The size of a majority of a partition's replicas in one region.
     quorum: int
-    #: How many records a partition has, about.
+    #: The approximate number of records per partition.
     records: int
-    #: The region of each member, without regions that were given up.
+    #: The region of each member, except in regions that were declared gone.
     members: dict[str, str]
-    #: Recognises the cluster's secret, on which the ids of tenants depend.
+    #: Identifies the cluster's secret, from which the stored ids of tenants' documents derive.
     secret_id: str
     #: The node's clock.
     now_ms: int
-    #: What the node knows of tokens and tenants; None: its release does not tell.
+    #: The node's token and quota entries; None from older releases.
     access: list[Entry] | None = None
     #: The newest record version that the cluster may store.
     record_version: int = 1
@@ -114,30 +114,33 @@ class About(msgspec.Struct, frozen=True):
     content_bytes_max: int = V1_CONTENT_BYTES_MAX
 
 
-def joined(*books: Iterable[Entry] | None) -> list[Entry] | None:
-    """All that several books say; None if there is none."""
-    known = [book for book in books if book is not None]
+def joined(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
+    """Merge lists of token and quota entries, keeping the greatest value for each key.
+
+    Returns None if every list is None.
+    """
+    known = [entries for entries in entry_lists if entries is not None]
     newest: dict[bytes, bytes] = {}
-    for key, value in (entry for book in known for entry in book):
+    for key, value in (entry for entries in known for entry in entries):
         newest[key] = max(value, newest.get(key, b""))
     return sorted(newest.items()) if known else None
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Leaves of a partition's hash tree that stand side by side, or one of its buckets."""
+    """A range of adjacent leaves in a partition's Merkle tree, or one of its time buckets."""
 
     partition: int
     family: int
-    #: The first leaf, or the bucket.
+    #: The number of the first leaf, or of the bucket.
     number: int
     count: int = 1
 
 
 class AskTrees(msgspec.Struct, tag="trees", frozen=True):
-    """Asks for the digests of partitions. Answered with ``Trees``."""
+    """A request for the Merkle tree digests of some partitions. The response is ``Trees``."""
 
     partitions: Annotated[list[int], msgspec.Meta(max_length=TREES_MAX)]
-    #: Whether those of leaves are wanted as well, which are most of them.
+    #: Whether to include the leaves' digests, which make up most of a response.
     leaves: bool
 
 
@@ -145,51 +148,53 @@ class Tree(msgspec.Struct, frozen=True, array_like=True):
     """The digests of one partition on one node."""
 
     partition: int
-    #: Whether the node is an owner that believes its copy. If not, it tells no digests.
+    #: Whether the node is a replica that is not fenced. Other nodes send no digests.
     serves: bool
-    #: Whether it has records here that it does not believe.
+    #: Whether the node has records of this partition but is fenced.
     doubted: bool
-    #: Whether the node keeps writes for other nodes here.
+    #: Whether the node holds hints for this partition.
     hinted: bool
     #: The digest of each leaf, 8 bytes each.
     leaves: bytes = b""
-    #: Family, number and digest of each bucket that is not over.
+    #: The family, number and digest of each bucket whose time has not passed.
     buckets: list[tuple[int, int, int]] = []
-    #: The first buckets that are not over.
+    #: For each family, the first bucket whose time has not passed.
     first_expiring: int = 0
     first_deleted: int = 0
 
 
 class Trees(msgspec.Struct, frozen=True):
+    """The response to ``AskTrees``."""
+
     trees: list[Tree]
 
 
 class AskPage(msgspec.Struct, tag="page", frozen=True):
-    """Asks for the records in some places, in order. Answered with ``Rows``."""
+    """A request for the records in some leaves or buckets, in order. The response is ``Rows``."""
 
     places: list[Place]
-    #: Go on behind this id, in the first place.
+    #: Continue after this id, in the first of ``places``.
     after: bytes = b""
-    #: Whether the lines are wanted, or digests alone.
+    #: Whether to include each record's line, or only its digest.
     lines: bool = False
     #: The newest record version that the sender understands.
     record_version: int = 1
 
 
 class AskHinted(msgspec.Struct, tag="hinted", frozen=True):
-    """Asks for what a node keeps for others and does not have itself. Answered with ``Rows``."""
+    """A request for the records that a node holds only as hints. The response is ``Rows``."""
 
     partition: int
-    #: Go on behind the hint for this node and id.
+    #: Continue after the hint with this target node and this id.
     target: str = ""
     after: bytes = b""
 
 
 class AskRecords(msgspec.Struct, tag="records", frozen=True):
-    """Asks what all owners know of some ids. Answered with ``Rows``."""
+    """A request for some records, merged from all their replicas. The response is ``Rows``."""
 
     ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_MAX)]
-    #: The backup has these documents, and they were not deleted before this time. 0: not known.
+    #: The backup has these documents as live at this time (0 = unknown).
     alive_ms: int = 0
     #: The newest record version that the sender understands. From 2 on it also understands
     #: ``Rows.skipped``.
@@ -200,25 +205,26 @@ Question = AskTrees | AskPage | AskHinted | AskRecords
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
-    """A record: its digest, and the leaf or the bucket that it belongs to."""
+    """One record's id and digest, and the leaf or bucket to which it belongs."""
 
     id: bytes
     digest: int
     family: int
     number: int
-    #: ``Line`` as JSON, if it was asked for.
+    #: The record as a ``Line`` in JSON, if lines were requested.
     line: bytes = b""
 
 
 class Rows(msgspec.Struct, frozen=True):
-    """Some records, and where to go on."""
+    """One page of records, and the position at which to continue."""
 
     rows: list[Row]
-    #: Ids that most owners in each region say they don't know, and nobody knows.
+    #: Ids that a majority of replicas in each region reported as unknown, and that no replica has.
     absent: list[bytes] = []
-    #: The same, but they can't have been deleted: no deletion was forgotten since they lived.
+    #: Ids that are just as unknown but cannot have been deleted, because no tombstone was purged
+    #: since ``AskRecords.alive_ms``.
     lost: list[bytes] = []
-    #: What to ask next: the places that are left, and the id (and target) behind which to go on.
+    #: The next request's position: the remaining places, and the target and id to continue after.
     places: list[Place] = []
     target: str = ""
     after: bytes = b""
@@ -227,43 +233,44 @@ class Rows(msgspec.Struct, frozen=True):
 
 
 def backup_entry(complete_to_ms: int) -> Entry:
-    """What tells nodes that a whole backup has everything from before a time."""
+    """Build the entry that records a complete backup of all writes before a time."""
     return BACKUP_KEY, (complete_to_ms // 1000).to_bytes(8, "big")
 
 
-# What ``stele restore`` sends to a node, and what the node answers. Both are JSON.
+# The request and response of ``stele restore``. Both are JSON.
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Some documents of a backup. The node must be an owner of each."""
+    """Body of ``POST /admin/restore``: documents for which the receiving node is a replica."""
 
     lines: list[Line]
-    #: The backup has every deletion that was acknowledged before this time. 0: it may lack some.
+    #: The backup has every delete that was acknowledged before this time (0 = it may lack some).
     complete_to_ms: int = 0
 
 
 class Restored(msgspec.Struct):
-    """What became of a batch. Each document is counted once, or else it was missed."""
+    """The result of restoring a batch. Each document is counted in exactly one field."""
 
     #: Documents that this cluster did not have.
     restored: int = 0
-    #: Documents that it has already.
+    #: Documents that this cluster already had.
     known: int = 0
-    #: Deletions.
+    #: Tombstones.
     deletions: int = 0
-    #: Documents that live in the backup and were deleted here.
+    #: Documents that are live in the backup but were deleted in this cluster.
     still_deleted: int = 0
-    #: Documents whose time to live has passed, and deletions that may be forgotten.
+    #: Documents whose TTL has passed, and tombstones that may already be purged.
     ended: int = 0
-    #: Documents that may have been deleted here, and the deletion forgotten since.
+    #: Documents that were not restored, because this cluster may have deleted and purged them.
     held_back: int = 0
-    #: Too few owners could take these; the same batch may be sent again.
+    #: Documents that too few replicas accepted. The same batch may be sent again.
     missed: int = 0
-    #: Why some were missed.
+    #: Why documents were missed.
     reason: str = ""
-    #: Whether the node's disk is full. Other owners would send the documents there all the same.
+    #: Whether the node's disk is full. Retrying on another replica would still write to this node.
     is_full: bool = False
 
     def add(self, other: "Restored") -> None:
+        """Add another batch's counts to this result, except for missed documents."""
         for name in ("restored", "known", "deletions", "still_deleted", "ended", "held_back"):
             setattr(self, name, getattr(self, name) + getattr(other, name))

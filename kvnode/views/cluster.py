@@ -21,7 +21,7 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.findings import Finding, Severity, found
 from kvnode.views.nodes import DrainState, NodeStatus, RegionSeen
 
-#: Name of the load balancer among the processes of a local cluster; no node may have it.
+#: The load balancer's name among the processes of a local cluster. No node may use this name.
 EDGE: Final = "edge"
 #: Replication lag above this is reported. A large region takes a few seconds to agree on its
 #: watermark (``kvnode.services.regions.watermark_tree``).
@@ -29,7 +29,7 @@ BEHIND_S: Final = 15.0
 
 
 class ProcessSeen(Protocol):
-    """A node's process, if it runs on the machine of the command."""
+    """A node's process, if it runs on the same machine as the ``stele`` command."""
 
     @property
     def pid(self) -> int: ...
@@ -44,19 +44,19 @@ class NodeState(Enum):
     #: Not a member of its region: it has not joined yet, or it has left.
     OUTSIDE = "outside"
     NOT_READY = "not ready"
-    #: Its operations listener does not answer, though the process or its host may run.
+    #: Its operations port does not respond, although the process or its host may be running.
     SILENT = "silent"
     DOWN = "down"
 
 
 class NodeView(msgspec.Struct, frozen=True):
-    """One node, as a command or the console sees it."""
+    """The state of one node, as a command or the console has determined it."""
 
     node: NodeSettings
     state: NodeState
-    #: The node's answer to ``GET /admin/status``; None if it gave none.
+    #: The node's response to ``GET /admin/status``; None if it did not respond.
     status: NodeStatus | None = None
-    #: Why it is not ready; None if it is.
+    #: Why the node is not ready; None if it is ready.
     trouble: Finding | None = None
     process: ProcessSeen | None = None
 
@@ -84,27 +84,31 @@ def answered(
         # It is not ready only because it was taken out of service.
         trouble = found(status.stage.value, node.id)
     elif any(
-        one.code == "clock" and one.severity is Severity.CRITICAL for one in status.findings or ()
+        finding.code == "clock" and finding.severity is Severity.CRITICAL
+        for finding in status.findings or ()
     ):
         trouble = found("not-ready", node.id, reasons=status.reasons, kind="clock")
     return NodeView(node, state, status, trouble, process)
 
 
 class EdgeView(msgspec.Struct, frozen=True):
-    """The load balancer of a local cluster, as a command sees it."""
+    """The state of a local cluster's load balancer."""
 
     url: str
-    #: It is not ready if it runs and no node takes requests.
+    #: NOT_READY means that the load balancer runs but has no healthy node.
     state: NodeState
     process: ProcessSeen | None = None
-    #: Ids of the nodes that it sends requests to.
+    #: The ids of the nodes to which it sends requests.
     rotation: list[str] = []
-    #: Why it is not ready; None if it is.
+    #: Why the load balancer is not ready; None if it is ready.
     trouble: Finding | None = None
 
 
 def gone_regions(views: Sequence[NodeView]) -> list[str]:
-    return list(dict.fromkeys(one for view in views if view.status for one in view.status.gone))
+    """Return the regions that any responding node reports as declared gone."""
+    return list(
+        dict.fromkeys(region for view in views if view.status for region in view.status.gone)
+    )
 
 
 class Pair(msgspec.Struct, frozen=True):
@@ -112,20 +116,21 @@ class Pair(msgspec.Struct, frozen=True):
 
     source: str
     target: str
-    #: All that was written in ``source`` before this time is in ``target``; None: no node there
-    #: knows.
+    #: All writes that ``source`` accepted before this time have reached ``target``. None if no node
+    #: of ``target`` knows the watermark.
     watermark_ms: int | None
     lag_s: float | None
     #: The node of ``source`` whose watermark is the oldest.
     slowest: str | None
-    #: Writes that are yet to be sent, the used share of the fullest outbox, and partitions to
-    #: compare in place of writes that were dropped.
+    #: The number of queued writes.
     waiting: int
+    #: The used share of the fullest outbox.
     fullness: float
+    #: Partitions with a pending anti-entropy repair, because queued writes were dropped.
     comparisons_owed: int
-    #: Since when ``source`` is cut off (rule 3); None: it is not.
+    #: Since when no node of ``source`` can reach ``target``; None if some node can.
     cut_off_since_ms: int | None
-    #: Nodes of ``source`` that reach no node of ``target``, though others may.
+    #: The nodes of ``source`` that cannot reach any node of ``target``.
     cut_off: list[str]
 
     @property
@@ -139,42 +144,44 @@ def region_pairs(views: Sequence[NodeView]) -> list[Pair]:
     """Return the replication state for each ordered pair of active regions."""
     gone = gone_regions(views)
     # By region and node, that node's view of the other regions.
-    said: dict[str, dict[str, Mapping[str, RegionSeen]]] = {}
+    reports: dict[str, dict[str, Mapping[str, RegionSeen]]] = {}
     for view in views:
         if view.node.region not in gone:
-            of_others = view.status.regions if view.status else {}
-            said.setdefault(view.node.region, {})[view.node.id] = of_others
+            other_regions = view.status.regions if view.status else {}
+            reports.setdefault(view.node.region, {})[view.node.id] = other_regions
     return [
-        _pair(source, target, here, there)
-        for source, here in said.items()
-        for target, there in said.items()
+        _replication_state(source, target, at_source, at_target)
+        for source, at_source in reports.items()
+        for target, at_target in reports.items()
         if source != target
     ]
 
 
-def _pair(
+def _replication_state(
     source: str,
     target: str,
-    here: Mapping[str, Mapping[str, RegionSeen]],
-    there: Mapping[str, Mapping[str, RegionSeen]],
+    at_source: Mapping[str, Mapping[str, RegionSeen]],
+    at_target: Mapping[str, Mapping[str, RegionSeen]],
 ) -> Pair:
-    heard = (its[source] for its in there.values() if source in its)
-    best = max(heard, key=lambda seen: seen.watermark_ms or 0, default=None)
-    own = {node: its[target] for node, its in here.items() if target in its}
+    inbound = (regions[source] for regions in at_target.values() if source in regions)
+    latest = max(inbound, key=lambda link: link.watermark_ms or 0, default=None)
+    outbound = {node: regions[target] for node, regions in at_source.items() if target in regions}
     cut_off = {
-        node: seen.cut_off_since_ms
-        for node, seen in own.items()
-        if seen.cut_off_since_ms is not None
+        node: link.cut_off_since_ms
+        for node, link in outbound.items()
+        if link.cut_off_since_ms is not None
     }
     return Pair(
         source,
         target,
-        watermark_ms=best.watermark_ms if best else None,
-        lag_s=best.lag_s if best else None,
-        slowest=best.slowest if best else None,
-        waiting=sum(seen.waiting for seen in own.values()),
-        fullness=max((seen.fullness for seen in own.values()), default=0.0),
-        comparisons_owed=sum(seen.comparisons_owed for seen in own.values()),
-        cut_off_since_ms=max(cut_off.values()) if cut_off and len(cut_off) == len(own) else None,
+        watermark_ms=latest.watermark_ms if latest else None,
+        lag_s=latest.lag_s if latest else None,
+        slowest=latest.slowest if latest else None,
+        waiting=sum(link.waiting for link in outbound.values()),
+        fullness=max((link.fullness for link in outbound.values()), default=0.0),
+        comparisons_owed=sum(link.comparisons_owed for link in outbound.values()),
+        cut_off_since_ms=max(cut_off.values())
+        if cut_off and len(cut_off) == len(outbound)
+        else None,
         cut_off=list(cut_off),
     )

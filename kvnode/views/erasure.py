@@ -6,24 +6,26 @@ import msgspec
 
 
 class EraseRequest(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """Names a document by exactly one of ``id`` and ``key``."""
+    """Body of ``POST /admin/erase``. It must have exactly one of ``id`` and ``key``."""
 
     id: str | None = None
     key: str | None = None
     tenant: str = ""
-    #: Who requests it. In a secure cluster, the operator's authenticated name is used instead.
+    #: The requesting user, for the log. A secure cluster uses the authenticated name instead.
     by: str = ""
     #: From an earlier receipt, to poll that erasure instead of starting another.
     erased_at_ms: int | None = None
 
 
 class NodeReceipt(msgspec.Struct):
+    """The progress or result of an erasure on one node."""
+
     node: str
     region: str
-    #: "confirmed": no file of the node has the content. "partial": its database does not, but a
-    #: directory in ``set_aside`` may.
+    #: "confirmed": no file on the node contains the content. "partial": the database is clean, but
+    #: a directory in ``set_aside`` may still contain it.
     state: Literal["confirmed", "partial", "running", "failed", "unreachable"]
-    #: When the node had rewritten its files, in UTC on its own clock.
+    #: When the node finished rewriting its files, in UTC on its own clock.
     completed_at: str | None = None
     #: The kinds of rows that still had the content when the node received the request.
     removed_from: list[str] = []
@@ -34,6 +36,8 @@ class NodeReceipt(msgspec.Struct):
 
 
 class Receipt(msgspec.Struct):
+    """Response to ``POST /admin/erase``: the state of an erasure on all nodes."""
+
     cluster_id: str
     id: str
     tenant: str

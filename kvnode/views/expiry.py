@@ -14,21 +14,23 @@ class EndingCertificate(msgspec.Struct, frozen=True):
     #: Which certificate: ``node``, ``operator``, ``authority``, ``clients`` (the one under [tls])
     #: or ``refused`` (replacement files that cannot be loaded).
     of: str
-    #: The problem, as a sentence that follows the name of the process.
+    #: The problem, phrased to follow the name of the process.
     what: str
     has_ended: bool
 
 
-def ending(of: str, has: str, left_s: float, warned_s: float) -> EndingCertificate | None:
-    """Return a warning if a certificate expires within ``warned_s`` or has expired.
+def ending(
+    kind: str, phrase: str, left_s: float, warning_period_s: float
+) -> EndingCertificate | None:
+    """Return a warning if a certificate has expired, or expires within ``warning_period_s``.
 
-    ``has`` starts the sentence, as in "has a certificate".
+    ``phrase`` starts the warning's text, as in "has a certificate".
     """
     if left_s <= 0:
-        return EndingCertificate(of, f"{has} that has expired", True)
-    if left_s < warned_s:
+        return EndingCertificate(kind, f"{phrase} that has expired", True)
+    if left_s < warning_period_s:
         days = counted(round(left_s / 86_400), "day")
-        return EndingCertificate(of, f"{has} that expires in {days}", False)
+        return EndingCertificate(kind, f"{phrase} that expires in {days}", False)
     return None
 
 

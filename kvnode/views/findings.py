@@ -27,9 +27,9 @@ class Finding(msgspec.Struct, frozen=True):
     #: Not a ``Code``, because a node of a newer release may report one that is unknown here.
     code: str
     severity: Severity
-    #: The subjects: node ids, or names such as ``region b`` and ``edge``.
+    #: What the finding is about: node ids, or names such as ``region b`` and ``edge``.
     nodes: list[str]
-    #: See ``kvnode.views.templates.Values``.
+    #: The details that the message needs (``kvnode.views.templates.Values``).
     values: dict[str, Any] = {}
 
     @property
@@ -42,7 +42,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Message(NamedTuple):
-    """A finding in words: its subjects, its symptom and the advice."""
+    """The text of a finding: its subjects, its symptom and the advice."""
 
     about: str
     what: str
@@ -112,7 +112,10 @@ def _distinct(values: Iterable[object]) -> object:
 
 
 def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
-    """Put a finding into words. Commands address the default cluster unless ``style`` is given."""
+    """Format a finding as a message.
+
+    Suggested commands address the default cluster unless ``style`` is given.
+    """
     try:
         message = _render(finding)
     except (LookupError, TypeError, ValueError):

@@ -1,4 +1,4 @@
-"""Formats names, counts, durations, sizes and times for people."""
+"""Formats names, counts, durations, sizes and times for display."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -39,5 +39,5 @@ def size(size_bytes: float) -> str:
 
 
 def moment(wall_ms: int) -> str:
-    """Format a Unix time in milliseconds as a UTC date and time, without naming the zone."""
+    """Format a Unix time in milliseconds as ``YYYY-MM-DD HH:MM:SS`` in UTC."""
     return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}"

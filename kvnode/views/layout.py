@@ -27,7 +27,7 @@ IN_WORDS: Final[Mapping[Phase, str]] = {
 
 
 class MemberShare(msgspec.Struct, frozen=True):
-    """How many partitions one node owns, before a change of owners and after it."""
+    """How many partitions one node stores now, and after the layout change."""
 
     id: str
     zone: str
@@ -36,7 +36,7 @@ class MemberShare(msgspec.Struct, frozen=True):
     at_end: int
     joining: bool = False
     leaving: bool = False
-    #: Partitions that a planned change would bring it and take from it.
+    #: The numbers of partitions that the node would gain and lose in a planned change.
     gained: int = 0
     lost: int = 0
 
@@ -54,6 +54,7 @@ class RegionLayout(msgspec.Struct, frozen=True):
 
     @property
     def is_stable(self) -> bool:
+        """Whether no layout change is in progress."""
         return self.phase == Phase.STABLE.name.lower()
 
     @property
@@ -72,9 +73,9 @@ class Staged(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return bool(self.add or self.remove or self.weights)
 
     def joined(self, more: "Staged") -> "Staged":
-        """These changes together with ``more``, which wins where both name the same node.
+        """Return these changes combined with ``more``, which wins if both name the same node.
 
-        To remove a node that is only staged to be added cancels the addition.
+        Removing a node that is only staged to be added cancels the addition.
         """
         added = {node.node_id: node for node in (*self.add, *more.add)}
         removed = dict.fromkeys((*self.remove, *more.remove))
@@ -96,24 +97,24 @@ class LayoutView(msgspec.Struct):
 
     node: str
     region: str
-    #: The only node at which a change of this region can begin.
+    #: The only node that can start a layout change in this region.
     begins_at: str
     #: Why this node is not an active member: it is joining or leaving. Empty if it is active.
     outside: str
     regions: dict[str, RegionLayout]
-    #: Replicas that the whole change of this region moves.
+    #: The number of replicas that this region's layout change moves in total.
     moves_total: int
-    #: How long the present phase has lasted, and how much of its part this node has done.
+    #: How long the current phase has lasted. ``done`` and ``total`` are this node's progress in it.
     phase_s: float
     done: int
     total: int
-    #: Members that have not finished the phase: by node id, what is missing.
+    #: By node id, why a member has not finished the phase.
     waits_for: dict[str, str]
     #: Descriptions of the data that this node has yet to hand over.
     held_back: list[str]
     #: Nodes of other regions that may not know this region's layout yet.
     unaware: list[str]
-    #: For how long this node has seen no progress; 0: there is some.
+    #: Seconds since this node last saw progress (0 = the change is progressing).
     still_s: float
     staged: Staged = Staged()
 
@@ -123,12 +124,12 @@ class LayoutView(msgspec.Struct):
 
 
 class PlanView(msgspec.Struct, frozen=True):
-    """Response to ``POST /admin/layout/plan``: what a commit would do. It changes nothing."""
+    """Response to ``POST /admin/layout/plan``: the effects of committing the staged changes."""
 
     region: str
-    #: Epoch of the layout that would be changed. The commit must name it.
+    #: The epoch of the layout that would be changed. The commit must specify it.
     epoch: int
-    #: Replicas that would be moved, and the steps of four phases that this takes.
+    #: The replicas that would move, and the number of steps needed. Each step has four phases.
     moves: int
     steps: int
     partitions: int
@@ -142,72 +143,75 @@ class CommitRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def shown(layout: Layout) -> RegionLayout:
+    """Convert a layout into its admin API representation."""
     return RegionLayout(
         region=layout.region,
         epoch=layout.epoch,
         phase=layout.phase.name.lower(),
         in_words=IN_WORDS[layout.phase],
         moves_left=0 if layout.is_stable else layout.moves_left(),
-        members=_shares(layout, layout.new if layout.is_stable else layout.ring().owners),
+        members=_member_shares(layout, layout.new if layout.is_stable else layout.ring().owners),
     )
 
 
 def planned(before: Layout, first: Layout) -> PlanView:
-    """What a change would do, given the present layout and the first layout of the change."""
+    """Compute the plan of a change from the current layout and the change's first layout."""
     gained: Counter[NodeId] = Counter()
     lost: Counter[NodeId] = Counter()
-    moved_of_partition = [0]
-    for own, target in zip(before.new, first.target, strict=True):
-        gaining = [node for node in target if node not in own]
+    moves_by_partition = [0]
+    for current, target in zip(before.new, first.target, strict=True):
+        gaining = [node for node in target if node not in current]
         gained.update(gaining)
-        lost.update(node for node in own if node not in target)
-        moved_of_partition.append(len(gaining))
+        lost.update(node for node in current if node not in target)
+        moves_by_partition.append(len(gaining))
     return PlanView(
         region=before.region,
         epoch=before.epoch,
-        moves=sum(moved_of_partition),
-        steps=max(moved_of_partition),
+        moves=sum(moves_by_partition),
+        steps=max(moves_by_partition),
         partitions=before.partitions,
         nodes=[
-            replace(one, gained=gained[NodeId(one.id)], lost=lost[NodeId(one.id)])
-            for one in _shares(first, before.new)
+            replace(share, gained=gained[NodeId(share.id)], lost=lost[NodeId(share.id)])
+            for share in _member_shares(first, before.new)
         ],
     )
 
 
 def unrelieved(view: PlanView) -> str:
-    """Explain why the joining nodes take no load from some others, or return "" if they do.
+    """Return a note if the joining nodes take no load off some other nodes, or "" otherwise.
 
-    With as many zones as copies, each zone has one copy of every document. Then a node shares load
-    only with nodes of its own zone.
+    With as many zones as copies, each zone has one copy of every document. A node then shares load
+    only with the nodes of its own zone.
     """
-    staying = [one for one in view.nodes if not one.leaving]
-    joining = [one for one in staying if one.joining]
-    zones = dict.fromkeys(one.zone for one in staying)
-    copies = sum(one.at_end for one in staying) / view.partitions
-    joined = {one.zone for one in joining}
-    others = [one for one in staying if one.zone not in joined]
+    staying = [member for member in view.nodes if not member.leaving]
+    joining = [member for member in staying if member.joining]
+    zones = dict.fromkeys(member.zone for member in staying)
+    copies = sum(member.at_end for member in staying) / view.partitions
+    joined_zones = {member.zone for member in joining}
+    others = [member for member in staying if member.zone not in joined_zones]
     if not joining or not others or len(zones) != copies:
         return ""
-    relieved = [one.id for one in staying if one.zone in joined and not one.joining]
-    new = listed([one.id for one in joining])
+    relieved = [
+        member.id for member in staying if member.zone in joined_zones and not member.joining
+    ]
+    joining_ids = listed([member.id for member in joining])
     relieves = "relieves" if len(joining) == 1 else "relieve"
-    whom = f"only {listed(relieved)}, in the same zone" if relieved else "no other node"
-    missing = listed([zone for zone in zones if zone not in joined])
+    beneficiaries = f"only {listed(relieved)}, in the same zone" if relieved else "no other node"
+    missing = listed([zone for zone in zones if zone not in joined_zones])
     return (
-        f"{new} {relieves} {whom}: there are as many zones as copies, so each zone holds a copy of "
-        f"every document. To relieve {listed([one.id for one in others])} too, add a node in "
-        f"{missing} or in a new zone"
+        f"{joining_ids} {relieves} {beneficiaries}: there are as many zones as copies, so each "
+        "zone holds a copy of every document. To relieve "
+        f"{listed([member.id for member in others])} too, add a node in {missing} or in a new zone"
     )
 
 
 def copies_in_one_zone(zone_count: int, copies: int) -> int:
-    """Return how many copies of a document must share a zone, at least."""
+    """Return the minimum number of a document's copies that must share a zone."""
     return -(-copies // zone_count)
 
 
 def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
-    """Warn if the leaving members make more copies share a zone than before. Else empty."""
+    """Return a warning if removing members makes more copies share a zone, or "" otherwise."""
     before = dict.fromkeys(member.zone for member in members if not member.joining)
     after = dict.fromkeys(member.zone for member in members if not member.leaving)
     if not after:
@@ -224,30 +228,33 @@ def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
 
 
 def moved(views: Sequence[LayoutView]) -> int:
-    """Replicas that are in their new places, including those filled in the present step."""
+    """Count the replicas that a layout change has moved, including those of the current step."""
     newest = max(views, key=lambda view: view.own.epoch)
     done = max(view.moves_total for view in views) - newest.own.moves_left
-    here = [view for view in views if view.own.epoch == newest.own.epoch]
+    current = [view for view in views if view.own.epoch == newest.own.epoch]
     if newest.own.phase == "fill":
-        return done + sum(view.done for view in here)
-    return done + sum(view.total for view in here) if newest.own.phase == "level" else done
+        return done + sum(view.done for view in current)
+    return done + sum(view.total for view in current) if newest.own.phase == "level" else done
 
 
 def in_words(view: LayoutView) -> str:
+    """Describe the phase of a layout change, and the nodes for which it waits."""
     waits = "; ".join(
-        f"{why}: {listed([name for name, its in view.waits_for.items() if its == why])}"
+        f"{why}: {listed([name for name, reason in view.waits_for.items() if reason == why])}"
         for why in dict.fromkeys(view.waits_for.values())
     )
     return view.own.in_words + (f" ({waits})" if waits else "")
 
 
-def _shares(layout: Layout, owners: Owners) -> list[MemberShare]:
-    now, at_end = (Counter(chain.from_iterable(each)) for each in (owners, layout.target))
+def _member_shares(layout: Layout, owners: Owners) -> list[MemberShare]:
+    now, at_end = (
+        Counter(chain.from_iterable(assignment)) for assignment in (owners, layout.target)
+    )
     return [
         MemberShare(
-            *(one.id, one.zone, one.weight, now[one.node_id], at_end[one.node_id]),
-            joining=one.node_id in layout.joining,
-            leaving=one.node_id in layout.leaving,
+            *(member.id, member.zone, member.weight, now[member.node_id], at_end[member.node_id]),
+            joining=member.node_id in layout.joining,
+            leaving=member.node_id in layout.leaving,
         )
-        for one in layout.members
+        for member in layout.members
     ]

@@ -21,7 +21,7 @@ from kvnode.views.traces import TraceView
 EVENTS_MAX: Final = 500
 #: The maximum length of a DNS name.
 HOST_LENGTH_MAX: Final = 253
-#: Envoy sends requests to nodes whose health check has this header only if no other node is left.
+#: If a node's health check has this header, Envoy uses the node only as a last resort.
 DEGRADED_HEADER: Final = "x-envoy-degraded"
 
 
@@ -30,9 +30,9 @@ class DrainState(Enum):
 
     SERVING = "serving"
     DRAINING = "draining"
-    #: No client sends it requests, and it has nothing left to hand on.
+    #: The node receives no client requests, and has delivered all its hints and queued writes.
     DRAINED = "drained"
-    #: Its process is about to end.
+    #: The process is shutting down.
     STOPPING = "stopping"
 
 
@@ -41,7 +41,7 @@ class Readiness(msgspec.Struct):
 
     ready: bool
     reasons: list[str] = []
-    #: Whether the node is a member of its region that was let in.
+    #: Whether the node is an active member of its region, rather than joining or leaving.
     takes_part: bool = True
 
 
@@ -50,7 +50,7 @@ class RingShare(msgspec.Struct):
 
     epoch: int
     partitions: int
-    #: Partitions of which the node keeps a copy.
+    #: The number of partitions of which the node stores a replica.
     owned: int
 
 
@@ -60,22 +60,23 @@ class MemberView(msgspec.Struct):
     id: str
     state: str
     connected: bool = True
-    #: How far the node's clock is ahead, and by how much that may be wrong; None: not known yet.
+    #: How far the member's clock is ahead, and the error of that estimate; None if not measured
+    #: yet.
     clock_ahead_s: float | None = None
     clock_error_s: float | None = None
     region: str = ""
     zone: str = ""
     address: str = ""
-    #: How long the answering node has not been connected to it; 0: it is.
+    #: Seconds since the responding node lost its connection to the member (0 = connected).
     apart_s: float | UnsetType = UNSET
-    #: These are known of nodes in the answering node's region only.
+    #: The next four fields are set only for members of the responding node's region.
     incarnation: int | UnsetType = UNSET
     heartbeat: int | UnsetType = UNSET
     ring_epoch: int | UnsetType = UNSET
-    #: How long there has been no sign of life. 0 if the answering node is connected to it.
+    #: Seconds since the member's last heartbeat (0 = connected to the responding node).
     silent_s: float | UnsetType = UNSET
-    #: Known of nodes in other regions only: everything that the node wrote before this time is
-    #: here. None: it has reported no time since the answering node started.
+    #: Set only for members of other regions: all their writes before this time have arrived. None
+    #: if the member has sent no watermark since the responding node started.
     told_ms: int | UnsetType | None = UNSET
 
 
@@ -86,7 +87,7 @@ class HintsKept(msgspec.Struct):
     bytes: int
     #: Age of the oldest hint.
     oldest_s: float = 0.0
-    #: Seconds until delivery is tried again after a failure; 0: it has not failed.
+    #: Seconds until a failed delivery is retried (0 = no delivery has failed).
     left_alone_s: float = 0.0
 
 
@@ -95,46 +96,47 @@ class StorageState(msgspec.Struct):
 
     disk_free_bytes: int
     disk_low: bool
-    #: The recent time for a durable write; 0 if nothing was written.
+    #: The recent average duration of a durable write; 0 if nothing was written.
     commit_s: float = 0.0
 
 
 class CapacityView(msgspec.Struct):
-    """Part of ``GET /admin/status``: connections and memory for clients, and what was refused."""
+    """A node's use of client connections and memory, its limits, and its rejections."""
 
     connections: int
     connections_max: int
     held_bytes: int
     held_bytes_max: int
-    #: Memory that the machine, or the process's own limit, has left; None: not known.
+    #: Free memory on the machine, or within the process's limit; None if unknown.
     memory_left_bytes: int | None
-    #: Connections and requests that were refused since the start, by what was missing.
+    #: Connections and requests rejected since start-up, by the exhausted resource.
     refused: dict[str, int]
-    #: Idle connections that were closed to make room for new ones.
+    #: Idle connections that were closed to admit new ones.
     made_room: int
-    #: Why clients were refused lately, as a sentence whose subject is the node; empty: none were.
+    #: Why clients were rejected recently, phrased to follow the node's name; empty if none were.
     trouble: str
-    #: What is missing: "connections", "memory".
+    #: The exhausted resources: "connections" or "memory".
     short_of: list[str]
 
 
 class RegionSeen(msgspec.Struct):
-    """What one node knows of another region; also part of ``GET /admin/regions``."""
+    """The state of replication between one node and another region."""
 
     connected: list[str]
     lag_s: float | None
-    #: The node there whose watermark is the oldest, and so limits that of the region.
+    #: The other region's node with the oldest watermark, which limits that region's watermark.
     slowest: str
     waiting: int
     comparisons_owed: int
-    #: All that was written there before this time is here; None: not known since the start.
+    #: All of the region's writes before this time have arrived; None if unknown since start-up.
     watermark_ms: int | None = None
-    #: Since when this node has no connection to a node there; None: it has one.
+    #: Since when this node has had no connection to the region; None while it has one.
     cut_off_since_ms: int | None = None
-    #: Used share of the outbox for that region. Beyond 1, writes are dropped and comparisons owed.
+    #: The used share of the outbox for the region. Above 1, queued writes are dropped, and their
+    #: partitions are repaired by anti-entropy instead.
     fullness: float = 0.0
     waiting_bytes: int = 0
-    #: Everything that this node wrote until so long ago has arrived there.
+    #: All of this node's writes that are older than this have reached the region.
     behind_s: float = 0.0
     #: Writes that the region has acknowledged since the node started, and their size.
     shipped: int = 0
@@ -153,61 +155,60 @@ class NodeStatus(msgspec.Struct):
     reasons: list[str]
     ring: RingShare
     members: list[MemberView]
-    #: By the id of the node that the hints are for.
+    #: By the id of the hints' target node.
     hints: dict[str, HintsKept]
     storage: StorageState
     stage: DrainState = DrainState.SERVING
     layout: LayoutView | None = None
     documents_estimate: int | None = None
-    #: Problems that don't make the node unready.
+    #: Problems that do not make the node unready.
     warnings: list[str] = []
-    #: Nodes that answer and with which this node can't talk: the reason by node id.
+    #: By node id, the reason why the handshake with a reachable peer fails.
     refused: dict[str, str] = {}
     #: The code of each of these rejections (``kvnode.views.rejections``). Older releases omit it.
     refused_codes: dict[str, str] = {}
-    #: Where hosts are that were replaced and try to come back, by the id of their node.
+    #: By node id, the address of a replaced host that is trying to rejoin.
     returned: dict[str, str] = {}
-    #: The warning that the node has too much to do; empty when it keeps up.
+    #: A warning that the event loop lags; empty if it keeps up.
     late: str = ""
-    #: The warning that the keys of the identity provider can't be read; empty when they can.
+    #: A warning that the identity provider's keys cannot be fetched; empty if they can.
     provider: str = ""
-    #: What this node knows of each other region.
+    #: The state of replication with each other region.
     regions: dict[str, RegionSeen] = {}
-    #: Regions that an operator has given up (``stele region gone``).
+    #: Regions that an operator has declared gone (``stele region gone``).
     gone: list[str] = []
-    #: Nodes that may not know yet which regions were given up.
+    #: Nodes that may not know yet which regions were declared gone.
     unaware: list[str] = []
-    #: When the node found that its files are a copy and that no other node can tell whether they
-    #: are the latest; 0: they are no such copy.
+    #: When the node detected that its data files are a copy that no peer can confirm as current; 0
+    #: otherwise.
     copied_ms: int = 0
     capacity: CapacityView | None = None
-    #: The age of the latest whole backup; None: none is known. Nodes of older releases don't tell.
+    #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
-    #: Those that end soon, or have ended.
+    #: Certificates that expire soon or have expired.
     certificates: list[EndingCertificate] = []
-    #: The share of its budget that background work has: 1 while clients do not wait.
+    #: The share of its budget that background work may use (1 = not throttled for clients).
     background_pace: float = 1.0
-    #: Whether the native core serves.
+    #: Whether the native core is in use.
     compiled: bool = False
-    #: What to do about a native core that was not built; empty if it serves.
+    #: Why the native core is missing, and how to build it; empty if it is in use.
     without_core: str = ""
-    #: What is wrong with the node while it serves. Older releases tell it in ``warnings`` alone.
+    #: The problems that the node has detected. Older releases report only ``warnings``.
     findings: list[Finding] | UnsetType = UNSET
     #: Partitions that the node does not serve until they are rebuilt.
     fenced: list[int] = []
-    #: By id, how long the node has not been connected to others, in all regions.
+    #: By node id, the seconds since the connection to a peer in any region was lost.
     apart: dict[str, float] | UnsetType = UNSET
 
 
 class HintsView(msgspec.Struct):
     """Response to ``GET /admin/hints``."""
 
-    #: By the id of the node that the hints are for.
+    #: By the id of the hints' target node.
     targets: dict[str, HintsKept]
-    #: By node id, the number of partitions to compare with that node because hints for it were
-    #: lost.
+    #: By node id, the partitions with a pending anti-entropy repair because hints were dropped.
     comparisons_owed: dict[str, int]
-    #: Counts since the node started; of dropped hints by the reason.
+    #: The remaining fields count hints since the node started. ``dropped`` is by reason.
     created: int = 0
     delivered: int = 0
     superseded: int = 0
@@ -217,20 +218,20 @@ class HintsView(msgspec.Struct):
 class RegionsView(msgspec.Struct):
     """Response to ``GET /admin/regions``."""
 
-    #: Regions that an operator has given up (``stele region gone``).
+    #: Regions that an operator has declared gone (``stele region gone``).
     gone: list[str] = []
-    #: Nodes that may not know yet which regions were given up.
+    #: Nodes that may not know yet which regions were declared gone.
     unaware: list[str] = []
     #: The node's own region.
     region: str = ""
-    #: How far this region and the others have each other's writes.
+    #: The state of replication with each other region.
     regions: dict[str, RegionSeen] = {}
-    #: The revision of each region that was ever given up. It is odd while the region is gone.
+    #: The revision of each region that was ever declared gone. It is odd while the region is gone.
     words: dict[str, int] = {}
 
 
 class VetoView(msgspec.Struct):
-    """Why the tombstones of a partition can't be purged yet, and which node is the reason."""
+    """A partition whose tombstones cannot be purged yet, with the blocking node and the reason."""
 
     partition: int
     node: str
@@ -247,12 +248,15 @@ class Comparison(msgspec.Struct):
 
 
 class ClockView(msgspec.Struct):
-    """Response to ``GET /admin/clock``, and with the earlier state to ``POST .../confirm``."""
+    """Response to ``GET /admin/clock``.
+
+    ``POST /admin/clock/confirm`` also returns it, with the state from before the confirmation.
+    """
 
     now_ms: int
-    #: The unconfirmed jump of the node's clock: negative if back, 0 if there is none.
+    #: The unconfirmed jump of the node's clock: negative if backwards, 0 if there is none.
     jump_s: float
-    #: How long it takes until monotonic time has confirmed the jump.
+    #: Seconds until the jump is accepted without an operator's confirmation.
     confirmed_in_s: float
     #: Why the node distrusts its clock; empty if it does not.
     trouble: str
@@ -264,12 +268,12 @@ class LifecycleView(msgspec.Struct):
     contradicted: int
     vetoes: list[VetoView]
     vetoed_partitions: int
-    #: Partitions that the node does not serve: its copy may lack writes until it is rebuilt.
+    #: Partitions that the node does not serve until they are rebuilt, because they may lack writes.
     fenced: list[int]
-    #: By peer.
+    #: The progress of anti-entropy repair, by peer.
     comparisons: dict[str, Comparison]
-    #: Records that failed their checksum, and how many of them were replaced; passes over all
-    #: records, and how much of the present one is done.
+    #: The numbers of ``corrupt`` and ``healed`` records, the completed ``passes`` over all records,
+    #: and the ``progress`` of the current pass.
     scrub: dict[str, float]
     up_s: float
     #: All records on this disk, tombstones included.
@@ -280,16 +284,18 @@ class LifecycleView(msgspec.Struct):
     purged: int = 0
     expired: int = 0
     verified: int = 0
-    #: Copies that comparisons have sent and fetched.
+    #: Records that anti-entropy repair has sent (``pushed``) and fetched (``pulled``).
     repaired: dict[str, int] | None = None
 
 
 class QuarantineView(msgspec.Struct):
     """Response to ``GET /admin/quarantine``."""
 
+    #: The number of stale copies that are being checked with their document's replicas.
     asked: int
+    #: The number of stale copies of documents that no replica knows.
     orphans: int
-    #: The first ones, without their content.
+    #: A limited list of the quarantined copies, without their content.
     copies: list[dict[str, str | int]] = []
 
 
@@ -299,7 +305,7 @@ class NodeShare(msgspec.Struct):
     id: str
     zone: str
     weight: float
-    #: Partitions of which the node keeps a copy.
+    #: The number of partitions of which the node stores a replica.
     owned: int
 
 
@@ -312,11 +318,11 @@ class RegionRing(msgspec.Struct):
     partitions: int
     copies: int
     nodes: list[NodeShare]
-    #: Partitions of which at least one owner is not up.
+    #: The number of partitions with at least one replica down.
     under_replicated: int
-    #: Share of the partitions of which a majority of the owners is up.
+    #: The share of partitions with a majority of their replicas up.
     quorum_share: float
-    #: The owners of each partition, in preference order.
+    #: The replicas of each partition, in preference order.
     owners: Sequence[Sequence[str]]
 
 
@@ -332,7 +338,7 @@ class RingView(RegionRing):
 
 
 class RecordView(msgspec.Struct):
-    """What a replica's record says, without the document's content."""
+    """The metadata of a document's record on one replica, without the content."""
 
     state: str
     created_at_ms: int | None
@@ -344,7 +350,7 @@ class RecordView(msgspec.Struct):
 
 
 class ReplicaView(msgspec.Struct):
-    """What one node holds of a document, or the reason why that is not known."""
+    """One node's record and hints for a document, or the reason why it did not respond."""
 
     node: str
     region: str
@@ -365,58 +371,58 @@ class OwnersView(msgspec.Struct):
     partition: int
     owners: list[str]
     replicas: list[ReplicaView]
-    #: The id under which nodes know the document, if a tenant has another one for it.
+    #: The id under which nodes store a tenant's document. It differs from the id that clients see.
     stored_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class RecoveredView(msgspec.Struct):
     """Response to ``POST /admin/recover/ID`` and ``POST /admin/tenants/NAME/recover/ID``."""
 
-    #: The new document.
+    #: The id of the new document.
     id: str
-    #: The one that was deleted, and stays so.
+    #: The id of the deleted document, which stays deleted.
     deleted: str
 
 
 class JobView(msgspec.Struct):
-    """Response to ``POST /admin/NAME`` and ``GET /admin/jobs/ID``."""
+    """The progress of a long-running admin action, as ``GET /admin/jobs/ID`` returns it."""
 
     id: str
     state: str
     done: int
     total: int
     eta_s: float | None = None
-    #: For a repair: peers that are not finished yet, and documents that were sent and fetched.
+    #: For a repair: the peers that are not finished yet, and the documents sent and fetched.
     peers: list[str] = []
     pushed: int = 0
     pulled: int = 0
-    #: For a drain: writes that are left to hand on, seconds since the last request of a client, and
-    #: the addresses of clients that were sent away and ask again, the latest last.
+    #: For a drain: the writes left to deliver, the seconds since the last client request, and the
+    #: addresses of clients that keep sending requests, most recent last.
     writes: int = 0
     quiet_s: float = 0.0
     clients: list[str] = []
 
 
 class LogLine(msgspec.Struct, frozen=True):
-    """A line of the log, with its id as an event."""
+    """A line of a node's log, with its event id."""
 
     id: str
     line: str
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
-    """What one node answered during one step of its history (``kvnode.admin.console.history``)."""
+    """One node's traffic and replication lag during one interval of the console's history."""
 
-    #: The wall time at which the step ended, in steps.
+    #: The wall time at which the step ended, divided by the step length.
     number: int
     elapsed_s: float
     traffic: Traffic
-    #: How far the node's region was behind each other one, as far as the node knew.
+    #: The replication lag from each other region to the node's region.
     lag_s: dict[str, float]
 
 
 class Snapshot(msgspec.Struct, frozen=True):
-    """Response to ``GET /ui/glance``, for which the console and commands ask each second."""
+    """Response to ``GET /ui/glance``, which the console and live commands poll."""
 
     status: NodeStatus
     hints: HintsView
@@ -424,11 +430,11 @@ class Snapshot(msgspec.Struct, frozen=True):
     quarantine: QuarantineView
     #: All requests since the node started.
     traffic: Traffic
-    #: The newest and the slowest traces that the node remembers.
+    #: The newest and the slowest traces in the node's memory.
     traces: list[TraceView]
-    #: The events after the one that the request named.
+    #: The events after the id in the request's ``after`` parameter.
     events: list[LogLine]
-    #: The steps after the one that the request named. Older releases send none.
+    #: The history steps after the request's ``step`` parameter. Older releases send none.
     steps: list[Step] = []
 
 
@@ -475,7 +481,7 @@ class Issued(msgspec.Struct):
     name: str
     tenant: str
     allow: list[str]
-    #: When the newest was made, and when the last one ends.
+    #: When the newest token was issued, and when the last one expires.
     issued_at: str
     expires_at: str
 
@@ -487,5 +493,5 @@ class AccessView(msgspec.Struct):
     revoked: list[Revoked] = []
     #: By tenant.
     quotas: dict[str, Quota] = {}
-    #: By id, the nodes that were added or have moved.
+    #: By node id, the addresses of nodes that were added or have moved.
     addresses: dict[str, Address] = {}

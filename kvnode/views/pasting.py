@@ -16,9 +16,9 @@ _CLUSTER_OPTION: Final = re.compile(r"--var|--cluster")
 
 
 class CommandStyle(Protocol):
-    """Writes commands for one particular cluster."""
+    """Rewrites a ``stele`` command so that it addresses one particular cluster."""
 
-    def command(self, words: str) -> str:
+    def command(self, text: str) -> str:
         """Return a command such as ``stele start a2`` for this cluster, in backquotes."""
 
 
@@ -36,7 +36,7 @@ def pasteable(text: str, style: CommandStyle) -> str:
 
 def wrapped(text: str, width: int, indent: str = "") -> str:
     """Wrap a text for a terminal, without breaking commands or lines that are already indented."""
-    kept = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text)
+    protected = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text)
     lines = [
         line
         if line.startswith(" ")
@@ -48,13 +48,13 @@ def wrapped(text: str, width: int, indent: str = "") -> str:
             break_long_words=False,
             break_on_hyphens=False,
         )
-        for line in kept.split("\n")
+        for line in protected.split("\n")
     ]
     return "\n".join(lines).replace("\0", " ")
 
 
 #: The systemd equivalents of commands that work only on the nodes' own machine.
-_BY_SYSTEMD: Final = {
+_SYSTEMD_COMMANDS: Final = {
     "start": "systemctl start stele",
     "stop": "systemctl stop stele",
     "restart": "systemctl restart stele",
@@ -62,7 +62,7 @@ _BY_SYSTEMD: Final = {
     "logs": "journalctl -u stele -n 20",
 }
 #: The DNS name of a pod, as the Helm chart writes it.
-_POD: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<space>[^.]+)\.svc")
+_POD_DNS_NAME: Final = re.compile(r"(?P<name>[^.]+)\.[^.]+\.(?P<namespace>[^.]+)\.svc")
 
 
 def host_of(node: str) -> str:
@@ -72,26 +72,29 @@ def host_of(node: str) -> str:
 
 
 class RemoteTyping:
-    """The ``CommandStyle`` of a cluster on other hosts."""
+    """Rewrites ``stele`` commands for a cluster whose nodes run on other hosts."""
 
     def __init__(self, program: str, directory: str, nodes: Sequence[NodeSettings]) -> None:
-        self._begins = f"{program} --cluster {directory}"
+        self._prefix = f"{program} --cluster {directory}"
         self._hosts = {host_of(node.id): node.host for node in nodes}
         self._hosts |= {node.id: node.host for node in nodes}
 
-    def command(self, words: str) -> str:
+    def command(self, text: str) -> str:
         """Return the command with ``--cluster``, or its equivalent for ssh or kubectl."""
-        _, verb, *rest = words.split()
-        if verb not in _BY_SYSTEMD or not rest:
-            return f"`{' '.join((self._begins, verb, *rest))}`"
+        _, verb, *rest = text.split()
+        if verb not in _SYSTEMD_COMMANDS or not rest:
+            return f"`{' '.join((self._prefix, verb, *rest))}`"
         hosts = dict.fromkeys(self._hosts.get(name, "HOST") for name in rest)
-        return f"`{'; '.join(_there(verb, host) for host in hosts)}`"
+        return f"`{'; '.join(_remote_command(verb, host) for host in hosts)}`"
 
 
-def _there(verb: str, host: str) -> str:
-    """Return the shell command for a host or a pod. Kubernetes restarts a deleted pod."""
-    pod = _POD.fullmatch(host)
+def _remote_command(verb: str, host: str) -> str:
+    """Return the ssh or kubectl command that does the work of ``stele VERB`` on a host or pod.
+
+    A pod is restarted by deleting it, because Kubernetes then recreates it.
+    """
+    pod = _POD_DNS_NAME.fullmatch(host)
     if pod is None:
-        return f"ssh {shlex.quote(f'root@{host}')} {_BY_SYSTEMD[verb]}"
-    does = "logs --tail=20" if verb == "logs" else "delete pod"
-    return f"kubectl --namespace {pod['space']} {does} {pod['name']}"
+        return f"ssh {shlex.quote(f'root@{host}')} {_SYSTEMD_COMMANDS[verb]}"
+    action = "logs --tail=20" if verb == "logs" else "delete pod"
+    return f"kubectl --namespace {pod['namespace']} {action} {pod['name']}"

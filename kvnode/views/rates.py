@@ -3,7 +3,7 @@
 Rules
 -----
 1. Counters only grow. A smaller value means that the process restarted between the readings, so
-   everything that it counts happened since the first.
+   the whole new value belongs to the interval.
 2. A percentile is only as precise as its histogram bucket. Durations are assumed to be uniform
    within a bucket. Above the last finite bound, that bound is returned.
 """
@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-#: The counts of ``Traffic``, of which ``Rates`` has each by the second.
-_COUNTS: Final = ("requests", "creates", "reads", "deletes", "errors")
+#: The fields of ``Traffic`` for which ``Rates`` has a per-second value.
+_COUNTER_FIELDS: Final = ("requests", "creates", "reads", "deletes", "errors")
 
 
 class Rates(NamedTuple):
@@ -33,54 +33,56 @@ class Rates(NamedTuple):
 
 
 class Traffic(msgspec.Struct, frozen=True):
-    """Requests of the document API that were answered since the process started."""
+    """Counts of completed document requests, since the process started or within an interval."""
 
     requests: float = 0.0
     creates: float = 0.0
     reads: float = 0.0
     deletes: float = 0.0
     errors: float = 0.0
-    #: How many requests took at most this long, by the bound in seconds as Prometheus writes it.
+    #: The cumulative latency histogram. Keys are upper bounds in seconds, in Prometheus's format.
     buckets: dict[str, float] = {}
 
     def since(self, before: "Traffic") -> "Traffic":
-        """The traffic since an earlier reading (rule 1)."""
+        """Return the traffic since an earlier reading, or all of it if the process restarted."""
         if self.requests < before.requests:
             return self
-        counts = {name: getattr(self, name) - getattr(before, name) for name in _COUNTS}
+        counts = {name: getattr(self, name) - getattr(before, name) for name in _COUNTER_FIELDS}
         buckets = {
             bound: count - before.buckets.get(bound, 0) for bound, count in self.buckets.items()
         }
         return Traffic(**counts, buckets=buckets)
 
     def over(self, elapsed_s: float) -> Rates:
-        """The rates, if all this traffic happened within ``elapsed_s``."""
-        cumulated = sorted((float(bound), count) for bound, count in self.buckets.items())
-        per_s = {f"{name}_per_s": getattr(self, name) / elapsed_s for name in _COUNTS}
-        return Rates(**per_s, p50_s=percentile(cumulated, 0.5), p99_s=percentile(cumulated, 0.99))
+        """Return the rates that result from spreading this traffic over ``elapsed_s``."""
+        cumulative = sorted((float(bound), count) for bound, count in self.buckets.items())
+        per_s = {f"{name}_per_s": getattr(self, name) / elapsed_s for name in _COUNTER_FIELDS}
+        return Rates(**per_s, p50_s=percentile(cumulative, 0.5), p99_s=percentile(cumulative, 0.99))
 
 
 def together(parts: Iterable[Traffic]) -> Traffic:
-    every = [one for one in parts if one.requests]
+    """Add up the traffic of several nodes."""
+    active = [part for part in parts if part.requests]
     buckets: dict[str, float] = {}
-    for one in every:
-        for bound, count in one.buckets.items():
+    for part in active:
+        for bound, count in part.buckets.items():
             buckets[bound] = buckets.get(bound, 0.0) + count
-    counts = {name: sum(getattr(one, name) for one in every) for name in _COUNTS}
+    counts = {name: sum(getattr(part, name) for part in active) for name in _COUNTER_FIELDS}
     return Traffic(**counts, buckets=buckets)
 
 
 def percentile(buckets: Sequence[tuple[float, float]], share: float) -> float | None:
-    """The duration that this share of the requests did not exceed; None if there was no request.
+    """Estimate a latency percentile from a cumulative histogram; None if it is empty.
 
-    The buckets are ascending bounds, the last one infinite, with the number of requests up to each.
+    ``buckets`` has ascending upper bounds, the last one infinite, each with its cumulative count.
+    ``share`` is a fraction, such as 0.99 for p99.
     """
     if not buckets or not buckets[-1][1]:
         return None
     rank = share * buckets[-1][1]
-    for (lower, below), (upper, upto) in pairwise([(0.0, 0.0), *buckets]):
-        if upto >= rank and upto > below:
+    for (lower, below), (upper, up_to) in pairwise([(0.0, 0.0), *buckets]):
+        if up_to >= rank and up_to > below:
             if upper == inf:
                 return lower
-            return lower + (upper - lower) * (rank - below) / (upto - below)
-    raise AssertionError("counts of buckets don't grow")
+            return lower + (upper - lower) * (rank - below) / (up_to - below)
+    raise AssertionError("histogram buckets are not cumulative")

@@ -13,7 +13,7 @@ from kvnode.views.traces import TraceView, by_cause
 #: A longer table shows only this many of its most important rows.
 ROWS_MAX: Final = 20
 _CHECKSUM_DIGITS: Final = 8
-_REPLICA: Final = (
+_REPLICA_COLUMNS: Final = (
     *("node", "region", "role", "holds", "created", "expires", "deleted", "purged after"),
     *("checksum", "remarks"),
 )
@@ -27,11 +27,11 @@ class Table(NamedTuple):
     #: Text columns come first, then numeric columns, then optionally one column of remarks.
     head: Sequence[str]
     rows: Sequence[Sequence[str]]
-    #: Headings of columns of numbers.
+    #: The headings of the numeric columns.
     numbers: Sequence[str] = ()
     #: Headings of the columns that a narrow screen may omit, least important first.
     spare: Sequence[str] = ()
-    #: How many rows were left out.
+    #: How many rows were omitted.
     more: int = 0
 
 
@@ -48,58 +48,58 @@ def most(
     return Table(head, [row for _, row in shown], numbers, spare, len(rows) - len(shown))
 
 
-def replicas(found: OwnersView) -> Table:
+def replicas(document: OwnersView) -> Table:
     """Tabulate a document's record on each node, omitting nodes that are not involved."""
     return Table(
-        _REPLICA,
+        _REPLICA_COLUMNS,
         [
-            (*_held(found, one), ", ".join(_remarks(one)))
-            for one in found.replicas
-            if one.node in found.owners or one.record or _remarks(one)
+            (*_replica_cells(document, replica), ", ".join(_remarks(replica)))
+            for replica in document.replicas
+            if replica.node in document.owners or replica.record or _remarks(replica)
         ],
         spare=("region", "checksum", "created", "purged after", "expires", "deleted"),
     )
 
 
-def _held(found: OwnersView, one: ReplicaView) -> Sequence[str]:
-    record, role = one.record, "owner" if one.node in found.owners else "other"
+def _replica_cells(document: OwnersView, replica: ReplicaView) -> Sequence[str]:
+    record, role = replica.record, "owner" if replica.node in document.owners else "other"
     if record is None:
-        unknown = one.damaged or not one.answered
-        return one.node, one.region, role, "?" if unknown else "nothing", *[""] * 5
+        unknown = replica.damaged or not replica.answered
+        return replica.node, replica.region, role, "?" if unknown else "nothing", *[""] * 5
     times = record.created_at_ms, record.expires_at_ms, record.deleted_at_ms, record.delete_at_ms
     return (
-        *(one.node, one.region, role),
+        *(replica.node, replica.region, role),
         f"{record.state}, {record.size_bytes} B" if record.size_bytes else record.state,
         *("" if at_ms is None else moment(at_ms) for at_ms in times),
         (record.checksum or "")[:_CHECKSUM_DIGITS],
     )
 
 
-def _remarks(one: ReplicaView) -> list[str]:
-    """What an operator should know about a replica besides its record."""
-    said = {
-        f"no response ({one.reason})": not one.answered,
-        f"not serving yet: {one.doubt}": one.doubt,
-        "its copy is corrupt": one.damaged,
-        f"hint for {', '.join(one.hints_for)}": one.hints_for,
-        f"has a stale copy in quarantine: {one.quarantined}": one.quarantined,
+def _remarks(replica: ReplicaView) -> list[str]:
+    """Return notes on a replica, such as that it is fenced, corrupt or holds hints."""
+    remarks = {
+        f"no response ({replica.reason})": not replica.answered,
+        f"not serving yet: {replica.doubt}": replica.doubt,
+        "its copy is corrupt": replica.damaged,
+        f"hint for {', '.join(replica.hints_for)}": replica.hints_for,
+        f"has a stale copy in quarantine: {replica.quarantined}": replica.quarantined,
     }
-    return [remark for remark, applies in said.items() if applies]
+    return [remark for remark, applies in remarks.items() if applies]
 
 
-def hints(given: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
+def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
     """Tabulate the pending hints, by holder and target."""
     rows = [
         (
-            kept.count,
+            held.count,
             (
-                *(holder, target, f"{kept.count:,}", size(kept.bytes), duration(kept.oldest_s)),
-                f"in {kept.left_alone_s:.0f} s" if kept.left_alone_s else "now",
+                *(holder, target, f"{held.count:,}", size(held.bytes), duration(held.oldest_s)),
+                f"in {held.left_alone_s:.0f} s" if held.left_alone_s else "now",
             ),
         )
-        for holder, view in given.items()
-        for target, kept in view.targets.items()
-        if kept.count
+        for holder, view in by_holder.items()
+        for target, held in view.targets.items()
+        if held.count
     ]
     numbers = ("writes", "size", "oldest", "next try")
     return most(("held by", "for", *numbers), rows, numbers=numbers, spare=("size",), limit=limit)
@@ -127,7 +127,7 @@ def regions(pairs: Sequence[Pair]) -> Table:
     )
 
 
-def traces(found: Iterable[TraceView]) -> Table:
+def traces(views: Iterable[TraceView]) -> Table:
     """Tabulate traces, one per row."""
     return Table(
         ("trace", "started", "request", "nodes", "document", "took", "spans", "failed"),
@@ -138,11 +138,11 @@ def traces(found: Iterable[TraceView]) -> Table:
                 trace.name,
                 " ".join(trace.nodes),
                 trace.documents[0] if len(trace.documents) == 1 else "",
-                _milliseconds(trace.duration_us),
+                _format_ms(trace.duration_us),
                 f"{trace.span_count}",
                 trace.error or "",
             )
-            for trace in found
+            for trace in views
         ],
         numbers=("took", "spans"),
         spare=("document", "spans", "nodes", "started"),
@@ -164,12 +164,12 @@ def spans(trace: TraceView) -> Table:
             (
                 span.node,
                 f"{'· ' * depth}{span.name}" + (f" to {peer}" if peer is not None else ""),
-                *map(_milliseconds, (span.started_us - trace.started_us, span.duration_us)),
+                *map(_format_ms, (span.started_us - trace.started_us, span.duration_us)),
                 " ".join(details),
             )
         )
     return Table(("node", "span", "start", "took", "details"), rows, numbers=("start", "took"))
 
 
-def _milliseconds(duration_us: int) -> str:
+def _format_ms(duration_us: int) -> str:
     return f"{duration_us / 1000:.2f} ms"

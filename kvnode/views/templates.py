@@ -72,9 +72,9 @@ class Values(TypedDict, total=False):
 class Context(Values):
     """The input of a template: a finding's values, and its nodes as command arguments."""
 
-    #: For commands that take several nodes.
+    #: The node ids separated by spaces, for commands that take several nodes.
     nodes: str
-    #: For commands that take only one.
+    #: The first node id, for commands that take a single node.
     node: str
 
 
@@ -85,15 +85,15 @@ class FindingType(NamedTuple):
     """The severity and the texts of all findings with one code."""
 
     severity: Severity
-    #: Follows the name of the node or region, and has no full stop.
+    #: The problem, phrased to follow the name of the node or region, without a full stop.
     symptom: Template
     #: What to do, without a full stop. Commands are in backquotes.
     advice: Template
-    #: Whole sentences for docs/troubleshooting.md.
+    #: The explanation in docs/troubleshooting.md, in complete sentences.
     cause: str
     #: Replaces ``advice`` if the finding's ``kind`` is one of these keys.
     advice_by_kind: Mapping[str, Template] = {}
-    #: Whether the symptom is about all of its nodes together rather than about each.
+    #: Whether the symptom describes the finding's nodes as a group rather than each of them.
     is_collective: bool = False
     #: Whether the finding makes the cluster's state "degraded". By default warnings do and notes do
     #: not. Critical findings always do.
@@ -101,17 +101,17 @@ class FindingType(NamedTuple):
 
 
 def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:
-    """Return a list as it is, and wrap any other value in a list."""
+    """Return a list unchanged, and wrap any other value in a list."""
     return value if isinstance(value, list) else [value]  # type: ignore[list-item]
 
 
 def text(value: object) -> str:
-    """Format a text or a list of texts. A long list is shortened."""
+    """Format a value or a comma-separated list of values. A long list is shortened."""
     return listed([str(item) for item in as_list(value)])
 
 
 def first(value: Texts) -> str:
-    """Return a text, or the first of a list."""
+    """Return a string unchanged, or the first string of a list."""
     return value if isinstance(value, str) else value[0]
 
 
@@ -122,8 +122,8 @@ def arguments(names: Texts) -> str:
 
 def ports(numbers: Counts) -> str:
     """Format ``port 9101`` or ``ports 9101, 9102``."""
-    every = as_list(numbers)
-    return f"port{'s' * (len(every) > 1)} {', '.join(map(str, every))}"
+    values = as_list(numbers)
+    return f"port{'s' * (len(values) > 1)} {', '.join(map(str, values))}"
 
 
 def count(counts: Counts, noun: str) -> str:
@@ -135,20 +135,20 @@ def count(counts: Counts, noun: str) -> str:
 
 def number(numbers: Numbers, spec: str) -> str:
     """Format a number or a range with a format specification, such as ``.1f``."""
-    return _range(numbers, lambda value: format(value, spec))
+    return _format_range(numbers, lambda value: format(value, spec))
 
 
 def period(durations_s: Numbers) -> str:
     """Format a duration, or a range of durations."""
-    return _range(durations_s, duration)
+    return _format_range(durations_s, duration)
 
 
 def utc(times_ms: Counts) -> str:
     """Format a Unix time in milliseconds, or a range of such times."""
-    return f"{_range(times_ms, lambda time_ms: moment(int(time_ms)))} UTC"
+    return f"{_format_range(times_ms, lambda time_ms: moment(int(time_ms)))} UTC"
 
 
-def _range(numbers: Numbers, show: Callable[[float], str]) -> str:
+def _format_range(numbers: Numbers, format_value: Callable[[float], str]) -> str:
     if isinstance(numbers, Sequence):
-        return f"{show(min(numbers))} to {show(max(numbers))}"
-    return show(numbers)
+        return f"{format_value(min(numbers))} to {format_value(max(numbers))}"
+    return format_value(numbers)

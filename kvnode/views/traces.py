@@ -1,4 +1,4 @@
-"""Traces as nodes report them (``/admin/traces``), and how to join the parts of several nodes."""
+"""The responses of ``/admin/traces``, and the merging of a trace's parts from several nodes."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -11,7 +11,7 @@ class SpanView(msgspec.Struct):
 
     #: 16 hexadecimal digits.
     span_id: str
-    #: It may be missing in the list: it is a client's or another process's then, or was forgotten.
+    #: The parent may be absent from the trace, if another process recorded it or it was evicted.
     parent_id: str | None
     name: str
     kind: str
@@ -23,24 +23,24 @@ class SpanView(msgspec.Struct):
 
 
 class TraceView(msgspec.Struct, omit_defaults=True):
-    """One trace, as far as the node that answers knows it.
+    """The part of a trace that the responding node knows.
 
-    If its name begins with ``rpc.``, another node began it, and this one only took part.
+    A name that starts with ``rpc.`` means that the trace started on another node.
     """
 
     #: 32 hexadecimal digits.
     trace_id: str
-    #: These are of its first span.
+    #: The name, node, start and duration are those of the root span.
     name: str
     node: str
     started_us: int
     duration_us: int
-    #: The code of the first span that failed, by time.
+    #: The error code of the earliest span that failed.
     error: str | None
     span_count: int
     nodes: list[str]
     documents: list[str]
-    #: By the time when they began; empty in a list of traces.
+    #: Sorted by start time. Omitted when traces are listed.
     spans: list[SpanView] = []
 
 
@@ -49,36 +49,36 @@ class TracesView(msgspec.Struct):
 
     node: str
     traces: list[TraceView]
-    #: Nodes that were asked for their spans, and did not answer.
+    #: Nodes that did not respond, and whose spans are therefore missing.
     silent: list[str] = []
 
 
-def together(answers: Iterable[TracesView]) -> list[TraceView]:
-    """Traces of several processes, each with all that any of them knows of it."""
+def together(responses: Iterable[TracesView]) -> list[TraceView]:
+    """Merge the responses of several processes into one complete view of each trace."""
     by_id: dict[str, list[TraceView]] = {}
-    for answer in answers:
-        for trace in answer.traces:
+    for response in responses:
+        for trace in response.traces:
             by_id.setdefault(trace.trace_id, []).append(trace)
-    return [_joined(parts) for parts in by_id.values()]
+    return [_merge_parts(parts) for parts in by_id.values()]
 
 
-def _joined(parts: Sequence[TraceView]) -> TraceView:
-    """Merge parts of one trace. It gets the name of the longest part that is no ``rpc.`` call."""
+def _merge_parts(parts: Sequence[TraceView]) -> TraceView:
+    """Merge the parts of one trace, and name it after its longest part that is not an RPC."""
     longest = max(parts, key=lambda part: (not part.name.startswith("rpc."), part.duration_us))
     spans = {span.span_id: span for part in parts for span in part.spans}
     return replace(
         longest,
-        # Without their spans, the parts are of different processes.
+        # Listed traces omit their spans. Each part is from another process, so counts add up.
         span_count=len(spans) or sum(part.span_count for part in parts),
         error=longest.error or next((part.error for part in parts if part.error), None),
         nodes=list(dict.fromkeys(node for part in (longest, *parts) for node in part.nodes)),
-        documents=list(dict.fromkeys(one for part in parts for one in part.documents)),
+        documents=list(dict.fromkeys(document for part in parts for document in part.documents)),
         spans=sorted(spans.values(), key=lambda span: (span.started_us, span.span_id)),
     )
 
 
 def by_cause(spans: Iterable[SpanView]) -> Iterator[tuple[int, SpanView]]:
-    """Each span after the span that caused it, with its depth; siblings in order of their start."""
+    """Yield each span with its depth, in depth-first order. Siblings are sorted by start time."""
     ordered = sorted(spans, key=lambda span: span.started_us)
     known = {span.span_id for span in ordered}
     children: dict[str | None, list[SpanView]] = {}
@@ -86,9 +86,9 @@ def by_cause(spans: Iterable[SpanView]) -> Iterator[tuple[int, SpanView]]:
         parent = span.parent_id if span.parent_id in known else None
         children.setdefault(parent, []).append(span)
 
-    waiting = [(0, span) for span in reversed(children.get(None, []))]
-    while waiting:
-        depth, span = waiting.pop()
+    stack = [(0, span) for span in reversed(children.get(None, []))]
+    while stack:
+        depth, span = stack.pop()
         yield depth, span
-        below = children.pop(span.span_id, [])
-        waiting += [(depth + 1, child) for child in reversed(below)]
+        nested = children.pop(span.span_id, [])
+        stack += [(depth + 1, child) for child in reversed(nested)]

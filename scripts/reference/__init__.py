@@ -26,5 +26,5 @@ PAGES: Final[Mapping[Path, Callable[[], list[str]]]] = {
 
 
 def render(page: Path) -> str:
-    """Return the text that a generated page should have."""
+    """Return the current text of a generated page."""
     return "\n\n".join(filter(None, (_NOTICE, *PAGES[page]()))) + "\n"

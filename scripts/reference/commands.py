@@ -10,7 +10,7 @@ from cluster.__main__ import app
 from scripts.reference.markdown import paragraph, table
 
 #: Nearly every command has these options, so they are listed once.
-_COMMON: Final = ("var", "output")
+_COMMON_OPTIONS: Final = ("var", "output")
 _INTRODUCTION: Final = """
 Every command of `stele`, as `stele COMMAND --help` describes it. [Using stele](../commands.md)
 explains exit codes and JSON output. Nearly all commands also take these options:
@@ -28,15 +28,19 @@ def all_commands() -> Iterator[tuple[str, str, Any]]:
 
 
 def blocks() -> list[str]:
-    """Return the page's headings, paragraphs and tables."""
+    """Return the Markdown blocks of the command reference."""
     sections: dict[str, list[str]] = {}
     common: dict[str, tuple[str, str]] = {}
     for section, name, command in all_commands():
         parameters = [parameter for parameter in command.params if not parameter.hidden]
         for parameter in parameters:
-            if parameter.name in _COMMON:
-                common.setdefault(parameter.name, _row(parameter))
-        rows = [_row(parameter) for parameter in parameters if parameter.name not in _COMMON]
+            if parameter.name in _COMMON_OPTIONS:
+                common.setdefault(parameter.name, _parameter_row(parameter))
+        rows = [
+            _parameter_row(parameter)
+            for parameter in parameters
+            if parameter.name not in _COMMON_OPTIONS
+        ]
         description = inspect.cleandoc(command.help or "").replace("\b\n", "").split("\n\n")
         sections.setdefault(section, []).extend(
             [f"### stele {name}", *map(paragraph, description), table(("option", "meaning"), rows)]
@@ -49,7 +53,7 @@ def blocks() -> list[str]:
     ]
 
 
-def _row(parameter: Any) -> tuple[str, str]:  # noqa: ANN401 (typer does not export the type)
+def _parameter_row(parameter: Any) -> tuple[str, str]:  # noqa: ANN401 (typer does not export the type)
     choices = "|".join(map(str, getattr(parameter.type, "choices", ())))
     placeholder = parameter.metavar or choices or parameter.name.upper()
     if parameter.param_type_name == "argument":

@@ -16,26 +16,26 @@ and `/openapi.json`. A secure cluster requires `Authorization: Bearer TOKEN`
 
 
 def blocks() -> list[str]:
-    """Return the page's headings, paragraphs and tables."""
+    """Return the Markdown blocks of the header reference."""
     description = json.loads(openapi_json(secure=True))
 
-    def resolved(value: dict[str, Any]) -> dict[str, Any]:
+    def resolve_reference(value: dict[str, Any]) -> dict[str, Any]:
         if "$ref" not in value:
             return value
         *_, section, name = value["$ref"].split("/")
         return dict(description["components"][section][name])
 
-    # By location, then by name and meaning, the paths that use it.
+    # The paths that use each field, by the field's location and then by its name and description.
     uses: dict[str, dict[tuple[str, str], list[str]]] = {}
     for path, item in description["paths"].items():
         for operation in (item[method] for method in _METHODS if method in item):
             fields = [*item.get("parameters", ()), *operation.get("parameters", ())]
             fields += [
-                resolved(header) | {"name": name, "in": "response"}
+                resolve_reference(header) | {"name": name, "in": "response"}
                 for response in operation["responses"].values()
-                for name, header in resolved(response).get("headers", {}).items()
+                for name, header in resolve_reference(response).get("headers", {}).items()
             ]
-            for field in map(resolved, fields):
+            for field in map(resolve_reference, fields):
                 key = field["name"], field.get("description", "")
                 uses.setdefault(field["in"], {}).setdefault(key, []).append(path)
     return [
@@ -48,9 +48,9 @@ def blocks() -> list[str]:
 
 
 def _table(uses: Mapping[tuple[str, str], list[str]], all_paths: Iterable[str]) -> str:
-    def where(paths: list[str]) -> str:
+    def format_paths(paths: list[str]) -> str:
         is_everywhere = set(paths) == set(all_paths)
         return "all" if is_everywhere else ", ".join(f"`{path}`" for path in dict.fromkeys(paths))
 
-    rows = [(f"`{name}`", meaning, where(paths)) for (name, meaning), paths in uses.items()]
+    rows = [(f"`{name}`", meaning, format_paths(paths)) for (name, meaning), paths in uses.items()]
     return table(("name", "meaning", "paths"), sorted(rows, key=lambda row: row[0].lower()))

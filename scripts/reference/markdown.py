@@ -11,8 +11,8 @@ _CODE: Final = re.compile(r"(`[^`]*`)")
 
 def paragraph(text: str) -> str:
     """Wrap a text, without breaking a line inside backquotes."""
-    kept = _CODE.sub(lambda code: code[0].replace(" ", "\0"), " ".join(text.split()))
-    filled = textwrap.fill(kept, _WIDTH, break_long_words=False, break_on_hyphens=False)
+    protected = _CODE.sub(lambda code: code[0].replace(" ", "\0"), " ".join(text.split()))
+    filled = textwrap.fill(protected, _WIDTH, break_long_words=False, break_on_hyphens=False)
     return filled.replace("\0", " ")
 
 
@@ -24,5 +24,5 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def _cell(text: str) -> str:
     parts = _CODE.split(" ".join(text.split()).replace("|", r"\|"))
-    # Outside of code, Markdown would take <id> for an HTML tag.
+    # Outside of code, Markdown would parse <id> as an HTML tag.
     return "".join(part if part.startswith("`") else part.replace("<", "&lt;") for part in parts)

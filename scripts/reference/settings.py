@@ -19,18 +19,18 @@ check FILE` validates a file. A name ends in its unit: `_s` is seconds, `_ms` mi
 
 
 def blocks() -> list[str]:
-    """Return the page's headings, paragraphs and tables."""
+    """Return the Markdown blocks of the settings reference."""
     page = ["# Settings reference", paragraph(_INTRODUCTION)]
     for name, defaults in ClusterSettings(cluster_id="0" * 32, node=()).tables.items():
         rows = [
-            (f"`{name}.{key}`", _default(key, value), WHY[f"{name}.{key}"])
+            (f"`{name}.{key}`", _format_default(key, value), WHY[f"{name}.{key}"])
             for key, value in defaults.items()
         ]
         page += [f"## `[{name}]`", table(("setting", "default", "meaning"), rows)]
     return page
 
 
-def _default(key: str, value: object) -> str:
+def _format_default(key: str, value: object) -> str:
     if value is None:
         return "unset"
     if isinstance(value, bool) or not isinstance(value, int | float):

@@ -12,8 +12,8 @@ from kvnode.views.templates import FindingType, Values
 from scripts.reference.markdown import paragraph, table
 
 RULES: Final = Path(__file__).parents[2] / "deploy" / "prometheus" / "rules.yml"
-#: The values with which findings are shown.
-_EXAMPLE: Final = Values(
+#: Example values for the findings' messages.
+_EXAMPLE_VALUES: Final = Values(
     kind="REASON", why="REASON", reasons="REASONS", others=["a2", "a3"], names=["b1", "b2"],
     fullest="a3", slowest="b2", region="b", zones=["z1", "z2"], host="HOST", hosts="HOSTS",
     port=10101, ports=[9101, 9102], log="LOG", directory="DIR", root="var", keys="KEYS",
@@ -26,7 +26,7 @@ Start with `stele doctor`. It lists each problem, worst first, with a command th
 This page explains every [finding](#findings) that it reports and every [Prometheus alert](#alerts).
 `stele doctor -o json` shows each finding's `code`. Names and numbers below are examples.
 """
-_FIRST_AID: Final = (
+_COMMON_SITUATIONS: Final = (
     ("a node, disk or host is lost", "[Replacing a disk, node or host](lost-disk.md)"),
     ("a region is lost", "[Losing a region](lost-region.md)"),
     ("creates return 507: disk full", "[Disks](what-happens-when.md#disks)"),
@@ -37,14 +37,18 @@ _FIRST_AID: Final = (
 
 
 def blocks() -> list[str]:
-    """Return the page's headings, paragraphs and tables."""
-    page = ["# Troubleshooting", paragraph(_INTRODUCTION), table(("situation", "see"), _FIRST_AID)]
+    """Return the Markdown blocks of the troubleshooting page."""
+    page = [
+        "# Troubleshooting",
+        paragraph(_INTRODUCTION),
+        table(("situation", "see"), _COMMON_SITUATIONS),
+    ]
     page.append("## Findings")
     for title, entries in SECTIONS.items():
         rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
         page += [f"### {title}", table(("code", "severity", "symptom", "cause", "fix"), rows)]
     fixes = [
-        (kind.name.lower().replace("_", " "), _sentence(fix)) for kind, fix in REMEDIES.items()
+        (kind.name.lower().replace("_", " "), _as_sentence(fix)) for kind, fix in REMEDIES.items()
     ]
     return [
         *page,
@@ -58,23 +62,29 @@ def blocks() -> list[str]:
 
 
 def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
-    message = describe(found(code, "a1", **_EXAMPLE))
-    advice = _sentence(message.do) or "None needed."
+    message = describe(found(code, "a1", **_EXAMPLE_VALUES))
+    advice = _as_sentence(message.do) or "None needed."
     if message.do == REMEDIES[Rejection.OTHER]:
         advice = "See [rejected connections](#rejected-connections)."
     yield f"`{code}`", entry.severity.value, message.what, entry.cause, advice
     for kind in entry.advice_by_kind:
-        values = _EXAMPLE.copy()
+        values = _EXAMPLE_VALUES.copy()
         values["kind"] = kind
-        yield "", "", f"with kind `{kind}`", "", _sentence(describe(found(code, "a1", **values)).do)
+        yield (
+            "",
+            "",
+            f"with kind `{kind}`",
+            "",
+            _as_sentence(describe(found(code, "a1", **values)).do),
+        )
 
 
-def _sentence(text: str) -> str:
+def _as_sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}." if text else ""
 
 
 def _alert_rows() -> Iterator[tuple[str, ...]]:
-    """Read the alerts with patterns, because Stele does not depend on a YAML parser."""
+    """Yield a row for each alert. Regexes parse the rules, because Stele has no YAML dependency."""
     for rule in RULES.read_text(encoding="utf-8").split("- alert: ")[1:]:
         (severity,) = re.findall(r"severity: (\w+)", rule)
         (summary,), (advice,) = (

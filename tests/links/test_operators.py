@@ -285,7 +285,7 @@ async def test_a_stream_of_events_ends_when_its_reader_is_no_operator_any_more(
     listening, monkeypatch
 ):
     """What was permitted once is not permitted for ever."""
-    monkeypatch.setattr(listener, "ADMITTED_AGAIN_S", 0.05)
+    monkeypatch.setattr(listener, "REAUTHENTICATE_S", 0.05)
     url, headers = f"https://127.0.0.1:{listening.port}", {"Authorization": f"Bearer {token()}"}
     async with (
         asyncio.timeout(60),

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from docservice.consistency import Quorums
 from docservice.documents import DocumentDeleted
-from kvnode.admin import actions
+from kvnode.admin import recovery
 from kvnode.admin.erasure import erase
 from kvnode.errors import Refused, StoreError
 from kvnode.storage.commit import NotExpunged
@@ -205,7 +205,7 @@ async def test_a_failing_rewrite_is_reported_as_overdue_and_retried(cluster):
 
 async def recover(cluster, created):
     return await on(
-        cluster, "a1", lambda node: actions.recover(node, "", created.document_id, b"", "")
+        cluster, "a1", lambda node: recovery.recover(node, "", created.document_id, b"", "")
     )
 
 

@@ -11,10 +11,10 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from docservice.creation import NewDocument
 from docservice.session import Session
-from kvnode.admin.actions import recover
 from kvnode.admin.health import Weight, check, troubles
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
+from kvnode.admin.recovery import recover
 from kvnode.admin.reports import members, owners, regions, ring, status
 from kvnode.errors import Refused, Unavailable
 from kvnode.replica.quarantine import State
@@ -153,7 +153,7 @@ async def test_what_was_deleted_becomes_a_new_document_once(cluster):
         "by": "anna",
     }
     await purged(cluster, deleted)
-    with pytest.raises(Refused, match="its deletion has been forgotten"):
+    with pytest.raises(Refused, match="was deleted and purged"):
         await asked("a1", deleted)
 
 

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
 from cluster.local import admin
-from kvnode.admin.actions import access_routes
+from kvnode.admin.access import access_routes
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, Operations
 from kvnode.replica.access import AccessRegistry
@@ -137,13 +137,13 @@ async def test_a_token_that_cannot_be_is_refused_with_a_sentence():
     with capture_logs() as log:
         async with listening(node) as client:
             for changed, expected, complaint in [
-                ({"name": "late"}, 409, "by a clock that is ahead"),
+                ({"name": "late"}, 409, "by a node whose clock is ahead"),
                 ({"name": "my shop"}, 400, "'my shop' is not a valid token name"),
                 ({"tenant": "_default"}, 400, "'_default' is not a valid tenant name"),
                 ({"allow": []}, 400, "has no scope"),
                 ({"allow": ["write"]}, 400, "Invalid enum value 'write'"),
-                ({"days": 401}, 400, "up to 400 days, and not for 401"),
-                ({"days": 0}, 400, "up to 400 days, and not for 0"),
+                ({"days": 401}, 400, "401 days; use a positive number up to 400"),
+                ({"days": 0}, 400, "0 days; use a positive number up to 400"),
                 ({"until": 7}, 400, "unknown field `until`"),
                 ({"name": None}, 400, "Expected `str`, got `null`"),
             ]:
@@ -193,7 +193,7 @@ async def test_a_cluster_without_tokens_says_how_to_get_them():
         ]:
             status, text = await said(client, method, path, **body)
             assert status == 409
-            assert "`stele cluster new` makes a secure one" in text
+            assert "create a secure cluster with `stele cluster new`" in text
 
 
 @pytest.mark.parametrize("secure", [True, False])

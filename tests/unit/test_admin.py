@@ -110,7 +110,7 @@ async def test_readyz_reports_readiness_and_degraded_serving():
 
 async def test_routes_each_request_or_explains_the_error():
     """An operator types paths by heart, and a tool shows the words of a refusal."""
-    there_is = "there is status, owners/{document_id}, jobs, events, traces\n"
+    there_is = "no such route; GET routes: status, owners/{document_id}, jobs, events, traces\n"
     async with listening() as (offered, client):
         for method, path, body, status, said in [
             ("GET", "status", None, 200, '"is_brief": false'),
@@ -122,7 +122,7 @@ async def test_routes_each_request_or_explains_the_error():
             ("GET", "events/x", None, 404, there_is),
             ("GET", "jobs/x", None, 404, "no such job"),
             ("POST", "repair", None, 404, "gone/{region}"),
-            ("DELETE", "nodes/a1/dance", None, 404, "there is nodes/{node}/drain"),
+            ("DELETE", "nodes/a1/dance", None, 404, "DELETE routes: nodes/{node}/drain"),
             ("DELETE", "status", None, 405, "405: Method Not Allowed"),
             ("GET", "gone/b", None, 404, there_is),
             ("POST", "gone/b", None, 200, '{"words": {"b": 1}}'),
@@ -319,7 +319,7 @@ async def ended(writer):
 async def test_old_connections_make_way_and_new_ones_are_refused_when_all_are_busy(monkeypatch):
     """A listener full of connections that nobody uses must still answer a balancer's probe."""
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 3)
-    monkeypatch.setattr(listener, "REFUSED_FROM", 5)
+    monkeypatch.setattr(listener, "CONNECTIONS_HARD_MAX", 5)
     async with listening() as (offered, _), AsyncExitStack() as stack:
 
         async def connect():

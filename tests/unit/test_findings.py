@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from cluster.hosts.files import ClusterFiles, create
 from cluster.hosts.plan import plan, read_place
 from cluster.local.vardir import VarDirectory
-from kvnode.admin.health import PURGE_STUCK_S, _checked, findings
+from kvnode.admin.health import PURGE_STUCK_S, _check_result, findings
 from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import State
 from kvnode.security import listener
@@ -127,7 +127,7 @@ def test_reports_a_purge_blocker_once_per_reason():
     } | {9: Fake(node="a2", reason="clock", since_ms=NOW_MS - 1000)}
     ((code, nodes, _, values),) = seen_in(its)
     assert (code, nodes, values["kind"]) == ("purge", ["a3"], "hints")
-    told = _checked(its, "purge", findings(its)["purge"]).trouble
+    told = _check_result(its, "purge", findings(its)["purge"]).trouble
     assert told.startswith("reports that a3 has blocked the purge of deleted documents for 5 min")
 
 

@@ -1,0 +1,210 @@
+"""The admin routes for tokens, tenant quotas, node addresses and certificate renewal.
+
+A node signs a token but never stores it. The access registry (``kvnode.replica.access``) records
+that it was issued, and also holds revocations, quotas and addresses. The registry is replicated to
+all nodes. Each change is logged as an event, without the token.
+"""
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from kvnode.admin.listener import Route
+from kvnode.errors import Malformed, Refused
+from kvnode.node import Node
+from kvnode.replica.access import Entry
+from kvnode.security.identity import is_name
+from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFETIME_MAX_S, Grant, Scope
+from kvnode.views.nodes import (
+    AccessView,
+    Address,
+    Issued,
+    Quota,
+    Revoked,
+    Token,
+)
+
+#: Denotes the default tenant, whose name is empty, in URLs. It is not a valid tenant name.
+DEFAULT_TENANT: Final = "_default"
+_DAY_S: Final = 86_400
+_DAYS_MAX: Final = TOKEN_LIFETIME_MAX_S // _DAY_S
+
+
+class _TokenRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of ``POST /admin/tokens``."""
+
+    name: str
+    allow: frozenset[Scope]
+    tenant: str = ""
+    days: float = 90
+
+
+class _QuotaRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of ``POST /admin/tenants/NAME`` (0 = unlimited)."""
+
+    requests_per_s: Annotated[float, msgspec.Meta(ge=0)] = 0
+    bytes_per_s: Annotated[float, msgspec.Meta(ge=0)] = 0
+
+
+class _CertificateRequest(msgspec.Struct):
+    """The body of ``POST /admin/certificate``, with both fields in PEM format."""
+
+    certificate: str
+    key: str
+
+
+def access_routes(node: Node) -> Sequence[Route]:
+    """Return the routes for tokens, quotas, node addresses and certificate renewal."""
+    tls_routes = [
+        Route("POST", "certificate", partial(renew_certificate, node), _CertificateRequest)
+    ]
+    return [
+        *(tls_routes if node.certificates else []),
+        Route("POST", "tokens", partial(issue_token, node), _TokenRequest),
+        Route("GET", "tokens", partial(access_view, node)),
+        Route("DELETE", "tokens/{name}", partial(revoke_tokens, node)),
+        Route("POST", "tenants/{name}", partial(set_quota, node), _QuotaRequest),
+        Route("POST", "nodes/{node}/address", partial(set_address, node), Address),
+        Route("POST", "access", partial(restore_entries, node), list[Entry]),
+    ]
+
+
+def _require_secure(node: Node) -> None:
+    if not node.settings.secure:
+        raise Refused(
+            "this cluster has no authentication, so it has no tokens or tenants; "
+            "create a secure cluster with `stele cluster new`"
+        )
+
+
+def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any]:
+    """Install and store a renewed certificate, and return when each certificate expires.
+
+    Raises Malformed if the certificate is unusable, and Refused if it cannot be stored.
+    """
+    assert node.certificates is not None
+    try:
+        node.certificates.renew(renewed.certificate, renewed.key)
+    except ValueError as error:
+        raise Malformed(f"the certificate was not installed: {error}") from error
+    except OSError as error:
+        raise Refused(
+            f"the certificate was not installed, because it cannot be saved: {error}"
+        ) from error
+    return {"ends_s": node.certificates.expiry_times_s}
+
+
+def issue_token(node: Node, request: _TokenRequest) -> Token:
+    """Sign a new token, and record that it was issued. Raises Malformed or Refused."""
+    _require_secure(node)
+    now_s = node.access_news.now_s
+    if not 0 < request.days <= _DAYS_MAX:
+        raise Malformed(
+            f"invalid token lifetime of {request.days:g} days; use a positive number up to "
+            f"{_DAYS_MAX}"
+        )
+    issued_s = node.access.next_issue_time_s(request.name, now_s)
+    expires_s = now_s + request.days * _DAY_S
+    if issued_s > now_s + CLOCK_SKEW_S:
+        raise Refused(
+            f"the tokens named {request.name} were revoked by a node whose clock is ahead, so a "
+            f"new token would not be valid until {_iso_time(issued_s)}; use another name, or "
+            "correct the clocks"
+        )
+    grant = Grant(request.name, request.tenant, request.allow, issued_s, int(expires_s))
+    try:
+        token = node.signer.sign(grant)
+    except ValueError as error:
+        raise Malformed(str(error)) from error
+    node.access_news.note_issued(grant)
+    node.log.info(
+        "token.issued",
+        name=grant.name,
+        tenant=grant.tenant,
+        allow=sorted(grant.scopes),
+        expires_at=_iso_time(grant.expires_s),
+    )
+    return Token(token, grant.name, _iso_time(grant.expires_s))
+
+
+async def revoke_tokens(node: Node, name: str) -> AccessView:
+    """Revoke all tokens with a name, durably. Raises Malformed or Refused."""
+    _require_secure(node)
+    try:
+        node.access_news.revoke(name)
+    except ValueError as error:
+        raise Malformed(str(error)) from error
+    return await _commit_change(node, "token.revoked", name=name)
+
+
+async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessView:
+    """Set a tenant's rate limits, which apply on each node. Raises Malformed or Refused."""
+    _require_secure(node)
+    quota = Quota(**msgspec.structs.asdict(limits))
+    name = "" if tenant == DEFAULT_TENANT else tenant
+    if name and not is_name(name):
+        raise Malformed(f"{tenant!r} is not a valid tenant name")
+    node.access_news.set_quota(name, quota)
+    return await _commit_change(node, "tenant.quota", tenant=name, **msgspec.structs.asdict(quota))
+
+
+async def set_address(node: Node, moved: str, address: Address) -> AccessView:
+    """Record the new address of a node that was added or has moved. Raises Refused."""
+    _require_secure(node)
+    expected = [added.id for added in node.layout_changes.staged.add]
+    if moved not in node.rings.region_of and moved not in expected:
+        raise Refused(
+            f"there is no node {moved!r}; the nodes are {', '.join(node.rings.region_of)}"
+        )
+    node.access_news.set_address(moved, address)
+    return await _commit_change(node, "node.moved", moved=moved, **msgspec.structs.asdict(address))
+
+
+async def _commit_change(node: Node, event: str, **fields: object) -> AccessView:
+    """Wait until a change to the access registry is durable, log it, and return the registry."""
+    await node.replica.durable()
+    node.log.info(event, **fields)
+    return access_view(node)
+
+
+async def restore_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
+    """Merge a backup's token and quota entries, and return how many were new. Raises Malformed.
+
+    An insecure cluster stores the entries too, because it may be made secure later.
+    """
+    try:
+        new_count = node.access_news.take_over(entries)
+    except (ValueError, TypeError) as error:
+        raise Malformed(str(error)) from error
+    await node.replica.durable()
+    node.log.info("access.restored", news=new_count)
+    return {"news": new_count}
+
+
+def access_view(node: Node) -> AccessView:
+    """Report this node's issued tokens, revocations, quotas and addresses. Raises Refused."""
+    _require_secure(node)
+    registry = node.access
+    return AccessView(
+        [
+            Issued(
+                name,
+                grant.tenant,
+                [scope for scope in Scope if scope in grant.scopes],
+                _iso_time(grant.issued_s),
+                _iso_time(grant.expires_s),
+            )
+            for (name, _), grant in sorted(registry.issued.items())
+            if grant.issued_s > registry.revoked.get(name, -1)
+        ],
+        [Revoked(name, _iso_time(until_s)) for name, until_s in sorted(registry.revoked.items())],
+        {name or DEFAULT_TENANT: quota for name, quota in sorted(registry.quotas.items())},
+        dict(sorted(registry.addresses.items())),
+    )
+
+
+def _iso_time(unix_s: float) -> str:
+    return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,0 +1,105 @@
+"""``POST /admin/recover/ID`` recreates a deleted document while its content is still on disk.
+
+Rules
+-----
+1. The delete stands, because clients have observed it and a deleted document must never return. The
+   content therefore gets a new id, and keeps the remaining TTL.
+2. The new id is derived from the old one, like that of an idempotency key that no client can use.
+   Repeating the request therefore creates no second document.
+"""
+
+from typing import Final
+
+import msgspec
+
+from kvnode.admin.listener import decoded
+from kvnode.codec import decode
+from kvnode.errors import KeyDeleted, Refused, StoreError
+from kvnode.node import Node
+from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
+from kvnode.services.backup.lines import record_of
+from kvnode.store import WriteOptions, stored_in
+from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
+from kvnode.views.backup import AskRecords, Line, Rows
+from kvnode.views.nodes import (
+    RecoveredView,
+)
+
+_RECOVERY_TIMEOUT_S: Final = 5.0
+#: The prefix of a recovered document's idempotency key. Clients' keys cannot contain NUL.
+_RECOVERY_KEY_PREFIX: Final = "\0recovered "
+
+
+class _RecoveryRequest(msgspec.Struct):
+    """The optional body of ``POST /admin/recover/ID``."""
+
+    #: The requesting user, for the log. A secure cluster uses the authenticated name instead.
+    by: str = ""
+
+
+async def recover(
+    node: Node, tenant: str, document_id: DocumentId, body: bytes, operator: str
+) -> RecoveredView:
+    """Create a new document with the content of a deleted one. Raises Malformed or Refused.
+
+    Both ids are the ones that the tenant's clients see. ``operator`` is the authenticated name in a
+    secure cluster.
+    """
+    request = decoded(body or b"{}", _RecoveryRequest)
+    now_ms, id_text = node.clock.wall_ms(), format_document_id(document_id)
+    original = await _fetch_deleted_content(
+        node, node.stored_id(document_id, tenant), id_text, now_ms
+    )
+    cluster_id = bytes.fromhex(node.settings.cluster_id)
+    new_id = uuid8_of_key(cluster_id, tenant, f"{_RECOVERY_KEY_PREFIX}{id_text}")
+    new_id_text = format_document_id(new_id)
+    # The fingerprint is needed only to cover attributes.
+    fingerprint = original.fingerprint if original.attributes else bytes(FINGERPRINT_BYTES)
+    create = msgspec.structs.replace(original, created_at_ms=now_ms, fingerprint=fingerprint)
+    options = WriteOptions(node.coordinator.copies // 2 + 1, sloppy=False, keyed=True)
+    deadline_s = node.clock.monotonic_s() + _RECOVERY_TIMEOUT_S
+    try:
+        records = [(node.stored_id(new_id, tenant), Record(create))]
+        stored_in(await node.coordinator.create(records, options, deadline_s))
+    except KeyDeleted as error:
+        raise Refused(
+            f"{id_text} was already recovered as {new_id_text}, which no longer exists"
+        ) from error
+    except StoreError as error:
+        raise Refused(
+            f"the content was found, but storing it as a new document failed: {error}"
+        ) from error
+    tenant_field = {"tenant": tenant} if tenant else {}
+    by = operator or request.by
+    node.log.info(
+        "document.recovered", document=new_id_text, deleted=id_text, by=by, **tenant_field
+    )
+    return RecoveredView(id=new_id_text, deleted=id_text)
+
+
+async def _fetch_deleted_content(
+    node: Node, stored_id: DocumentId, id_text: str, now_ms: int
+) -> Create:
+    """Fetch a deleted document's content from any replica. Raises Refused if that fails."""
+    rows = await node.background.reading.ask(AskRecords([stored_id]))
+    assert isinstance(rows, Rows)
+    if not rows.rows:
+        why = "never existed, or was deleted and purged" if rows.absent else "is unknown"
+        raise Refused(f"{id_text} {why}: no responding replica has a record of it")
+    record = decode(*record_of(msgspec.json.decode(rows.rows[0].line, type=Line)))
+    if record.tombstone is not None and record.tombstone.erased:
+        raise Refused(f"{id_text} cannot be recovered: its content was erased")
+    if record.create is None:
+        raise Refused(f"{id_text} was deleted, and no responding replica has its content")
+    if record.tombstone is None and record.status(now_ms) is Status.ACTIVE:
+        raise Refused(f"{id_text} is not deleted")
+    if Record(record.create).status(now_ms) is not Status.ACTIVE:
+        raise Refused(f"{id_text} cannot be recovered: its TTL has passed")
+    recoverable_until_ms = node.replica.lifecycle.content_ends_ms(record)
+    if (
+        recoverable_until_ms is not None
+        and recoverable_until_ms <= now_ms
+        and node.replica.format.allows_v2
+    ):
+        raise Refused(f"{id_text} cannot be recovered: its recovery window has passed")
+    return record.create

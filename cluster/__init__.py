@@ -1,13 +1,13 @@
-"""The program of operators, ``stele``: makes, starts, watches, changes and backs up clusters.
+"""``stele``, the operators' command: creates, runs, monitors, changes and backs up clusters.
 
-    commands/   what is typed                config/    the cluster file, and those of hosts
-    local/      a cluster on this host       hosts/     a secure one on several
-    loading/    documents from files         backup/    all of them, and back again
-    edge/       the load balancer in front   sizing.py  how large a cluster must be for a load
-    errors.py   how a command ends that can't do what it was asked to
-    encodings.py
-                recognises the encoding of a file, and gives its text and lines in UTF-8
+    commands/      the command line             terminal.py      messages and progress bars
+    directory.py   a cluster's directory        admin/           the client for the admin API
+    local/         a cluster on this machine    hosts/           a secure cluster on several hosts
+    planner.py     settings for new nodes       sizing.py        capacity estimates
+    loading/       documents from files         encodings.py     converts text files to UTF-8
+    backup/        backup, restore and export   edge/            load balancer configuration
+    errors.py      failures and exit codes      concurrency.py   limits concurrent tasks
 
-The rule: no node needs any of it to serve. What nodes know of their cluster is in
-``kvnode.topology``, and what they answer operators in ``kvnode.views``.
+Invariant: nodes import nothing from this package. The files that they read are defined in
+``kvnode.config``, and their responses to operators in ``kvnode.views``.
 """

@@ -5,6 +5,7 @@ Exit codes: 0 success; 1 failed or degraded; 2 invalid arguments or input; 3 no 
 For commands that start or stop processes, the result is the state after the change.
 """
 
+import gc
 import signal
 import sys
 from collections import defaultdict
@@ -16,9 +17,11 @@ from typing import Annotated, Any, Final, NamedTuple
 import typer
 from typer.core import TyperGroup
 
-from cluster.commands import streams
-from cluster.commands.options import as_typed, note
-from cluster.errors import CommandError, Interrupted
+from cluster.commands.options import with_shared_options
+from cluster.errors import EXIT_USAGE, CommandError, Interrupted
+from cluster.terminal import print_stderr
+from kvnode import streams
+from kvnode.errors import ConfigError
 
 
 class _Group(NamedTuple):
@@ -43,33 +46,33 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
     "Monitoring": {
         "status": "status.show_status",
         "doctor": "status.show_doctor",
-        "top": "live.show_top",
-        "events": "live.follow_events",
-        "logs": "live.show_logs",
-        "ring": "looking.show_ring",
-        "hints": "looking.show_hints",
-        "owners": "looking.show_owners",
-        "traces": "looking.list_traces",
-        "trace": "looking.show_trace",
+        "top": "top.show_top",
+        "events": "logs.follow_events",
+        "logs": "logs.show_logs",
+        "ring": "inspection.show_ring",
+        "hints": "inspection.show_hints",
+        "owners": "inspection.show_owners",
+        "traces": "inspection.list_traces",
+        "trace": "inspection.show_trace",
     },
     "Documents": {
-        "put": "documents.put",
+        "put": "put.put",
         "get": "documents.get",
         "rm": "documents.rm",
         "take": "documents.take",
-        "recover": "nodes.recover",
+        "recover": "repair.recover",
         "erase": "erase.erase",
         "load": "load.load",
-        "export": "restore.export",
+        "export": "export.export",
         "backup": "backup.backup",
         "restore": "restore.restore",
     },
     "Repair and membership": {
-        "repair": "nodes.repair",
-        "replace": "nodes.replace",
-        "trust": "nodes.trust",
+        "repair": "repair.repair",
+        "replace": "repair.replace",
+        "trust": "repair.trust",
         "clocks": "clocks.clocks",
-        "drain": "nodes.drain",
+        "drain": "repair.drain",
         "layout": _Group(
             default="layout.show_layout",
             commands={
@@ -87,46 +90,48 @@ _COMMANDS: Final[Mapping[str, Mapping[str, str | _Group]]] = {
         ),
         "region": _Group(
             help="Declare a region lost, or readmit it.",
-            commands={"gone": "layout.give_up", "back": "layout.take_back"},
+            commands={"gone": "regions.declare_gone", "back": "regions.readmit"},
         ),
     },
     "Secure clusters on several hosts": {
         "cluster": _Group(
             help="Create a secure cluster on several hosts.", commands={"new": "hosts.new"}
         ),
-        "run": "hosts.run",
-        "unit": "hosts.unit",
+        "run": "service.run",
+        "unit": "service.unit",
         "add": "hosts.add",
         "renew": "hosts.renew",
         "operator": _Group(
             help="Grant and revoke operator access.",
-            commands={"new": "hosts.new_operator", "revoke": "hosts.revoke_operator"},
+            commands={"new": "tokens.new_operator", "revoke": "tokens.revoke_operator"},
         ),
         "token": _Group(
             help="Issue, list and revoke access tokens.",
             commands={
-                "new": "hosts.new_token",
-                "list": "hosts.list_tokens",
-                "revoke": "hosts.revoke_token",
+                "new": "tokens.new_token",
+                "list": "tokens.list_tokens",
+                "revoke": "tokens.revoke_token",
             },
         ),
         "tenant": _Group(
-            help="Set rate limits for tenants.", commands={"limit": "hosts.limit_tenant"}
+            help="Set rate limits for tenants.", commands={"limit": "tokens.limit_tenant"}
         ),
     },
     "Planning and configuration": {
-        "capacity": "planning.capacity",
-        "config": _Group(help="Check cluster files.", commands={"check": "planning.check_config"}),
+        "capacity": "capacity.capacity",
+        "config": _Group(
+            help="Check cluster files.", commands={"check": "configuration.check_config"}
+        ),
         "edge": _Group(
             help="Print configurations for load balancers.",
-            commands={"config": "planning.configure_edge"},
+            commands={"config": "configuration.configure_edge"},
         ),
         "prometheus": _Group(
             help="Print configuration for Prometheus.",
             commands={
-                "targets": "planning.list_targets",
-                "config": "planning.configure_prometheus",
-                "backup": "planning.show_backup_age",
+                "targets": "prometheus.list_targets",
+                "config": "prometheus.configure_prometheus",
+                "backup": "prometheus.show_backup_age",
             },
         ),
     },
@@ -160,8 +165,8 @@ def _typer(**options: Any) -> typer.Typer:  # noqa: ANN401 (those of typer)
     )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         from importlib.metadata import version  # noqa: PLC0415 (slow to import)
 
         typer.echo(f"stele {version('stele')}")
@@ -207,7 +212,7 @@ def build_app(only: str | None = None) -> typer.Typer:
 
 def _load(command: str) -> Callable[..., None]:
     module, _, function = command.partition(".")
-    return as_typed(getattr(import_module(f"cluster.commands.{module}"), function))
+    return with_shared_options(getattr(import_module(f"cluster.commands.{module}"), function))
 
 
 def _command_in(arguments: Sequence[str]) -> str | None:
@@ -227,22 +232,38 @@ def __getattr__(name: str) -> typer.Typer:
 
 def main() -> None:
     """Entry point of ``stele`` and ``python -m cluster``."""
-    streams.attach()
+    streams.protect_standard_streams()
     for number in (signal.SIGTERM, signal.SIGHUP):
         # Keep ignoring signals that nohup or a background shell has set to be ignored.
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     try:
-        build_app(_command_in(sys.argv[1:]))()
+        _build_without_collections(_command_in(sys.argv[1:]))()
     except CommandError as error:
         reasons = ["interrupted"] if isinstance(error, Interrupted) else []
         _fail("; ".join([*reasons, *map(str, error.args)]), error.exit_code)
+    except ConfigError as error:
+        _fail(str(error), EXIT_USAGE)
     except OSError as error:
         _fail(f"{error.filename or 'the system'}: {error.strerror or error}", 1)
 
 
-def _fail(why: str, code: int) -> None:
-    note(f"stele: {why.rstrip('.')}.")
+def _build_without_collections(only: str | None) -> typer.Typer:
+    """Build the command line, and hide the imported modules from the garbage collector.
+
+    They are never garbage, and scanning them during the imports and again at exit takes a
+    noticeable share of a short command's time.
+    """
+    gc.disable()
+    try:
+        return build_app(only)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _fail(message: str, code: int) -> None:
+    print_stderr(f"stele: {message.rstrip('.')}.")
     sys.exit(code)
 
 

@@ -18,7 +18,8 @@ class CommandError(Exception):
     """A failed command. The message is shown to the user, and states the problem and the fix.
 
     Any call may raise it; docstrings mention it only where a caller can handle it. Add a subclass
-    only if a caller must distinguish it.
+    only if a caller must distinguish it. An invalid cluster file raises ``ConfigError`` instead,
+    because nodes read that file too. It is reported like a UsageError.
     """
 
     #: The default exit code.
@@ -43,10 +44,10 @@ class Interrupted(CommandError):
 
 @contextmanager
 def interruptible(
-    told: str = "the processes that this command had started were stopped",
+    message: str = "the processes that this command had started were stopped",
 ) -> Iterator[None]:
     """Turn a KeyboardInterrupt in this context into ``Interrupted`` with this message."""
     try:
         yield
     except KeyboardInterrupt:
-        raise Interrupted(told) from None
+        raise Interrupted(message) from None

@@ -48,7 +48,7 @@ REBUILD_S_MAX: Final = 86_400.0
 DISK_BYTES_MAX: Final = 400e9
 
 
-class Demand(NamedTuple):
+class Workload(NamedTuple):
     """A workload, summed over all regions."""
 
     reads_per_s: float
@@ -57,9 +57,9 @@ class Demand(NamedTuple):
     regions: int
     #: The replication factor in each region.
     copies: int = 3
-    text_bytes: int = 1024
+    content_bytes: int = 1024
 
-    def divided(self, clusters: int) -> "Demand":
+    def divided(self, clusters: int) -> "Workload":
         return self._replace(
             reads_per_s=self.reads_per_s / clusters,
             writes_per_s=self.writes_per_s / clusters,
@@ -67,7 +67,7 @@ class Demand(NamedTuple):
         )
 
 
-class Use(NamedTuple):
+class NodeUsage(NamedTuple):
     """The resources that one node uses."""
 
     cores: float
@@ -81,13 +81,13 @@ class Use(NamedTuple):
     @property
     def shares(self) -> dict[str, float]:
         """The fraction of each limit that is used, highest first. Memory has no limit."""
-        found = {
+        fractions = {
             "CPU": self.cores / BUSY_MAX,
             "disk": self.disk_bytes / DISK_BYTES_MAX,
             "network": self.network_bytes / NETWORK_BYTES_MAX,
             "rebuilding": self.rebuild_s / REBUILD_S_MAX,
         }
-        return dict(sorted(found.items(), key=lambda share: -share[1]))
+        return dict(sorted(fractions.items(), key=lambda share: -share[1]))
 
     @property
     def fits(self) -> bool:
@@ -101,74 +101,80 @@ class Plan(NamedTuple):
     #: Nodes per region, in each cluster.
     nodes: int
     #: The resources that each node uses.
-    use: Use
+    usage: NodeUsage
 
 
-def plan(demand: Demand) -> Plan:
+def plan(workload: Workload) -> Plan:
     """Return the smallest deployment for a workload: fewest clusters, then fewest nodes."""
-    most = NODES_MAX // demand.regions
-    fullest = max(use(demand, most).shares.values())
+    nodes_max = NODES_MAX // workload.regions
+    highest_share = max(node_usage(workload, nodes_max).shares.values())
     # Sharding does not divide the idle load, so a few more clusters may be needed.
-    for clusters in count(max(1, int(fullest))):
-        part = demand.divided(clusters)
-        for nodes in range(demand.copies, most + 1):
-            if (used := use(part, nodes)).fits:
-                return Plan(clusters, nodes, used)
+    for clusters in count(max(1, int(highest_share))):
+        part = workload.divided(clusters)
+        for nodes in range(workload.copies, nodes_max + 1):
+            if (usage := node_usage(part, nodes)).fits:
+                return Plan(clusters, nodes, usage)
     raise AssertionError("count() never ends")
 
 
-def use(demand: Demand, nodes: int) -> Use:
+def node_usage(workload: Workload, nodes: int) -> NodeUsage:
     """Return the resources that each node uses, given the number of nodes per region."""
-    documents = demand.documents * demand.copies / nodes
-    disk_bytes = documents * (demand.text_bytes + _of("overhead"))
-    reads, created, _ = _rates(demand, nodes)
-    answers = reads * (_of("answer") + demand.text_bytes) + created * _of("answer")
-    return Use(
-        cores=cores(demand, nodes),
-        memory_bytes=_of("process") + _of("engine") + _of("index") * disk_bytes,
+    documents = workload.documents * workload.copies / nodes
+    disk_bytes = documents * (workload.content_bytes + _coefficient("overhead"))
+    reads, created, _ = _rates(workload, nodes)
+    response_bytes = reads * (
+        _coefficient("answer") + workload.content_bytes
+    ) + created * _coefficient("answer")
+    return NodeUsage(
+        cores=cores(workload, nodes),
+        memory_bytes=_coefficient("process")
+        + _coefficient("engine")
+        + _coefficient("index") * disk_bytes,
         disk_bytes=disk_bytes,
-        network_bytes=answers + sent_bytes(demand, nodes),
-        rebuild_s=max(documents / _of("rebuilt"), disk_bytes / _of("repair rate")),
+        network_bytes=response_bytes + sent_bytes(workload, nodes),
+        rebuild_s=max(
+            documents / _coefficient("rebuilt"), disk_bytes / _coefficient("repair rate")
+        ),
     )
 
 
-def cores(demand: Demand, nodes: int) -> float:
+def cores(workload: Workload, nodes: int) -> float:
     """Return the CPU cores that each node uses.
 
     Requests are spread over all nodes, so in a larger cluster more reads are forwarded. A node's
     idle cost grows with the number of peers, up to the size at which idle cross-region connections
     are closed.
     """
-    reads, created, arriving = _rates(demand, nodes)
+    reads, created, arriving = _rates(workload, nodes)
     work_us = (
-        reads * (_of("read") + _of("hop") * _far(demand, nodes))
-        + created * _of("create")
-        + arriving * _of("ship")
+        reads * (_coefficient("read") + _coefficient("hop") * _forwarded_fraction(workload, nodes))
+        + created * _coefficient("create")
+        + arriving * _coefficient("ship")
     )
-    links = min(nodes * demand.regions, LINKED_NODES) - 1
-    return work_us / 1e6 + _of("rest") + _of("link") * links
+    links = min(nodes * workload.regions, LINKED_NODES) - 1
+    return work_us / 1e6 + _coefficient("rest") + _coefficient("link") * links
 
 
-def sent_bytes(demand: Demand, nodes: int) -> float:
+def sent_bytes(workload: Workload, nodes: int) -> float:
     """Return the bytes per second that a node sends to peers, for reads and replication."""
-    reads, created, arriving = _rates(demand, nodes)
-    asked = reads * _far(demand, nodes)
-    copies = (created + arriving) * (demand.copies - 1)
-    shipped = created * (demand.regions - 1) * _of("compressed")
-    return (asked + copies + shipped) * (demand.text_bytes + _of("overhead"))
+    reads, created, arriving = _rates(workload, nodes)
+    forwarded = reads * _forwarded_fraction(workload, nodes)
+    copies = (created + arriving) * (workload.copies - 1)
+    shipped = created * (workload.regions - 1) * _coefficient("compressed")
+    return (forwarded + copies + shipped) * (workload.content_bytes + _coefficient("overhead"))
 
 
-def _rates(demand: Demand, nodes: int) -> tuple[float, float, float]:
+def _rates(workload: Workload, nodes: int) -> tuple[float, float, float]:
     """Return a node's reads, creates and writes from other regions, each per second."""
-    everywhere = nodes * demand.regions
-    created = demand.writes_per_s / everywhere
-    return demand.reads_per_s / everywhere, created, created * (demand.regions - 1)
+    total_nodes = nodes * workload.regions
+    created = workload.writes_per_s / total_nodes
+    return workload.reads_per_s / total_nodes, created, created * (workload.regions - 1)
 
 
-def _far(demand: Demand, nodes: int) -> float:
+def _forwarded_fraction(workload: Workload, nodes: int) -> float:
     """Return the fraction of reads that reach a node without a replica of the document."""
-    return max(0.0, 1 - demand.copies / nodes)
+    return max(0.0, 1 - workload.copies / nodes)
 
 
-def _of(name: str) -> float:
+def _coefficient(name: str) -> float:
     return COEFFICIENTS[name]

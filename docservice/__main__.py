@@ -14,16 +14,16 @@ from typing import Any
 
 import msgspec
 
-from cluster.commands.streams import attach
-from cluster.config.nodefile import ProcessCredentials, read_credentials
-from cluster.errors import UsageError
 from docservice.process import Process
 from kvnode.admin.health import INSECURE, Check, Weight, troubles
 from kvnode.admin.listener import Route
 from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
 from kvnode.client import ClusterClient
+from kvnode.config.credentials import ProcessCredentials, read_credentials
+from kvnode.errors import ConfigError
 from kvnode.process import Program, run_program
 from kvnode.security.certificates import CHECK_INTERVAL_S
+from kvnode.streams import protect_standard_streams
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import is_loopback
 from kvnode.tracing import Tracer
@@ -51,23 +51,23 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
 
 
 def _listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials) -> str:
-    """Return the listen address. Raises UsageError for a non-loopback address without TLS."""
+    """Return the listen address. Raises ConfigError for a non-loopback address without TLS."""
     host = str(arguments.host or credentials.listen or "127.0.0.1")
     if not (credentials.certificates or credentials.settings.insecure or is_loopback(host)):
         msg = (
             f"--host {host}: without TLS only loopback addresses are allowed. Use 127.0.0.1, "
             "or create a secure cluster with `stele cluster new`."
         )
-        raise UsageError(msg)
+        raise ConfigError(msg)
     return host
 
 
 def _cluster_client(process: Process, region: str, file: Path) -> ClusterClient:
-    """Create the store that forwards requests to nodes. Raises UsageError for an unknown region."""
+    """Create the store that forwards requests to nodes. Raises ConfigError for a bad region."""
     settings, certificates = process.settings, process.certificates
     nodes = settings.region_nodes(region)
     if not nodes:
-        raise UsageError(f"{file}: there is no region {region!r}; check --region.")
+        raise ConfigError(f"{file}: there is no region {region!r}; check --region.")
     return ClusterClient(
         cluster_id=settings.cluster_id,
         secret=process.secret,
@@ -157,10 +157,10 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
 
 def main() -> int:
     """Serve until stopped. Returns 0, or 1 after logging the reason for a failure."""
-    attach()
+    protect_standard_streams()
     arguments = _parse_arguments(sys.argv[1:])
     serve = partial(_run, arguments)
-    return run_program("docservice", str(arguments.port), serve, refusal=UsageError)
+    return run_program("docservice", str(arguments.port), serve, refusal=ConfigError)
 
 
 if __name__ == "__main__":

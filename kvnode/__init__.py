@@ -12,6 +12,7 @@ document's replicas. Read the package in this order:
     ports.py              the interfaces to the clock, randomness and disk space
     clocks/               how far the wall clock can be trusted
     storage/              LevelDB and group commit
+    config/               the cluster file, the secret and node files
     rpc/                  the protocol between nodes
     replica/              this node's records, hints and outbox
     coordinator/          a client's request, across several replicas

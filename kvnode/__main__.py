@@ -11,11 +11,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from cluster.commands.streams import attach
-from cluster.config.nodefile import only_name, read_credentials
-from cluster.config.topology import node_named
-from cluster.errors import UsageError
-from cluster.local.vardir import VarDirectory
 from docservice.process import Process
 from kvnode.admin.actions import routes
 from kvnode.admin.console.pages import Console
@@ -24,7 +19,11 @@ from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
-from kvnode.errors import CannotStart, CorruptBlock
+from kvnode.config.clusterfile import find_node
+from kvnode.config.commands import LocalCommandStyle
+from kvnode.config.credentials import read_credentials
+from kvnode.config.nodefile import sole_credentials_name
+from kvnode.errors import CannotStart, ConfigError, CorruptBlock
 from kvnode.log import Log
 from kvnode.node import Node
 from kvnode.process import Program, run_program
@@ -41,6 +40,7 @@ from kvnode.storage.recovery.replacement import (
     replace_if_corrupt,
     truncate_torn_writes,
 )
+from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import StorageSettings
@@ -188,9 +188,9 @@ async def _start(node: Node, directory: Path, log: Log) -> None:
 
 
 def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> Node:
-    """Open the node's database, and build the node on it. Raises CannotStart or UsageError."""
+    """Open the node's database, and build the node on it. Raises CannotStart or ConfigError."""
     settings, log = process.settings, process.log
-    own = node_named(settings, arguments.node)
+    own = find_node(settings, arguments.node)
     directory, storage = arguments.directory, settings.storage
     identity = Identity.new(settings, own.id)
     disk = DiskGuard(
@@ -216,7 +216,7 @@ def _new_node(arguments: argparse.Namespace, process: Process, listen: str) -> N
 
 async def _run(arguments: argparse.Namespace, program: Program) -> None:
     if not arguments.node:
-        raise UsageError(
+        raise ConfigError(
             f"{arguments.cluster_file} is not a node file. Specify the node with --node."
         )
     given = read_credentials(
@@ -233,7 +233,9 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)
         typing = (
-            RemoteTyping("stele", "DIR", settings.node) if settings.secure else VarDirectory(home)
+            RemoteTyping("stele", "DIR", settings.node)
+            if settings.secure
+            else LocalCommandStyle(home)
         )
         async with process.serving(
             node.coordinator,
@@ -265,13 +267,13 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
 
 
 def main() -> int:
-    attach()
+    protect_standard_streams()
     arguments = _arguments(sys.argv[1:])
     # ``_run`` reports a file that can't be read.
-    with suppress(UsageError):
-        arguments.node = arguments.node or only_name(arguments.cluster_file)
+    with suppress(ConfigError):
+        arguments.node = arguments.node or sole_credentials_name(arguments.cluster_file)
     serve = partial(_run, arguments)
-    return run_program("node", arguments.node or "", serve, refusal=UsageError)
+    return run_program("node", arguments.node or "", serve, refusal=ConfigError)
 
 
 if __name__ == "__main__":

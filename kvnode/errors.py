@@ -155,3 +155,7 @@ class CannotStart(StoreError):
 
 class DatabaseCorrupt(CannotStart):
     """A database's files are corrupt. Such a database is set aside, never repaired in place."""
+
+
+class ConfigError(Exception):
+    """A cluster file, secret file or setting is invalid. The message has the problem and fix."""

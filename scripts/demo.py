@@ -15,6 +15,7 @@ import typer
 
 from cluster.errors import CommandError
 from cluster.local.balancer import region_urls
+from kvnode.errors import ConfigError
 from scripts.command import run
 from scripts.stage.balancers import ENVOY, missing, running_balancer
 from scripts.stage.cluster import ClusterError
@@ -70,7 +71,7 @@ def demo(
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="stele-demo-")))
         try:
             passed = _run_demo(directory, file, stack)
-        except (ClusterError, CommandError, OSError) as error:
+        except (ClusterError, CommandError, ConfigError, OSError) as error:
             typer.echo(f"demo: {error}", err=True)
             raise typer.Exit(1) from error
     raise typer.Exit(int(not passed))

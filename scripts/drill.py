@@ -19,7 +19,7 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.backup.exporting import living
+from cluster.backup.exporting import live_documents
 from cluster.backup.manifest import BackupError
 from cluster.backup.reading import Backup, open_backup
 from kvnode.views.backup import Line
@@ -51,12 +51,12 @@ def differences(expected: Backup, found: Backup, now_ms: int) -> Iterator[str]:
         for line in restored.values():
             if wanted.pop(line.id, None) != line:
                 yield f"{line.id} differs from the backup"
-        yield from (f"{line.id} is missing" for line in living(wanted.values(), now_ms))
+        yield from (f"{line.id} is missing" for line in live_documents(wanted.values(), now_ms))
 
 
 def _partitions(backup: Backup, side: int) -> Iterator[tuple[int, int, dict[str, Line]]]:
     for partition, lines in backup.by_partition():
-        yield partition, side, {line.id: line for line in living(lines, 0)}
+        yield partition, side, {line.id: line for line in live_documents(lines, 0)}
 
 
 def drill(

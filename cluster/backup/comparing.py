@@ -32,8 +32,8 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.backup.index import ERASED, Index, Records
-from cluster.backup.manifest import of_another_cluster
-from cluster.backup.nodes import Nodes, Silent
+from cluster.backup.manifest import cluster_mismatch
+from cluster.backup.nodes import NodeFailed, Nodes
 from cluster.backup.reading import Backup, decode_line
 from cluster.backup.storage import BackupError
 from kvnode.codec import VERSION
@@ -59,14 +59,14 @@ _DIGEST_BYTES: Final = 8
 #: The limit on places per request.
 _PLACES_MAX: Final = 1024
 #: The allowance for clock error in the timestamps of records, which nodes assign.
-CLOCKS_MS: Final = 10_000
+CLOCK_SKEW_MS: Final = 10_000
 #: The time at which documents count as known to be alive if the backup has no complete layer. It is
 #: later than 1970 by more than any request timeout, and earlier than any deletion.
 _LONG_AGO_MS: Final = 86_400_000
 #: The number of partitions that ``compare`` processes at a time.
-_GROUP: Final = 16
+_GROUP_PARTITIONS: Final = 16
 #: The limit on missing documents that are listed by id.
-_NAMED_MAX: Final = 10
+_LISTED_MAX: Final = 10
 
 
 @dataclass
@@ -82,7 +82,7 @@ class Comparison:
 
     def __post_init__(self) -> None:
         self._about = self.nodes.about
-        self._digests = {one: self.index.digests(one) for one in self.partitions}
+        self._digests = {partition: self.index.digests(partition) for partition in self.partitions}
         self._loaded: dict[Place, Records] = {}
         #: The ids of the tombstones in the loaded places.
         self._deleted: set[bytes] = set()
@@ -90,65 +90,67 @@ class Comparison:
         self._erased: set[bytes] = set()
         self._changed: set[Place] = set()
         #: By partition and family, the first bucket that has not ended.
-        self._first: Counter[tuple[int, int]] = Counter()
+        self._first_open_bucket: Counter[tuple[int, int]] = Counter()
         #: By partition, the nodes that were read completely.
         self.read: dict[int, list[str]] = {}
         #: The nodes that could not be read completely, each with the reason.
         self.unread: dict[str, str] = {}
         #: By place, the ids that the backup has and nodes lack, with the number of such nodes.
-        self._lacked: defaultdict[Place, Counter[bytes]] = defaultdict(Counter)
+        self._absent_on_nodes: defaultdict[Place, Counter[bytes]] = defaultdict(Counter)
         #: The ids of expired documents that were not added to the backup (rule 5).
         self._expired: set[bytes] = set()
         #: The place of each record that nodes returned in this run.
-        self._found: dict[bytes, Place] = {}
+        self._current_places: dict[bytes, Place] = {}
         #: The ids of documents that the cluster has lost (rule 4).
         self.lost: set[bytes] = set()
         #: The partitions with documents whose state the replicas could not determine.
-        self.unsettled: set[int] = set()
+        self.undetermined: set[int] = set()
 
     async def run(self) -> None:
         """Compare with all responding nodes, and write the new lines. May be called again."""
         self.read = {partition: [] for partition in self._digests}
-        self.unsettled.clear()
-        self._lacked.clear()
+        self.undetermined.clear()
+        self._absent_on_nodes.clear()
         self.lost.clear()
         hinted = await self._hinted()
         trees = {}
-        for node, found in (await self._trees(leaves=True)).items():
-            trees[node] = [tree for tree in found if tree.serves]
-            if any(tree.doubted for tree in found):
+        for node, node_trees in (await self._trees(leaves=True)).items():
+            trees[node] = [tree for tree in node_trees if tree.serves]
+            if any(tree.doubted for tree in node_trees):
                 self.unread[node] = "its replicas are suspect and are being repaired"
-        self._drop_what_is_over([tree for found in trees.values() for tree in found])
-        await self._read_new(trees)
-        for node, found in trees.items():
-            with self._noting(node):
-                await self._compare(node, found)
-                for tree in found:
+        self._drop_ended_buckets([tree for node_trees in trees.values() for tree in node_trees])
+        await self._read_new_partitions(trees)
+        for node, node_trees in trees.items():
+            with self._tolerating_failure(node):
+                await self._compare(node, node_trees)
+                for tree in node_trees:
                     self.read[tree.partition].append(node)
-        await self._drop_what_is_gone()
+        await self._resolve_absent()
         for node, rows in hinted.items():
-            with self._noting(node):
-                await self._settle(node, [row.id for row in rows if not self._has(row)])
+            with self._tolerating_failure(node):
+                await self._fetch_merged(node, [row.id for row in rows if not self._has(row)])
 
     def doubtful(self) -> list[int]:
         """Return the partitions in which the backup may be incomplete (rule 7)."""
         about = self.nodes.about
 
-        def is_sure(read: Sequence[str]) -> bool:
+        def has_quorum(read: Sequence[str]) -> bool:
             regions = [about.members[node] for node in dict.fromkeys(read) if node in about.members]
-            return all(regions.count(one) >= about.quorum for one in about.members.values())
+            return all(regions.count(region) >= about.quorum for region in about.members.values())
 
         return [
-            one for one, read in self.read.items() if one in self.unsettled or not is_sure(read)
+            partition
+            for partition, read in self.read.items()
+            if partition in self.undetermined or not has_quorum(read)
         ]
 
     def changed(self) -> dict[Place, Records]:
         """Return the changed places in order, each with all its records."""
         return {
             place: {
-                one: digest
-                for one, digest in self._records(place).items()
-                if place.family != EXPIRING or one not in self._expired
+                document_id: digest
+                for document_id, digest in self._records(place).items()
+                if place.family != EXPIRING or document_id not in self._expired
             }
             for place in sorted(self._changed)
         }
@@ -156,93 +158,99 @@ class Comparison:
     # Querying nodes -------------------------------------------------------------------------------
 
     @contextmanager
-    def _noting(self, node: str) -> Iterator[None]:
+    def _tolerating_failure(self, node: str) -> Iterator[None]:
         """Record a node as unread if it fails inside this context, and continue without it."""
         try:
             yield
-        except Silent as error:
+        except NodeFailed as error:
             self.unread[node] = str(error)
 
     async def _trees(self, *, leaves: bool) -> dict[str, list[Tree]]:
-        found: dict[str, list[Tree]] = {node: [] for node in self.nodes.up()}
-        question = AskTrees(list(self._digests), leaves)
+        trees: dict[str, list[Tree]] = {node: [] for node in self.nodes.up()}
+        request = AskTrees(list(self._digests), leaves)
 
-        async def ask(node: str) -> None:
-            with self._noting(node):
-                found[node] = (await self.nodes.ask(node, question, Trees)).trees
+        async def fetch(node: str) -> None:
+            with self._tolerating_failure(node):
+                trees[node] = (await self.nodes.ask(node, request, Trees)).trees
 
-        await asyncio.gather(*map(ask, found))
-        return found
+        await asyncio.gather(*map(fetch, trees))
+        return trees
 
     async def _hinted(self) -> dict[str, list[Row]]:
         """Return, by node, the records that it holds only as hints for other nodes."""
-        found: defaultdict[str, list[Row]] = defaultdict(list)
+        hinted: defaultdict[str, list[Row]] = defaultdict(list)
         for node, trees in (await self._trees(leaves=False)).items():
             for tree in trees:
                 if tree.hinted:
-                    with self._noting(node):
+                    with self._tolerating_failure(node):
                         async for page in self._pages(node, AskHinted(tree.partition)):
-                            found[node] += [row for row in page if self._counts(self._place(row))]
-        return found
+                            hinted[node] += [
+                                row for row in page if self._is_compared(self._place(row))
+                            ]
+        return hinted
 
-    async def _pages(self, node: str, question: AskHinted | AskPage) -> AsyncIterator[list[Row]]:
-        """Yield all pages of the response to a request. Raises Silent."""
+    async def _pages(self, node: str, request: AskHinted | AskPage) -> AsyncIterator[list[Row]]:
+        """Yield all pages of the response to a request. Raises NodeFailed."""
         while True:
-            answer = await self.nodes.ask(node, question, Rows)
-            yield answer.rows
-            if isinstance(question, AskPage) and answer.places:
-                question = replace(question, places=answer.places, after=answer.after)
-            elif isinstance(question, AskHinted) and answer.after:
-                question = replace(question, target=answer.target, after=answer.after)
+            response = await self.nodes.ask(node, request, Rows)
+            yield response.rows
+            if isinstance(request, AskPage) and response.places:
+                request = replace(request, places=response.places, after=response.after)
+            elif isinstance(request, AskHinted) and response.after:
+                request = replace(request, target=response.target, after=response.after)
             else:
                 return
 
     # Comparing ----------------------------------------------------------------------------------
 
-    def _drop_what_is_over(self, trees: Iterable[Tree]) -> None:
+    def _drop_ended_buckets(self, trees: Iterable[Tree]) -> None:
         """Drop the buckets that any replica reports as ended (rule 5)."""
         for tree in trees:
             for family, first in ((EXPIRING, tree.first_expiring), (DELETED, tree.first_deleted)):
                 bucket = tree.partition, family
-                self._first[bucket] = max(first, self._first[bucket])
-        for known in self._digests.values():
-            for place in [place for place in known if not self._counts(place)]:
+                self._first_open_bucket[bucket] = max(first, self._first_open_bucket[bucket])
+        for digests in self._digests.values():
+            for place in [place for place in digests if not self._is_compared(place)]:
                 self._loaded[place] = {}
                 self._changed.add(place)
-                del known[place]
-                if place.family == DELETED and self.index.count(marks := _marks_of(place)):
-                    self._loaded[marks] = {}
-                    self._changed.add(marks)
+                del digests[place]
+                if place.family == DELETED and self.index.count(
+                    erased_place := _erased_place(place)
+                ):
+                    self._loaded[erased_place] = {}
+                    self._changed.add(erased_place)
 
-    def _counts(self, place: Place) -> bool:
+    def _is_compared(self, place: Place) -> bool:
         """Return whether a place is still compared, because its bucket has not ended."""
-        return place.number >= self._first[place.partition, place.family]
+        return place.number >= self._first_open_bucket[place.partition, place.family]
 
-    async def _read_new(self, trees: dict[str, list[Tree]]) -> None:
+    async def _read_new_partitions(self, trees: dict[str, list[Tree]]) -> None:
         """Read partitions that the backup lacks entirely, spreading them over their replicas."""
         owners: defaultdict[int, list[tuple[str, Tree]]] = defaultdict(list)
-        for node, found in trees.items():
-            for tree in found:
+        for node, node_trees in trees.items():
+            for tree in node_trees:
                 if not self._digests[tree.partition]:
                     owners[tree.partition].append((node, tree))
-        for partition, known in owners.items():
-            node, tree = known[partition % len(known)]
+        for partition, candidates in owners.items():
+            node, tree = candidates[partition % len(candidates)]
             width = len(tree.leaves) // _DIGEST_BYTES
             places = [Place(partition, LASTING, partition * width, width)]
-            places += [one for one in self._places(tree) if one.family != LASTING]
-            with self._noting(node):
+            places += [place for place in self._places(tree) if place.family != LASTING]
+            with self._tolerating_failure(node):
                 async for rows in self._pages(
                     node, AskPage(places, lines=True, record_version=VERSION)
                 ):
                     for row in rows:
-                        self._take(row)
+                        self._add_record(row)
 
     async def _compare(self, node: str, trees: Iterable[Tree]) -> None:
         differing: list[Place] = []
         for tree in trees:
             theirs, ours = self._places(tree), self._digests[tree.partition]
             differing += [
-                one for one in sorted({**theirs, **ours}) if theirs.get(one, 0) != ours.get(one, 0)
+                place
+                for place in sorted({**theirs, **ours})
+                if theirs.get(place, 0) != ours.get(place, 0)
             ]
         # Load the tombstones first, so that a stale live copy on this node cannot undo a delete.
         for place in differing:
@@ -254,44 +262,54 @@ class Comparison:
             async for rows in self._pages(node, AskPage([*places])):
                 for row in rows:
                     listed.setdefault(self._place(row), {})[row.id] = row.digest
-            unlike: list[bytes] = []
-            for place, there in listed.items():
-                here = self._records(place)
-                self._lacked[place].update(one for one in here if one not in there)
-                unlike += [one for one, digest in there.items() if here.get(one) != digest]
-            await self._settle(node, unlike)
+            differing_ids: list[bytes] = []
+            for place, on_node in listed.items():
+                in_backup = self._records(place)
+                self._absent_on_nodes[place].update(
+                    document_id for document_id in in_backup if document_id not in on_node
+                )
+                differing_ids += [
+                    document_id
+                    for document_id, digest in on_node.items()
+                    if in_backup.get(document_id) != digest
+                ]
+            await self._fetch_merged(node, differing_ids)
 
-    async def _drop_what_is_gone(self) -> None:
+    async def _resolve_absent(self) -> None:
         """Resolve the records that the backup has in a place where no node has them."""
         #: The ids to query, by node and by the time up to which the backup has every deletion.
-        asked: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
+        queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
         gone: defaultdict[bytes, list[Place]] = defaultdict(list)
-        for place, lacked in self._lacked.items():
+        for place, lacked in self._absent_on_nodes.items():
             read = self.read[place.partition]
             # Purged content is removed from the backup, so a cluster that has lost its disks must
             # not be mistaken for one that has purged, even without a complete layer.
             alive_ms = max(self.index.known_until(place.partition), _LONG_AGO_MS)
             if place.family == DELETED:
                 alive_ms = 0
-            for document_id in [one for one, count in lacked.items() if count >= len(read) > 0]:
+            for document_id in [
+                document_id for document_id, count in lacked.items() if count >= len(read) > 0
+            ]:
                 gone[document_id].append(place)
-                if document_id not in self._found:
-                    asked[read[0], alive_ms].append(document_id)
+                if document_id not in self._current_places:
+                    queries[read[0], alive_ms].append(document_id)
         purged: set[bytes] = set()
-        for (node, alive_ms), ids in asked.items():
-            with self._noting(node):
-                purged |= await self._settle(node, ids, alive_ms)
+        for (node, alive_ms), ids in queries.items():
+            with self._tolerating_failure(node):
+                purged |= await self._fetch_merged(node, ids, alive_ms)
         for document_id, places in gone.items():
             # A key may have been used again, for a document that has expired and has no line.
-            is_replaced = document_id in self._expired and self._found[document_id] not in places
+            is_replaced = (
+                document_id in self._expired and self._current_places[document_id] not in places
+            )
             if (is_replaced or document_id in purged) and any(
                 place.family != DELETED for place in places
             ):
                 line = Line(format_document_id(document_id), purged=True)
                 self.write(self._partition(document_id), msgspec.json.encode(line))
-            now = self._found.get(document_id)
+            current_place = self._current_places.get(document_id)
             for place in places:
-                is_gone = document_id in purged or now not in (None, place)
+                is_gone = document_id in purged or current_place not in (None, place)
                 if is_gone and document_id in self._records(place):
                     self._put(place, document_id, None)
 
@@ -300,31 +318,35 @@ class Comparison:
         width = len(tree.leaves) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaves)
         leaves = enumerate(digests, tree.partition * width)
-        found = {Place(tree.partition, LASTING, leaf): digest for leaf, digest in leaves if digest}
+        places = {Place(tree.partition, LASTING, leaf): digest for leaf, digest in leaves if digest}
         for family, number, digest in tree.buckets:
             place = Place(tree.partition, family, number)
-            if self._counts(place):
-                found[place] = digest
-        return found
+            if self._is_compared(place):
+                places[place] = digest
+        return places
 
-    async def _settle(self, node: str, unlike: Sequence[bytes], alive_ms: int = 0) -> set[bytes]:
-        """Fetch and add the merged records of all replicas for some ids (rule 3). Raises Silent.
+    async def _fetch_merged(
+        self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
+    ) -> set[bytes]:
+        """Fetch and add the replicas' merged records for some ids (rule 3). Raises NodeFailed.
 
         Returns the ids that no replica has any more. ``AskRecords`` explains ``alive_ms``.
         """
         absent: set[bytes] = set()
         start = 0
-        while start < len(unlike):
-            ids = unlike[start : start + IDS_MAX]
-            answer = await self.nodes.ask(node, AskRecords([*ids], alive_ms, VERSION), Rows)
-            ids = ids[: len(ids) - answer.skipped]
+        while start < len(differing_ids):
+            ids = differing_ids[start : start + IDS_MAX]
+            response = await self.nodes.ask(node, AskRecords([*ids], alive_ms, VERSION), Rows)
+            ids = ids[: len(ids) - response.skipped]
             start += len(ids)
-            absent.update(answer.absent)
-            self.lost.update(answer.lost)
-            for row in answer.rows:
-                self._take(row)
-            told = {*answer.absent, *answer.lost, *(row.id for row in answer.rows)}
-            self.unsettled |= {self._partition(one) for one in ids if one not in told}
+            absent.update(response.absent)
+            self.lost.update(response.lost)
+            for row in response.rows:
+                self._add_record(row)
+            resolved = {*response.absent, *response.lost, *(row.id for row in response.rows)}
+            self.undetermined |= {
+                self._partition(document_id) for document_id in ids if document_id not in resolved
+            }
         return absent
 
     # The backup's state ---------------------------------------------------------------------------
@@ -341,13 +363,13 @@ class Comparison:
             self._loaded[place] = self.index.records(place)
             if place.family == DELETED:
                 self._deleted.update(self._loaded[place])
-                self._erased.update(self._records(_marks_of(place)))
+                self._erased.update(self._records(_erased_place(place)))
         return self._loaded[place]
 
     def _has(self, row: Row) -> bool:
         return self._records(self._place(row)).get(row.id) == row.digest
 
-    def _take(self, row: Row) -> None:
+    def _add_record(self, row: Row) -> None:
         """Add a record to the backup, unless the backup has it or a state that supersedes it."""
         place = self._place(row)
         if place.family != DELETED and row.id in self._deleted:
@@ -356,7 +378,7 @@ class Comparison:
         is_known = self._has(row)
         if row.id in self._erased and not (is_erased or is_known):
             return
-        self._found[row.id] = place
+        self._current_places[row.id] = place
         if is_known:
             return
         if place.family == EXPIRING and self._has_expired(row):
@@ -365,12 +387,12 @@ class Comparison:
             self._put(place, row.id, row.digest, changed=False)
             return
         self.write(place.partition, row.line)
-        if self._counts(place):
+        if self._is_compared(place):
             self._put(place, row.id, row.digest)
             if is_erased:
                 self._erased.add(row.id)
-                self._records(_marks_of(place))[row.id] = 0
-                self._changed.add(_marks_of(place))
+                self._records(_erased_place(place))[row.id] = 0
+                self._changed.add(_erased_place(place))
 
     def _has_expired(self, row: Row) -> bool:
         """Return whether a document has expired and is not in the backup yet."""
@@ -389,23 +411,23 @@ class Comparison:
         Args:
             changed: Whether the place must be written to the backup's index.
         """
-        records, known = self._records(place), self._digests[place.partition]
+        records, digests = self._records(place), self._digests[place.partition]
         before = records.pop(document_id, 0)
         if digest is not None:
             records[document_id] = digest
             if place.family == DELETED:
                 self._deleted.add(document_id)
-        known[place] = known.get(place, 0) ^ before ^ (digest or 0)
+        digests[place] = digests.get(place, 0) ^ before ^ (digest or 0)
         if changed:
             self._changed.add(place)
 
 
-def _marks_of(bucket: Place) -> Place:
+def _erased_place(bucket: Place) -> Place:
     """Return the place that lists the erased documents of a DELETED bucket."""
     return replace(bucket, family=ERASED)
 
 
-class Compared(msgspec.Struct):
+class Differences(msgspec.Struct):
     """The differences between a backup and the live cluster."""
 
     #: The numbers of documents that were created or deleted, and purged, since the backup.
@@ -424,7 +446,7 @@ class Compared(msgspec.Struct):
 
 async def compare(
     nodes: Nodes, backup: Backup, report: Callable[[int], None] = lambda _: None
-) -> Compared:
+) -> Differences:
     """Compare a backup with the live cluster, without changing either.
 
     A record that differs was either changed after the backup or missed by it. Its timestamps decide
@@ -433,29 +455,29 @@ async def compare(
     Args:
         report: Called with the number of partitions after each group.
     """
-    manifest, found = backup.manifest, Compared()
-    if reason := of_another_cluster(backup.storage, manifest, nodes.about):
+    manifest, differences = backup.manifest, Differences()
+    if reason := cluster_mismatch(backup.storage, manifest, nodes.about):
         raise BackupError(f"{reason}. Choose the cluster that was backed up with --cluster.")
     index = Index(backup.storage, manifest.layers)
-    known_to_ms = manifest.complete_to_ms - CLOCKS_MS
+    known_to_ms = manifest.complete_to_ms - CLOCK_SKEW_MS
 
-    def judge(_: int, text: bytes) -> None:
+    def classify(_: int, text: bytes) -> None:
         line = decode_line(text)
         if line.purged:
-            found.purged += 1
+            differences.purged += 1
         elif max(line.created_at_ms, line.deleted_at_ms or 0) >= known_to_ms:
-            found.changed += 1
+            differences.changed += 1
         else:
-            found.missing += 1
-            if len(found.first) < _NAMED_MAX:
-                found.first.append(line.id)
+            differences.missing += 1
+            if len(differences.first) < _LISTED_MAX:
+                differences.first.append(line.id)
 
-    for first in range(0, manifest.partitions, _GROUP):
-        partitions = range(first, min(first + _GROUP, manifest.partitions))
-        comparison = Comparison(nodes, index, partitions, judge)
+    for first in range(0, manifest.partitions, _GROUP_PARTITIONS):
+        partitions = range(first, min(first + _GROUP_PARTITIONS, manifest.partitions))
+        comparison = Comparison(nodes, index, partitions, classify)
         await comparison.run()
-        found.lost += len(comparison.lost)
-        found.doubtful += len(comparison.doubtful())
-        found.unread |= comparison.unread | nodes.failed
+        differences.lost += len(comparison.lost)
+        differences.doubtful += len(comparison.doubtful())
+        differences.unread |= comparison.unread | nodes.failed
         report(len(partitions))
-    return found
+    return differences

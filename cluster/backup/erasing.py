@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from cluster.backup.index import ERASED, Index, IndexWriter, Records, read_places
 from cluster.backup.manifest import File, Layer, Manifest, Part
 from cluster.backup.reading import Backup, check_file, document_id_of, read_lines
-from cluster.backup.storage import INDEX_ENDING, LINES_ENDING, BackupError, Storage
+from cluster.backup.storage import INDEX_SUFFIX, LINES_SUFFIX, BackupError, Storage
 from cluster.backup.writing import commit_file, earliest, write_file
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, tail_of
@@ -196,7 +196,7 @@ class _Erasure:
 
     def _rewrite_data(self, part: Part) -> Part:
         self._require_intact(part.data)
-        name, count = _next_revision(part.data.name, LINES_ENDING), 0
+        name, count = _next_revision(part.data.name, LINES_SUFFIX), 0
         with self._storage.create(name) as file:
             compressor = zstd.ZstdCompressor()
             for line, text, is_obsolete in self._lines(part):
@@ -212,7 +212,7 @@ class _Erasure:
         writer = IndexWriter()
         for place, records in read_places(self._storage, index):
             writer.add({place: self._kept_records(place, records)})
-        name = _next_revision(index.name, INDEX_ENDING)
+        name = _next_revision(index.name, INDEX_SUFFIX)
         return write_file(self._storage, name, writer.content())
 
     def _kept_records(self, place: Place, records: Records) -> Records:
@@ -264,8 +264,8 @@ def _without_content(line: Line) -> bytes:
     return msgspec.json.encode(tombstone) + b"\n"
 
 
-def _next_revision(name: str, ending: str) -> str:
+def _next_revision(name: str, suffix: str) -> str:
     """Return the name of a file's replacement: 000.index, 000.r1.index, 000.r2.index."""
-    found = _REVISION.fullmatch(name.removesuffix(ending))
-    assert found is not None
-    return f"{found[1]}.r{int(found[2] or 0) + 1}{ending}"
+    match = _REVISION.fullmatch(name.removesuffix(suffix))
+    assert match is not None
+    return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"

@@ -23,17 +23,17 @@ from typing import Final, TextIO
 
 import msgspec
 
-from cluster.encodings import Unreadable
-from cluster.loading.documents import FIELDS, Document, Place
+from cluster.loading.documents import FIELDS, Document, Position
 from cluster.loading.files import Source, read_lines
 from kvnode.attributes import NO_ATTRIBUTES, decode_attributes
+from kvnode.config.encodings import Unreadable
 from kvnode.topology.ids import parse_document_id
 from kvnode.views.backup import Line
 
 _BYTE_ORDER_MARK: Final = "\ufeff"
 
 
-class Form(StrEnum):
+class ExportFormat(StrEnum):
     """The export formats: the values of ``--format``."""
 
     JSONL = "jsonl"
@@ -43,28 +43,28 @@ class Form(StrEnum):
 
 
 #: Writes a document and returns True, or returns False if the format cannot hold it.
-Write = Callable[[Line], bool]
+DocumentWriter = Callable[[Line], bool]
 
 
-def living(
+def live_documents(
     lines: Iterable[Line], now_ms: int, since_ms: int = 0, until_ms: int | None = None
 ) -> Iterator[Line]:
     """Yield the live documents that were created from ``since_ms`` to before ``until_ms``."""
     for line in lines:
-        if not exists(line, now_ms) or line.created_at_ms < since_ms:
+        if not is_live(line, now_ms) or line.created_at_ms < since_ms:
             continue
         if until_ms is None or line.created_at_ms < until_ms:
             yield line
 
 
-def exists(line: Line, now_ms: int) -> bool:
+def is_live(line: Line, now_ms: int) -> bool:
     """Return whether a document is readable: neither deleted nor expired."""
     if line.deleted_at_ms is not None or line.content is None:
         return False
     return not line.expires_at_ms or line.expires_at_ms > now_ms
 
 
-def read_back(sources: Iterable[Source]) -> Iterator[Line]:
+def read_exported_lines(sources: Iterable[Source]) -> Iterator[Line]:
     """Yield the lines of files from ``stele export --with-ids``. Raises Unreadable."""
     decode = msgspec.json.Decoder(Line).decode
     for source in sources:
@@ -80,36 +80,41 @@ def read_back(sources: Iterable[Source]) -> Iterator[Line]:
                     yield line
                     continue
                 reason = "the id or the content is missing"
-            place = Place(source.name, number)
+            place = Position(source.name, number)
             raise Unreadable(f"{place} is not a line from `stele export --with-ids`: {reason}")
 
 
 @contextmanager
-def writing_to(
-    target: Path, form: Form, now_ms: int, *, with_ids: bool = False, marked: bool = False
-) -> Iterator[Write]:
+def open_export(
+    target: Path,
+    file_format: ExportFormat,
+    now_ms: int,
+    *,
+    with_ids: bool = False,
+    with_bom: bool = False,
+) -> Iterator[DocumentWriter]:
     """Yield a function that writes one document. The target appears only once it is complete.
 
     Args:
         target: A new file, a new directory for the text format, or "-" for standard output.
         with_ids: Whether to write the backup's full lines instead of the input format of ``stele
             load``.
-        marked: Whether CSV starts with a byte-order mark. Without one, Excel assumes a legacy
+        with_bom: Whether CSV starts with a byte-order mark. Without one, Excel assumes a legacy
             encoding.
     """
     if str(target) == "-":
         if isinstance(sys.stdout, TextIOWrapper):
             sys.stdout.reconfigure(encoding="utf-8", newline="")
-        yield _writer(sys.stdout, form, now_ms, with_ids=with_ids, marked=marked)
+        yield _writer(sys.stdout, file_format, now_ms, with_ids=with_ids, with_bom=with_bom)
         return
     draft = target.with_name(f"{target.name}.unfinished")
     try:
-        if form is Form.TEXT:
+        if file_format is ExportFormat.TEXT:
             draft.mkdir()
             yield partial(_write_text, draft)
         else:
             with draft.open("w", encoding="utf-8", newline="") as stream:
-                yield _writer(stream, form, now_ms, with_ids=with_ids, marked=marked)
+                yield _writer(stream, file_format, now_ms, with_ids=with_ids, with_bom=with_bom)
         draft.rename(target)
     finally:
         if draft.is_dir():
@@ -117,8 +122,10 @@ def writing_to(
         draft.unlink(missing_ok=True)
 
 
-def _writer(stream: TextIO, form: Form, now_ms: int, *, with_ids: bool, marked: bool) -> Write:
-    if form is Form.JSONL:
+def _writer(
+    stream: TextIO, file_format: ExportFormat, now_ms: int, *, with_ids: bool, with_bom: bool
+) -> DocumentWriter:
+    if file_format is ExportFormat.JSONL:
 
         def write_json(line: Line) -> bool:
             found: object = line if with_ids else _fields(line, now_ms)
@@ -127,7 +134,7 @@ def _writer(stream: TextIO, form: Form, now_ms: int, *, with_ids: bool, marked: 
 
         return write_json
 
-    stream.write(_BYTE_ORDER_MARK if marked else "")
+    stream.write(_BYTE_ORDER_MARK if with_bom else "")
     rows = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_ALL)
     rows.writerow(FIELDS)
 
@@ -155,7 +162,7 @@ def _fields(line: Line, now_ms: int) -> dict[str, object]:
     content = line.data if line.encoding else line.content or ""
     ttl_s = max(1, (line.expires_at_ms - now_ms) // 1000) if line.expires_at_ms else None
     key, attributes = stored.key or f"export-{line.id}", msgspec.to_builtins(stored.public)
-    return Document(Place(""), content, key, ttl_s, attributes).as_json()
+    return Document(Position(""), content, key, ttl_s, attributes).as_json()
 
 
 def _is_text(line: Line) -> bool:

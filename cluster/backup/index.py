@@ -24,7 +24,7 @@ from functools import reduce
 from operator import xor
 from typing import Final, NamedTuple
 
-from cluster.backup.manifest import File, Layer, known_until
+from cluster.backup.manifest import File, Layer, deletions_complete_to
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, Place
 
@@ -55,7 +55,7 @@ class Index:
     def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
         self._storage = storage
         self._partitions: dict[int, dict[Place, _Entry]] = {}
-        self.known_until = known_until(layers)
+        self.known_until = deletions_complete_to(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
             for place, entry in _read_entries(storage, part.index):
                 entries = self._partitions.setdefault(place.partition, {})
@@ -179,17 +179,19 @@ class IndexWriter:
         return len(self._places) // _PLACE.size
 
     def add(self, places: Mapping[Place, Records]) -> None:
-        for one, records in places.items():
+        for place, records in places.items():
             digest = digest_of(records)
-            self._places += _PLACE.pack(one.family, one.partition, one.number, digest, len(records))
+            self._places += _PLACE.pack(
+                place.family, place.partition, place.number, digest, len(records)
+            )
             self._records += b"".join([_RECORD.pack(*record) for record in records.items()])
 
     def content(self) -> bytes:
         return _COUNT.pack(len(self)) + self._places + self._records
 
 
-def _unusable(storage: Storage, name: str, why: str) -> BackupError:
+def _unusable(storage: Storage, name: str, problem: str) -> BackupError:
     return BackupError(
-        f"{storage}/{name} {why}, so nothing can be added to this backup; start a new backup in "
-        "another location."
+        f"{storage}/{name} {problem}, so nothing can be added to this backup; start a new backup "
+        "in another location."
     )

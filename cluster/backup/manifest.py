@@ -70,7 +70,7 @@ class Layer(msgspec.Struct, frozen=True):
     erasure_applied: bool = False
 
     @property
-    def is_sure(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the backup is known to be complete up to this layer."""
         return self.kind == "records" and not (self.unread or self.doubtful)
 
@@ -101,19 +101,21 @@ class Manifest(msgspec.Struct, frozen=True):
     @property
     def complete_to_ms(self) -> int:
         """The time before which all acknowledged writes are in the backup; 0 if there is none."""
-        whole = [one for one in self.layers if one.kind == "records" and not one.doubtful]
-        return max((one.complete_to_ms for one in whole), default=0)
+        complete = [
+            layer for layer in self.layers if layer.kind == "records" and not layer.doubtful
+        ]
+        return max((layer.complete_to_ms for layer in complete), default=0)
 
     @property
     def newest(self) -> list[Layer]:
         """The last layer of each kind. Its gaps are the gaps of the whole backup."""
-        return list({one.kind: one for one in self.layers}.values())
+        return list({layer.kind: layer for layer in self.layers}.values())
 
     def files(self) -> list[File]:
         return [file for layer in self.layers for file in layer.files()]
 
 
-def of_another_cluster(storage: Storage, manifest: Manifest, about: About) -> str:
+def cluster_mismatch(storage: Storage, manifest: Manifest, about: About) -> str:
     """Return a message if a backup belongs to a different cluster, or "" if it matches."""
     ours = (manifest.cluster_id, manifest.partitions, manifest.bucket_ms, manifest.secret_id)
     if ours == (about.cluster_id, about.partitions, about.bucket_ms, about.secret_id):
@@ -133,17 +135,19 @@ def describe_file(name: str, file: IO[bytes]) -> File:
     return File(name, file.tell(), digest.hexdigest())
 
 
-def known_until(layers: Sequence[Layer]) -> Callable[[int], int]:
+def deletions_complete_to(layers: Sequence[Layer]) -> Callable[[int], int]:
     """Return a function that gives the time up to which a partition's deletions are complete.
 
     The function returns 0 if the backup may lack any deletion in that partition.
     """
-    whole = [
-        (one.complete_to_ms, frozenset(one.doubtful))
-        for one in layers
-        if one.kind == "records" and not one.unread
+    complete = [
+        (layer.complete_to_ms, frozenset(layer.doubtful))
+        for layer in layers
+        if layer.kind == "records" and not layer.unread
     ]
-    return lambda partition: max((ms for ms, but in whole if partition not in but), default=0)
+    return lambda partition: max(
+        (ms for ms, doubtful in complete if partition not in doubtful), default=0
+    )
 
 
 def read_manifest(location: Location) -> Manifest | None:
@@ -152,20 +156,20 @@ def read_manifest(location: Location) -> Manifest | None:
     path = f"{storage}/{MANIFEST}"
     try:
         with storage.open(MANIFEST) as stream:
-            found = msgspec.json.decode(stream.read(), type=Manifest)
+            manifest = msgspec.json.decode(stream.read(), type=Manifest)
     except FileNotFoundError:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BackupError(f"{path} is not a valid backup manifest: {error}.") from error
-    if not 1 <= found.version <= VERSION:
+    if not 1 <= manifest.version <= VERSION:
         raise BackupError(
-            f"{path} has format version {found.version}, but this release reads only up to "
+            f"{path} has format version {manifest.version}, but this release reads only up to "
             f"version {VERSION}. Use a newer stele."
         )
-    for file in found.files():
+    for file in manifest.files():
         if file.name.startswith("/") or ".." in Path(file.name).parts:
             raise BackupError(f"{path} names a file outside the backup: {file.name!r}.")
-    return found
+    return manifest
 
 
 def write_manifest(location: Location, manifest: Manifest) -> Manifest:

@@ -20,23 +20,24 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from cluster.admin import api
+from cluster.admin.api import NoResponse, Rejected
+from cluster.admin.fanout import Responses
 from cluster.backup.restoring import RestoreError
-from cluster.local import admin
-from cluster.local.admin import Answers, Declined, NoAnswer
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.backup import About, Batch, Question, Restored, joined
 
 _PATH: Final = "/admin/backup"
 #: Nodes pause between pages, so a response may be slow, especially under load.
 _TIMEOUT_S: Final = 30.0
-_LEFT_ALONE_S: Final = 10.0
-_ABOUT_WITHIN_S: Final = 5.0
+_SKIP_FAILED_S: Final = 10.0
+_ABOUT_TIMEOUT_S: Final = 5.0
 #: The limit on concurrent requests, over all nodes.
-_AT_ONCE: Final = 16
+_CONCURRENCY: Final = 16
 _Answer = TypeVar("_Answer")
 
 
-class Silent(Exception):
+class NodeFailed(Exception):
     """A node did not respond or rejected the request. The message has the reason."""
 
 
@@ -45,26 +46,26 @@ class Nodes(AbstractContextManager["Nodes"]):
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}
-        answers = Answers(settings.node, ask_about)
-        access = joined(*(one.access for one in answers.given.values()))
-        given = answers.given.values()
+        responses = Responses(settings.node, fetch_about)
+        access = joined(*(about.access for about in responses.received.values()))
+        reports = responses.received.values()
         #: The cluster's description. Its clock decides what has expired and is removed from the
         #: backup, so one node's wrong clock must not count.
         self.about = replace(
-            next(iter(given)),
+            next(iter(reports)),
             access=access,
-            now_ms=median_low(about.now_ms for about in given),
-            record_version=max(about.record_version for about in given),
+            now_ms=median_low(about.now_ms for about in reports),
+            record_version=max(about.record_version for about in reports),
         )
         #: The error of each node that did not respond.
-        self.failed = {name: str(error) for name, error in answers.missing.items()}
+        self.failed = {name: str(error) for name, error in responses.errors.items()}
         for name in self.about.members.keys() - self._nodes.keys():
             self.failed[name] = "the node is not in the cluster file"
         now_s = time.monotonic()
-        self._alone_until_s = dict.fromkeys(answers.missing, now_s + _LEFT_ALONE_S)
+        self._skip_until_s = dict.fromkeys(responses.errors, now_s + _SKIP_FAILED_S)
         #: By node, the idle keep-alive connections.
-        self._idle: dict[str, list[http.client.HTTPConnection]] = {one: [] for one in self._nodes}
-        self._threads = ThreadPoolExecutor(_AT_ONCE)
+        self._idle: dict[str, list[http.client.HTTPConnection]] = {name: [] for name in self._nodes}
+        self._threads = ThreadPoolExecutor(_CONCURRENCY)
 
     def __exit__(self, *_: object) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
@@ -75,31 +76,31 @@ class Nodes(AbstractContextManager["Nodes"]):
     def up(self) -> list[str]:
         """Return the nodes that have not failed recently."""
         now_s = time.monotonic()
-        return [name for name in self._nodes if self._alone_until_s.get(name, 0.0) <= now_s]
+        return [name for name in self._nodes if self._skip_until_s.get(name, 0.0) <= now_s]
 
     async def restore(self, node: str, batch: Batch) -> Restored:
         """Send a batch to a node, which writes it to all replicas. Raises RestoreError."""
         try:
-            found = await self._exchange(node, "/admin/restore", msgspec.json.encode(batch))
-            return msgspec.json.decode(found, type=Restored)
-        except Declined as error:
+            body_bytes = await self._exchange(node, "/admin/restore", msgspec.json.encode(batch))
+            return msgspec.json.decode(body_bytes, type=Restored)
+        except Rejected as error:
             raise RestoreError(f"{node} rejected the documents: {error}") from error
-        except (NoAnswer, msgspec.MsgspecError) as error:
+        except (NoResponse, msgspec.MsgspecError) as error:
             reason = f"{node} does not respond ({error})"
             return Restored(missed=len(batch.lines), reason=reason)
 
-    async def ask(self, name: str, question: Question, answer: type[_Answer]) -> _Answer:
-        """Query a node for digests or records. Raises Silent."""
+    async def ask(self, name: str, request: Question, response_type: type[_Answer]) -> _Answer:
+        """Query a node for digests or records. Raises NodeFailed."""
         try:
-            found = await self._exchange(name, _PATH, msgspec.msgpack.encode(question))
-            return msgspec.msgpack.decode(found, type=answer)
-        except Declined as error:
+            body_bytes = await self._exchange(name, _PATH, msgspec.msgpack.encode(request))
+            return msgspec.msgpack.decode(body_bytes, type=response_type)
+        except Rejected as error:
             # The node is up and may accept the next request, so it is not skipped.
-            raise Silent(f"{name}: {error}") from error
-        except (NoAnswer, msgspec.MsgspecError) as error:
+            raise NodeFailed(f"{name}: {error}") from error
+        except (NoResponse, msgspec.MsgspecError) as error:
             self.failed[name] = str(error)
-            self._alone_until_s[name] = time.monotonic() + _LEFT_ALONE_S
-            raise Silent(f"{name}: {error}") from error
+            self._skip_until_s[name] = time.monotonic() + _SKIP_FAILED_S
+            raise NodeFailed(f"{name}: {error}") from error
 
     async def _exchange(self, name: str, path: str, body: bytes) -> bytes:
         loop = asyncio.get_running_loop()
@@ -111,23 +112,23 @@ class Nodes(AbstractContextManager["Nodes"]):
         try:
             connection = idle.pop()
         except IndexError:
-            connection = admin.connect(node, node.ops_port, _TIMEOUT_S)
+            connection = api.connect(node, node.ops_port, _TIMEOUT_S)
         was_open = connection.sock is not None
-        asked = partial(
-            admin.answering, node, path, _TIMEOUT_S, method="POST", body=body, over=connection
+        send_request = partial(
+            api.open_response, node, path, _TIMEOUT_S, method="POST", body=body, reuse=connection
         )
         try:
-            with asked() as response:
+            with send_request() as response:
                 return response.read()
-        except NoAnswer as error:
+        except NoResponse as error:
             if not was_open or isinstance(error.__cause__, TimeoutError):
                 raise
-            with asked() as response:
+            with send_request() as response:
                 return response.read()
         finally:
             idle.append(connection)
 
 
-def ask_about(node: NodeSettings, timeout_s: float) -> About:
+def fetch_about(node: NodeSettings, timeout_s: float) -> About:
     """Fetch the cluster's identity, clock and limits from a node."""
-    return admin.get(_PATH, About)(node, min(timeout_s, _ABOUT_WITHIN_S))
+    return api.get(_PATH, About)(node, min(timeout_s, _ABOUT_TIMEOUT_S))

@@ -142,9 +142,9 @@ def read_lines(storage: Storage, file: File, partitions: int) -> Iterator[tuple[
                 line = decode_line(text)
                 yield partition_of(document_id_of(line), partitions), line, text
     except (OSError, EOFError, zstd.ZstdError, ValueError) as error:
-        why = getattr(error, "strerror", None) or error
+        reason = getattr(error, "strerror", None) or error
         raise BackupError(
-            f"{storage}/{file.name} can't be read ({why}); check it with `stele backup verify`."
+            f"{storage}/{file.name} can't be read ({reason}); check it with `stele backup verify`."
         ) from error
 
 
@@ -160,12 +160,12 @@ def check_file(storage: Storage, file: File) -> str:
     """Return how a file differs from its entry in the manifest, or "" if it is intact."""
     try:
         with storage.open(file.name) as stream:
-            found = describe_file(file.name, stream)
+            actual = describe_file(file.name, stream)
     except OSError as error:
         return f"can't be read ({error.strerror or error})"
-    if found.bytes != file.bytes:
-        return f"has {found.bytes:,} bytes instead of {file.bytes:,}"
-    return "" if found == file else "does not match its SHA-256"
+    if actual.bytes != file.bytes:
+        return f"has {actual.bytes:,} bytes instead of {file.bytes:,}"
+    return "" if actual == file else "does not match its SHA-256"
 
 
 def open_backup(location: Location) -> Backup:
@@ -196,14 +196,14 @@ def unpack(stream: BufferedReader, directory: Path) -> Backup:
         raise BackupError(
             f"the input is not a complete tar archive of a backup: {error}."
         ) from error
-    found = [path.parent for path in directory.rglob(MANIFEST)]
-    if not found:
+    directories = [path.parent for path in directory.rglob(MANIFEST)]
+    if not directories:
         raise BackupError(f"the input has no {MANIFEST}: it is not a backup, or it is truncated.")
-    if len(found) > 1:
+    if len(directories) > 1:
         raise BackupError(
-            f"the input contains {len(found)} backups. Unpack it, and pass one of them."
+            f"the input contains {len(directories)} backups. Unpack it, and pass one of them."
         )
-    return open_backup(found[0])
+    return open_backup(directories[0])
 
 
 def _write(members: tarfile.TarFile, member: tarfile.TarInfo, directory: Path) -> None:

@@ -19,20 +19,20 @@ from typing import Final
 
 import msgspec
 
-from cluster.backup.manifest import known_until
+from cluster.backup.manifest import deletions_complete_to
 from cluster.backup.reading import Backup
-from cluster.local.admin import side_by_side
+from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
 from kvnode.views.backup import LINES_MAX, Batch, Line, Restored
 
 #: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
 _BATCH_BYTES: Final = 256 * 1024
 #: Batches in flight per node. The next batch is read while the previous one is being synced.
-_AHEAD: Final = 2
-_AT_ONCE_MAX: Final = 16
+_BATCHES_PER_NODE: Final = 2
+_CONCURRENCY_MAX: Final = 16
 #: How long a node is avoided after a failed batch, if there is another replica.
-_LEFT_ALONE_S: Final = 2.0
-_AGAIN_AFTER_S: Final = 0.5
+_AVOID_FAILED_S: Final = 2.0
+_RETRY_DELAY_S: Final = 0.5
 
 #: Sends a batch to a node. If there is no response, all its lines count as missed.
 Send = Callable[[str, Batch], Awaitable[Restored]]
@@ -49,19 +49,19 @@ class Item(msgspec.Struct, frozen=True):
     complete_to_ms: int
 
 
-def items(backup: Backup) -> tuple[Iterator[Item], Iterator[Item]]:
+def restore_phases(backup: Backup) -> tuple[Iterator[Item], Iterator[Item]]:
     """Return iterators over a backup's live documents and over its tombstones (rule 2).
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """
-    until = known_until(backup.manifest.layers)
+    complete_to = deletions_complete_to(backup.manifest.layers)
 
-    def of(*, deleted: bool) -> Iterator[Item]:
+    def select(*, deleted: bool) -> Iterator[Item]:
         for line in backup.newest():
             if (line.deleted_at_ms is not None) is deleted:
-                yield Item(line, until(_partition(line, backup.manifest.partitions)))
+                yield Item(line, complete_to(_partition(line, backup.manifest.partitions)))
 
-    return of(deleted=False), of(deleted=True)
+    return select(deleted=False), select(deleted=True)
 
 
 def _partition(line: Line, partitions: int) -> int:
@@ -72,7 +72,7 @@ def _partition(line: Line, partitions: int) -> int:
 
 
 def batches(
-    found: Iterable[Item], owners: Sequence[Sequence[str]]
+    items: Iterable[Item], owners: Sequence[Sequence[str]]
 ) -> Iterator[tuple[Sequence[str], Batch]]:
     """Group consecutive documents that have the same replicas into batches.
 
@@ -82,7 +82,7 @@ def batches(
     lines: list[Line] = []
     last: tuple[Sequence[str], int] = (), 0
     length = 0
-    for item in found:
+    for item in items:
         place = tuple(owners[_partition(item.line, len(owners))]), item.complete_to_ms
         line = item.line
         size = len(msgspec.json.encode(line))
@@ -101,7 +101,7 @@ def batches(
 
 
 @dataclass
-class Sending:
+class Restorer:
     """Sends documents to their replicas with retries, and counts the results."""
 
     #: The replicas of each partition, in one region.
@@ -110,41 +110,41 @@ class Sending:
     #: Called with the number of documents in each delivered batch.
     advance: Callable[[int], None]
     #: The restore fails after this long without progress.
-    patience_s: float
+    retry_for_s: float
     #: The fraction of the time for which a node is kept busy (1 = no throttling).
     share: float = 1.0
     total: Restored = field(default_factory=Restored)
     #: By node, the time until which it is avoided after a failed batch.
-    _left_alone: dict[str, float] = field(default_factory=dict)
-    _moved_s: float = 0.0
+    _avoid_until_s: dict[str, float] = field(default_factory=dict)
+    _last_progress_s: float = 0.0
 
     async def run(self, *phases: Iterable[Item]) -> None:
         """Send all documents, finishing each phase before the next. Raises RestoreError."""
-        nodes = len({node for one in self.owners for node in one})
-        at_once = min(_AHEAD * nodes, _AT_ONCE_MAX) if self.share == 1 else 1
-        for found in phases:
-            self._moved_s = time.monotonic()
-            await side_by_side(self._deliver, batches(found, self.owners), at_once)
+        nodes = len({node for replicas in self.owners for node in replicas})
+        concurrency = min(_BATCHES_PER_NODE * nodes, _CONCURRENCY_MAX) if self.share == 1 else 1
+        for phase in phases:
+            self._last_progress_s = time.monotonic()
+            await for_each_concurrently(self._deliver, batches(phase, self.owners), concurrency)
 
-    async def _deliver(self, addressed: tuple[Sequence[str], Batch]) -> None:
+    async def _deliver(self, routed_batch: tuple[Sequence[str], Batch]) -> None:
         """Send a batch to its replicas in turn, until one of them has stored all of it (rule 3)."""
-        owners, batch = addressed
+        owners, batch = routed_batch
         while True:
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             # Prefer the first replica, unless it has failed recently.
-            node = min(owners, key=lambda one: max(self._left_alone.get(one, 0.0), began_s))
-            answer = await self.send(node, batch)
+            node = min(owners, key=lambda name: max(self._avoid_until_s.get(name, 0.0), started_s))
+            response = await self.send(node, batch)
             now_s = time.monotonic()
-            if not answer.missed:
-                self._moved_s = now_s
-                self.total.add(answer)
+            if not response.missed:
+                self._last_progress_s = now_s
+                self.total.add(response)
                 self.advance(len(batch.lines))
                 # Throttle, to leave the nodes time for clients.
-                await asyncio.sleep((now_s - began_s) * (1 / self.share - 1))
+                await asyncio.sleep((now_s - started_s) * (1 / self.share - 1))
                 return
-            if answer.is_full:
-                raise RestoreError(f"{answer.reason}: free some space, or add nodes")
-            if now_s - self._moved_s > self.patience_s:
-                raise RestoreError(answer.reason)
-            self._left_alone[node] = now_s + _LEFT_ALONE_S
-            await asyncio.sleep(_AGAIN_AFTER_S)
+            if response.is_full:
+                raise RestoreError(f"{response.reason}: free some space, or add nodes")
+            if now_s - self._last_progress_s > self.retry_for_s:
+                raise RestoreError(response.reason)
+            self._avoid_until_s[node] = now_s + _AVOID_FAILED_S
+            await asyncio.sleep(_RETRY_DELAY_S)

@@ -28,7 +28,7 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
 
-from cluster.backup.storage import LAYER_ENDINGS, BackupError, Locked, Remote
+from cluster.backup.storage import LAYER_SUFFIXES, BackupError, Locked, Remote
 
 LOCK_EXPIRES_S: Final = 90.0
 _RENEW_S: Final = 10.0
@@ -110,11 +110,11 @@ class S3(Remote):
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        own, released = f"{_LOCKS}{secrets.token_hex(16)}", threading.Event()
-        renewing = threading.Thread(target=self._keep_lock, args=(own, released), daemon=True)
-        self._renewed_s = self._put_lock(own)
+        own_lock, released = f"{_LOCKS}{secrets.token_hex(16)}", threading.Event()
+        renewing = threading.Thread(target=self._keep_lock, args=(own_lock, released), daemon=True)
+        self._renewed_s = self._put_lock(own_lock)
         try:
-            self._check_other_locks(own)
+            self._check_other_locks(own_lock)
             renewing.start()
             yield
         finally:
@@ -124,7 +124,7 @@ class S3(Remote):
             self._renewed_s = 0.0
             # A lock that can't be deleted expires.
             with suppress(OSError):
-                self._delete(own)
+                self._delete(own_lock)
 
     def retention_warning(self) -> str:
         try:
@@ -151,15 +151,15 @@ class S3(Remote):
             self._client.put_object(**self._object(name), Body=b"")
         return started_s
 
-    def _check_other_locks(self, own: str) -> None:
+    def _check_other_locks(self, own_lock: str) -> None:
         """Delete expired locks. Raises Locked if another lock is current."""
         written_s = dict(self._list(_LOCKS))
-        if own not in written_s:
+        if own_lock not in written_s:
             raise BackupError(
                 f"{self} does not list an object that was just written, so it can't be locked; "
                 "use storage with read-after-write consistency."
             )
-        now_s = written_s.pop(own)
+        now_s = written_s.pop(own_lock)
         for name, at_s in written_s.items():
             if now_s - at_s <= LOCK_EXPIRES_S:
                 raise Locked
@@ -186,8 +186,8 @@ class S3(Remote):
         with self._translating(""):
             paginator = self._client.get_paginator("list_objects_v2")
             for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix):
-                for found in page.get("Contents", ()):
-                    yield found["Key"].removeprefix(self._prefix), found["LastModified"].timestamp()
+                for entry in page.get("Contents", ()):
+                    yield entry["Key"].removeprefix(self._prefix), entry["LastModified"].timestamp()
 
     def _delete(self, name: str) -> None:
         with self._translating(name):
@@ -222,4 +222,4 @@ class S3(Remote):
 
 def _is_in_layer(name: str) -> bool:
     layer, slash, _ = name.partition("/")
-    return bool(slash) and layer.endswith(LAYER_ENDINGS)
+    return bool(slash) and layer.endswith(LAYER_SUFFIXES)

@@ -26,11 +26,11 @@ from typing import IO, Final
 from cluster.errors import EXIT_USAGE, CommandError
 from kvnode.storage.disk import FILESYSTEM_ENTRIES, replace_file, sync_directory
 
-LINES_ENDING: Final = ".jsonl.zst"
-INDEX_ENDING: Final = ".index"
-LAYER_ENDING: Final = ".records"
+LINES_SUFFIX: Final = ".jsonl.zst"
+INDEX_SUFFIX: Final = ".index"
+LAYER_SUFFIX: Final = ".records"
 #: The endings of layer directories. Older releases also wrote journals of deletions.
-LAYER_ENDINGS: Final = (LAYER_ENDING, ".deletions")
+LAYER_SUFFIXES: Final = (LAYER_SUFFIX, ".deletions")
 _LOCK: Final = ".records.lock"
 
 
@@ -125,7 +125,7 @@ class Directory(Storage):
     def remove_layer_files(self, *, keep: Collection[str]) -> None:
         kept_layers = {name.partition("/")[0] for name in keep}
         for layer in list(self.path.iterdir()):
-            if not layer.name.endswith(LAYER_ENDINGS) or not layer.is_dir():
+            if not layer.name.endswith(LAYER_SUFFIXES) or not layer.is_dir():
                 continue
             if layer.name not in kept_layers:
                 shutil.rmtree(layer)
@@ -133,7 +133,7 @@ class Directory(Storage):
                 continue
             # Some shares add directories of their own, such as @eaDir.
             for path in list(layer.iterdir()):
-                is_ours = path.name.endswith((LINES_ENDING, INDEX_ENDING))
+                is_ours = path.name.endswith((LINES_SUFFIX, INDEX_SUFFIX))
                 if is_ours and f"{layer.name}/{path.name}" not in keep:
                     path.unlink()
                     sync_directory(layer)
@@ -184,7 +184,7 @@ class Remote(Storage):
         return TemporaryFile()
 
     def commit(self, name: str, file: IO[bytes]) -> None:
-        if name.endswith(INDEX_ENDING):
+        if name.endswith(INDEX_SUFFIX):
             file.seek(0)
             self._add_to_cache(name, file)
         size = file.seek(0, os.SEEK_END)

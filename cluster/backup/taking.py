@@ -36,30 +36,30 @@ from cluster.backup.manifest import (
     MANIFEST,
     Layer,
     Manifest,
-    of_another_cluster,
+    cluster_mismatch,
     read_manifest,
     write_manifest,
 )
 from cluster.backup.nodes import Nodes
-from cluster.backup.storage import LAYER_ENDING, LAYER_ENDINGS, BackupError, Locked, Storage
+from cluster.backup.storage import LAYER_SUFFIX, LAYER_SUFFIXES, BackupError, Locked, Storage
 from cluster.backup.writing import Group, LayerWriter, merge, mergeable
 from kvnode.views.backup import TREES_MAX, V1_CONTENT_BYTES_MAX, About, joined
 
 #: The number of groups that are read concurrently.
-_AT_ONCE: Final = 4
+_CONCURRENT_GROUPS: Final = 4
 #: The approximate number of records per group, which limits memory use.
 _GROUP_RECORDS: Final = 40_000
 #: The minimum number of groups in a run, so that the progress bar moves.
 _GROUPS_MIN: Final = 16
 #: The number of attempts for a group in which too few replicas were read.
-_TRIES: Final = 2
+_ATTEMPTS: Final = 2
 #: How long a run waits for the lock. Another run finishes quickly unless much has changed.
-_WAIT_S: Final = 300.0
+_LOCK_WAIT_S: Final = 300.0
 #: The files that an interrupted first run may leave, including runs of older releases.
-_LEFTOVERS: Final = (*LAYER_ENDINGS, "unfinished.json", f"{MANIFEST}.new")
+_LEFTOVERS: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST}.new")
 
 
-class Taken(msgspec.Struct, frozen=True):
+class RunResult(msgspec.Struct, frozen=True):
     """The result of one run."""
 
     layer: Layer
@@ -77,7 +77,7 @@ async def take(
     now_ms: Callable[[], int],
     *,
     report: Callable[[int, int], None] = lambda *_: None,
-) -> Taken:
+) -> RunResult:
     """Add a layer to a backup, or start a new backup.
 
     Args:
@@ -109,7 +109,7 @@ async def take(
             layers, erased = apply_erasure(storage, manifest, started_ms)
             manifest = _commit(storage, manifest, layers)
         manifest = _merge_small_layers(storage, manifest)
-    return Taken(layer, manifest, writer.lines, writer.size, erased)
+    return RunResult(layer, manifest, writer.lines, writer.size, erased)
 
 
 async def _read(
@@ -123,12 +123,14 @@ async def _read(
     # Groups are spooled to disk, so they have fewer records where documents may be large.
     records = _GROUP_RECORDS * V1_CONTENT_BYTES_MAX // nodes.about.content_bytes_max
     size = min(TREES_MAX, records // max(1, nodes.about.records), total // _GROUPS_MIN)
-    firsts = deque(range(0, total, max(1, size)))
+    group_starts = deque(range(0, total, max(1, size)))
     running: deque[asyncio.Task[Group]] = deque()
     try:
-        while firsts or running:
-            while firsts and len(running) < _AT_ONCE:
-                partitions = range(firsts.popleft(), firsts[0] if firsts else total)
+        while group_starts or running:
+            while group_starts and len(running) < _CONCURRENT_GROUPS:
+                partitions = range(
+                    group_starts.popleft(), group_starts[0] if group_starts else total
+                )
                 reading = _read_group(nodes, index, writer.storage, partitions)
                 running.append(asyncio.ensure_future(reading))
             group = await running[0]
@@ -139,16 +141,16 @@ async def _read(
     finally:
         for task in running:
             task.cancel()
-        for found in await asyncio.gather(*running, return_exceptions=True):
-            if isinstance(found, Group):
-                found.close()
+        for outcome in await asyncio.gather(*running, return_exceptions=True):
+            if isinstance(outcome, Group):
+                outcome.close()
 
 
 async def _read_group(nodes: Nodes, index: Index, storage: Storage, partitions: range) -> Group:
     group = Group(storage.scratch, partitions.stop)
     comparison = Comparison(nodes, index, partitions, group.write)
     try:
-        for _ in range(_TRIES):
+        for _ in range(_ATTEMPTS):
             await comparison.run()
             group.doubtful = comparison.doubtful()
             if not group.doubtful:
@@ -163,22 +165,24 @@ async def _read_group(nodes: Nodes, index: Index, storage: Storage, partitions: 
 
 def _manifest_for(storage: Storage, about: About) -> Manifest:
     """Return the manifest of a backup, or a new one for an empty location. Raises BackupError."""
-    found = read_manifest(storage)
-    if found is None:
+    manifest = read_manifest(storage)
+    if manifest is None:
         names = storage.top_level_names()
         if any(not name.startswith(".") and not name.endswith(_LEFTOVERS) for name in names):
             raise BackupError(f"{storage} is not empty and has no backup; choose a new location.")
         return Manifest(1, about.cluster_id, about.partitions, about.bucket_ms, about.secret_id)
-    if reason := of_another_cluster(storage, found, about):
+    if reason := cluster_mismatch(storage, manifest, about):
         raise BackupError(f"{reason}; choose another location.")
-    return found
+    return manifest
 
 
 def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
     """Commit a new layer, and drop the layers that it makes redundant."""
     # A complete layer covers everything that empty layers and journals of deletions recorded.
     layers = [
-        old for old in before.layers if not layer.is_sure or (old.kind == "records" and old.parts)
+        old
+        for old in before.layers
+        if not layer.is_complete or (old.kind == "records" and old.parts)
     ]
     return _commit(storage, before, [*layers, layer])
 
@@ -188,8 +192,8 @@ def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
     if any(layer.kind != "records" for layer in layers) or not (chosen := mergeable(layers)):
         return manifest
     merged = merge(storage, manifest, chosen, _new_name(manifest, chosen[-1].complete_to_ms))
-    at = layers.index(chosen[0])
-    layers[at : at + len(chosen)] = [merged]
+    position = layers.index(chosen[0])
+    layers[position : position + len(chosen)] = [merged]
     return _commit(storage, manifest, layers)
 
 
@@ -208,7 +212,7 @@ def _new_name(manifest: Manifest, started_ms: int) -> str:
     """Return an unused name for the directory of a layer."""
     started = datetime.fromtimestamp(started_ms / 1000, UTC)
     used = {file.name.partition("/")[0] for file in manifest.files()}
-    names = (f"{started:%Y-%m-%dT%H%M%SZ}-{number}{LAYER_ENDING}" for number in count(1))
+    names = (f"{started:%Y-%m-%dT%H%M%SZ}-{number}{LAYER_SUFFIX}" for number in count(1))
     return next(name for name in names if name not in used)
 
 
@@ -220,7 +224,7 @@ def _remove_unused_files(storage: Storage, manifest: Manifest) -> None:
 async def _locked(storage: Storage) -> AsyncIterator[None]:
     """Hold the backup's lock, after waiting for a run that is in progress. Raises BackupError."""
     loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + _WAIT_S
+    deadline_s = loop.time() + _LOCK_WAIT_S
     with ExitStack() as held:
         while True:
             try:

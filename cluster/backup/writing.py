@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from cluster.backup.index import Index, IndexWriter, Records
 from cluster.backup.manifest import File, Layer, Manifest, Part, describe_file
 from cluster.backup.reading import Backup, decode_line
-from cluster.backup.storage import INDEX_ENDING, LINES_ENDING, Storage
+from cluster.backup.storage import INDEX_SUFFIX, LINES_SUFFIX, Storage
 from cluster.zstd import zstd
 from kvnode.views.backup import Place
 
@@ -113,7 +113,9 @@ class Group:
         elif self._buffers:
             # A few lines compress better in one frame than in one for each partition.
             buffers = sorted(self._buffers.items())
-            yield zstd.compress(b"".join(self._newest(at, bytes(text)) for at, text in buffers))
+            yield zstd.compress(
+                b"".join(self._newest(position, bytes(text)) for position, text in buffers)
+            )
         self.close()
 
     def _newest(self, partition: int, lines: bytes) -> bytes:
@@ -170,7 +172,7 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
         data, self._data = self._data, None
         try:
             if group.count or group.places:
-                data = data or self.storage.create(self._stem + LINES_ENDING)
+                data = data or self.storage.create(self._stem + LINES_SUFFIX)
                 data.writelines(group.take())
         except BaseException:
             if data is not None:
@@ -203,8 +205,8 @@ class LayerWriter(AbstractContextManager["LayerWriter"]):
             if not lines:
                 # A zstd file needs at least one frame.
                 file.write(zstd.compress(b""))
-            data = commit_file(self.storage, self._stem + LINES_ENDING, file)
-        index = write_file(self.storage, self._stem + INDEX_ENDING, self._index.content())
+            data = commit_file(self.storage, self._stem + LINES_SUFFIX, file)
+        index = write_file(self.storage, self._stem + INDEX_SUFFIX, self._index.content())
         self.size += data.bytes + index.bytes
         partitions = self._first_partition, self.next_partition - 1
         part = Part(*partitions, lines, data, index, self._record_version, self._review_at_ms)
@@ -233,9 +235,9 @@ def earliest(a_ms: int, b_ms: int) -> int:
 
 def mergeable(layers: Sequence[Layer]) -> list[Layer]:
     """Return the layers that should be merged, or an empty list (rules 3 and 4)."""
-    sure = [at for at, one in enumerate(layers, 1) if one.is_sure]
-    behind = sure[-1] if sure else 0
-    return _mergeable(layers[:behind]) or _mergeable(layers[behind:])
+    complete = [position for position, layer in enumerate(layers, 1) if layer.is_complete]
+    complete_count = complete[-1] if complete else 0
+    return _mergeable(layers[:complete_count]) or _mergeable(layers[complete_count:])
 
 
 def _mergeable(layers: Sequence[Layer]) -> list[Layer]:
@@ -244,11 +246,11 @@ def _mergeable(layers: Sequence[Layer]) -> list[Layer]:
     chosen: list[Layer] = []
     size = 0
     for layer in reversed(layers):
-        own = sum(file.bytes for file in layer.files())
-        if len(chosen) > 1 and own > size:
+        layer_bytes = sum(file.bytes for file in layer.files())
+        if len(chosen) > 1 and layer_bytes > size:
             break
         chosen.insert(0, layer)
-        size += own
+        size += layer_bytes
     return chosen
 
 
@@ -256,16 +258,16 @@ def merge(storage: Storage, manifest: Manifest, layers: Sequence[Layer], name: s
     """Merge consecutive layers into one, which is written to the new directory ``name``."""
     index, backup = Index(storage, layers), Backup(storage, replace(manifest, layers=[*layers]))
     size = max(1, manifest.partitions // _GROUPS)
-    states = groupby(backup.by_partition(), key=lambda found: found[0] // size)
-    following = next(states, None)
+    states = groupby(backup.by_partition(), key=lambda entry: entry[0] // size)
+    next_group = next(states, None)
     with LayerWriter(storage, name, replace(layers[-1], parts=[])) as writer:
         for number, first in enumerate(range(0, manifest.partitions, size)):
             partitions = range(first, min(first + size, manifest.partitions))
             group = Group(storage.scratch, partitions.stop, index.places(partitions))
-            if following is not None and following[0] == number:
-                for partition, newest in following[1]:
+            if next_group is not None and next_group[0] == number:
+                for partition, newest in next_group[1]:
                     for line in newest:
                         group.write(partition, msgspec.json.encode(line))
-                following = next(states, None)
+                next_group = next(states, None)
             writer.add(group)
     return writer.layer

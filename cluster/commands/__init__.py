@@ -1,16 +1,22 @@
 """The commands of ``stele``, one module per subject. ``cluster.__main__`` registers them.
 
-    nodes.py      up, down, clean, start, stop, restart, replace, repair, drain, trust, recover
-    status.py     status, doctor            looking.py    ring, owners, hints, traces, trace
-    live.py       events, logs, top         documents.py  put, get, rm
-    load.py       load                      layout.py     layout, leave, forget, region
-    backup.py     backup                    restore.py    restore, export
-    hosts.py      cluster, run, unit, add, renew, operator, token, tenant
-    planning.py   capacity, config, edge, prometheus
+    nodes.py           up, down, clean, start, stop, restart
+    status.py          status, doctor            inspection.py   ring, owners, hints, traces, trace
+    logs.py            events, logs              top.py          top
+    documents.py       get, take, rm             put.py          put
+    erase.py           erase                     load.py         load
+    backup.py          backup                    restore.py      restore
+    export.py          export                    clocks.py       clocks
+    repair.py          repair, replace, drain, trust, recover
+    layout.py          layout, leave, forget     regions.py      region
+    hosts.py           cluster, add, renew       service.py      run, unit
+    tokens.py          token, tenant, operator   upgrade.py      upgrade
+    configuration.py   config, edge              prometheus.py   prometheus
+    capacity.py        capacity
 
-    options.py    shared options, and the printing of results
-    tables.py     tables, events and findings for the terminal
-    streams.py    handles closed standard streams and broken pipes
+    options.py   shared options, and the printing of results
+    access.py    connects the commands for documents to the HTTP API
+    tables.py    tables, events and findings for the terminal
 
 Invariant: a command reports what it did, as text or JSON, and its exit code matches the report.
 """

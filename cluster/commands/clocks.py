@@ -4,9 +4,9 @@ from typing import Annotated
 
 import typer
 
+from cluster.admin import api
+from cluster.admin.fanout import Responses
 from cluster.commands.options import Invocation
-from cluster.local import admin
-from cluster.local.admin import Answers
 from kvnode.views.formatting import duration, moment
 from kvnode.views.nodes import ClockView
 
@@ -23,22 +23,22 @@ def clocks(
     time. --confirm ends the wait. Check the date first: documents whose TTL has passed by the new
     time are removed permanently.
     """
-    nodes = call.chosen(names=None)
-    answers = Answers(nodes, admin.get("/admin/clock", ClockView))
-    views = answers.given
+    nodes = call.select_nodes(names=None)
+    responses = Responses(nodes, api.get("/admin/clock", ClockView))
+    views = responses.received
     # A node whose clock is wrong would reject the confirmation.
-    able = [node for node in nodes if node.id in views and not views[node.id].trouble]
+    healthy = [node for node in nodes if node.id in views and not views[node.id].trouble]
     confirmed: dict[str, ClockView] = {}
-    if confirm and able:
-        confirmed = Answers(able, admin.post("/admin/clock/confirm", ClockView)).given
+    if confirm and healthy:
+        confirmed = Responses(healthy, api.post("/admin/clock/confirm", ClockView)).received
     for name, view in views.items():
-        call.say(f"{name}  {moment(view.now_ms)} UTC  {_state(view, name in confirmed)}")
-    for name, why in answers.missing.items():
-        call.say(f"{name}  unknown: {why}")
-    is_pending = any(one.jump_s and name not in confirmed for name, one in views.items())
-    is_wrong = len(able) < len(views)
-    result = {"nodes": views, "confirmed": list(confirmed), "silent": list(answers.missing)}
-    call.finish(result, exit_code=is_pending or is_wrong or bool(answers.missing))
+        call.report(f"{name}  {moment(view.now_ms)} UTC  {_state(view, name in confirmed)}")
+    for name, error in responses.errors.items():
+        call.report(f"{name}  unknown: {error}")
+    is_pending = any(view.jump_s and name not in confirmed for name, view in views.items())
+    is_wrong = len(healthy) < len(views)
+    result = {"nodes": views, "confirmed": list(confirmed), "silent": list(responses.errors)}
+    call.finish(result, exit_code=is_pending or is_wrong or bool(responses.errors))
 
 
 def _state(view: ClockView, is_confirmed: bool) -> str:

@@ -8,10 +8,11 @@ from typing import Annotated, Final
 import msgspec
 import typer
 
-from cluster.commands.options import Invocation, TenantOption, check_id
-from cluster.commands.tables import FittingTable, Shown, printable
+from cluster.admin import api, fanout
+from cluster.commands.options import Invocation, TenantOption, check_document_id
+from cluster.commands.tables import FittingTable, Printable
 from cluster.errors import UsageError
-from cluster.local import admin
+from cluster.terminal import printable
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.erasure import EraseRequest, NodeReceipt, Receipt
 from kvnode.views.formatting import size
@@ -46,7 +47,7 @@ def erase(
     if (document is None) == (key is None):
         raise UsageError("specify either a document id or --key KEY.")
     if document is not None:
-        check_id(document)
+        check_document_id(document)
     if not all(text.encode(errors="replace").decode() == text for text in (key or "", tenant)):
         raise UsageError("the key or the tenant is not valid UTF-8.")
     request = EraseRequest(document, key, tenant, getpass.getuser())
@@ -55,7 +56,7 @@ def erase(
     pending = [line for node in receipt.nodes for line in _pending_on(node)]
     pending.append(_pending_in_backups(receipt))
     value = msgspec.to_builtins(receipt) | {"complete": is_complete, "pending": pending}
-    call.finish(value, *_shown(receipt, pending), exit_code=not is_complete)
+    call.finish(value, *_format_receipt(receipt, pending), exit_code=not is_complete)
 
 
 def _wait_for_nodes(
@@ -77,19 +78,19 @@ def _wait_for_nodes(
 
 
 def _send(nodes: Sequence[NodeSettings], request: EraseRequest) -> Receipt:
-    """Send the request to the first node that accepts it. Raises Declined, Unreachable."""
-    ask = admin.post("/admin/erase", Receipt, request)
-    missing: list[admin.NoAnswer] = []
-    declined: list[admin.Declined] = []
+    """Send the request to the first node that accepts it. Raises Rejected, Unreachable."""
+    send = api.post("/admin/erase", Receipt, request)
+    missing: list[api.NoResponse] = []
+    rejections: list[api.Rejected] = []
     for node in nodes:
         try:
-            return ask(node, _REQUEST_S)
-        except admin.NoAnswer as error:
+            return send(node, _REQUEST_S)
+        except api.NoResponse as error:
             missing.append(error)
-        except admin.Declined as error:
+        except api.Rejected as error:
             # The node may be leaving its region, or have a wrong clock.
-            declined.append(error)
-    raise declined[0] if declined else admin.unreachable(nodes, *missing)
+            rejections.append(error)
+    raise rejections[0] if rejections else fanout.unreachable_error(nodes, *missing)
 
 
 def _pending_on(node: NodeReceipt) -> list[str]:
@@ -115,7 +116,7 @@ def _pending_in_backups(receipt: Receipt) -> str:
     return f"Backups keep the document until the next `stele backup` to each of them. {known}"
 
 
-def _shown(receipt: Receipt, pending: Sequence[str]) -> list[Shown]:
+def _format_receipt(receipt: Receipt, pending: Sequence[str]) -> list[Printable]:
     facts = {
         "document": receipt.id,
         "tenant": receipt.tenant,

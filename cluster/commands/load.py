@@ -16,22 +16,17 @@ from typing import Annotated, Final
 
 import typer
 
-from cluster.commands.documents import (
-    MediaTypeOption,
-    attributes_of,
-    client_options,
-    content_limit,
-    how,
-    reached,
-)
-from cluster.commands.options import EncodingOption, Invocation, TenantOption, bars, note, path
+from cluster.commands.access import client_options, find_usable_nodes, parse_consistency
+from cluster.commands.options import EncodingOption, Invocation, TenantOption, path
+from cluster.commands.put import MediaTypeOption, attributes_from_options, content_limit
 from cluster.commands.restore import load_with_ids
 from cluster.errors import EXIT_DEGRADED, EXIT_USAGE, Interrupted, UsageError, interruptible
 from cluster.loading import sending
-from cluster.loading.documents import Refusals
+from cluster.loading.documents import Rejections
 from cluster.loading.files import find_sources
-from cluster.loading.forms import Asked, Form
-from cluster.loading.sending import Survey
+from cluster.loading.formats import InputFormat, InputOptions
+from cluster.loading.sending import InputScan
+from cluster.terminal import print_stderr, progress_bars
 from kvnode.record import CONTENT_BYTES_MAX
 from kvnode.views.formatting import LISTED_MAX
 
@@ -45,16 +40,22 @@ _REMARKS: Final = {
 }
 
 
-def _separator(given: str | None) -> str | None:
-    sign = None if given is None else _SEPARATORS.get(given.lower(), given)
-    if sign is not None and (len(sign) != 1 or sign in '"\r\n' or sign.isalnum()):
-        raise UsageError(f"--separator {given} is not a valid separator. Use ',', ';', '|' or tab.")
-    return sign
+def _parse_separator(argument: str | None) -> str | None:
+    character = None if argument is None else _SEPARATORS.get(argument.lower(), argument)
+    if character is not None and (
+        len(character) != 1 or character in '"\r\n' or character.isalnum()
+    ):
+        raise UsageError(
+            f"--separator {argument} is not a valid separator. Use ',', ';', '|' or tab."
+        )
+    return character
 
 
 SeparatorOption = Annotated[
     str | None,
-    typer.Option(help="Column separator of CSV files, such as ';' or tab.", callback=_separator),
+    typer.Option(
+        help="Column separator of CSV files, such as ';' or tab.", callback=_parse_separator
+    ),
 ]
 ColumnOption = Annotated[
     str | None,
@@ -86,8 +87,8 @@ def load(
         list[str] | None,
         typer.Option(help="URL of a node; may be repeated (default: all nodes)."),
     ] = None,
-    form: Annotated[
-        Form | None, typer.Option("--format", help="Input format (default: detected).")
+    file_format: Annotated[
+        InputFormat | None, typer.Option("--format", help="Input format (default: detected).")
     ] = None,
     encoding: EncodingOption = None,
     separator: SeparatorOption = None,
@@ -134,32 +135,40 @@ def load(
             "--with-ids cannot be combined with --url, --ids, --dry-run or --keep-equal."
         )
     _check_writable(ids, dry_run=dry_run)
-    if media_type is not None and form not in (Form.TEXT, Form.BINARY):
+    if media_type is not None and file_format not in (InputFormat.TEXT, InputFormat.BINARY):
         raise UsageError("--media-type applies only to whole files. Add --format text or binary.")
-    if encoding and form is Form.BINARY:
+    if encoding and file_format is InputFormat.BINARY:
         raise UsageError("--format binary never converts files. Omit --encoding.")
     limit = max_bytes or content_limit(call.var)
-    asked = Asked(form, encoding, separator, column, keep_equal, limit, attributes_of(media_type))
+    input_options = InputOptions(
+        file_format,
+        encoding,
+        separator,
+        column,
+        keep_equal,
+        limit,
+        attributes_from_options(media_type),
+    )
     with interruptible("nothing was stored"), ExitStack() as opened:
         sources = find_sources(files, getattr(sys.stdin, "buffer", None))
         for source in sources:
             opened.callback(source.close)
-        survey = Survey(sources, asked, note)
+        scan = InputScan(sources, input_options, print_stderr)
         if with_ids:
-            code = load_with_ids(call, sources, patience_s=patience_s)
+            code = load_with_ids(call, sources, retry_for_s=patience_s)
         elif dry_run:
-            code = _show(call, survey)
+            code = _dry_run(call, scan)
         else:
-            level = how(consistency, sloppy=False)
+            level = parse_consistency(consistency, sloppy=False)
             if url and not call.var.remote:
                 options = client_options(patience_s)
             else:
-                nodes, options = reached(call.var, tenant, patience_s)
+                nodes, options = find_usable_nodes(call.var, tenant, patience_s)
                 url = url or list(nodes)
-            senders = sending.clients(url, options)
-            deque(survey.look(), maxlen=0)
-            loaded = sending.Load(level, patience_s)
-            code = _store(call, survey, loaded, senders, ids)
+            senders = sending.create_clients(url, options)
+            deque(scan.first_pass(), maxlen=0)
+            loader = sending.Loader(level, patience_s)
+            code = _store(call, scan, loader, senders, ids)
     raise typer.Exit(code)
 
 
@@ -175,145 +184,151 @@ def _check_writable(ids: Path | None, *, dry_run: bool) -> None:
         raise UsageError(f"cannot write --ids {ids} ({error.strerror}).") from error
 
 
-def _show(call: Invocation, survey: Survey) -> int:
+def _dry_run(call: Invocation, scan: InputScan) -> int:
     """Print the documents for ``--dry-run`` without storing them. Returns the exit code."""
     escape = sys.stdout.encoding.lower() != "utf-8"
-    for document in survey.look():
+    for document in scan.first_pass():
         if not call.is_json:
             sys.stdout.write(json.dumps(document.as_json(), ensure_ascii=escape) + "\n")
     if call.is_json:
-        counts = {"documents": survey.documents, "duplicates": survey.duplicates}
-        call.finish(counts | _as_json(refused=survey.refused))
+        counts = {"documents": scan.documents, "duplicates": scan.duplicates}
+        call.finish(counts | _as_json(refused=scan.refused))
     else:
-        _tell("refused", survey.refused, note)
-        note(
-            f"{survey.documents:,} documents, {survey.duplicates:,} duplicates, "
-            f"{survey.refused.count:,} refused; nothing was stored"
+        _print_rejections("refused", scan.refused, print_stderr)
+        print_stderr(
+            f"{scan.documents:,} documents, {scan.duplicates:,} duplicates, "
+            f"{scan.refused.count:,} refused; nothing was stored"
         )
-    return _exit_code(survey, survey.documents, survey.refused.count)
+    return _exit_code(scan, scan.documents, scan.refused.count)
 
 
 def _store(
     call: Invocation,
-    survey: Survey,
-    loaded: sending.Load,
+    scan: InputScan,
+    loader: sending.Loader,
     clients: sending.Clients,
     ids: Path | None,
 ) -> int:
     """Store the scanned documents, and print the result. Returns the exit code."""
-    began_s = time.monotonic()
-    why, code = "", 0
+    started_s = time.monotonic()
+    failure, code = "", 0
     try:
-        if survey.documents:
-            with bars(call.screen) as begin:
-                advance = begin("loading", survey.documents)
-                asyncio.run(loaded.store(clients, survey.read(), advance))
+        if scan.documents:
+            with progress_bars(call.console) as start_bar:
+                advance = start_bar("loading", scan.documents)
+                asyncio.run(loader.store(clients, scan.read(), advance))
         if ids:
             with ids.open("w") as listing:
-                listing.writelines(f"{line}\n" for line in _ids(survey, loaded))
+                listing.writelines(f"{line}\n" for line in _id_lines(scan, loader))
     except KeyboardInterrupt:
-        why, code = "interrupted", Interrupted.code
+        failure, code = "interrupted", Interrupted.code
     except sending.LoadError as error:
-        why = str(error).rstrip(".")
+        failure = str(error).rstrip(".")
         code = error.exit_code
     except OSError as error:
-        why, code = f"cannot write --ids {ids} ({error.strerror})", EXIT_DEGRADED
-    _print_result(call, survey, loaded, time.monotonic() - began_s, why)
-    if why:
-        stored = loaded.created + loaded.replayed
-        note(
-            f"stele: {why}; {stored:,} of {survey.documents:,} documents are stored. Run the same "
-            "command to continue."
+        failure, code = f"cannot write --ids {ids} ({error.strerror})", EXIT_DEGRADED
+    _print_result(call, scan, loader, time.monotonic() - started_s, failure)
+    if failure:
+        stored = loader.created + loader.replayed
+        print_stderr(
+            f"stele: {failure}; {stored:,} of {scan.documents:,} documents are stored. Run the "
+            "same command to continue."
         )
         return code
-    missing = survey.refused.count + loaded.refused.count + loaded.lost.count
-    return _exit_code(survey, loaded.verified + loaded.expired, missing)
+    missing = scan.refused.count + loader.refused.count + loader.lost.count
+    return _exit_code(scan, loader.verified + loader.expired, missing)
 
 
-def _exit_code(survey: Survey, stored: int, missing: int) -> int:
+def _exit_code(scan: InputScan, stored: int, missing: int) -> int:
     """Return the exit code, and print advice if any input was rejected."""
-    if not survey.documents and survey.refused.count == survey.unread:
-        note("stele: there is no document to store" + (", see above." if missing else "."))
+    if not scan.documents and scan.refused.count == scan.unread:
+        print_stderr("stele: there is no document to store" + (", see above." if missing else "."))
         return EXIT_USAGE
     if not missing:
         return 0
-    note(
+    print_stderr(
         f"stele: {missing:,} refused for the reasons above, {stored:,} accepted. Correct the "
         "input and load it again; stored documents are not duplicated."
     )
     return EXIT_DEGRADED
 
 
-def _tell(what: str, refusals: Refusals, tell: Callable[[str], None]) -> None:
-    """Print rejections with the prefix ``what``, listing only the first few for each reason."""
-    more, alike = refusals.count, Counter[str]()
-    for refusal in refusals.first:
+def _print_rejections(
+    prefix: str, rejections: Rejections, print_line: Callable[[str], None]
+) -> None:
+    """Print rejections with the prefix ``prefix``, listing only the first few for each reason."""
+    more, by_reason = rejections.count, Counter[str]()
+    for rejection in rejections.first:
         # All lines of a file often fail for the same reason.
-        alike[refusal.reason] += 1
-        if alike[refusal.reason] <= LISTED_MAX:
-            tell(f"{what} {refusal.place}: {refusal.reason}")
+        by_reason[rejection.reason] += 1
+        if by_reason[rejection.reason] <= LISTED_MAX:
+            print_line(f"{prefix} {rejection.position}: {rejection.reason}")
             more -= 1
     if more:
-        tell(f"{what} {more:,} more")
+        print_line(f"{prefix} {more:,} more")
 
 
-def _ids(survey: Survey, loaded: sending.Load) -> Iterator[str]:
+def _id_lines(scan: InputScan, loader: sending.Loader) -> Iterator[str]:
     """Yield a JSON line with the id, position and key of each stored document."""
-    for document in survey.read_all():
-        if document_id := loaded.id_of(document.idempotency_key):
-            file, line, item = document.place
+    for document in scan.read_all():
+        if document_id := loader.id_of(document.idempotency_key):
+            file, line, item = document.position
             row = {"id": document_id, "file": file, "line": line or None, "object": item or None}
             yield json.dumps(row | {"idempotency_key": document.idempotency_key})
 
 
 def _print_result(
-    call: Invocation, survey: Survey, loaded: sending.Load, seconds: float, why: str
+    call: Invocation, scan: InputScan, loader: sending.Loader, seconds: float, failure: str
 ) -> None:
-    """Print the counts of a load. ``why`` is the error if it was aborted."""
+    """Print the counts of a load. ``failure`` is the error if it was aborted."""
     counts = {
-        "created": loaded.created,
-        "already_there": loaded.replayed,
-        "duplicates": survey.duplicates,
-        "expired": loaded.expired,
-        "read_back": loaded.verified,
+        "created": loader.created,
+        "already_there": loader.replayed,
+        "duplicates": scan.duplicates,
+        "expired": loader.expired,
+        "read_back": loader.verified,
     }
-    refusals = {"refused": survey.refused, "refused_by_cluster": loaded.refused}
+    rejections = {"refused": scan.refused, "refused_by_cluster": loader.refused}
     if call.is_json:
-        value = {**counts, "seconds": round(seconds, 3), **_as_json(**refusals, lost=loaded.lost)}
-        value |= {"error": why} if why else {}
+        value = {**counts, "seconds": round(seconds, 3), **_as_json(**rejections, lost=loader.lost)}
+        value |= {"error": failure} if failure else {}
         # Stream the ids, because there may be millions.
         typer.echo(json.dumps(value, indent=2).removesuffix("\n}"), nl=False)
         between = ',\n  "stored": ['
-        for line in () if why else _ids(survey, loaded):
+        for line in () if failure else _id_lines(scan, loader):
             typer.echo(f"{between}\n    {line}", nl=False)
             between = ","
         typer.echo("\n  ]\n}" if between == "," else f"{between}]\n}}")
         return
-    if why:
+    if failure:
         return
-    for of_kind in refusals.values():
-        _tell("refused", of_kind, call.say)
-    _tell("NOT STORED", loaded.lost, call.say)
-    if not survey.documents:
+    for of_one_kind in rejections.values():
+        _print_rejections("refused", of_one_kind, call.report)
+    _print_rejections("NOT STORED", loader.lost, call.report)
+    if not scan.documents:
         return
-    counts["refused"] = survey.refused.count + loaded.refused.count
+    counts["refused"] = scan.refused.count + loader.refused.count
     for name, count in counts.items():
         remark = _REMARKS.get(name, "") if count else ""
         if count or name != "expired":
-            call.say(f"{name.replace('_', ' '):<14}{count:>9,}  {remark}".rstrip())
-    rate = (loaded.created + loaded.replayed) / seconds
-    call.say(f"in {seconds:.1f} s, {rate:,.0f} documents/s created and read back")
+            call.report(f"{name.replace('_', ' '):<14}{count:>9,}  {remark}".rstrip())
+    rate = (loader.created + loader.replayed) / seconds
+    call.report(f"in {seconds:.1f} s, {rate:,.0f} documents/s created and read back")
 
 
-def _as_json(**refusals: Refusals) -> dict[str, object]:
+def _as_json(**rejections: Rejections) -> dict[str, object]:
     """Return the count and the first rejections of each kind, for JSON output."""
     return {
         name: {
-            "count": of_kind.count,
+            "count": of_one_kind.count,
             "first": [
-                {"file": one.place.file, "line": one.place.line or None, "reason": one.reason}
-                for one in of_kind.first
+                {
+                    "file": rejection.position.file,
+                    "line": rejection.position.line or None,
+                    "reason": rejection.reason,
+                }
+                for rejection in of_one_kind.first
             ],
         }
-        for name, of_kind in refusals.items()
+        for name, of_one_kind in rejections.items()
     }

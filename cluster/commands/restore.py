@@ -1,4 +1,4 @@
-"""The commands ``restore``, from a backup into a cluster, and ``export``, into files."""
+"""``stele restore``: restores a backup into a cluster. Also implements ``load --with-ids``."""
 
 import asyncio
 import sys
@@ -7,35 +7,42 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
-from cluster.backup.exporting import Form, living, read_back, writing_to
+from cluster.admin import routes
+from cluster.admin.api import Rejected
+from cluster.admin.fanout import Unreachable, first_response
+from cluster.backup.exporting import read_exported_lines
 from cluster.backup.locations import is_url
 from cluster.backup.manifest import Manifest
-from cluster.backup.nodes import Nodes, ask_about
+from cluster.backup.nodes import Nodes, fetch_about
 from cluster.backup.reading import Backup, open_backup, unpack
-from cluster.backup.restoring import Item, RestoreError, Sending, items
-from cluster.backup.storage import INDEX_ENDING, Directory
-from cluster.commands.backup import TEMPORARY, now_ms, run, tell_doubts, until, vouched, writing
-from cluster.commands.options import Invocation, bars, console, note, path
-from cluster.encodings import Unreadable
+from cluster.backup.restoring import Item, RestoreError, Restorer, restore_phases
+from cluster.backup.storage import INDEX_SUFFIX
+from cluster.commands.backup import (
+    TEMPORARY_FILES_ADVICE,
+    completeness_fields,
+    describe_completeness,
+    explain_write_errors,
+    report_gaps,
+)
+from cluster.commands.options import Invocation, path
 from cluster.errors import EXIT_DEGRADED, CommandError, UsageError, interruptible
 from cluster.loading.files import Source
-from cluster.local import admin
-from cluster.local.admin import Declined, Unreachable, first_answer
+from cluster.terminal import print_stderr, progress_bars
+from kvnode.config.encodings import Unreadable
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import ENTRIES_MAX, About, Entry, Restored
 
 #: Standard input or output.
-_STREAM: Final = Path("-")
+STANDARD_STREAM: Final = Path("-")
 #: The fraction of the time for which ``--gently`` keeps a node busy.
-_GENTLE_SHARE: Final = 0.25
+_THROTTLED_SHARE: Final = 0.25
 #: The labels for the counts in ``Restored``.
-_WORDS: Final = {
+_COUNT_LABELS: Final = {
     "restored": "documents restored",
     "known": "documents were already present",
     "deletions": "deletions",
@@ -45,22 +52,9 @@ _WORDS: Final = {
 }
 
 
-def _in_ms(text: str) -> int:
-    at = datetime.fromisoformat(text)
-    return round((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() * 1000)
-
-
-def location(typed: str) -> str:
+def location(argument: str) -> str:
     """Parse the location of a backup. Help pages show this function's name as the type."""
-    return typed if is_url(typed) else str(path(typed))
-
-
-TimeOption = Annotated[
-    int | None,
-    typer.Option(
-        metavar="TIME", help="Creation time in UTC: 2026-12-31 or 2026-12-31T23:59.", parser=_in_ms
-    ),
-]
+    return argument if is_url(argument) else str(path(argument))
 
 
 def restore(
@@ -83,7 +77,7 @@ def restore(
             help="Restore even if the cluster's secret differs, which hides tenants' documents.",
         ),
     ] = False,
-    patience_s: Annotated[
+    retry_for_s: Annotated[
         float, typer.Option("--patience", help="Seconds without progress before giving up.")
     ] = 60.0,
 ) -> None:
@@ -93,58 +87,60 @@ def restore(
     cluster stay deleted.
     """
     settings = call.settings
-    about = first_answer(settings.node, ask_about)
-    began_s = time.monotonic()
-    with opened(source) as backup:
+    about = first_response(settings.node, fetch_about)
+    started_s = time.monotonic()
+    with open_source(source) as backup:
         manifest = backup.manifest
         _check_identity(about, manifest, secure=settings.secure, accepted=new_identity)
         _check_format(about, manifest.version)
-        refuse_damaged(backup)
+        check_intact(backup)
         # Restore revocations first, so that a revoked token cannot read the restored documents.
-        has_access = _bring_access(settings, manifest.access)
-        phases, count = items(backup), manifest.documents + manifest.deletions
-        share = _GENTLE_SHARE if gently else 1.0
-        total = bring(call, phases, count, patience_s=patience_s, share=share)
-    _tell(call, total, began_s, until(manifest), **vouched(manifest))
-    if tell_doubts(manifest.newest, call.screen) or not has_access:
+        has_access = _restore_access(settings, manifest.access)
+        phases, count = restore_phases(backup), manifest.documents + manifest.deletions
+        share = _THROTTLED_SHARE if gently else 1.0
+        total = send_documents(call, phases, count, retry_for_s=retry_for_s, share=share)
+    _print_result(
+        call, total, started_s, describe_completeness(manifest), **completeness_fields(manifest)
+    )
+    if report_gaps(manifest.newest, call.console) or not has_access:
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def load_with_ids(call: Invocation, sources: Sequence[Source], *, patience_s: float) -> int:
+def load_with_ids(call: Invocation, sources: Sequence[Source], *, retry_for_s: float) -> int:
     """Validate and then load the output of ``stele export --with-ids``. Returns the exit code."""
-    began_s = time.monotonic()
+    started_s = time.monotonic()
     try:
-        versions = Counter(line.record_version for line in read_back(sources))
+        versions = Counter(line.record_version for line in read_exported_lines(sources))
     except Unreadable as error:
         raise UsageError(f"{error}.") from error
-    _check_format(first_answer(call.settings.node, ask_about), max(versions, default=1))
-    found = (Item(line, 0) for line in read_back(sources))
-    total = bring(call, [found], versions.total(), patience_s=patience_s)
-    _tell(call, total, began_s)
+    _check_format(first_response(call.settings.node, fetch_about), max(versions, default=1))
+    items = (Item(line, 0) for line in read_exported_lines(sources))
+    total = send_documents(call, [items], versions.total(), retry_for_s=retry_for_s)
+    _print_result(call, total, started_s)
     return EXIT_DEGRADED if total.held_back else 0
 
 
 @contextmanager
-def opened(given: str | Path) -> Iterator[Backup]:
+def open_source(argument: str | Path) -> Iterator[Backup]:
     """Open the backup in a directory, in S3, in a tar file, or on standard input."""
-    source = Path(given)
-    if is_url(str(given)) or (source != _STREAM and not source.is_file()):
-        yield open_backup(given)
+    source = Path(argument)
+    if is_url(str(argument)) or (source != STANDARD_STREAM and not source.is_file()):
+        yield open_backup(argument)
         return
     piped: Any = getattr(sys.stdin, "buffer", None)
-    if source == _STREAM and (piped is None or sys.stdin.isatty()):
+    if source == STANDARD_STREAM and (piped is None or sys.stdin.isatty()):
         raise UsageError("there is no input. Pipe a backup into the command, or pass its path.")
     with tempfile.TemporaryDirectory(prefix="stele-restore-") as directory:
-        packed = nullcontext(piped) if source == _STREAM else source.open("rb")
-        with packed as stream, writing(Path(directory), TEMPORARY):
+        packed = nullcontext(piped) if source == STANDARD_STREAM else source.open("rb")
+        with packed as stream, explain_write_errors(Path(directory), TEMPORARY_FILES_ADVICE):
             backup = unpack(stream, Path(directory))
         yield backup
 
 
-def refuse_damaged(backup: Backup) -> None:
+def check_intact(backup: Backup) -> None:
     """Verify all data files first, so that nothing is restored from a corrupt backup."""
     for file, fault in backup.faults():
-        if fault and not file.name.endswith(INDEX_ENDING):
+        if fault and not file.name.endswith(INDEX_SUFFIX):
             raise UsageError(
                 f"{backup.storage}/{file.name} {fault}, so nothing was restored. Use another copy "
                 "of the backup, or remove this part from manifest.json to restore the rest."
@@ -167,28 +163,28 @@ def _check_format(about: About, record_version: int) -> None:
 def _check_identity(about: About, manifest: Manifest, *, secure: bool, accepted: bool) -> None:
     """Warn or fail if the cluster's id or secret differs from those of the backup."""
     if about.secret_id != manifest.secret_id:
-        lost = (
+        problem = (
             "the cluster's secret differs from the backup's, so clients cannot find tenants' "
             "documents"
         )
         if secure and not accepted:
             raise UsageError(
-                f"{lost}. Create a cluster with the same secret (`stele cluster new --like OLD`), "
-                "or pass --new-identity to restore anyway."
+                f"{problem}. Create a cluster with the same secret (`stele cluster new --like "
+                "OLD`), or pass --new-identity to restore anyway."
             )
-        note(f"{lost}, if the backup has any.")
+        print_stderr(f"{problem}, if the backup has any.")
     if about.cluster_id != manifest.cluster_id:
-        note(
+        print_stderr(
             "the cluster's id differs from the backup's, so it will not recognise the "
             "idempotency keys of restored documents."
         )
 
 
-def _bring_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> bool:
+def _restore_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> bool:
     """Restore token revocations and tenant quotas. Returns whether all were stored."""
     if access is None:
         if settings.secure:
-            note(
+            print_stderr(
                 "this backup is from an older release, and has no token revocations or tenant "
                 "quotas. Set them again with `stele token revoke` and `stele tenant limit`."
             )
@@ -196,9 +192,9 @@ def _bring_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> 
     for start in range(0, len(access), ENTRIES_MAX):
         entries = access[start : start + ENTRIES_MAX]
         try:
-            first_answer(settings.node, admin.bring_access(entries))
-        except (Declined, Unreachable) as error:
-            note(
+            first_response(settings.node, routes.restore_access(entries))
+        except (Rejected, Unreachable) as error:
+            print_stderr(
                 "stele: cannot restore token revocations and tenant quotas "
                 f"({str(error).rstrip('.')}). If the nodes run an older release than this "
                 "command, upgrade them and restore again."
@@ -207,140 +203,39 @@ def _bring_access(settings: ClusterSettings, access: Sequence[Entry] | None) -> 
     return True
 
 
-def bring(
+def send_documents(
     call: Invocation,
     phases: Iterable[Iterable[Item]],
     count: int,
     *,
-    patience_s: float,
+    retry_for_s: float,
     share: float = 1.0,
 ) -> Restored:
     """Send ``count`` documents to a cluster with their original ids, one phase at a time."""
-    owners = first_answer(call.settings.node, admin.ring).owners
-    told = "restored documents are kept; run the same command to continue"
-    with interruptible(told), Nodes(call.settings) as nodes, bars(call.screen) as begin:
-        advance = begin("restoring", count)
-        sending = Sending(owners, nodes.restore, advance, patience_s=patience_s, share=share)
+    owners = first_response(call.settings.node, routes.ring).owners
+    advice = "restored documents are kept; run the same command to continue"
+    with (
+        interruptible(advice),
+        Nodes(call.settings) as nodes,
+        progress_bars(call.console) as start_bar,
+    ):
+        advance = start_bar("restoring", count)
+        restorer = Restorer(owners, nodes.restore, advance, retry_for_s=retry_for_s, share=share)
         try:
-            asyncio.run(sending.run(*phases))
+            asyncio.run(restorer.run(*phases))
         except RestoreError as error:
             raise CommandError(
                 f"{error}; restored documents are kept, and the command can be repeated."
             ) from error
-    return sending.total
+    return restorer.total
 
 
-def _tell(call: Invocation, total: Restored, began_s: float, *more: str, **vouched: object) -> None:
-    """Print the counts, followed by ``more`` as text or with ``vouched`` as JSON fields."""
-    seconds = time.monotonic() - began_s
-    counts = {name: getattr(total, name) for name in _WORDS}
-    said = [f"{count:>11,}  {_WORDS[name]}" for name, count in counts.items() if count]
-    value = {**counts, **vouched, "seconds": round(seconds, 3)}
-    call.finish(value, *said, f"in {seconds:.1f} s", *more)
-
-
-def export(
-    call: Invocation,
-    target: Annotated[
-        Path,
-        typer.Argument(
-            metavar="TARGET", help="A new file or directory, or - for standard output.", parser=path
-        ),
-    ],
-    source: Annotated[
-        str | None,
-        typer.Option(
-            "--from",
-            metavar="BACKUP",
-            help="Read this backup instead of the cluster.",
-            parser=location,
-        ),
-    ] = None,
-    form: Annotated[
-        Form | None,
-        typer.Option("--format", help="Output format (default: from TARGET's extension)."),
-    ] = None,
-    with_ids: Annotated[
-        bool,
-        typer.Option("--with-ids", help="Include ids and times, for `stele load --with-ids`."),
-    ] = False,
-    excel: Annotated[
-        bool,
-        typer.Option(
-            "--excel", help="Start CSV with a byte-order mark, so that Excel reads UTF-8."
-        ),
-    ] = False,
-    since: TimeOption = None,
-    until: TimeOption = None,
+def _print_result(
+    call: Invocation, total: Restored, started_s: float, *more: str, **completeness: object
 ) -> None:
-    """Export all live documents to files.
-
-    The formats are JSON lines, CSV, and one text file per document. --since and --until select
-    documents by their creation time.
-    """
-    chosen = form or _form_of(target)
-    if with_ids and chosen is not Form.JSONL:
-        raise UsageError(
-            "--with-ids needs --format jsonl, because the other formats cannot hold ids."
-        )
-    if excel and chosen is not Form.CSV:
-        raise UsageError(f"--excel applies only to CSV, not to {chosen}. Add --format csv.")
-    if target != _STREAM and target.exists():
-        raise UsageError(f"{target} already exists. Choose a new name.")
-    if target == _STREAM and chosen is Form.TEXT:
-        raise UsageError(
-            "--format text writes one file per document. Pass a new directory instead of -."
-        )
-    at_ms = now_ms()
-    # Standard output may carry the documents, so messages go to standard error.
-    call.screen = console(beside=True)
-    with (
-        _backup(call, source) as backup,
-        writing_to(target, chosen, at_ms, with_ids=with_ids, marked=excel) as write,
-    ):
-        found = Counter(map(write, living(backup.newest(), at_ms, since or 0, until)))
-        written, left_out = found[True], found[False]
-        incomplete = tell_doubts(backup.manifest.newest, call.screen)
-    if call.is_json and target != _STREAM:
-        call.finish({"target": str(target), "written": written, "left_out": left_out})
-    else:
-        note(f"{written:,} documents written")
-    if left_out:
-        note(
-            f"stele: {left_out:,} documents were left out, because they are blank or binary, or "
-            f"have characters or attributes that {chosen} cannot hold. Use --format jsonl to "
-            "export all."
-        )
-    if left_out or incomplete:
-        raise typer.Exit(EXIT_DEGRADED)
-
-
-def _form_of(target: Path) -> Form:
-    if target == _STREAM:
-        return Form.JSONL
-    try:
-        return Form(target.suffix.removeprefix("."))
-    except ValueError:
-        raise UsageError(
-            f"cannot tell the format from the name {target}. End it with .jsonl or .csv, or add "
-            "--format."
-        ) from None
-
-
-@contextmanager
-def _backup(call: Invocation, source: str | None) -> Iterator[Backup]:
-    """Open the backup at ``source``, or take a temporary backup of the cluster if it is None."""
-    if source is not None:
-        with opened(source) as backup:
-            yield backup
-        return
-    with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:
-        with writing(Path(directory), TEMPORARY):
-            taken = run(call.settings, Directory(Path(directory)), call.screen)
-        if taken.layer.doubtful:
-            raise UsageError(
-                "some documents have fewer than a majority of their replicas available. Try "
-                "again once `stele status` shows all nodes as ready, or export a backup with "
-                "--from."
-            )
-        yield open_backup(Path(directory))
+    """Print the counts, followed by ``more`` as text or with ``completeness`` as JSON fields."""
+    seconds = time.monotonic() - started_s
+    counts = {name: getattr(total, name) for name in _COUNT_LABELS}
+    lines = [f"{count:>11,}  {_COUNT_LABELS[name]}" for name, count in counts.items() if count]
+    value = {**counts, **completeness, "seconds": round(seconds, 3)}
+    call.finish(value, *lines, f"in {seconds:.1f} s", *more)

@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 import typer
 from rich.text import Text
 
+from cluster.admin import api, routes
+from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, Unreachable
 from cluster.commands.options import (
     AllOption,
     Invocation,
@@ -15,29 +17,25 @@ from cluster.commands.options import (
     RegionsOption,
     WatchOption,
     ZonesOption,
-    console,
-    print_json,
-    redrawn,
-    watch,
 )
 from cluster.commands.tables import (
     FittingTable,
-    Shown,
-    by_node,
+    Printable,
     data_url,
-    findings_value,
+    findings_json,
+    node_table,
     print_findings,
     show,
 )
+from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.files import ClusterFiles
-from cluster.local import admin, balancer, survey
-from cluster.local.admin import MANY, Answers, Unreachable
-from cluster.local.survey import ClusterState, doubted, unnamed
-from cluster.local.vardir import VarDirectory
-from kvnode.topology.settings import ClusterSettings, NodeSettings
+from cluster.local import balancer, survey
+from cluster.local.survey import ClusterState, suspected_members, unlisted_members
+from cluster.terminal import create_console, live_display, print_json, watch
+from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views import tables
-from kvnode.views.cluster import EDGE, EdgeView, NodeState, NodeView, region_pairs
+from kvnode.views.cluster import EdgeView, NodeState, NodeView, region_pairs
 from kvnode.views.doctor import settings_findings
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, grouped
@@ -58,7 +56,7 @@ _COLOURS: Final = {
 }
 
 
-class Look(NamedTuple):
+class HealthSnapshot(NamedTuple):
     """A snapshot of the cluster's health."""
 
     views: Sequence[NodeView]
@@ -69,13 +67,13 @@ class Look(NamedTuple):
 
     @property
     def state(self) -> ClusterState:
-        return survey.judge(self.views, self.edge)
+        return survey.overall_state(self.views, self.edge)
 
 
 def show_status(
     call: Invocation,
-    again: WatchOption = False,
-    every: AllOption = False,
+    keep_watching: WatchOption = False,
+    show_all: AllOption = False,
     region: RegionsOption = None,
     zone: ZonesOption = None,
     node: NodeOption = None,
@@ -85,114 +83,128 @@ def show_status(
     Large clusters are summarised by zone. Exit code 1: the cluster is degraded; 3: no node
     responds.
     """
-    nodes = call.chosen(region, zone, node) if region or zone or node else None
-    if again:
-        raise typer.Exit(_watch(call, nodes, every=every).value)
-    seen = _current(call) if nodes is None else look(call, nodes)
-    shown = status_shown(call.var, seen, every=every)
-    call.finish(status_value(call.var, seen), *shown, exit_code=seen.state.value)
+    nodes = call.select_nodes(region, zone, node) if region or zone or node else None
+    if keep_watching:
+        raise typer.Exit(_watch(call, nodes, show_all=show_all).value)
+    snapshot = _survey_with_current_file(call) if nodes is None else survey_cluster(call, nodes)
+    output = format_status(call.var, snapshot, show_all=show_all)
+    call.finish(status_json(call.var, snapshot), *output, exit_code=snapshot.state.value)
 
 
-def _current(call: Invocation, *, thoroughly: bool = False) -> Look:
+def _survey_with_current_file(call: Invocation, *, full: bool = False) -> HealthSnapshot:
     """Survey the cluster, first updating the operator file if it lacks current addresses."""
-    seen = look(call, thoroughly=thoroughly)
-    answering = [view.node for view in seen.views if view.status]
-    is_whole = len(answering) == len(seen.views) and not unnamed(seen.views)
-    if is_whole or not answering or not (call.var.remote and call.settings.secure):
-        return seen
-    is_newer = members.catch_up(call.var, answering, call.screen)
-    return look(call, thoroughly=thoroughly) if is_newer else seen
+    snapshot = survey_cluster(call, full=full)
+    answering = [view.node for view in snapshot.views if view.status]
+    is_complete = len(answering) == len(snapshot.views) and not unlisted_members(snapshot.views)
+    if is_complete or not answering or not (call.var.remote and call.settings.secure):
+        return snapshot
+    is_newer = members.sync_files(call.var, answering, call.console)
+    return survey_cluster(call, full=full) if is_newer else snapshot
 
 
-def look(
-    call: Invocation, nodes: Sequence[NodeSettings] | None = None, *, thoroughly: bool = False
-) -> Look:
-    """Survey the cluster or some nodes. ``thoroughly`` also checks settings and certificates."""
+def survey_cluster(
+    call: Invocation, nodes: Sequence[NodeSettings] | None = None, *, full: bool = False
+) -> HealthSnapshot:
+    """Survey the cluster or some nodes. ``full`` also checks settings and certificates."""
     settings = call.settings
-    views = survey.look(call.var, settings.node if nodes is None else nodes, whole=call.is_json)
-    edge = balancer.look(call.var, settings)
+    views = survey.query_nodes(
+        call.var, settings.node if nodes is None else nodes, full=call.is_json
+    )
+    edge = balancer.edge_view(call.var, settings)
     if nodes is None:
-        besides = [*_extra_findings(call.var, settings, views)] if thoroughly else []
-        findings = survey.examine(call.var, settings, views, edge, besides)
-        return Look(views, edge, findings)
+        extra_findings = [*_extra_findings(call.var, settings, views)] if full else []
+        findings = survey.collect_findings(call.var, settings, views, edge, extra_findings)
+        return HealthSnapshot(views, edge, findings)
     # Problems between nodes cannot be diagnosed from a subset of them.
-    own = [one for view in views for one in ([view.trouble] if view.trouble else view.findings)]
-    return Look(views, edge, own, [node.id for node in settings.node])
+    own = [
+        finding for view in views for finding in ([view.trouble] if view.trouble else view.findings)
+    ]
+    return HealthSnapshot(views, edge, own, [node.id for node in settings.node])
 
 
 def _extra_findings(
-    var: VarDirectory, settings: ClusterSettings, views: Sequence[NodeView]
+    var: ClusterDirectory, settings: ClusterSettings, views: Sequence[NodeView]
 ) -> Iterator[Finding]:
     if answering := [view.node for view in views if view.status]:
         # Nodes of older releases do not report their settings.
         with suppress(Unreachable):
-            yield from settings_findings(Answers(answering, admin.settings).given)
+            yield from settings_findings(Responses(answering, routes.settings).received)
     if settings.secure:
-        ending = ClusterFiles(var).ending(time.time())
-        yield from certificate_findings(str(var.cluster_file), ending)
+        expiring = ClusterFiles(var).expiring_certificates(time.time())
+        yield from certificate_findings(str(var.cluster_file), expiring)
 
 
-def print_state(call: Invocation, *shown: Shown, is_late: bool = False) -> None:
+def print_state(call: Invocation, *output: Printable, is_late: bool = False) -> None:
     """Finish a command that starts or stops processes. Its JSON output is that of ``status``.
 
     ``is_late`` sets exit code 1, because the requested state has not been reached yet.
     """
-    state = status_value(call.var, look(call)) if call.is_json else None
-    call.finish(state, *shown, exit_code=is_late)
+    state = status_json(call.var, survey_cluster(call)) if call.is_json else None
+    call.finish(state, *output, exit_code=is_late)
 
 
-def _watch(call: Invocation, nodes: Sequence[NodeSettings] | None, *, every: bool) -> ClusterState:
+def _watch(
+    call: Invocation, nodes: Sequence[NodeSettings] | None, *, show_all: bool
+) -> ClusterState:
     # Render on a separate console, or the live display would be captured along with the page.
-    page, state = console(), ClusterState.OK
-    with redrawn() as draw:
+    page, state = create_console(), ClusterState.OK
+    with live_display() as draw:
 
-        def look_again() -> None:
+        def refresh() -> None:
             nonlocal state
-            seen = look(call, nodes)
-            state = seen.state
+            snapshot = survey_cluster(call, nodes)
+            state = snapshot.state
             if call.is_json:
-                print_json(status_value(call.var, seen), one_line=True)
+                print_json(status_json(call.var, snapshot), one_line=True)
                 return
-            with page.capture() as shown:
-                show(page, *status_shown(call.var, seen, every=every))
-            draw(Text.from_ansi(shown.get()))
+            with page.capture() as output:
+                show(page, *format_status(call.var, snapshot, show_all=show_all))
+            draw(Text.from_ansi(output.get()))
 
-        watch(look_again, _WATCH_S)
+        watch(refresh, _WATCH_S)
     return state
 
 
-def status_shown(var: VarDirectory, seen: Look, *, every: bool = False) -> list[Shown]:
+def format_status(
+    var: ClusterDirectory, snapshot: HealthSnapshot, *, show_all: bool = False
+) -> list[Printable]:
     """Return the output of ``stele status``: a table of nodes or zones, and any problems."""
-    views = seen.views
-    shown: list[Shown] = [_nodes(var, views, every=every)]
+    views = snapshot.views
+    output: list[Printable] = [_node_table(var, views, show_all=show_all)]
     if not var.remote and all(view.state is NodeState.DOWN for view in views):
-        return [*shown, f"\nno node is running; start the cluster with {var.command('stele up')}"]
+        return [*output, f"\nno node is running; start the cluster with {var.command('stele up')}"]
     ready = sum(view.state is NodeState.READY for view in views)
     count = sum(view.state is not NodeState.OUTSIDE for view in views)
-    doctor = f"; run {var.command('stele doctor')} for advice" * (seen.state is not ClusterState.OK)
-    shown.append(f"\n{seen.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
-    shown += sorted({view.status.without_core for view in views if view.status} - {""})
-    wrong = grouped(one for one in seen.findings if one.severity is not Severity.NOTE)
-    shown += [str(describe(one, var)) for one in wrong[:_FINDINGS_MAX]]
-    if len(wrong) > _FINDINGS_MAX:
-        shown.append(f"and {len(wrong) - _FINDINGS_MAX} more problems")
-    if newer := [name for name in unnamed(views) if name not in seen.others]:
+    doctor = f"; run {var.command('stele doctor')} for advice" * (
+        snapshot.state is not ClusterState.OK
+    )
+    output.append(f"\n{snapshot.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
+    output += sorted({view.status.without_core for view in views if view.status} - {""})
+    problems = grouped(
+        finding for finding in snapshot.findings if finding.severity is not Severity.NOTE
+    )
+    output += [str(describe(finding, var)) for finding in problems[:_FINDINGS_MAX]]
+    if len(problems) > _FINDINGS_MAX:
+        output.append(f"and {len(problems) - _FINDINGS_MAX} more problems")
+    if newer := [name for name in unlisted_members(views) if name not in snapshot.others]:
         advice = "get a newer copy from the operator who changed the cluster"
-        shown.append(f"{var.cluster_file} has no address for member {listed(newer)}; {advice}")
+        output.append(f"{var.cluster_file} has no address for member {listed(newer)}; {advice}")
     pairs = region_pairs(views)
-    if behind := [one for one in pairs if one.is_behind or len(pairs) <= _PAIRS_MAX]:
-        shown += ["", tables.regions(behind)]
-    if edge := seen.edge:
-        does = describe(edge.trouble).what if edge.trouble else "sends requests to"
-        shown.append(f"{EDGE} {edge.url} {does} {listed(edge.rotation)}".rstrip())
-    return shown
+    if behind := [pair for pair in pairs if pair.is_behind or len(pairs) <= _PAIRS_MAX]:
+        output += ["", tables.regions(behind)]
+    if edge := snapshot.edge:
+        activity = describe(edge.trouble).what if edge.trouble else "sends requests to"
+        output.append(f"{EDGE} {edge.url} {activity} {listed(edge.rotation)}".rstrip())
+    return output
 
 
-def _nodes(var: VarDirectory, views: Sequence[NodeView], *, every: bool) -> FittingTable:
+def _node_table(
+    var: ClusterDirectory, views: Sequence[NodeView], *, show_all: bool
+) -> FittingTable:
     # Remote processes cannot be inspected. Their cells stay empty, so the columns are omitted.
-    none = "" if var.remote else "-"
+    placeholder = "" if var.remote else "-"
 
-    def told(show: Callable[[list[NodeStatus]], str]) -> Callable[[Sequence[NodeView]], str]:
+    def status_cell(show: Callable[[list[NodeStatus]], str]) -> Callable[[Sequence[NodeView]], str]:
 
         def cell(its: Sequence[NodeView]) -> str:
             answers = [view.status for view in its if view.status]
@@ -200,54 +212,66 @@ def _nodes(var: VarDirectory, views: Sequence[NodeView], *, every: bool) -> Fitt
 
         return cell
 
-    def alone(show: Callable[[NodeView], str]) -> Callable[[Sequence[NodeView]], str]:
-        return lambda its: show(its[0]) if len(its) == 1 else ""
+    def single_node_cell(show: Callable[[NodeView], str]) -> Callable[[Sequence[NodeView]], str]:
+        return lambda group: show(group[0]) if len(group) == 1 else ""
 
     def up(its: Sequence[NodeView]) -> str:
         ages_s = [view.process.age_s() for view in its if view.process]
-        return duration(min(ages_s)) if ages_s else none * (len(its) == 1)
+        return duration(min(ages_s)) if ages_s else placeholder * (len(its) == 1)
 
-    return by_node(
+    return node_table(
         views,
         lambda view: (view.node.id, view.node.region, view.node.zone),
         {
-            "state": _state,
-            "url": alone(lambda one: data_url(one.node)),
-            "pid": alone(lambda one: str(one.process.pid) if one.process else none),
+            "state": _state_cell,
+            "url": single_node_cell(lambda view: data_url(view.node)),
+            "pid": single_node_cell(
+                lambda view: str(view.process.pid) if view.process else placeholder
+            ),
             "up": up,
-            "docs": told(lambda its: f"{sum(one.documents_estimate or 0 for one in its):,}"),
-            "ring": alone(_share),
-            "hints": told(lambda its: f"{sum(h.count for o in its for h in o.hints.values()):,}"),
-            "disk free": told(lambda its: size(min(one.storage.disk_free_bytes for one in its))),
+            "docs": status_cell(
+                lambda statuses: f"{sum(status.documents_estimate or 0 for status in statuses):,}"
+            ),
+            "ring": single_node_cell(_ring_cell),
+            "hints": status_cell(
+                lambda statuses: (
+                    f"{sum(hints.count for o in statuses for hints in o.hints.values()):,}"
+                )
+            ),
+            "disk free": status_cell(
+                lambda statuses: size(min(status.storage.disk_free_bytes for status in statuses))
+            ),
             # In a large cluster, only a few nodes were queried for their healthy members.
-            "members": alone(lambda one: _members(one, len(views) <= MANY)),
+            "members": single_node_cell(
+                lambda view: _members_cell(view, len(views) <= LARGE_CLUSTER_NODES)
+            ),
         },
-        every=every,
-        words=("state", "url", "members"),
+        show_all=show_all,
+        text_columns=("state", "url", "members"),
         spare=("ring", "pid", "hints", "up", "disk free", "docs"),
     )
 
 
-def _state(its: Sequence[NodeView]) -> Text:
-    if len(its) == 1:
-        return Text(its[0].state.value, style=_COLOURS[its[0].state])
-    members = [view for view in its if view.state is not NodeState.OUTSIDE]
+def _state_cell(group: Sequence[NodeView]) -> Text:
+    if len(group) == 1:
+        return Text(group[0].state.value, style=_COLOURS[group[0].state])
+    members = [view for view in group if view.state is not NodeState.OUTSIDE]
     ready = sum(view.state is NodeState.READY for view in members)
     return Text(f"{ready:,} ready", style="green" if ready == len(members) else "red")
 
 
-def _share(view: NodeView) -> str:
+def _ring_cell(view: NodeView) -> str:
     return f"{view.status.ring.owned / view.status.ring.partitions:.0%}" if view.status else "-"
 
 
-def _members(view: NodeView, shows_alive: bool) -> str:
-    if doubts := doubted(view):
-        return listed(doubts)
+def _members_cell(view: NodeView, shows_alive: bool) -> str:
+    if suspected := suspected_members(view):
+        return listed(suspected)
     is_known = shows_alive and view.status and view.state is not NodeState.OUTSIDE
     return f"{len(view.status.members)} alive" if is_known and view.status else ""
 
 
-def status_value(var: VarDirectory, seen: Look) -> dict[str, object]:
+def status_json(var: ClusterDirectory, snapshot: HealthSnapshot) -> dict[str, object]:
     """Return the JSON output of ``stele status``."""
     nodes = [
         {
@@ -256,36 +280,36 @@ def status_value(var: VarDirectory, seen: Look) -> dict[str, object]:
             "region": view.node.region,
             "state": view.state.value,
             "http_url": data_url(view.node),
-            "ops_url": admin.url(view.node, view.node.ops_port),
+            "ops_url": api.url(view.node, view.node.ops_port),
             "pid": view.process.pid if view.process else None,
             "advice": _advice(var, view.trouble)
             or ", ".join(view.status.warnings if view.status else ()),
             "status": view.status,
         }
-        for view in seen.views
+        for view in snapshot.views
     ]
-    edge = seen.edge and {
-        "url": seen.edge.url,
-        "state": seen.edge.state.value,
-        "pid": seen.edge.process.pid if seen.edge.process else None,
-        "rotation": seen.edge.rotation,
-        "advice": _advice(var, seen.edge.trouble),
+    edge = snapshot.edge and {
+        "url": snapshot.edge.url,
+        "state": snapshot.edge.state.value,
+        "pid": snapshot.edge.process.pid if snapshot.edge.process else None,
+        "rotation": snapshot.edge.rotation,
+        "advice": _advice(var, snapshot.edge.trouble),
     }
     return {
         "var": str(var.root),
-        "state": seen.state.name.lower(),
+        "state": snapshot.state.name.lower(),
         "edge": edge,
-        "regions": region_pairs(seen.views),
+        "regions": region_pairs(snapshot.views),
         "nodes": nodes,
-        "findings": findings_value(seen.findings, var),
+        "findings": findings_json(snapshot.findings, var),
     }
 
 
-def _advice(var: VarDirectory, trouble: Finding | None) -> str:
+def _advice(var: ClusterDirectory, trouble: Finding | None) -> str:
     if trouble is None:
         return ""
-    said = describe(trouble, var)
-    return f"{said.what}; {said.do}" if said.do else said.what
+    description = describe(trouble, var)
+    return f"{description.what}; {description.do}" if description.do else description.what
 
 
 def show_doctor(call: Invocation) -> None:
@@ -294,8 +318,8 @@ def show_doctor(call: Invocation) -> None:
     Exit code 1: there is a warning or a critical finding. docs/troubleshooting.md explains every
     finding.
     """
-    findings = _current(call, thoroughly=True).findings
+    findings = _survey_with_current_file(call, full=True).findings
     if not call.is_json:
-        print_findings(findings, call.var, call.screen)
-    is_wrong = any(finding.severity is not Severity.NOTE for finding in findings)
-    call.finish({"findings": findings_value(findings, call.var)}, exit_code=is_wrong)
+        print_findings(findings, call.var, call.console)
+    has_problems = any(finding.severity is not Severity.NOTE for finding in findings)
+    call.finish({"findings": findings_json(findings, call.var)}, exit_code=has_problems)

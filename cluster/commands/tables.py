@@ -8,7 +8,7 @@ Rules
 3. A final text column wraps. Other cells wrap only if the table is still too wide without its
    optional columns.
 4. Control characters in untrusted text are escaped, because a terminal would execute them.
-5. Up to MANY nodes get one row each. Larger clusters get one row per zone, unless ``--all`` or a
+5. A small cluster gets one row per node. A large one gets one row per zone, unless ``--all`` or a
    filter is given. Problems are reported either way.
 """
 
@@ -22,9 +22,9 @@ from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.table import Table
 from rich.text import Text
 
-from cluster.local import admin
-from cluster.local.admin import MANY
-from cluster.local.launch import say
+from cluster.admin import api
+from cluster.admin.fanout import LARGE_CLUSTER_NODES
+from cluster.terminal import print_text, printable
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import Finding, Severity, describe, grouped
@@ -36,27 +36,20 @@ _GAP: Final = 2
 #: With more zones than this, the table has one row per region.
 _GROUPS_MAX: Final = 24
 
-_LEVELS: Final = {"error": "red", "warning": "yellow"}
+_LEVEL_COLOURS: Final = {"error": "red", "warning": "yellow"}
 #: Event fields that are shown as the line's prefix or colour.
-_FRONT: Final = ("node", "event", "level", "timestamp")
+_PREFIX_FIELDS: Final = ("node", "event", "level", "timestamp")
 
 #: The width of the severity column in front of each finding.
 _INDENT: Final = " " * 9
-_SEVERITIES: Final = {
+_SEVERITY_COLOURS: Final = {
     Severity.CRITICAL: "red",
     Severity.WARNING: "yellow",
     Severity.NOTE: "dim",
 }
 #: Anything that ``show`` can print.
-Shown = RenderableType | tables.Table
+Printable = RenderableType | tables.Table
 _Item = TypeVar("_Item")
-
-
-def printable(text: str) -> str:
-    """Escape control characters, so that untrusted text is safe to print on a terminal."""
-    if text.isprintable():
-        return text
-    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
 class FittingTable:
@@ -85,13 +78,13 @@ class FittingTable:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         cells = dict(zip(self._head, zip(*self.rows, strict=True), strict=False))
-        shown = [name for name in self._head if not cells or any(cells[name])]
+        visible = [name for name in self._head if not cells or any(cells[name])]
         remarks = {self._head[-1]} - {*self._numbers}
 
         def fits() -> bool:
             widths = [
                 min(width, _REMARKS_WIDTH_MIN) if name in remarks else width
-                for name in shown
+                for name in visible
                 for width in [max(len(name), *(cell.cell_len for cell in cells.get(name, ())), 0)]
             ]
             return sum(widths) + _GAP * (len(widths) - 1) <= options.max_width
@@ -99,7 +92,7 @@ class FittingTable:
         for name in self._spare:
             if fits():
                 break
-            shown = [one for one in shown if one != name]
+            visible = [heading for heading in visible if heading != name]
         is_wrapped = not fits()
         table = Table(
             box=SIMPLE_HEAD,
@@ -109,25 +102,25 @@ class FittingTable:
             caption=self._caption,
             caption_justify="left",
         )
-        for name in shown:
+        for name in visible:
             table.add_column(
                 name,
                 no_wrap=not (is_wrapped or name in remarks),
                 overflow="fold",
                 justify="right" if name in self._numbers else "left",
             )
-        for row in zip(*(cells.get(name, ()) for name in shown), strict=True):
+        for row in zip(*(cells.get(name, ()) for name in visible), strict=True):
             table.add_row(*row)
         yield table
 
 
-def by_node(
+def node_table(
     items: Sequence[_Item],
     place: Callable[[_Item], tuple[str, str, str]],
     columns: Mapping[str, Callable[[Sequence[_Item]], str | Text]],
     *,
-    every: bool,
-    words: Sequence[str] = (),
+    show_all: bool,
+    text_columns: Sequence[str] = (),
     spare: Sequence[str] = (),
 ) -> FittingTable:
     """Build a table with one row per node, or per zone in a large cluster (rule 5).
@@ -135,16 +128,16 @@ def by_node(
     Args:
         place: Returns the id, region and zone of an item.
         columns: For each heading, a function that formats the cell for one or several nodes.
-        words: The headings of the text columns.
+        text_columns: The headings of the text columns.
     """
-    numbers = ["nodes", *(name for name in columns if name not in words)]
-    if every or len(items) <= MANY:
+    numbers = ["nodes", *(name for name in columns if name not in text_columns)]
+    if show_all or len(items) <= LARGE_CLUSTER_NODES:
         head, spare = ["node", "zone"], [*spare, "zone"]
-        groups = [([place(one)[0], place(one)[2]], [one]) for one in items]
+        groups = [([place(item)[0], place(item)[2]], [item]) for item in items]
     else:
         head = ["region", "zone", "nodes"]
-        groups = [([*names, f"{len(its):,}"], its) for names, its in _by_zone(items, place)]
-    rows = [(*first, *(cell(its) for cell in columns.values())) for first, its in groups]
+        groups = [([*names, f"{len(group):,}"], group) for names, group in _by_zone(items, place)]
+    rows = [(*first, *(cell(group) for cell in columns.values())) for first, group in groups]
     return FittingTable([*head, *columns], rows, numbers, spare)
 
 
@@ -161,26 +154,26 @@ def _by_zone(
     yield from (groups if len(groups) <= _GROUPS_MAX else regions).items()
 
 
-def span(numbers: Iterable[float]) -> str:
+def format_range(numbers: Iterable[float]) -> str:
     """Format the range of some numbers as ``12-13``, or as ``12`` if they are all equal."""
-    least, most = min(found := list(numbers)), max(found)
+    least, most = min(values := list(numbers)), max(values)
     return f"{least:,g}" if least == most else f"{least:,g}-{most:,g}"
 
 
-def show(screen: Console, *parts: Shown) -> None:
+def show(console: Console, *parts: Printable) -> None:
     """Print strings, tables and other renderables in order."""
     for part in parts:
         if isinstance(part, str):
-            say(screen, part)
+            print_text(console, part)
         elif isinstance(part, tables.Table):
-            screen.print(FittingTable(*part))
+            console.print(FittingTable(*part))
         else:
-            screen.print(part, soft_wrap=isinstance(part, Text))
+            console.print(part, soft_wrap=isinstance(part, Text))
 
 
 def data_url(node: NodeSettings) -> str:
     """Return the base URL of a node's HTTP API."""
-    return admin.url(node, node.http_port)
+    return api.url(node, node.http_port)
 
 
 def event_line(node: str, event: Mapping[str, Any]) -> Text:
@@ -190,27 +183,29 @@ def event_line(node: str, event: Mapping[str, Any]) -> Text:
     """
     at = datetime.fromisoformat(event["timestamp"]).astimezone(UTC)
     day = "" if at.date() == datetime.now(UTC).date() else f"{at:%Y-%m-%d} "
-    fields = [f"{name}={value}" for name, value in event.items() if name not in _FRONT]
-    words = printable(f"{event['event']:<20} {' '.join(fields)}".rstrip())
-    style = _LEVELS.get(event.get("level", ""), "")
-    return Text.assemble((f"{day}{at:%H:%M:%S.%f}"[:-3], "dim"), f" {node:<4} ", (words, style))
+    fields = [f"{name}={value}" for name, value in event.items() if name not in _PREFIX_FIELDS]
+    message = printable(f"{event['event']:<20} {' '.join(fields)}".rstrip())
+    style = _LEVEL_COLOURS.get(event.get("level", ""), "")
+    return Text.assemble((f"{day}{at:%H:%M:%S.%f}"[:-3], "dim"), f" {node:<4} ", (message, style))
 
 
-def print_findings(findings: Sequence[Finding], typing: CommandStyle, console: Console) -> None:
+def print_findings(findings: Sequence[Finding], style: CommandStyle, console: Console) -> None:
     """Print the findings of ``stele doctor`` with their fixes, and a summary line."""
-    few = grouped(findings)
-    for one in few:
-        colour, severity, said = (
-            _SEVERITIES[one.severity],
-            one.severity.value,
-            describe(one, typing),
+    merged = grouped(findings)
+    for finding in merged:
+        colour, severity, description = (
+            _SEVERITY_COLOURS[finding.severity],
+            finding.severity.value,
+            describe(finding, style),
         )
         console.print(f"[{colour}]{severity:8}[/] ", end="", soft_wrap=True)
-        found = _indented(f"{said.about}: {said.what}", console)
-        say(console, f"{found.removeprefix(_INDENT)}\n{_indented(said.do, console)}")
-    wrong = sum(one.severity is not Severity.NOTE for one in few)
-    verdict = f"{wrong} problem{'s need' if wrong > 1 else ' needs'} attention"
-    say(console, "\n" * bool(few) + (verdict if wrong else "nothing needs to be done"))
+        summary = _indented(f"{description.about}: {description.what}", console)
+        print_text(
+            console, f"{summary.removeprefix(_INDENT)}\n{_indented(description.do, console)}"
+        )
+    problems = sum(finding.severity is not Severity.NOTE for finding in merged)
+    verdict = f"{problems} problem{'s need' if problems > 1 else ' needs'} attention"
+    print_text(console, "\n" * bool(merged) + (verdict if problems else "nothing needs to be done"))
 
 
 def _indented(text: str, console: Console) -> str:
@@ -220,16 +215,16 @@ def _indented(text: str, console: Console) -> str:
     return wrapped(text, console.width, _INDENT)
 
 
-def findings_value(findings: Sequence[Finding], typing: CommandStyle) -> list[dict[str, object]]:
+def findings_json(findings: Sequence[Finding], style: CommandStyle) -> list[dict[str, object]]:
     """Return findings with their descriptions and fixes, for JSON output."""
     return [
         {
-            **msgspec.to_builtins(one),
-            "about": ", ".join(one.nodes),
-            "what": said.what,
-            "do": said.do,
-            "command": said.command,
+            **msgspec.to_builtins(finding),
+            "about": ", ".join(finding.nodes),
+            "what": description.what,
+            "do": description.do,
+            "command": description.command,
         }
-        for one in findings
-        for said in [describe(one, typing)]
+        for finding in findings
+        for description in [describe(finding, style)]
     ]

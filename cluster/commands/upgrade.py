@@ -3,23 +3,28 @@
 from http import HTTPStatus
 from typing import Final
 
+from cluster.admin import api, fanout, routes
+from cluster.admin.api import Request
+from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, Unreachable, first_response
 from cluster.commands.options import Invocation
-from cluster.local import admin
-from cluster.local.admin import MANY, Answers, Ask, Unreachable, first_answer
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
 from kvnode.topology.settings import NodeSettings
 
 #: In a large cluster the node first connects to every member.
 _TIMEOUT_S: Final = 45.0
-_STATES: Final = {"ready": "up to date", "outdated": "runs an older release", "down": "down"}
+_STATE_LABELS: Final = {"ready": "up to date", "outdated": "runs an older release", "down": "down"}
 
 
 def status(call: Invocation) -> None:
     """Show the cluster's format, and which nodes still run an older release."""
-    view = _ask(call, admin.get("/admin/upgrade", UpgradeView))
-    shown = [node for node in view.nodes if len(view.nodes) <= MANY or node.state != "ready"]
-    width = max((len(node.id) for node in shown), default=0)
-    lines = [f"{node.id:{width}}  {_STATES[node.state]}" for node in shown]
+    view = _query_upgrade(call, api.get("/admin/upgrade", UpgradeView))
+    listed_nodes = [
+        node
+        for node in view.nodes
+        if len(view.nodes) <= LARGE_CLUSTER_NODES or node.state != "ready"
+    ]
+    width = max((len(node.id) for node in listed_nodes), default=0)
+    lines = [f"{node.id:{width}}  {_STATE_LABELS[node.state]}" for node in listed_nodes]
     if view.finalized:
         summary = f"The cluster uses format {view.format}, the newest. Nothing is left to finalize."
     else:
@@ -38,7 +43,7 @@ def finalize(call: Invocation) -> None:
     no longer starts on the nodes' data and cannot join the cluster. Exits with 1 and changes
     nothing if a member is down or runs an older release.
     """
-    view = _ask(call, admin.post("/admin/upgrade/finalize", UpgradeView))
+    view = _query_upgrade(call, api.post("/admin/upgrade/finalize", UpgradeView))
     if view.finalized:
         summary = f"The upgrade is finalized: the cluster uses format {view.format}."
     else:
@@ -46,15 +51,15 @@ def finalize(call: Invocation) -> None:
     call.finish(view, summary, exit_code=not view.finalized)
 
 
-def _ask(call: Invocation, ask: Ask[UpgradeView]) -> UpgradeView:
+def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeView:
     """Query one running node of this release. Raises Unreachable if no node runs."""
     nodes = call.settings.node
-    running = Answers(nodes, admin.readiness).given
-    asked = [node for node in nodes if node.id in running]
+    running = Responses(nodes, routes.readiness).received
+    reachable = [node for node in nodes if node.id in running]
     try:
-        return first_answer(asked, lambda node, _: ask(node, _TIMEOUT_S))
+        return first_response(reachable, lambda node, _: request(node, _TIMEOUT_S))
     except Unreachable:
-        if not all(map(_lacks_route, asked)):
+        if not all(map(_lacks_route, reachable)):
             raise
     outdated = [
         Participant(node.id, node.region, "outdated", OLDEST_FORMAT)
@@ -69,10 +74,10 @@ def _lacks_route(node: NodeSettings) -> bool:
     """Return whether a node runs a release without ``/admin/upgrade``."""
 
     def is_missing(node: NodeSettings, timeout_s: float) -> bool:
-        with admin.answering(node, "/admin/upgrade", timeout_s) as response:
+        with api.open_response(node, "/admin/upgrade", timeout_s) as response:
             return response.status == HTTPStatus.NOT_FOUND
 
-    return admin.attempt(node, is_missing) is True
+    return fanout.try_request(node, is_missing) is True
 
 
 def _obstacles(view: UpgradeView) -> str:

@@ -10,11 +10,12 @@ from typing import Final
 
 from cluster.edge import policy
 from cluster.edge.envoy_replies import Value, header_matcher, reply_mappers
-from cluster.edge.policy import Listener, SecureEdge, is_name
+from cluster.edge.policy import SecureEdge, is_name
+from kvnode.config import ports
+from kvnode.config.ports import Listener
 from kvnode.security.identity import ANY_NODE
 from kvnode.topology.ids import CLUSTER_HEADER
-from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.cluster import EDGE
+from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 
 _TYPES: Final = "type.googleapis.com/envoy"
 #: A retry picks among all nodes. If it picks one that has failed already, it picks anew, at most
@@ -73,7 +74,7 @@ def envoy_configuration(
             ]
         },
         "static_resources": {
-            "listeners": [_listener(settings, one, secure) for one in policy.listeners(settings)],
+            "listeners": [_listener(settings, one, secure) for one in ports.listeners(settings)],
             "clusters": [
                 _cluster(settings, region, secure) | _whom(settings, region, nodes_files)
                 for region in settings.region_names

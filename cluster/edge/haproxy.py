@@ -10,8 +10,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cluster.edge import policy
-from cluster.edge.policy import Listener, Problem, SecureEdge, is_name
+from cluster.edge.policy import Problem, SecureEdge, is_name
 from docservice.http.problems import MEDIA_TYPE
+from kvnode.config import ports
+from kvnode.config.ports import Listener
 from kvnode.security.identity import ANY_NODE
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
@@ -66,7 +68,7 @@ def haproxy_configuration(settings: ClusterSettings, secure: SecureEdge | None =
         ("global", [f"tune.bufsize {_REQUEST_BYTES_MAX}", *found]),
         *([_RESOLVERS] if any(is_name(node.host) for node in settings.node) else []),
         _defaults(settings, secure),
-        *(_frontend(settings, listener, secure) for listener in policy.listeners(settings)),
+        *(_frontend(settings, listener, secure) for listener in ports.listeners(settings)),
         _statistics(settings, secure),
         *(
             (f"backend {policy.cluster_of(region)}", _sending(settings, region))

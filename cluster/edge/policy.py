@@ -35,7 +35,6 @@ import msgspec
 from docservice.client.errors import CATALOGUE, TYPE_PREFIX
 from kvnode.errors import Outcome
 from kvnode.topology.settings import ClusterSettings, NodeSettings, is_address, is_loopback
-from kvnode.views.cluster import EDGE
 
 #: ``/readyz`` is asked this often. A node that is not ready is left out at once; one that is
 #: silent, after this many checks.
@@ -89,14 +88,6 @@ PREFLIGHT_GRANTED: Final = {
 
 #: The body of a problem, as JSON has it.
 Problem = dict[str, Any]
-
-
-class Listener(msgspec.Struct, frozen=True):
-    """A port for clients, and the region whose nodes come first there."""
-
-    name: str
-    port: int
-    region: str
 
 
 class SecureEdge(msgspec.Struct, frozen=True):
@@ -163,18 +154,6 @@ def cluster_of(region: str) -> str:
 def nearest_first(settings: ClusterSettings, region: str) -> Iterator[NodeSettings]:
     yield from settings.region_nodes(region)
     yield from (node for node in settings.node if node.region != region)
-
-
-def listeners(settings: ClusterSettings) -> list[Listener]:
-    """One listener for everybody, which prefers the first region, and then one for each region."""
-    port, names = settings.edge.port, settings.region_names
-    return [
-        Listener(EDGE, port, names[0]),
-        *(
-            Listener(f"{EDGE}-{region}", port + number, region)
-            for number, region in enumerate(names, start=1)
-        ),
-    ]
 
 
 def is_name(host: str) -> bool:

@@ -27,19 +27,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from cluster.config.nodefile import (
-    Identity,
-    Trust,
-    read_inside,
-    read_secret,
-    read_trust,
-    write_trusted,
-)
-from cluster.config.tomlfile import parsed, read_text
-from cluster.config.topology import following, read_cluster_file
+from cluster.directory import OPERATOR_FILE, ClusterDirectory
 from cluster.errors import UsageError
 from cluster.hosts.plan import Host
-from cluster.local.vardir import OPERATOR_FILE, VarDirectory, stele_program
+from cluster.planner import rebase_host_settings
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.commands import stele_program
+from kvnode.config.nodefile import TrustBundle, read_tables_and_bundle, read_trust_bundle
+from kvnode.config.secret import ClusterIdentity, read_secret
+from kvnode.config.tomlfile import parse_toml, read_text
+from kvnode.config.writing import write_credentials_file
 from kvnode.security.identity import Credentials, Redacted, is_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
@@ -50,13 +47,13 @@ if TYPE_CHECKING:
 
 KEY_FILE: Final = "ca.key"
 CERTIFICATE_FILE: Final = "ca.crt"
-ENDING: Final = ".stele"
+FILE_SUFFIX: Final = ".stele"
 _OPERATOR: Final = "operator"
 #: How long before an operator's certificate expires ``stele doctor`` starts to warn.
-_WARNED_S: Final = 30 * 86_400
+_EXPIRY_WARNING_S: Final = 30 * 86_400
 
 
-class Signing(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SigningKey(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of ``ca.key``. Anyone who has it can admit nodes and operators to the cluster."""
 
     certificate: str
@@ -73,11 +70,11 @@ class Signing(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True)
             "node", settings.cluster_id, node.id, hosts, now_s=now_s, listen=listen
         )
 
-    def operator(self, settings: ClusterSettings, name: str) -> Trust:
+    def operator(self, settings: ClusterSettings, name: str) -> TrustBundle:
         """Issue an operator's credentials, and return them with the CA certificate."""
         cluster_id, now_s = settings.cluster_id, time.time()
-        own = self._authority.credentials("operator", cluster_id, name, now_s=now_s)
-        return Trust(self.certificate, (own,))
+        host_credentials = self._authority.credentials("operator", cluster_id, name, now_s=now_s)
+        return TrustBundle(self.certificate, (host_credentials,))
 
     @property
     def _authority(self) -> "Authority":
@@ -87,15 +84,15 @@ class Signing(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         return Authority(self.certificate, self.key)
 
 
-def identity_of(var: VarDirectory) -> Identity:
+def read_identity(var: ClusterDirectory) -> ClusterIdentity:
     """Return the id and secret of an existing cluster, so that a new one can reuse them."""
     settings = read_cluster_file(var.cluster_file)
     secret = (
-        ClusterFiles(var).signing().secret
+        ClusterFiles(var).signing_key().secret
         if settings.secure
         else read_secret(var.secret_file).hex()
     )
-    return Identity(settings.cluster_id, secret)
+    return ClusterIdentity(settings.cluster_id, secret)
 
 
 def create(
@@ -104,7 +101,7 @@ def create(
     hosts: Sequence[Host],
     secret: str,
     names: Sequence[str] = (),
-    signing: Signing | None = None,
+    signing: SigningKey | None = None,
 ) -> list[Path]:
     """Create the directory of a new cluster, and return the files of its hosts.
 
@@ -121,7 +118,7 @@ def create(
             from kvnode.security.authority import new_authority  # noqa: PLC0415 (as above)
 
             authority = new_authority(settings.cluster_id, root.name, now_s=time.time())
-            signing = Signing(authority.certificate, authority.key, secret)
+            signing = SigningKey(authority.certificate, authority.key, secret)
         text = (
             "# The cluster's CA key. Anyone who has it can admit nodes and operators.\n"
             "# Keep it secret. It is needed only to add and renew, so it may be kept offline.\n"
@@ -130,28 +127,34 @@ def create(
         )
         replace_file(draft / KEY_FILE, text, private=True)
         (draft / CERTIFICATE_FILE).write_text(signing.certificate, encoding="ascii")
-        write_trusted(draft / OPERATOR_FILE, settings, signing.operator(settings, _OPERATOR))
+        write_credentials_file(
+            draft / OPERATOR_FILE, settings, signing.operator(settings, _OPERATOR)
+        )
         for host in hosts:
             _write_host(draft, settings, signing, host, names)
         draft.rename(root)
     finally:
         shutil.rmtree(draft, ignore_errors=True)
-    return [root / f"{host.name}{ENDING}" for host in hosts]
+    return [root / f"{host.name}{FILE_SUFFIX}" for host in hosts]
 
 
 def _write_host(
-    root: Path, settings: ClusterSettings, signing: Signing, host: Host, names: Iterable[str]
+    root: Path, settings: ClusterSettings, signing: SigningKey, host: Host, names: Iterable[str]
 ) -> Path:
-    own = tuple(signing.node(settings, node, host.listen, names) for node in host.nodes)
-    path = root / f"{host.name}{ENDING}"
-    write_trusted(path, settings, Trust(signing.certificate, own, signing.secret))
+    host_credentials = tuple(
+        signing.node(settings, node, host.listen, names) for node in host.nodes
+    )
+    path = root / f"{host.name}{FILE_SUFFIX}"
+    write_credentials_file(
+        path, settings, TrustBundle(signing.certificate, host_credentials, signing.secret)
+    )
     return path
 
 
 class ClusterFiles:
     """The directory of a secure cluster. Raises UsageError if the cluster is not secure."""
 
-    def __init__(self, var: VarDirectory) -> None:
+    def __init__(self, var: ClusterDirectory) -> None:
         if not var.settings().secure:
             raise UsageError(
                 f"{var.root} is not a secure cluster, so it has no certificates. Convert a local "
@@ -160,17 +163,17 @@ class ClusterFiles:
         self._var = var
         self.root = var.cluster_file.parent
 
-    def ending(self, now_s: float) -> list[EndingCertificate]:
+    def expiring_certificates(self, now_s: float) -> list[EndingCertificate]:
         """Return the operator's own certificate if it expires soon, or else an empty list."""
         from kvnode.security.authority import expires_s  # noqa: PLC0415 (as above)
 
-        trust = read_trust(self._var.cluster_file)
-        assert trust is not None
-        left_s = expires_s(trust.credentials[0].certificate) - now_s
-        found = ending(_OPERATOR, "has a certificate", left_s, _WARNED_S)
-        return [] if found is None else [found]
+        bundle = read_trust_bundle(self._var.cluster_file)
+        assert bundle is not None
+        left_s = expires_s(bundle.credentials[0].certificate) - now_s
+        expiring = ending(_OPERATOR, "has a certificate", left_s, _EXPIRY_WARNING_S)
+        return [] if expiring is None else [expiring]
 
-    def signing(self) -> Signing:
+    def signing_key(self) -> SigningKey:
         """Read ``ca.key``. Raises UsageError if it is missing or corrupt."""
         path = self.root / KEY_FILE
         if not path.exists():
@@ -179,30 +182,30 @@ class ClusterFiles:
                 "this command where it is kept."
             )
         try:
-            return msgspec.convert(parsed(read_text(path), path), Signing)
+            return msgspec.convert(parse_toml(read_text(path), path), SigningKey)
         except msgspec.ValidationError as error:
             raise UsageError(f"{path} is corrupt ({error}). Restore it from a copy.") from error
 
-    def hosts(self) -> list[tuple[Path, Trust]]:
+    def hosts(self) -> list[tuple[Path, TrustBundle]]:
         """Return the path and credentials of each node file in the directory."""
-        every = self._files()
-        return [(path, trust) for path, _, trust in every if trust.credentials[0].kind == "node"]
+        files = self._files()
+        return [(path, bundle) for path, _, bundle in files if bundle.credentials[0].kind == "node"]
 
-    def _files(self) -> Iterator[tuple[Path, Mapping[str, object], Trust]]:
+    def _files(self) -> Iterator[tuple[Path, Mapping[str, object], TrustBundle]]:
         """Yield the path, settings and credentials of each file that belongs to this cluster."""
-        cluster_id = read_inside(self._var.cluster_file)[0].get("cluster_id")
-        for path in sorted(self.root.glob(f"*{ENDING}")):
-            settings, trust = read_inside(path)
-            if trust is not None and settings.get("cluster_id") == cluster_id:
-                yield path, settings, trust
+        cluster_id = read_tables_and_bundle(self._var.cluster_file)[0].get("cluster_id")
+        for path in sorted(self.root.glob(f"*{FILE_SUFFIX}")):
+            settings, bundle = read_tables_and_bundle(path)
+            if bundle is not None and settings.get("cluster_id") == cluster_id:
+                yield path, settings, bundle
 
-    def host_with(self, name: str) -> tuple[str, list[str]]:
+    def find_host(self, name: str) -> tuple[str, list[str]]:
         """Return a host's name and nodes, given its name or that of one of its nodes.
 
         If there is no file for it, the name is assumed to be a host with a single node.
         """
-        for path, trust in self.hosts():
-            nodes = [one.name for one in trust.credentials]
+        for path, bundle in self.hosts():
+            nodes = [credentials.name for credentials in bundle.credentials]
             if name in (path.stem, *nodes):
                 return path.stem, nodes
         return name, [name]
@@ -215,11 +218,17 @@ class ClusterFiles:
         before, names, gone = self._var.settings(), {node.id for node in settings.node}, []
         own_file = self._var.cluster_file
         # Write the operator's own file last, so that an interrupted command can be repeated.
-        for path, own, trust in sorted(self._files(), key=lambda one: one[0] == own_file):
-            left = [one for one in trust.credentials if one.kind != "node" or one.name in names]
-            if left:
-                now = following(own, before, settings, str(path))
-                write_trusted(path, now, replace(trust, credentials=tuple(left)))
+        for path, own_tables, bundle in sorted(
+            self._files(), key=lambda entry: entry[0] == own_file
+        ):
+            remaining = [
+                credentials
+                for credentials in bundle.credentials
+                if credentials.kind != "node" or credentials.name in names
+            ]
+            if remaining:
+                updated = rebase_host_settings(own_tables, before, settings, str(path))
+                write_credentials_file(path, updated, replace(bundle, credentials=tuple(remaining)))
             else:
                 path.unlink()
                 gone.append(path)
@@ -227,14 +236,18 @@ class ClusterFiles:
 
     def admit(self, settings: ClusterSettings, host: Host) -> Path:
         """Write the node file for a new or replaced host, and return its path."""
-        return _write_host(self.root, settings, self.signing(), host, self.names())
+        return _write_host(self.root, settings, self.signing_key(), host, self.names())
 
     def names(self) -> set[str]:
         """Return the extra host names that all nodes' certificates share (rule 4)."""
         from kvnode.security.authority import hosts_in  # noqa: PLC0415 (as above)
 
-        its = [hosts_in(one.certificate) for _, trust in self.hosts() for one in trust.credentials]
-        return set[str]().union(*its[:1]).intersection(*its) - {
+        name_sets = [
+            hosts_in(credentials.certificate)
+            for _, bundle in self.hosts()
+            for credentials in bundle.credentials
+        ]
+        return set[str]().union(*name_sets[:1]).intersection(*name_sets) - {
             node.host for node in self._var.settings().node
         }
 
@@ -245,24 +258,35 @@ class ClusterFiles:
 
         ``names`` are the extra host names for the certificates. None keeps the current ones.
         """
-        signing, settings = self.signing(), self._var.settings()
+        signing, settings = self.signing_key(), self._var.settings()
         names = self.names() if names is None else names
         files = self.hosts()
-        listens = {one.name: one.listen for _, trust in files for one in trust.credentials}
-        renewed = {
-            node.id: signing.node(settings, node, listens.get(node.id, ""), names) for node in nodes
+        listen_addresses = {
+            credentials.name: credentials.listen
+            for _, bundle in files
+            for credentials in bundle.credentials
         }
-        for path, trust in files:
-            own = tuple(renewed.get(one.name, one) for one in trust.credentials)
-            write_trusted(path, read_cluster_file(path), replace(trust, credentials=own))
+        renewed = {
+            node.id: signing.node(settings, node, listen_addresses.get(node.id, ""), names)
+            for node in nodes
+        }
+        for path, bundle in files:
+            host_credentials = tuple(
+                renewed.get(credentials.name, credentials) for credentials in bundle.credentials
+            )
+            write_credentials_file(
+                path, read_cluster_file(path), replace(bundle, credentials=host_credentials)
+            )
         return renewed
 
     def renew_operator(self) -> None:
         """Replace the certificate in the operator's own file."""
         path = self._var.cluster_file
-        trust, settings = read_trust(path), read_cluster_file(path)
-        assert trust is not None
-        write_trusted(path, settings, self.signing().operator(settings, trust.credentials[0].name))
+        bundle, settings = read_trust_bundle(path), read_cluster_file(path)
+        assert bundle is not None
+        write_credentials_file(
+            path, settings, self.signing_key().operator(settings, bundle.credentials[0].name)
+        )
 
     def new_operator(self, name: str) -> Path:
         """Create the operator file for another person, and return its path."""
@@ -270,9 +294,9 @@ class ClusterFiles:
             raise UsageError(
                 f"{name!r} is not a valid operator name. Use letters, digits and ._@- only."
             )
-        path = self.root / f"{_OPERATOR}-{name}{ENDING}"
+        path = self.root / f"{_OPERATOR}-{name}{FILE_SUFFIX}"
         if path.exists():
             raise UsageError(f"{path} already exists. Remove it first, or choose another name.")
         settings = read_cluster_file(self._var.cluster_file)
-        write_trusted(path, settings, self.signing().operator(settings, name))
+        write_credentials_file(path, settings, self.signing_key().operator(settings, name))
         return path

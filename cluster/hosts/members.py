@@ -8,7 +8,7 @@ Rules
    node that has left is removed from the files once it is stopped.
 4. Running nodes learn about new nodes by gossip. Only the operator's files are written, and a new
    host gets the node file that is created there.
-5. Before a node file is created, ``catch_up`` copies changes that were made on the hosts or by
+5. Before a node file is created, ``sync_files`` copies changes that were made on the hosts or by
    other operators into the local files. A new host must accept the same tokens as the others.
 """
 
@@ -20,251 +20,280 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 from rich.console import Console
 
-from cluster.config.topology import node_named, of_nodes, with_tables
+from cluster.admin import api, jobs, routes
+from cluster.admin.fanout import (
+    LARGE_CLUSTER_NODES,
+    Responses,
+    Unreachable,
+    first_response,
+    send_action,
+)
+from cluster.admin.jobs import current_layout, layout_views, newest_view
+from cluster.admin.routes import readiness
+from cluster.directory import ClusterDirectory, has_database, nodes_by_name
 from cluster.errors import CommandError, UsageError, interruptible
-from cluster.hosts.files import ENDING, ClusterFiles
-from cluster.hosts.plan import Host, Place, joining, rehomed
-from cluster.local import admin, balancer, jobs, launch, processes, startup
-from cluster.local.admin import MANY, Answers, Unreachable, first_answer, order, readiness
-from cluster.local.jobs import all_views, look, newest
-from cluster.local.launch import answers, named, say
-from cluster.local.vardir import VarDirectory, has_database
+from cluster.hosts.files import FILE_SUFFIX, ClusterFiles
+from cluster.hosts.plan import Host, HostSpec, plan_new_host, plan_replacement
+from cluster.local import balancer, launch, processes, startup
+from cluster.local.launch import is_running
+from cluster.terminal import print_text
+from kvnode.config.clusterfile import find_node, override_settings
+from kvnode.config.ports import node_ports
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.layout import LayoutView, PlanView, Staged
 from kvnode.views.nodes import AccessView, Address, JobView
 from kvnode.views.pasting import host_of
 
 #: The first member retries its connection to a new node at least every 2 s.
-_CONNECTED_WITHIN_S: Final = 15.0
+_CONNECT_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.5
 
 
-def planned(settings: ClusterSettings, wanted: Place, per_host: int = 1) -> Host:
+def plan_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:
     """Return the nodes for a host: those in the cluster file, or else the ones to be added."""
-    known = tuple(node for node in settings.node if wanted.name in (node.id, host_of(node.id)))
-    if known and all(wanted.host in ("", node.host) for node in known):
-        return Host(wanted.name, known, wanted.listen)
-    return joining(settings, wanted, per_host)
+    known = tuple(node for node in settings.node if spec.name in (node.id, host_of(node.id)))
+    if known and all(spec.host in ("", node.host) for node in known):
+        return Host(spec.name, known, spec.listen)
+    return plan_new_host(settings, spec, per_host)
 
 
-def add_here(var: VarDirectory, wanted: Sequence[Place], console: Console) -> list[NodeSettings]:
+def add_local_nodes(
+    var: ClusterDirectory, specs: Sequence[HostSpec], console: Console
+) -> list[NodeSettings]:
     """Add nodes to a local cluster's file, create their databases and start them."""
     with interruptible(), var.locked():
         settings, nodes = var.settings(), list[NodeSettings]()
-        launch.refuse_strangers(var, named(var, [*Answers(settings.node, readiness).given]))
-        for one in wanted:
-            (node,) = planned(settings, one).nodes
+        launch.check_started_here(
+            var, nodes_by_name(var, [*Responses(settings.node, readiness).received])
+        )
+        for spec in specs:
+            (node,) = plan_host(settings, spec).nodes
             nodes.append(node)
             if node in settings.node:
                 # Reject members, or one that has lost its disk would get an empty database.
-                if node.id in look(settings, node.region).own.ids:
+                if node.id in current_layout(settings, node.region).own.ids:
                     raise CommandError(f"{node.id} is already a member of region {node.region}.")
                 continue
-            processes.refuse_busy(of_nodes([node]), "choose another name, which has other ports")
+            processes.check_ports_free(
+                node_ports([node]), "choose another name, which has other ports"
+            )
             settings = replace(settings, node=(*settings.node, node))
             var.rewrite(settings)
-            say(console, f"added {node.id} in zone {node.zone} to {var.cluster_file}")
+            print_text(console, f"added {node.id} in zone {node.zone} to {var.cluster_file}")
         # The directory may exist already, as the mount point of the new node's disk.
         empty = [node for node in nodes if not has_database(var.node_directory(node.id))]
         startup.initialise_nodes(var, empty, var.cluster_file)
         stopped = [node.id for node in nodes if not processes.find(var, node.id)]
         if stopped:
-            with launch.starting(var, stopped, console) as begun:
-                startup.wait_until_ready(begun, launch.START_WITHIN_S, console)
-                if silent := [one.id for one in begun if one.unready == startup.NO_ANSWER]:
+            with launch.starting(var, stopped, console) as starting:
+                startup.wait_until_ready(starting, launch.START_TIMEOUT_S, console)
+                if unresponsive := [
+                    process.id for process in starting if process.unready == startup.NO_RESPONSE_YET
+                ]:
                     raise CommandError(
-                        f"no response from {', '.join(silent)} after starting. Check `stele logs`."
+                        f"no response from {', '.join(unresponsive)} after starting. Check `stele "
+                        "logs`."
                     )
-            say(console, f"{', '.join(stopped)} started, and not yet a member")
+            print_text(console, f"{', '.join(stopped)} started, and not yet a member")
         balancer.update_edge(var, settings)
     return nodes
 
 
-def add(var: VarDirectory, place: Place, per_host: int, screen: Console) -> tuple[Path, list[str]]:
+def add_host(
+    var: ClusterDirectory, spec: HostSpec, per_host: int, console: Console
+) -> tuple[Path, list[str]]:
     """Stage a new host of a secure cluster. Returns its node file and its nodes' ids."""
     files = ClusterFiles(var)
-    catch_up(var, var.settings().node, screen)
+    sync_files(var, var.settings().node, console)
     settings = var.settings()
-    host = planned(settings, place, per_host)
+    host = plan_host(settings, spec, per_host)
     region = host.nodes[0].region
-    layout = look(settings, region)
+    layout = current_layout(settings, region)
     if host.nodes[0].id in layout.own.ids:
         raise UsageError(
-            f"{place.name} is already a member of region {region}. To move it to another host, "
-            f"run `stele replace {place.name}=HOST`."
+            f"{spec.name} is already a member of region {region}. To move it to another host, "
+            f"run `stele replace {spec.name}=HOST`."
         )
     # Fail on a missing CA key before the change is staged.
-    files.signing()
-    first = node_named(settings, layout.begins_at)
-    order(first, "layout/stage", Staged, Staged(add=host.nodes))
+    files.signing_key()
+    first = find_node(settings, layout.begins_at)
+    send_action(first, "layout/stage", Staged, Staged(add=host.nodes))
     # A node with this name may have had another address, which the other hosts' files still have.
-    _tell([first], host.nodes)
+    _announce_addresses([first], host.nodes)
     added = tuple(node for node in host.nodes if node not in settings.node)
-    path = files.root / f"{host.name}{ENDING}"
+    path = files.root / f"{host.name}{FILE_SUFFIX}"
     if added:
-        wanted = replace(settings, node=(*settings.node, *added))
-        path = files.admit(wanted, host)
-        files.rewrite(wanted)
-        say(screen, f"created {path}, and staged {place.name} to join region {region}")
+        updated = replace(settings, node=(*settings.node, *added))
+        path = files.admit(updated, host)
+        files.rewrite(updated)
+        print_text(console, f"created {path}, and staged {spec.name} to join region {region}")
     return path, [node.id for node in host.nodes]
 
 
-def let_in(var: VarDirectory, names: Sequence[str], screen: Console) -> LayoutView:
+def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -> LayoutView:
     """Wait for staged nodes to start, commit the layout change, and follow it to its end."""
-    settings, nodes = var.settings(), named(var, names)
-    rest, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
-    startup.wait_elsewhere(nodes, rest, screen, members=False)
-    first, deadline_s = jobs.first_member(settings, region), time.monotonic() + _CONNECTED_WITHIN_S
+    settings, nodes = var.settings(), nodes_by_name(var, names)
+    advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
+    startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
+    first, deadline_s = jobs.first_member(settings, region), time.monotonic() + _CONNECT_TIMEOUT_S
     while True:
-        epoch = order(first, "layout/plan", PlanView).epoch
+        epoch = send_action(first, "layout/plan", PlanView).epoch
         try:
-            order(first, "layout/commit", JobView, {"epoch": epoch})
+            send_action(first, "layout/commit", JobView, {"epoch": epoch})
         except CommandError:
             # The first member may not have connected to the new node yet.
             if time.monotonic() >= deadline_s:
                 raise
             time.sleep(_POLL_S)
         else:
-            return jobs.follow(settings, region, epoch, screen)
+            return jobs.follow_layout_change(settings, region, epoch, console)
 
 
-def replace_host(var: VarDirectory, place: Place, screen: Console) -> tuple[Path, list[str]]:
+def replace_host(var: ClusterDirectory, spec: HostSpec, console: Console) -> tuple[Path, list[str]]:
     """Create the node file for a lost host's replacement, and announce its address."""
     files = ClusterFiles(var)
-    stem, names = files.host_with(place.name)
-    catch_up(var, [node for node in var.settings().node if node.id not in names], screen)
+    stem, names = files.find_host(spec.name)
+    sync_files(var, [node for node in var.settings().node if node.id not in names], console)
     settings = var.settings()
-    wanted, host = rehomed(settings, names, stem, place)
-    if running := [node for node in settings.node if node.id in names and answers(node)]:
-        name, at = running[0].id, running[0].host
+    updated, host = plan_replacement(settings, names, stem, spec)
+    if running := [node for node in settings.node if node.id in names and is_running(node)]:
+        name, address = running[0].id, running[0].host
         raise CommandError(
-            f"{name} is still running on {at}. If its data may be discarded, run `stele stop "
+            f"{name} is still running on {address}. If its data may be discarded, run `stele stop "
             f"{name}` first."
         )
-    path = files.admit(wanted, host)
+    path = files.admit(updated, host)
     moved = [node for node in host.nodes if node not in settings.node]
-    _tell([node for node in settings.node if node.id not in names], moved)
+    _announce_addresses([node for node in settings.node if node.id not in names], moved)
     for node in moved:
-        say(screen, f"the other nodes now expect {node.id} at {node.host}")
-    files.rewrite(wanted)
+        print_text(console, f"the other nodes now expect {node.id} at {node.host}")
+    files.rewrite(updated)
     return path, names
 
 
-def _tell(others: Sequence[NodeSettings], moved: Sequence[NodeSettings]) -> None:
+def _announce_addresses(others: Sequence[NodeSettings], moved: Sequence[NodeSettings]) -> None:
     """Send the addresses of moved nodes to one running node, which gossips them to the rest."""
     for node in moved:
-        at = Address(node.host, *node.ports)
-        first_answer(others, admin.post(f"/admin/nodes/{node.id}/address", AccessView, at))
+        address = Address(node.host, *node.ports)
+        first_response(others, api.post(f"/admin/nodes/{node.id}/address", AccessView, address))
 
 
-def catch_up(var: VarDirectory, answering: Sequence[NodeSettings], screen: Console) -> bool:
+def sync_files(var: ClusterDirectory, responding: Sequence[NodeSettings], console: Console) -> bool:
     """Update the local files with changes made elsewhere (rule 5). Returns whether they changed."""
     files = ClusterFiles(var)
     settings = var.settings()
     try:
-        nodes = _where_all_are(settings, answering)
+        nodes = _current_nodes(settings, responding)
     except Unreachable:
         return False
-    news, changed = list[str](), dict[str, dict[str, Any]]()
+    updates, changed = list[str](), dict[str, dict[str, Any]]()
     if moved := [f"{node.id} is at {node.host}" for node in nodes if node not in settings.node]:
-        news.append(f"{', '.join(moved)}")
-    for table, key, value in _set_on_hosts(settings, answering):
+        updates.append(f"{', '.join(moved)}")
+    for table, key, value in _changed_settings(settings, responding):
         changed.setdefault(table, {})[key] = value
-    if keys := [f"{table}.{key}" for table, its in changed.items() for key in its]:
-        news.append(f"copied {', '.join(keys)} from the nodes")
-    if not news:
+    if keys := [f"{table}.{key}" for table, values in changed.items() for key in values]:
+        updates.append(f"copied {', '.join(keys)} from the nodes")
+    if not updates:
         return False
     try:
-        files.rewrite(with_tables(replace(settings, node=nodes), changed, "the nodes' settings"))
+        files.rewrite(
+            override_settings(replace(settings, node=nodes), changed, "the nodes' settings")
+        )
     except OSError as error:
         # In a container, the file may be on a read-only mount.
-        say(screen, f"{var.cluster_file} is out of date, but cannot be written ({error.strerror})")
+        print_text(
+            console, f"{var.cluster_file} is out of date, but cannot be written ({error.strerror})"
+        )
         return False
-    say(screen, f"updated {var.cluster_file}: {'; '.join(news)}")
+    print_text(console, f"updated {var.cluster_file}: {'; '.join(updates)}")
     return True
 
 
-def _where_all_are(
-    settings: ClusterSettings, answering: Sequence[NodeSettings]
+def _current_nodes(
+    settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> tuple[NodeSettings, ...]:
     """Return the nodes in the file and any members that it lacks, with their current addresses."""
 
-    def ask(node: NodeSettings, timeout_s: float) -> tuple[LayoutView, AccessView, list[str]]:
-        layout, told = admin.layout(node, timeout_s), admin.access(node, timeout_s)
-        return layout, told, admin.regions(node, timeout_s).gone
+    def fetch(node: NodeSettings, timeout_s: float) -> tuple[LayoutView, AccessView, list[str]]:
+        layout, access = routes.layout(node, timeout_s), routes.access(node, timeout_s)
+        return layout, access, routes.regions(node, timeout_s).gone
 
-    layout, told, gone = first_answer(answering, ask)
+    layout, access, gone = first_response(responding, fetch)
     nodes = {node.id: node for node in settings.node}
     for region in layout.regions.values():
-        for one in region.members if region.region not in gone else ():
-            if one.id in told.addresses:
-                at = asdict(told.addresses[one.id])
-                new: dict[str, Any] = {"region": region.region, "zone": one.zone, "joins": True}
-                known = nodes.get(one.id) or NodeSettings(id=one.id, weight=one.weight, **new, **at)
-                nodes[one.id] = replace(known, **at)
+        for member in region.members if region.region not in gone else ():
+            if member.id in access.addresses:
+                address = asdict(access.addresses[member.id])
+                new: dict[str, Any] = {"region": region.region, "zone": member.zone, "joins": True}
+                known = nodes.get(member.id) or NodeSettings(
+                    id=member.id, weight=member.weight, **new, **address
+                )
+                nodes[member.id] = replace(known, **address)
     return tuple(nodes.values())
 
 
-def _set_on_hosts(
-    settings: ClusterSettings, answering: Sequence[NodeSettings]
+def _changed_settings(
+    settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> Iterator[tuple[str, str, Any]]:
     """Yield the table, key and value of each setting in which most nodes differ from the file."""
     try:
-        told = Answers(answering[:MANY], admin.settings).given.values()
+        reports = Responses(responding[:LARGE_CLUSTER_NODES], routes.settings).received.values()
     except Unreachable:
         # Nodes of older releases do not report their settings.
         return
-    for table, its in settings.tables.items():
-        for key, value in its.items():
-            said = [one[table][key] for one in told if key in one.get(table, {})]
-            if said and (common := max(said, key=said.count)) != value:
+    for table, values in settings.tables.items():
+        for key, value in values.items():
+            reported = [tables[table][key] for tables in reports if key in tables.get(table, {})]
+            if reported and (common := max(reported, key=reported.count)) != value:
                 yield table, key, common
 
 
-def forget(var: VarDirectory, names: Sequence[str], screen: Console) -> None:
+def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> None:
     """Remove stopped nodes that are not members from the cluster's files."""
-    settings, nodes = var.settings(), named(var, names)
-    with var.changing():
+    settings, nodes = var.settings(), nodes_by_name(var, names)
+    with var.files_locked():
         for node in nodes:
-            if processes.find(var, node.id) or answers(node):
+            if processes.find(var, node.id) or is_running(node):
                 raise CommandError(
                     f"{node.id} is still running. Stop it with `stele stop {node.id}`."
                 )
-        members = _released(settings, nodes)
+        members = _prepare_removal(settings, nodes)
         # Clear ``joins`` on nodes that are members now, so that they count toward the replication
         # factor.
-        left = (
+        remaining = (
             replace(node, joins=node.joins and node.id not in members)
             for node in settings.node
             if node.id not in names
         )
-        wanted = replace(settings, node=tuple(left))
+        updated = replace(settings, node=tuple(remaining))
         # Remove all nodes in one write: a partly removed region would have too few nodes to be
         # valid.
         if settings.secure:
-            for gone in ClusterFiles(var).rewrite(wanted):
-                say(screen, f"removed {gone}, which had no other nodes")
+            for gone in ClusterFiles(var).rewrite(updated):
+                print_text(console, f"removed {gone}, which had no other nodes")
         else:
-            var.rewrite(wanted)
+            var.rewrite(updated)
         for name in names:
             var.pid_file(name).unlink(missing_ok=True)
-            say(screen, f"removed {name} from {var.cluster_file}")
-        launch.put_aside(var, names, screen)
-        balancer.update_edge(var, wanted)
+            print_text(console, f"removed {name} from {var.cluster_file}")
+        launch.move_data_aside(var, names, console)
+        balancer.update_edge(var, updated)
 
 
-def _released(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -> set[str]:
+def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -> set[str]:
     """Check that these nodes can be removed, unstage them, and return all members."""
-    gone, names = given_up(settings), [node.id for node in nodes]
-    regions = [one for one in settings.region_names if one not in gone]
+    gone, names = gone_regions(settings), [node.id for node in nodes]
+    regions = [region for region in settings.region_names if region not in gone]
     views = {region: _views(settings, region) for region in regions}
-    members = {name for its in views.values() for name in newest(its).own.ids}
+    members = {
+        name for region_views in views.values() for name in newest_view(region_views).own.ids
+    }
     for node in nodes:
-        every = [one.id for one in settings.region_nodes(node.region)]
-        if node.region in gone and any(one not in names for one in every):
+        region_ids = [peer.id for peer in settings.region_nodes(node.region)]
+        if node.region in gone and any(name not in names for name in region_ids):
             raise CommandError(
                 f"region {node.region} was declared gone, so its nodes must be removed together. "
-                f"Run `stele forget {' '.join(every)}`."
+                f"Run `stele forget {' '.join(region_ids)}`."
             )
         if node.id in members:
             raise CommandError(
@@ -274,14 +303,14 @@ def _released(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -> set[s
         for view in views.get(node.region, ()):
             # Unstage the node, or the next commit would wait for it.
             if view.node == view.begins_at and node in view.staged.add:
-                first = node_named(settings, view.node)
-                order(first, "layout/stage", Staged, Staged(remove=(node.node_id,)))
+                first = find_node(settings, view.node)
+                send_action(first, "layout/stage", Staged, Staged(remove=(node.node_id,)))
     return members
 
 
 def _views(settings: ClusterSettings, region: str) -> list[LayoutView]:
     try:
-        return all_views(settings, region)
+        return layout_views(settings, region)
     except Unreachable as error:
         if len(settings.region_names) == 1:
             raise
@@ -289,9 +318,9 @@ def _views(settings: ClusterSettings, region: str) -> list[LayoutView]:
         raise Unreachable(f"{error} {lost}") from error
 
 
-def given_up(settings: ClusterSettings) -> list[str]:
+def gone_regions(settings: ClusterSettings) -> list[str]:
     """Return the regions that any node reports as declared gone."""
     if len(settings.region_names) == 1:
         return []
-    said = Answers(settings.node, admin.regions).given.values()
-    return list(dict.fromkeys(region for one in said for region in one.gone))
+    views = Responses(settings.node, routes.regions).received.values()
+    return list(dict.fromkeys(region for view in views for region in view.gone))

@@ -21,8 +21,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from cluster.config.topology import PORT_MAX, newcomer, planned, validated
 from cluster.errors import UsageError
+from cluster.planner import apply_initial_settings, plan_new_node
+from kvnode.config.clusterfile import validate_settings
+from kvnode.config.ports import PORT_MAX
 from kvnode.security.identity import ANY_IPV4
 from kvnode.topology.settings import (
     ClusterSettings,
@@ -35,19 +37,19 @@ from kvnode.topology.settings import (
 PORT_BASE_DEFAULT: Final = 8000
 PER_HOST_MAX: Final = 64
 #: The offsets of the RPC port and the operations port from the HTTP port.
-_RPC, _OPS = 1000, 2000
+_RPC_PORT_OFFSET, _OPS_PORT_OFFSET = 1000, 2000
 #: Leaves enough ports for further nodes on the same host.
-_PORT_BASE_MAX: Final = PORT_MAX - _OPS - 99
+_PORT_BASE_MAX: Final = PORT_MAX - _OPS_PORT_OFFSET - 99
 _OPERATOR: Final = "operator"
-_REGION: Final = "a"
-_ZONE: Final = "z1"
-_KEYS: Final = ("region", "zone", "weight", "advertise")
+_DEFAULT_REGION: Final = "a"
+_DEFAULT_ZONE: Final = "z1"
+_OPTION_NAMES: Final = ("region", "zone", "weight", "advertise")
 _LABEL: Final = "[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 #: Docker allows underscores in host names. A name that ends in a number is a mistyped address.
 _HOST_NAME: Final = re.compile(rf"(?=.{{1,253}}\Z)(?!.*\.\d+\Z){_LABEL}(\.{_LABEL})*")
 
 
-class Place(NamedTuple):
+class HostSpec(NamedTuple):
     """A parsed NODE=HOST argument. Options that were not given are empty."""
 
     name: str
@@ -70,72 +72,73 @@ class Host(NamedTuple):
     listen: str = ""
 
 
-def read_place(typed: str) -> Place:
+def parse_host_spec(argument: str) -> HostSpec:
     """Parse a NODE=HOST argument with its options. Raises UsageError."""
-    name, equals, rest = typed.partition("=")
+    name, equals, rest = argument.partition("=")
     address, *pairs = rest.split(",")
     if not (name and equals and address):
-        raise UsageError(f"{typed!r} is not of the form NODE=HOST, such as a1=10.0.0.1.")
+        raise UsageError(f"{argument!r} is not of the form NODE=HOST, such as a1=10.0.0.1.")
     if name.partition("-")[0] == _OPERATOR:
         raise UsageError(
-            f"{typed}: this name is reserved for operator files. Choose another node name."
+            f"{argument}: this name is reserved for operator files. Choose another node name."
         )
     options: dict[str, str] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
-        if key not in _KEYS or not value:
-            known = ", ".join(f"{one}=..." for one in _KEYS)
+        if key not in _OPTION_NAMES or not value:
+            known = ", ".join(f"{option}=..." for option in _OPTION_NAMES)
             raise UsageError(
-                f"{typed}: unknown option {pair!r}. The options after the host are {known}."
+                f"{argument}: unknown option {pair!r}. The options after the host are {known}."
             )
         options[key] = value
-    listen = _address(typed, address)
-    host = _address(typed, options.get("advertise", address))
+    listen = _parse_address(argument, address)
+    host = _parse_address(argument, options.get("advertise", address))
     if is_address(host) and ipaddress.ip_address(host).is_unspecified:
         raise UsageError(
-            f"{typed}: peers cannot connect to {host}. Add the address at which they reach the "
+            f"{argument}: peers cannot connect to {host}. Add the address at which they reach the "
             f"node, such as {name}={address},advertise=10.0.0.1."
         )
     if listen == host:
         # On the host itself, its name often resolves to a loopback address.
         listen = "" if is_address(host) or is_loopback(host) else ANY_IPV4
-    share = options.get("weight", "1")
+    weight_text = options.get("weight", "1")
     try:
-        weight = float(share)
+        weight = float(weight_text)
     except ValueError:
-        raise UsageError(f"{typed}: the weight {share!r} is not a number.") from None
-    return Place(name, host, listen, options.get("region", ""), options.get("zone", ""), weight)
+        raise UsageError(f"{argument}: the weight {weight_text!r} is not a number.") from None
+    return HostSpec(name, host, listen, options.get("region", ""), options.get("zone", ""), weight)
 
 
-def _address(typed: str, text: str) -> str:
+def _parse_address(argument: str, text: str) -> str:
     # A fully qualified DNS name may end in a dot, but names in certificates do not.
-    plain = text[1:-1] if text.startswith("[") and text.endswith("]") else text.removesuffix(".")
-    if is_address(plain) or _HOST_NAME.fullmatch(plain):
-        return plain
+    bare = text[1:-1] if text.startswith("[") and text.endswith("]") else text.removesuffix(".")
+    if is_address(bare) or _HOST_NAME.fullmatch(bare):
+        return bare
     ports = (
         " Do not include a port: all hosts use the same ports, set with --port-base."
         if ":" in text
         else ""
     )
-    raise UsageError(f"{typed}: {text!r} is not an IP address or a host name.{ports}")
+    raise UsageError(f"{argument}: {text!r} is not an IP address or a host name.{ports}")
 
 
-def read_names(typed: Sequence[str]) -> list[str]:
+def parse_certificate_names(arguments: Sequence[str]) -> list[str]:
     """Validate the extra certificate names given with ``--name``. Raises UsageError.
 
     A name may start with the wildcard ``*.``, which matches any one label.
     """
-    wild = "*."
+    wildcard = "*."
     return [
-        wild * one.startswith(wild) + _address(f"--name {one}", one.removeprefix(wild))
-        for one in typed
-        if one
+        wildcard * name.startswith(wildcard)
+        + _parse_address(f"--name {name}", name.removeprefix(wildcard))
+        for name in arguments
+        if name
     ]
 
 
 def plan(
     cluster_id: str,
-    places: Sequence[Place],
+    specs: Sequence[HostSpec],
     *,
     per_host: int = 1,
     port_base: int = PORT_BASE_DEFAULT,
@@ -148,37 +151,39 @@ def plan(
         raise UsageError(f"--port-base {port_base}: it must be from 1 to {_PORT_BASE_MAX}.")
     used: Counter[str] = Counter()
     hosts: list[Host] = []
-    for place in places:
+    for spec in specs:
         nodes = []
-        for name in _names(place.name, per_host):
-            nodes.append(_node(name, place, port_base + used[place.host]))
-            used[place.host] += 1
-        hosts.append(Host(place.name, tuple(nodes), place.listen))
-    every = tuple(node for host in hosts for node in host.nodes)
-    return planned(ClusterSettings(cluster_id=cluster_id, secure=True, node=every), config), hosts
+        for name in _node_ids(spec.name, per_host):
+            nodes.append(_node(name, spec, port_base + used[spec.host]))
+            used[spec.host] += 1
+        hosts.append(Host(spec.name, tuple(nodes), spec.listen))
+    all_nodes = tuple(node for host in hosts for node in host.nodes)
+    return apply_initial_settings(
+        ClusterSettings(cluster_id=cluster_id, secure=True, node=all_nodes), config
+    ), hosts
 
 
-def moved(
-    settings: ClusterSettings, places: Sequence[Place], *, port_base: int = PORT_BASE_DEFAULT
+def plan_conversion(
+    settings: ClusterSettings, specs: Sequence[HostSpec], *, port_base: int = PORT_BASE_DEFAULT
 ) -> tuple[ClusterSettings, list[Host]]:
     """Return the settings and hosts for converting a local cluster into a secure one.
 
-    If ``places`` is empty, all nodes keep their addresses and ports.
+    If ``specs`` is empty, all nodes keep their addresses and ports.
     """
-    of = {place.name: place for place in places}
+    by_name = {spec.name: spec for spec in specs}
     names = [node.id for node in settings.node]
-    if places and set(of) != set(names):
+    if specs and set(by_name) != set(names):
         raise UsageError(
             "--from needs a --node for each node of that cluster, under its old name: "
             f"{', '.join(names)}."
         )
     hosts = [Host(node.id, (node,)) for node in settings.node]
-    if places:
-        as_before = [
-            of[one.id]._replace(region=one.region, zone=one.zone, weight=one.weight)
-            for one in settings.node
+    if specs:
+        specs_in_order = [
+            by_name[node.id]._replace(region=node.region, zone=node.zone, weight=node.weight)
+            for node in settings.node
         ]
-        _, hosts = plan(settings.cluster_id, as_before, port_base=port_base)
+        _, hosts = plan(settings.cluster_id, specs_in_order, port_base=port_base)
     secure = msgspec.structs.replace(
         settings,
         secure=True,
@@ -191,50 +196,50 @@ def moved(
             for new in host.nodes
         ),
     )
-    return validated(secure, "the plan"), hosts
+    return validate_settings(secure, "the plan"), hosts
 
 
-def joining(settings: ClusterSettings, place: Place, per_host: int = 1) -> Host:
+def plan_new_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:
     """Return the nodes of a host that is being added. Raises UsageError if a name is taken."""
-    names = _names(place.name, per_host)
+    names = _node_ids(spec.name, per_host)
     if known := [node.id for node in settings.node if node.id in names]:
         raise UsageError(
             f"node {known[0]} already exists. To move it to another host, run `stele replace "
-            f"{place.name}={place.host}`."
+            f"{spec.name}={spec.host}`."
         )
     for name in names:
-        node = newcomer(settings, name, place.region, place.zone, place.weight, place.host)
+        node = plan_new_node(settings, name, spec.region, spec.zone, spec.weight, spec.host)
         settings = msgspec.structs.replace(settings, node=(*settings.node, node))
-    return Host(place.name, settings.node[-per_host:], place.listen)
+    return Host(spec.name, settings.node[-per_host:], spec.listen)
 
 
-def rehomed(
-    settings: ClusterSettings, names: Sequence[str], file: str, place: Place
+def plan_replacement(
+    settings: ClusterSettings, names: Sequence[str], file: str, spec: HostSpec
 ) -> tuple[ClusterSettings, Host]:
     """Move the named nodes to a replacement host. Returns the new settings and that host."""
-    every = {
-        node.id: msgspec.structs.replace(node, host=place.host) if node.id in names else node
+    all_nodes = {
+        node.id: msgspec.structs.replace(node, host=spec.host) if node.id in names else node
         for node in settings.node
     }
-    nodes = tuple(node for name, node in every.items() if name in names)
+    nodes = tuple(node for name, node in all_nodes.items() if name in names)
     if not nodes:
-        raise UsageError(f"there is no node {place.name}. The nodes are {', '.join(every)}.")
-    wanted = msgspec.structs.replace(settings, node=tuple(every.values()))
-    return validated(wanted, place.name), Host(file, nodes, place.listen)
+        raise UsageError(f"there is no node {spec.name}. The nodes are {', '.join(all_nodes)}.")
+    updated = msgspec.structs.replace(settings, node=tuple(all_nodes.values()))
+    return validate_settings(updated, spec.name), Host(file, nodes, spec.listen)
 
 
-def _names(name: str, per_host: int) -> list[str]:
+def _node_ids(name: str, per_host: int) -> list[str]:
     return [f"{name}-{n}" for n in range(1, per_host + 1)] if per_host > 1 else [name]
 
 
-def _node(name: str, place: Place, port: int) -> NodeSettings:
+def _node(name: str, spec: HostSpec, port: int) -> NodeSettings:
     return NodeSettings(
         id=name,
-        region=place.region or _REGION,
-        zone=place.zone or _ZONE,
-        host=place.host,
+        region=spec.region or _DEFAULT_REGION,
+        zone=spec.zone or _DEFAULT_ZONE,
+        host=spec.host,
         http_port=port,
-        rpc_port=port + _RPC,
-        ops_port=port + _OPS,
-        weight=place.weight,
+        rpc_port=port + _RPC_PORT_OFFSET,
+        ops_port=port + _OPS_PORT_OFFSET,
+        weight=spec.weight,
     )

@@ -5,8 +5,8 @@ Rules
 1. Content is stored unchanged or not at all: nothing is trimmed, truncated or guessed.
 2. A document without an idempotency key gets one that is derived from its content, TTL and
    attributes. The same content therefore has the same key in every run and file, and is stored
-   once. With ``--keep-equal``, the keys of duplicates are numbered. ``key_of`` must never change,
-   because repeating a load relies on it.
+   once. With ``--keep-equal``, the keys of duplicates are numbered. ``derive_key`` must never
+   change, because repeating a load relies on it.
 3. Input that the server would reject is rejected here, where its file and line are known.
 """
 
@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 import msgspec
 
-from cluster.encodings import shown
+from cluster.encodings import format_value
 from docservice.client.arguments import KEY_RULE, TTL_SECONDS_MAX, is_key
 
 FIELDS: Final = ("content", "idempotency_key", "ttl_seconds")
@@ -29,7 +29,7 @@ _UNIX_TIME_MIN: Final = 10**9
 _WHOLE_NUMBER: Final = re.compile(r"([0-9]{1,12})(?:[.,](?:0{1,2}|0{4,12}))?")
 
 
-class Place(NamedTuple):
+class Position(NamedTuple):
     """A position in a file. Lines count from 1, and line 0 means the whole file."""
 
     file: str
@@ -45,7 +45,7 @@ class Place(NamedTuple):
 class Document(msgspec.Struct, frozen=True):
     """A valid document that was read from a file."""
 
-    place: Place
+    position: Position
     #: Bytes only if the content is not UTF-8.
     content: str | bytes
     idempotency_key: str
@@ -67,48 +67,48 @@ class Document(msgspec.Struct, frozen=True):
         return fields | {name: value for name, value in optional.items() if value}
 
 
-class Refusal(msgspec.Struct, frozen=True, gc=False):
+class Rejection(msgspec.Struct, frozen=True, gc=False):
     """Input that cannot be stored, with its position and the reason."""
 
-    place: Place
+    position: Position
     reason: str
 
 
-class Unread(Refusal, frozen=True, gc=False):
+class UnreadableFile(Rejection, frozen=True, gc=False):
     """A file, or the rest of a file, that cannot be read."""
 
 
-class Refusals(msgspec.Struct):
+class Rejections(msgspec.Struct):
     """Counts rejections and keeps only the first ones. A wrong encoding may cause millions."""
 
     LISTED_MAX: ClassVar = 1000
     count: int = 0
-    first: list[Refusal] = []
+    first: list[Rejection] = []
 
-    def add(self, refusal: Refusal) -> None:
+    def add(self, rejection: Rejection) -> None:
         self.count += 1
         if self.count <= self.LISTED_MAX:
-            self.first.append(refusal)
+            self.first.append(rejection)
 
 
 class Duplicate(msgspec.Struct, frozen=True, gc=False):
     """A document with the same content and idempotency key as an earlier one."""
 
-    place: Place
+    position: Position
     idempotency_key: str
 
 
 class Skipped(msgspec.Struct, frozen=True, gc=False):
     """Part of a file that is deliberately not loaded, such as a table's title or a column."""
 
-    place: Place
-    what: str
+    position: Position
+    description: str
 
 
-Item = Document | Refusal | Skipped
+Item = Document | Rejection | Skipped
 
 
-def key_of(
+def derive_key(
     content: bytes,
     ttl_seconds: int | None,
     earlier: int = 0,
@@ -126,8 +126,8 @@ def key_of(
     return f"load-{hashlib.sha256(content).hexdigest()}{lifetime}{variant}{number}"
 
 
-def document(
-    place: Place,
+def build_document(
+    position: Position,
     content: bytes,
     key: object = None,
     ttl: object = None,
@@ -136,7 +136,7 @@ def document(
     binary: bool = False,
     attributes: dict[str, Any] | None = None,
     names: tuple[str, str] = ("idempotency_key", "ttl_seconds"),
-) -> Document | Refusal:
+) -> Document | Rejection:
     """Build a document, or a rejection if its content, key or TTL is invalid.
 
     Args:
@@ -146,25 +146,27 @@ def document(
         binary: Whether any bytes are allowed.
         names: The file's names for the key and TTL fields, for error messages.
     """
-    seconds = None if ttl is None else ttl_in(ttl)
+    seconds = None if ttl is None else parse_ttl(ttl)
     reason = ""
     if raw and b"\0" in content:
         reason = f"not text: byte {content.index(0) + 1} is NUL"
     elif key is not None and not is_key(key):
         allowed = f"text of {KEY_RULE}"
-        reason = _wrong(names[0], key, allowed)
+        reason = _invalid_field_message(names[0], key, allowed)
     elif ttl is not None and seconds is None:
-        reason = _wrong(names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}")
+        reason = _invalid_field_message(
+            names[1], ttl, f"a whole number from 1 to {TTL_SECONDS_MAX}"
+        )
     if reason:
-        return Refusal(place, reason)
+        return Rejection(position, reason)
     value: str | bytes = content
     try:
         value = content.decode()
     except UnicodeDecodeError as error:
         if not binary:
-            return Refusal(place, not_text(error.start))
-    chosen_key = str(key) if key else key_of(content, seconds, attributes=attributes)
-    return Document(place, value, chosen_key, seconds, attributes or None)
+            return Rejection(position, invalid_utf_8_message(error.start))
+    chosen_key = str(key) if key else derive_key(content, seconds, attributes=attributes)
+    return Document(position, value, chosen_key, seconds, attributes or None)
 
 
 class Columns(NamedTuple):
@@ -176,7 +178,7 @@ class Columns(NamedTuple):
     ignored: list[str]
 
     @classmethod
-    def among(cls, names: Collection[str], content: str) -> "Columns":
+    def from_names(cls, names: Collection[str], content: str) -> "Columns":
         """Find the key and TTL among a file's column names. Full names win over aliases."""
         key, ttl = (
             alias if alias in names and alias != content and field not in names else field
@@ -186,7 +188,7 @@ class Columns(NamedTuple):
 
     def document(
         self,
-        place: Place,
+        position: Position,
         content: bytes,
         key: object,
         ttl: object,
@@ -194,16 +196,16 @@ class Columns(NamedTuple):
         raw: bool = False,
         binary: bool = False,
         attributes: dict[str, Any] | None = None,
-    ) -> Document | Refusal:
+    ) -> Document | Rejection:
         """Build a document or a rejection from the values in these columns."""
-        if self.ttl in ALIASES and (ttl_in(ttl) or 0) >= _UNIX_TIME_MIN:
-            return Refusal(
-                place,
-                f"{self.ttl} is {shown(ttl)}, which looks like a Unix time; convert it to the "
-                "seconds that remain, or name the column ttl_seconds if it is a duration",
+        if self.ttl in ALIASES and (parse_ttl(ttl) or 0) >= _UNIX_TIME_MIN:
+            return Rejection(
+                position,
+                f"{self.ttl} is {format_value(ttl)}, which looks like a Unix time; convert it to "
+                "the seconds that remain, or name the column ttl_seconds if it is a duration",
             )
-        return document(
-            place,
+        return build_document(
+            position,
             content,
             key,
             ttl,
@@ -214,15 +216,15 @@ class Columns(NamedTuple):
         )
 
 
-def not_text(position: int) -> str:
+def invalid_utf_8_message(offset: int) -> str:
     """Return the rejection message for invalid UTF-8 at a byte offset, counted from 0."""
     return (
-        f"not valid UTF-8 (byte {position + 1} of the text); if the file has another encoding, "
+        f"not valid UTF-8 (byte {offset + 1} of the text); if the file has another encoding, "
         "specify it, such as --encoding cp1252"
     )
 
 
-def ttl_in(value: object) -> int | None:
+def parse_ttl(value: object) -> int | None:
     """Parse a TTL in seconds from a number or a string. Returns None if invalid or ambiguous.
 
     Spreadsheets write 60 as 60.0 or 60,0, which is accepted. But 60.000 may mean sixty or sixty
@@ -238,5 +240,5 @@ def ttl_in(value: object) -> int | None:
     return int(value)
 
 
-def _wrong(field: str, value: object, allowed: str) -> str:
-    return f"{field} is {shown(value)}; it must be {allowed}, or be omitted"
+def _invalid_field_message(field: str, value: object, allowed: str) -> str:
+    return f"{field} is {format_value(value)}; it must be {allowed}, or be omitted"

@@ -27,31 +27,32 @@ from typing import IO, BinaryIO, Final
 
 import msgspec
 
-from cluster.encodings import Line, Unreadable, entry_bytes_max, lines_in
+from cluster.encodings import Line, entry_bytes_max, split_lines
 from cluster.errors import EXIT_USAGE, CommandError
-from cluster.loading import forms
+from cluster.loading import formats
 from cluster.loading.documents import (
     Document,
     Duplicate,
     Item,
-    Place,
-    Refusal,
+    Position,
+    Rejection,
     Skipped,
-    Unread,
-    key_of,
+    UnreadableFile,
+    derive_key,
 )
-from cluster.loading.forms import Asked
+from cluster.loading.formats import InputOptions
 from cluster.zstd import zstd
+from kvnode.config.encodings import Unreadable
 from kvnode.record import CONTENT_BYTES_MAX
 
 STANDARD_INPUT: Final = "-"
 _BLOCK_BYTES: Final = 64 * 1024
 DIGEST_BYTES: Final = 12
 #: The first document with a given key: its content's digest, and its source, line and item.
-_FIRST: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
+_FIRST_OCCURRENCE: Final = struct.Struct(f"<{DIGEST_BYTES}sIQQ")
 _GZIP: Final = b"\x1f\x8b"
 #: The limit on how much of a pipe is spooled to disk.
-_KEPT_BYTES_MAX: Final = 8 * 1024**3
+_SPOOL_BYTES_MAX: Final = 8 * 1024**3
 #: The highest compression ratio that is accepted.
 _EXPANSION_MAX: Final = 200
 #: Up to this decompressed size, any compression ratio is accepted.
@@ -70,49 +71,49 @@ class Source:
 
     Args:
         name: The name to use in messages.
-        kept: The temporary file behind ``path``, which ``close`` deletes.
+        spool: The temporary file behind ``path``, which ``close`` deletes.
     """
 
-    def __init__(self, path: Path, name: str = "", kept: IO[bytes] | None = None) -> None:
+    def __init__(self, path: Path, name: str = "", spool: IO[bytes] | None = None) -> None:
         self.name = name or str(path)
         self._path = path
-        self._kept = kept
+        self._spool = spool
 
     def open(self) -> BufferedReader:
         return self._path.open("rb")
 
     def close(self) -> None:
-        if self._kept is not None:
-            self._kept.close()
+        if self._spool is not None:
+            self._spool.close()
 
 
-class Aside(Source):
+class SkippedSource(Source):
     """A source that is not read. It yields the reason instead of documents."""
 
-    def __init__(self, reason: Unread | Skipped) -> None:
-        super().__init__(Path(reason.place.file))
+    def __init__(self, reason: UnreadableFile | Skipped) -> None:
+        super().__init__(Path(reason.position.file))
         self.reason = reason
 
 
-def kept(name: str, stream: BinaryIO) -> Source:
+def spool_pipe(name: str, stream: BinaryIO) -> Source:
     """Copy a pipe to a temporary file, so that it can be read repeatedly (rule 1)."""
     file = NamedTemporaryFile(prefix="stele-load-")  # noqa: SIM115 (the source closes it)
-    why = ""
+    problem = ""
     try:
-        while not why and (block := stream.read(_BLOCK_BYTES)):
+        while not problem and (block := stream.read(_BLOCK_BYTES)):
             file.write(block)
-            if file.tell() > _KEPT_BYTES_MAX:
-                why = "the input is too large for a pipe; save it to a file, and load that"
+            if file.tell() > _SPOOL_BYTES_MAX:
+                problem = "the input is too large for a pipe; save it to a file, and load that"
         file.flush()
     except OSError as error:
-        why = f"cannot be read ({error.strerror})"
+        problem = f"cannot be read ({error.strerror})"
     except BaseException:
         file.close()
         raise
-    if not why:
+    if not problem:
         return Source(Path(file.name), name, file)
     file.close()
-    return Aside(Unread(Place(name), why))
+    return SkippedSource(UnreadableFile(Position(name), problem))
 
 
 def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) -> list[Source]:
@@ -123,28 +124,28 @@ def find_sources(paths: Iterable[Path], standard_input: BinaryIO | None = None) 
     there are no files.
     """
     paths = list(paths)
-    found: dict[Path, Source] = {}
+    found_sources: dict[Path, Source] = {}
     for path in paths:
         stream = standard_input if str(path) == STANDARD_INPUT else None
-        place = path.resolve() if stream is None else path
-        if place in found:
+        resolved = path.resolve() if stream is None else path
+        if resolved in found_sources:
             continue
         if stream is not None:
-            found[place] = kept("standard input", stream)
+            found_sources[resolved] = spool_pipe("standard input", stream)
         elif not path.exists():
             raise SourceError(f"{path} does not exist.")
         elif path.is_dir():
             for file in _files_in(path):
-                found.setdefault(Path(file.name).resolve(), file)
+                found_sources.setdefault(Path(file.name).resolve(), file)
         elif path.is_file():
-            found[place] = Source(path)
+            found_sources[resolved] = Source(path)
         else:
             # A named pipe, such as the shell creates for <(command).
             with path.open("rb") as pipe:
-                found[place] = kept(str(path), pipe)
-    if not found:
+                found_sources[resolved] = spool_pipe(str(path), pipe)
+    if not found_sources:
         raise SourceError(f"{', '.join(map(str, paths))} contains no files to load.")
-    return list(found.values())
+    return list(found_sources.values())
 
 
 def _files_in(directory: Path) -> Iterator[Source]:
@@ -159,35 +160,35 @@ def _files_in(directory: Path) -> Iterator[Source]:
             continue
         entered.add(path.resolve())
         try:
-            with os.scandir(path) as found:
-                entries = sorted(found, key=attrgetter("name"))
+            with os.scandir(path) as scanned:
+                entries = sorted(scanned, key=attrgetter("name"))
         except OSError as error:
             reason = f"the directory cannot be read ({error.strerror})"
-            yield Aside(Unread(Place(str(path)), reason))
+            yield SkippedSource(UnreadableFile(Position(str(path)), reason))
             continue
         inner = []
         hidden = [entry.name for entry in entries if entry.name.startswith(".")]
         names = {entry.name for entry in entries}
-        for entry in [one for one in entries if one.name not in hidden]:
+        for entry in [entry for entry in entries if entry.name not in hidden]:
             file = path / entry.name
             if entry.is_symlink():
                 links.append(file)
             elif entry.is_dir():
                 inner.append(file)
             elif not entry.is_file():
-                yield Aside(Skipped(Place(str(file)), "not a regular file"))
-            elif not (file.suffix == ".dat" and file.stem in names and _is_index(file)):
+                yield SkippedSource(Skipped(Position(str(file)), "not a regular file"))
+            elif not (file.suffix == ".dat" and file.stem in names and _is_strfile_index(file)):
                 yield Source(file)
         folders.extend(reversed(inner))
         if hidden:
             more = f" and {len(hidden) - 3:,} more" if len(hidden) > 3 else ""
-            which = (
+            description = (
                 f"hidden files ({', '.join(hidden[:3])}{more}); name them explicitly to load them"
             )
-            yield Aside(Skipped(Place(str(path)), which))
+            yield SkippedSource(Skipped(Position(str(path)), description))
 
 
-def _is_index(file: Path) -> bool:
+def _is_strfile_index(file: Path) -> bool:
     """Return whether a file is a strfile index, which starts with a small 32-bit number."""
     try:
         with file.open("rb") as stream:
@@ -196,14 +197,14 @@ def _is_index(file: Path) -> bool:
         return False
 
 
-def read_items(sources: Iterable[Source], asked: Asked) -> Iterator[Item]:
+def read_items(sources: Iterable[Source], options: InputOptions) -> Iterator[Item]:
     """Yield the documents, rejections and skipped parts of all sources, including duplicates."""
-    items = chain.from_iterable(_read_source(source, asked) for source in sources)
-    return _told_apart(items) if asked.keep_equal else items
+    items = chain.from_iterable(_read_source(source, options) for source in sources)
+    return _number_duplicates(items) if options.keep_equal else items
 
 
 def read_documents(
-    sources: Sequence[Source], asked: Asked, seen: dict[bytes, bytes]
+    sources: Sequence[Source], options: InputOptions, seen: dict[bytes, bytes]
 ) -> Iterator[Item | Duplicate]:
     """Read all sources, and yield only the first document for each idempotency key.
 
@@ -213,71 +214,71 @@ def read_documents(
         seen: Empty, or the state that an earlier pass over the same sources left in it.
     """
     numbers = {source.name: number for number, source in enumerate(sources)}
-    for item in read_items(sources, asked):
+    for item in read_items(sources, options):
         if not isinstance(item, Document):
             yield item
             continue
-        (file, *where), key = item.place, item.idempotency_key
-        body = digest(key_of(item.data, item.ttl_seconds, attributes=item.attributes))
-        own = _FIRST.pack(body, numbers[file], *where)
-        first = seen.setdefault(digest(key), own)
-        first_body, number, *where = _FIRST.unpack(first)
-        if first == own:
+        (file, *where), key = item.position, item.idempotency_key
+        body = digest(derive_key(item.data, item.ttl_seconds, attributes=item.attributes))
+        occurrence = _FIRST_OCCURRENCE.pack(body, numbers[file], *where)
+        first = seen.setdefault(digest(key), occurrence)
+        first_body, number, *where = _FIRST_OCCURRENCE.unpack(first)
+        if first == occurrence:
             yield item
         elif first_body == body:
-            yield Duplicate(item.place, key)
+            yield Duplicate(item.position, key)
         else:
-            place = Place(sources[number].name, *where)
-            yield Refusal(
-                item.place, f"the idempotency key is already used by the document at {place}"
+            position = Position(sources[number].name, *where)
+            yield Rejection(
+                item.position, f"the idempotency key is already used by the document at {position}"
             )
 
 
-def _told_apart(items: Iterable[Item]) -> Iterator[Item]:
+def _number_duplicates(items: Iterable[Item]) -> Iterator[Item]:
     """Number the derived keys of equal documents, so that each of them is stored."""
     seen: Counter[bytes] = Counter()
     for item in items:
         if isinstance(item, Document):
             content, attributes = item.data, item.attributes
-            if item.idempotency_key == key_of(content, item.ttl_seconds, 0, attributes):
-                made = digest(item.idempotency_key)
-                key = key_of(content, item.ttl_seconds, seen[made], attributes)
-                seen[made] += 1
+            if item.idempotency_key == derive_key(content, item.ttl_seconds, 0, attributes):
+                key_digest = digest(item.idempotency_key)
+                key = derive_key(content, item.ttl_seconds, seen[key_digest], attributes)
+                seen[key_digest] += 1
                 yield msgspec.structs.replace(item, idempotency_key=key)
                 continue
         yield item
 
 
-def _read_source(source: Source, asked: Asked) -> Iterator[Item]:
+def _read_source(source: Source, options: InputOptions) -> Iterator[Item]:
     """Read one source. Errors become rejections, so that the other sources are still read."""
-    if isinstance(source, Aside):
+    if isinstance(source, SkippedSource):
         yield source.reason
         return
-    begun = False
+    has_yielded = False
     try:
         with source.open() as stream:
             # A binary file is stored as it is, even if it is an archive.
-            is_binary = asked.form is forms.Form.BINARY
+            is_binary = options.file_format is formats.InputFormat.BINARY
             blocks = (
-                iter(partial(stream.read, _BLOCK_BYTES), b"") if is_binary else _unpacked(stream)
+                iter(partial(stream.read, _BLOCK_BYTES), b"") if is_binary else _decompress(stream)
             )
-            for item in forms.read(source.name, blocks, asked):
+            for item in formats.read(source.name, blocks, options):
                 yield item
-                begun = True
+                has_yielded = True
     except Unreadable as error:
-        rest = "; the rest of the file was not read" if begun else ""
-        yield Unread(Place(source.name, error.line), f"{error}{rest}")
+        rest = "; the rest of the file was not read" if has_yielded else ""
+        yield UnreadableFile(Position(source.name, error.line), f"{error}{rest}")
     except OSError as error:
-        yield Unread(Place(source.name), f"cannot be read ({error.strerror or error})")
+        yield UnreadableFile(Position(source.name), f"cannot be read ({error.strerror or error})")
 
 
 def read_lines(source: Source) -> Iterator[Line]:
     """Yield the lines of a UTF-8 source. Raises Unreadable or OSError."""
     with source.open() as stream:
-        yield from lines_in(_unpacked(stream), entry_bytes_max(CONTENT_BYTES_MAX))
+        yield from split_lines(_decompress(stream), entry_bytes_max(CONTENT_BYTES_MAX))
 
 
-def _unpacked(stream: BufferedReader) -> Iterator[bytes]:
+def _decompress(stream: BufferedReader) -> Iterator[bytes]:
     """Yield a file's content in blocks, decompressed if necessary. Raises Unreadable, OSError."""
     first = stream.peek(len(_ZSTD))
     unpacked: BinaryIO | GzipFile | zstd.ZstdFile = stream

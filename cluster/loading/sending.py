@@ -20,25 +20,32 @@ from itertools import cycle
 from typing import Final
 
 import docservice.client as stele
+from cluster.concurrency import for_each_concurrently
 from cluster.errors import EXIT_UNREACHABLE, CommandError, UsageError
-from cluster.loading.documents import Document, Duplicate, Refusal, Refusals, Skipped, Unread
+from cluster.loading.documents import (
+    Document,
+    Duplicate,
+    Rejection,
+    Rejections,
+    Skipped,
+    UnreadableFile,
+)
 from cluster.loading.files import Source, digest, read_documents
-from cluster.loading.forms import Asked
-from cluster.local.admin import side_by_side
+from cluster.loading.formats import InputOptions
 from docservice.client import Options
 
 #: The number of concurrent requests. More would only queue in the nodes.
 _CONCURRENCY: Final = 4
 #: The number of documents per request.
-_BATCH: Final = 200
+_BATCH_DOCUMENTS: Final = 200
 #: A batch also ends once its content reaches this size.
 _BATCH_BYTES: Final = 1024 * 1024
-_AGAIN_AFTER_S: Final = 0.5
+_RETRY_DELAY_S: Final = 0.5
 #: How far this machine's clock may be behind those of the nodes.
 _CLOCK_SKEW_S: Final = 60.0
 
 #: Problem codes that reject a single document, with their messages. Other errors abort the load.
-_REFUSALS: Final = {
+_REJECTION_MESSAGES: Final = {
     "deleted": (
         "this document was deleted and stays deleted; to store its content again, load it as "
         "JSON or CSV with a new idempotency_key"
@@ -48,7 +55,7 @@ _REFUSALS: Final = {
     "content-too-large": "the cluster rejects the document as too large",
 }
 #: The messages, by problem code, for a document that was stored but cannot be read back.
-_LOSSES: Final = {"not-found": "not found", "deleted": "deleted in the meantime"}
+_READ_BACK_ERRORS: Final = {"not-found": "not found", "deleted": "deleted in the meantime"}
 
 Clients = Sequence[stele.AsyncClient]
 
@@ -57,7 +64,7 @@ class LoadError(CommandError):
     """The load cannot continue. The message is a sentence without a full stop."""
 
 
-def clients(urls: Sequence[str], options: Options) -> Clients:
+def create_clients(urls: Sequence[str], options: Options) -> Clients:
     """Return one client for each URL. Raises UsageError.
 
     Each client prefers a different node, and fails over to the others. A single client would send
@@ -73,62 +80,62 @@ def clients(urls: Sequence[str], options: Options) -> Clients:
 
 
 @dataclass
-class Survey:
+class InputScan:
     """Scans the input files, and counts their documents, duplicates and rejections."""
 
     sources: Sequence[Source]
-    asked: Asked
-    say: Callable[[str], None]
+    options: InputOptions
+    report: Callable[[str], None]
     _seen: dict[bytes, bytes] = field(default_factory=dict)
     documents: int = 0
     #: The number of documents that equal an earlier one.
     duplicates: int = 0
-    refused: Refusals = field(default_factory=Refusals)
+    refused: Rejections = field(default_factory=Rejections)
     #: The number of rejections that concern a whole file, or the rest of one.
     unread: int = 0
 
-    def look(self) -> Iterator[Document]:
+    def first_pass(self) -> Iterator[Document]:
         """Make the first pass: yield each document, count the rest, and report skipped input."""
-        for item in read_documents(self.sources, self.asked, self._seen):
+        for item in read_documents(self.sources, self.options, self._seen):
             match item:
                 case Document():
                     self.documents += 1
                     yield item
                 case Duplicate():
                     self.duplicates += 1
-                case Refusal():
+                case Rejection():
                     self.refused.add(item)
-                    self.unread += isinstance(item, Unread)
+                    self.unread += isinstance(item, UnreadableFile)
                 case Skipped():
-                    self.say(f"skipped {item.place}: {item.what}")
+                    self.report(f"skipped {item.position}: {item.description}")
 
     def read(self) -> Iterator[Document]:
         """Read the files again, and yield the same documents as the first pass."""
-        return (one for one in self.read_all() if isinstance(one, Document))
+        return (item for item in self.read_all() if isinstance(item, Document))
 
     def read_all(self) -> Iterator[Document | Duplicate]:
         """Read the files again, and yield their documents and duplicates."""
-        found = read_documents(self.sources, self.asked, self._seen)
-        return (one for one in found if isinstance(one, Document | Duplicate))
+        items = read_documents(self.sources, self.options, self._seen)
+        return (item for item in items if isinstance(item, Document | Duplicate))
 
 
 @dataclass
-class Load:
+class Loader:
     """Creates documents, reads them back, and counts the results."""
 
     #: The consistency level for creates.
     how: stele.How
     #: How long a read is retried while a document is missing.
-    patience_s: float
+    retry_for_s: float
     created: int = 0
     replayed: int = 0
     verified: int = 0
     #: Documents whose TTL has passed, before or during this load.
     expired: int = 0
     #: Documents that the cluster rejects permanently.
-    refused: Refusals = field(default_factory=Refusals)
+    refused: Rejections = field(default_factory=Rejections)
     #: Documents that were stored, but could not be read back with the same content.
-    lost: Refusals = field(default_factory=Refusals)
+    lost: Rejections = field(default_factory=Rejections)
     #: The ids of stored documents, by the digest of their key.
     _ids: dict[bytes, str] = field(default_factory=dict)
 
@@ -139,29 +146,32 @@ class Load:
 
         Raises LoadError.
         """
-        turns = cycle(clients)
+        rotation = cycle(clients)
 
         async def store(batch: Sequence[Document]) -> None:
-            await self._store(next(turns), batch)
+            await self._store(next(rotation), batch)
             advance(len(batch))
 
         async with AsyncExitStack() as opened:
             for client in clients:
                 await opened.enter_async_context(client)
-            await side_by_side(store, _batches(documents), _CONCURRENCY)
+            await for_each_concurrently(store, _batches(documents), _CONCURRENCY)
 
     async def _store(self, client: stele.AsyncClient, batch: Sequence[Document]) -> None:
-        news = [
+        new_documents = [
             stele.NewDocument(
-                one.content, one.ttl_seconds, one.idempotency_key, attributes=one.attributes
+                document.content,
+                document.ttl_seconds,
+                document.idempotency_key,
+                attributes=document.attributes,
             )
-            for one in batch
+            for document in batch
         ]
-        results = await client.create_many(news, concurrency=1, how=self.how)
+        results = await client.create_many(new_documents, concurrency=1, how=self.how)
         stored: dict[str, tuple[Document, stele.CreatedDocument]] = {}
         for document, result in zip(batch, results, strict=True):
             if isinstance(result, stele.SteleError):
-                self._note_refused(document, result)
+                self._count_rejection(document, result)
                 continue
             stored[result.id] = document, result
             self._ids[digest(document.idempotency_key)] = result.id
@@ -174,55 +184,55 @@ class Load:
         self, client: stele.AsyncClient, ids: list[str]
     ) -> dict[str, stele.Document | stele.SteleError]:
         """Read documents, retrying missing ones because their replicas may be restarting."""
-        deadline_s = time.monotonic() + self.patience_s
-        found: dict[str, stele.Document | stele.SteleError] = {}
+        deadline_s = time.monotonic() + self.retry_for_s
+        results: dict[str, stele.Document | stele.SteleError] = {}
         while ids:
-            found |= zip(ids, await client.get_many(ids, concurrency=1), strict=True)
-            ids = [one for one in ids if _code(found[one]) == "not-found"]
+            results |= zip(ids, await client.get_many(ids, concurrency=1), strict=True)
+            ids = [document_id for document_id in ids if _code(results[document_id]) == "not-found"]
             if time.monotonic() > deadline_s:
                 break
             if ids:
-                await asyncio.sleep(_AGAIN_AFTER_S)
-        return found
+                await asyncio.sleep(_RETRY_DELAY_S)
+        return results
 
-    def _note_refused(self, document: Document, error: stele.SteleError) -> None:
+    def _count_rejection(self, document: Document, error: stele.SteleError) -> None:
         if _code(error) == "deleted" and document.ttl_seconds is not None:
             # An earlier run stored it. The response does not distinguish expiry from a delete.
             self.expired += 1
-        elif reason := _REFUSALS.get(_code(error)):
-            self.refused.add(Refusal(document.place, reason))
+        elif reason := _REJECTION_MESSAGES.get(_code(error)):
+            self.refused.add(Rejection(document.position, reason))
         else:
-            raise self._ended_by(error)
+            raise self._fatal_error(error)
 
     def _compare(
         self,
         document: Document,
         created: stele.CreatedDocument,
-        found: stele.Document | stele.SteleError,
+        result: stele.Document | stele.SteleError,
     ) -> None:
-        if isinstance(found, stele.Document):
-            if found.data == document.data:
+        if isinstance(result, stele.Document):
+            if result.data == document.data:
                 self.verified += 1
                 return
-            what = "the content differs"
-        elif _code(found) not in _LOSSES:
-            raise self._ended_by(found)
+            problem = "the content differs"
+        elif _code(result) not in _READ_BACK_ERRORS:
+            raise self._fatal_error(result)
         else:
-            ends = created.delete_at
-            if ends is not None and ends.timestamp() <= time.time() + _CLOCK_SKEW_S:
+            expires_at = created.delete_at
+            if expires_at is not None and expires_at.timestamp() <= time.time() + _CLOCK_SKEW_S:
                 self.expired += 1
                 return
-            what = _LOSSES[_code(found)]
-        self.lost.add(Refusal(document.place, f"{created.id} read back: {what}"))
+            problem = _READ_BACK_ERRORS[_code(result)]
+        self.lost.add(Rejection(document.position, f"{created.id} read back: {problem}"))
 
     def id_of(self, idempotency_key: str) -> str | None:
         """Return the id of the document that was stored with this key, if any."""
         return self._ids.get(digest(idempotency_key))
 
-    def _ended_by(self, error: stele.SteleError) -> LoadError:
+    def _fatal_error(self, error: stele.SteleError) -> LoadError:
         if isinstance(error, stele.NoAnswer):
-            why = f"no node has responded for {self.patience_s:g} s ({error})"
-            return LoadError(why, EXIT_UNREACHABLE)
+            message = f"no node has responded for {self.retry_for_s:g} s ({error})"
+            return LoadError(message, EXIT_UNREACHABLE)
         if isinstance(error, stele.ProblemError):
             return LoadError(error.problem.detail or error.problem.title)
         return LoadError(str(error))
@@ -234,7 +244,7 @@ def _batches(documents: Iterable[Document]) -> Iterator[list[Document]]:
     for document in documents:
         batch.append(document)
         size += len(document.data)
-        if len(batch) == _BATCH or size >= _BATCH_BYTES:
+        if len(batch) == _BATCH_DOCUMENTS or size >= _BATCH_BYTES:
             yield batch
             batch, size = [], 0
     if batch:

@@ -20,22 +20,23 @@ from typing import Final
 
 import msgspec
 
-from cluster.encodings import ENTRY_BYTES_MAX, Line, Unreadable, shown
+from cluster.encodings import ENTRY_BYTES_MAX, Line, format_value
 from cluster.loading.documents import (
     ALIASES,
     FIELDS,
     Columns,
     Document,
     Item,
-    Place,
-    Refusal,
+    Position,
+    Rejection,
     Skipped,
 )
+from kvnode.config.encodings import Unreadable
 
 SEPARATORS: Final = (",", ";", "\t", "|")
-TAB_FIRST: Final = ("\t", ",", ";", "|")
+TSV_SEPARATORS: Final = ("\t", ",", ";", "|")
 #: In a single-column table, these words in the first row are a header and not a document.
-_NAMES_OF_TEXTS: Final = ("text", "body", "message", "document", "quote", "value", "note")
+_CONTENT_COLUMN_NAMES: Final = ("text", "body", "message", "document", "quote", "value", "note")
 #: The header must be within this many lines of the start, counting empty ones.
 TITLE_LINES_MAX: Final = 20
 
@@ -55,7 +56,7 @@ class Header(msgspec.Struct, frozen=True):
 
     @property
     def columns(self) -> Columns:
-        return Columns.among([name for name in self.names if name], self.content)
+        return Columns.from_names([name for name in self.names if name], self.content)
 
 
 def find_header(
@@ -68,58 +69,59 @@ def find_header(
         column: The content column that the user chose. Unknown columns are then reported and
             ignored.
     """
-    wanted = _name(column or "content")
+    content_name = _normalise_name(column or "content")
     rows: list[Header] = []
     for number, line in enumerate(lines[:TITLE_LINES_MAX], 1):
         text = line.decode(errors="replace").strip("\r\n")
-        if separator := _announced(text):
+        if separator := _declared_separator(text):
             separators = (separator,)
             continue
         for separator in separators:
-            names = names_in(text, separator)
+            names = column_names(text, separator)
             is_spaced = text.count(f"{separator} ") == len(names) - 1 > 0
             if any(names):
-                rows.append(Header(number, separator, names, wanted, is_spaced))
+                rows.append(Header(number, separator, names, content_name, is_spaced))
     if not rows:
         raise Unreadable("the table has no header row; add one with a column named content")
-    known = {*FIELDS, *ALIASES, wanted}
+    known = {*FIELDS, *ALIASES, content_name}
     # A comma inside a value splits only that line, whereas the real separator splits most lines.
-    parted = Counter(one.separator for one in rows if len(one.names) > 1)
-    found = max(
+    split_counts = Counter(row.separator for row in rows if len(row.names) > 1)
+    best = max(
         rows,
-        key=lambda one: (
-            wanted in one.names,
-            len({*one.names} & known),
-            len(one.names) > 1 and parted[one.separator],
+        key=lambda row: (
+            content_name in row.names,
+            len({*row.names} & known),
+            len(row.names) > 1 and split_counts[row.separator],
         ),
     )
     # Below the header, such lines may be part of a document.
-    if any(line.startswith(b"```") for line in lines[: found.line]):
+    if any(line.startswith(b"```") for line in lines[: best.line]):
         raise Unreadable(
             "the file has a Markdown code fence (```) above the table; remove those lines"
         )
-    is_only = len(found.names) == 1
+    is_single_column = len(best.names) == 1
     first = [name for name in rows[0].names if name]
-    names_texts = len(first) == 1 and first[0].removesuffix("s") in _NAMES_OF_TEXTS
-    if column is None and names_texts and (is_only or wanted not in found.names):
-        if is_only and wanted not in found.names:
+    has_content_name = len(first) == 1 and first[0].removesuffix("s") in _CONTENT_COLUMN_NAMES
+    if column is None and has_content_name and (is_single_column or content_name not in best.names):
+        if is_single_column and content_name not in best.names:
             return msgspec.structs.replace(rows[0], content=first[0])
         # This row may be the header or a title, so the user must decide.
-        found = rows[0]
-    if wanted not in found.names:
-        there = ", ".join(name or "(no name)" for name in found.names[:8])
+        best = rows[0]
+    if content_name not in best.names:
+        available = ", ".join(name or "(no name)" for name in best.names[:8])
         raise Unreadable(
-            f"there is no column {wanted}; the columns are {there}. Pass --column NAME to choose "
-            f'one, or add a header line "{wanted}" if the first line is a document'
+            f"there is no column {content_name}; the columns are {available}. Pass --column NAME "
+            "to choose "
+            f'one, or add a header line "{content_name}" if the first line is a document'
         )
-    _check_names(found, is_asked_for=column is not None)
-    return found
+    _check_names(best, has_column_option=column is not None)
+    return best
 
 
-def names_in(line: str, separator: str) -> tuple[str, ...]:
+def column_names(line: str, separator: str) -> tuple[str, ...]:
     """Split a line into cells, and normalise them as column names."""
     try:
-        return tuple(map(_name, next(csv.reader([line], delimiter=separator), ())))
+        return tuple(map(_normalise_name, next(csv.reader([line], delimiter=separator), ())))
     except csv.Error:
         return ()
 
@@ -131,12 +133,12 @@ def read_table(
     lines = iter(lines)
     above = [line for _, line in (next(lines) for _ in range(header.line))][:-1]
     titles = [number for number, line in enumerate(above, 1) if line.strip(b'\r\n\t ,;|"')]
-    if titles and not _announced(above[titles[0] - 1].decode(errors="replace").strip()):
-        yield Skipped(Place(file, titles[0]), "a title above the header row")
+    if titles and not _declared_separator(above[titles[0] - 1].decode(errors="replace").strip()):
+        yield Skipped(Position(file, titles[0]), "a title above the header row")
     columns = header.columns
     for name in columns.ignored:
-        yield Skipped(Place(file, header.line), f"the column {shown(name)} is not stored")
-    begins, length = 0, 0
+        yield Skipped(Position(file, header.line), f"the column {format_value(name)} is not stored")
+    row_start, length = 0, 0
 
     def feed() -> Iterator[str]:
         """Yield lines to the CSV parser, which takes several for a row while a quote is open."""
@@ -147,7 +149,7 @@ def read_table(
                 raise Unreadable(
                     f"the row that starts here does not end within {limit:,} bytes; check for an "
                     "unclosed quote",
-                    begins,
+                    row_start,
                 )
             yield line.decode(errors="surrogateescape")
 
@@ -155,7 +157,7 @@ def read_table(
     csv.field_size_limit(max(csv.field_size_limit(), limit))
     rows = csv.reader(feed(), delimiter=header.separator, strict=True, skipinitialspace=spaced)
     while True:
-        begins, length = header.line + rows.line_num + 1, 0
+        row_start, length = header.line + rows.line_num + 1, 0
         try:
             cells = next(rows)
         except StopIteration:
@@ -164,59 +166,61 @@ def read_table(
             raise Unreadable(
                 "a quote in this row is not closed, or is inside a value and not doubled, so the "
                 "next row cannot be found",
-                begins,
+                row_start,
             ) from None
         if any(cell.strip() for cell in cells):
-            yield _row(Place(file, begins), cells, header, columns)
+            yield _parse_row(Position(file, row_start), cells, header, columns)
 
 
-def _row(place: Place, cells: list[str], header: Header, columns: Columns) -> Document | Refusal:
-    names, beyond = header.names, cells[len(header.names) :]
+def _parse_row(
+    position: Position, cells: list[str], header: Header, columns: Columns
+) -> Document | Rejection:
+    names, extra_cells = header.names, cells[len(header.names) :]
     by_name = dict(zip(names, cells, strict=False))
     content = by_name.get(header.content, "")
     nameless = [cell for name, cell in zip(names, cells, strict=False) if not name and cell.strip()]
     reason = ""
-    if any(beyond) or (beyond and names[-1] == header.content):
+    if any(extra_cells) or (extra_cells and names[-1] == header.content):
         reason = _too_many_cells(len(cells), len(names), header.separator)
     elif nameless:
-        reason = f"{shown(nameless[0])} is in a column without a name"
+        reason = f"{format_value(nameless[0])} is in a column without a name"
     elif not content.strip():
         reason = f"the cell {header.content} is empty"
     elif content[0] == " " and content.lstrip().startswith('"'):
         reason = "there is a space before the opening quote of the content; remove it"
     if reason:
-        return Refusal(place, reason)
+        return Rejection(position, reason)
     key = by_name.get(columns.key) or None
     ttl = by_name.get(columns.ttl, "").strip() or None
-    return columns.document(place, content.encode(errors="surrogateescape"), key, ttl, raw=True)
+    return columns.document(position, content.encode(errors="surrogateescape"), key, ttl, raw=True)
 
 
 def _too_many_cells(count: int, columns: int, separator: str) -> str:
-    sign = "tab" if separator == "\t" else f'"{separator}"'
-    advice = f"quote any value that contains a {sign}"
+    character = "tab" if separator == "\t" else f'"{separator}"'
+    advice = f"quote any value that contains a {character}"
     if columns == 1:
-        advice += f", or pass another --separator if the {sign} does not separate cells"
+        advice += f", or pass another --separator if the {character} does not separate cells"
     return f"the row has {count} cells, but the header has {columns}; {advice}"
 
 
-def _check_names(header: Header, *, is_asked_for: bool) -> None:
+def _check_names(header: Header, *, has_column_option: bool) -> None:
     key, ttl, others = header.columns
     for name in (header.content, *FIELDS, key, ttl):
         if header.names.count(name) > 1:
             raise Unreadable(f"two columns are named {name}; rename one", header.line)
-    if others and not is_asked_for:
+    if others and not has_column_option:
         raise Unreadable(
-            f"unknown column {shown(others[0])}: only {', '.join(FIELDS)} can be stored; pass "
-            "--column content to ignore it",
+            f"unknown column {format_value(others[0])}: only {', '.join(FIELDS)} can be stored; "
+            "pass --column content to ignore it",
             header.line,
         )
 
 
-def _announced(line: str) -> str:
+def _declared_separator(line: str) -> str:
     """Return the separator that an Excel line such as ``sep=;`` declares, or "" for other lines."""
     return line[4] if line.lower().startswith("sep=") and len(line) == 5 else ""
 
 
-def _name(cell: str) -> str:
+def _normalise_name(cell: str) -> str:
     """Normalise a column name: ``TTL Seconds`` becomes ``ttl_seconds``."""
     return "_".join(cell.strip().lower().replace("-", " ").replace("_", " ").split())

@@ -32,30 +32,30 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from cluster.config.topology import Listening
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local.logfiles import LogFile
-from cluster.local.vardir import VarDirectory
+from kvnode.config.ports import PortUse
 
 #: ``struct flock``: l_type, l_whence, l_start, l_len, l_pid.
 _FLOCK: Final = struct.Struct("hhqqi0q")
 _POLL_S: Final = 0.02
 #: A killed process releases its resources immediately, unless a disk hangs.
-_GONE_AFTER_KILL_S: Final = 5.0
-_EXEC_WITHIN_S: Final = 5.0
+_KILL_TIMEOUT_S: Final = 5.0
+_EXEC_TIMEOUT_S: Final = 5.0
 #: How many lines at the end of a log are searched for one that is not blank.
 _LOG_TAIL_LINES: Final = 100
 #: The time limit for inspecting a database that was set aside.
-_INSPECT_WITHIN_S: Final = 60.0
+_INSPECT_TIMEOUT_S: Final = 60.0
 
 
 class OutOfReach(CommandError):
     """A process cannot be inspected or signalled by this user from this machine."""
 
 
-def refuse_busy(listening: Iterable[Listening], otherwise: str) -> None:
-    """Raise CommandError if a port is in use. ``otherwise`` is a second fix for the message."""
-    for host, port, whose in listening:
+def check_ports_free(listening: Iterable[PortUse], alternative: str) -> None:
+    """Raise CommandError if a port is in use. ``alternative`` is a second fix for the message."""
+    for host, port, listener in listening:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             # Servers set this option too, so a port with connections in TIME_WAIT counts as free.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -63,8 +63,8 @@ def refuse_busy(listening: Iterable[Listening], otherwise: str) -> None:
                 probe.bind((host, port))
             except OSError as error:
                 raise CommandError(
-                    f"cannot listen on port {port} ({whose}): {error.strerror}. Stop the process "
-                    f"that `ss -ltnp sport = :{port}` shows, or {otherwise}."
+                    f"cannot listen on port {port} ({listener}): {error.strerror}. Stop the "
+                    f"process that `ss -ltnp sport = :{port}` shows, or {alternative}."
                 ) from error
 
 
@@ -74,12 +74,12 @@ class Process:
 
     pid: int
     #: The node's directory or Envoy's configuration file, as it appears in the command line.
-    place: Path
+    path: Path
 
     def is_alive(self) -> bool:
         """Return whether the process runs, or is exiting and still holds its database lock."""
-        return os.fsencode(self.place) in command_of(self.pid) or (
-            holder(self.place / "LOCK") == self.pid
+        return os.fsencode(self.path) in command_line(self.pid) or (
+            lock_holder(self.path / "LOCK") == self.pid
         )
 
     def poll(self) -> int | None:
@@ -105,7 +105,7 @@ class Process:
                 ) from error
 
 
-def _file(pid: int, name: str) -> bytes:
+def _read_proc_file(pid: int, name: str) -> bytes:
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes()
     except OSError:
@@ -115,29 +115,29 @@ def _file(pid: int, name: str) -> bytes:
 def _stat(pid: int) -> list[bytes]:
     """Return the fields of /proc/PID/stat from the third on, or [] if the process is gone."""
     # The second field is the program's name in parentheses, and may contain any character.
-    return _file(pid, "stat").rpartition(b")")[2].split()
+    return _read_proc_file(pid, "stat").rpartition(b")")[2].split()
 
 
-def command_of(pid: int) -> list[bytes]:
+def command_line(pid: int) -> list[bytes]:
     """Return a process's command line, or an empty list if it has exited or is a zombie.
 
     During exec, the kernel shows no command line for a few milliseconds, so this retries. Kernel
     threads never have one, and are recognised by having no memory.
     """
-    deadline_s = time.monotonic() + _EXEC_WITHIN_S
-    while not (command := _file(pid, "cmdline")):
+    deadline_s = time.monotonic() + _EXEC_TIMEOUT_S
+    while not (command := _read_proc_file(pid, "cmdline")):
         if _stat(pid)[20:21] in ([], [b"0"]) or time.monotonic() >= deadline_s:
             return []
         time.sleep(_POLL_S / 100)
     return command.split(b"\0")
 
 
-def holder(file: Path) -> int | None:
+def lock_holder(file: Path) -> int | None:
     """Return the pid of the process that has locked a file, or None. Raises OutOfReach."""
     try:
         with file.open("rb") as opened:
-            asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-            kind, *_, pid = map(int, _FLOCK.unpack(fcntl.fcntl(opened, fcntl.F_GETLK, asked)))
+            query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+            kind, *_, pid = map(int, _FLOCK.unpack(fcntl.fcntl(opened, fcntl.F_GETLK, query)))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except PermissionError as error:
@@ -153,16 +153,16 @@ def holder(file: Path) -> int | None:
     return pid if kind != fcntl.F_UNLCK else None
 
 
-def find(var: VarDirectory, name: str) -> Process | None:
+def find(var: ClusterDirectory, name: str) -> Process | None:
     """Return the local process of a node or the load balancer, or None. Raises OutOfReach."""
-    place = var.place(name)
-    for pid in (holder(place / "LOCK"), noted(var, name)):
-        if pid is not None and os.fsencode(place) in command_of(pid):
+    place = var.process_path(name)
+    for pid in (lock_holder(place / "LOCK"), read_pid_file(var, name)):
+        if pid is not None and os.fsencode(place) in command_line(pid):
             return Process(pid, place)
     return None
 
 
-def noted(var: VarDirectory, name: str) -> int | None:
+def read_pid_file(var: ClusterDirectory, name: str) -> int | None:
     """Return the pid in a process's pid file, or None if the file is missing or empty."""
     try:
         return int(var.pid_file(name).read_bytes()) or None
@@ -170,72 +170,72 @@ def noted(var: VarDirectory, name: str) -> int | None:
         return None
 
 
-def supervisor(var: VarDirectory) -> int | None:
+def supervisor_pid(var: ClusterDirectory) -> int | None:
     """Return the supervisor's pid, or None if there is none. Raises OutOfReach.
 
     A background supervisor from another installation is killed, so that nodes started from now on
     run this installation's code. Its nodes keep running.
     """
-    pid = holder(var.supervisor_lock)
-    command = command_of(pid) if pid else []
+    pid = lock_holder(var.supervisor_lock)
+    command = command_line(pid) if pid else []
     if b"cluster.local.supervisor" in command and os.fsencode(sys.executable) not in command:
-        found = Process(pid or 0, var.root.resolve())
-        found.send_signal(signal.SIGKILL)
-        _wait_for_exit([found], _GONE_AFTER_KILL_S)
+        process = Process(pid or 0, var.root.resolve())
+        process.send_signal(signal.SIGKILL)
+        _wait_for_exit([process], _KILL_TIMEOUT_S)
         return None
     return pid
 
 
-def running(var: VarDirectory) -> dict[str, Process]:
+def running(var: ClusterDirectory) -> dict[str, Process]:
     """Return the cluster's processes by name, including nodes no longer in the cluster file."""
-    names = sorted({*var.wanted(), *var.node_names()})
+    names = sorted({*var.wanted_processes(), *var.node_names()})
     return {name: process for name in names if (process := find(var, name)) is not None}
 
 
-def run_command(var: VarDirectory, node: str) -> list[str]:
+def run_command(var: ClusterDirectory, node: str) -> list[str]:
     """Return the command line that runs a node of a local cluster."""
     files = ("--cluster-file", str(var.cluster_file.resolve()))
     secret = ("--secret-file", str(var.secret_file.resolve()))
-    return [*python("kvnode", "run"), *files, *secret, *_node(var, node)]
+    return [*python_command("kvnode", "run"), *files, *secret, *_node_arguments(var, node)]
 
 
-def recoverable(var: VarDirectory, node: str) -> tuple[str, ...]:
+def recoverable_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
     """Return the databases that a node has set aside and can take back; empty if unknown.
 
     ``kvnode.replica.takeback`` decides which.
     """
-    asides = var.node_directory(node).glob("damaged-*")
-    if all((aside / "TAKEN-BACK").exists() for aside in asides):
+    set_aside = var.node_directory(node).glob("damaged-*")
+    if all((aside / "TAKEN-BACK").exists() for aside in set_aside):
         return ()
     try:
-        answer = subprocess.run(  # noqa: S603 (this interpreter and paths of VAR)
-            make_command(var, [node], var.cluster_file, "--find-aside"),
+        completed = subprocess.run(  # noqa: S603 (this interpreter and paths of VAR)
+            storage_command(var, [node], var.cluster_file, "--find-aside"),
             check=False,
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=_INSPECT_WITHIN_S,
+            timeout=_INSPECT_TIMEOUT_S,
         )
-        return tuple(json.loads(answer.stdout))
+        return tuple(json.loads(completed.stdout))
     except (subprocess.TimeoutExpired, ValueError):
         return ()
 
 
-def make_command(
-    var: VarDirectory, nodes: Iterable[str], cluster_file: Path, *options: str
+def storage_command(
+    var: ClusterDirectory, nodes: Iterable[str], cluster_file: Path, *options: str
 ) -> list[str]:
     """Return the ``kvnode.storage`` command line that creates or inspects nodes' databases."""
-    which = [word for node in nodes for word in _node(var, node)]
+    node_arguments = [word for node in nodes for word in _node_arguments(var, node)]
     files = ("--cluster-file", str(cluster_file.resolve()))
-    return [*python("kvnode.storage", *options), *files, *which]
+    return [*python_command("kvnode.storage", *options), *files, *node_arguments]
 
 
-def python(module: str, *arguments: str) -> list[str]:
+def python_command(module: str, *arguments: str) -> list[str]:
     """Return the command line that runs a module with this interpreter."""
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
-def _node(var: VarDirectory, node: str) -> list[str]:
-    return ["--node", node, "--directory", str(var.place(node))]
+def _node_arguments(var: ClusterDirectory, node: str) -> list[str]:
+    return ["--node", node, "--directory", str(var.process_path(node))]
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
@@ -253,46 +253,50 @@ def spawn(command: list[str], log: Path) -> subprocess.Popen[bytes]:
 
 
 def stop(
-    var: VarDirectory, names: Iterable[str], grace_s: float, *, by: signal.Signals = signal.SIGINT
+    var: ClusterDirectory,
+    names: Iterable[str],
+    grace_s: float,
+    *,
+    stop_signal: signal.Signals = signal.SIGINT,
 ) -> dict[str, bool]:
     """Stop the named processes, and return for each whether it was killed after ``grace_s``.
 
-    With ``by`` set to SIGTERM, a node first leaves the load balancers' rotation.
+    With ``stop_signal`` set to SIGTERM, a node first leaves the load balancers' rotation.
     """
-    found = {name: process for name in names if (process := find(var, name)) is not None}
-    for process in found.values():
+    running_now = {name: process for name in names if (process := find(var, name)) is not None}
+    for process in running_now.values():
         # Fail on another user's process before anything is changed.
         process.send_signal(0)
     for name in names:
         var.pid_file(name).unlink(missing_ok=True)
-    for process in found.values():
-        process.send_signal(by)
-    late = _wait_for_exit(found.values(), grace_s)
-    for process in late:
+    for process in running_now.values():
+        process.send_signal(stop_signal)
+    survivors = _wait_for_exit(running_now.values(), grace_s)
+    for process in survivors:
         process.send_signal(signal.SIGKILL)
-    _wait_for_exit(late, _GONE_AFTER_KILL_S)
-    return {name: process in late for name, process in found.items()}
+    _wait_for_exit(survivors, _KILL_TIMEOUT_S)
+    return {name: process in survivors for name, process in running_now.items()}
 
 
-def _wait_for_exit(processes: Iterable[Process], within_s: float) -> list[Process]:
+def _wait_for_exit(processes: Iterable[Process], timeout_s: float) -> list[Process]:
     """Wait for processes to exit, and return those that are still running."""
-    deadline_s = time.monotonic() + within_s
-    while late := [process for process in processes if process.is_alive()]:
+    deadline_s = time.monotonic() + timeout_s
+    while survivors := [process for process in processes if process.is_alive()]:
         if time.monotonic() >= deadline_s:
             break
         time.sleep(_POLL_S)
-    return late
+    return survivors
 
 
-def why_ended(log: Path, since_bytes: int, otherwise: str) -> str:
+def exit_reason(log: Path, since_bytes: int, fallback: str) -> str:
     """Return a process's last log message. On a full disk, the real reason may not be logged."""
-    words = last_words(log, since_bytes) or otherwise
+    message = last_log_message(log, since_bytes) or fallback
     if log.parent.exists() and not os.statvfs(log.parent).f_bavail:
-        return f"{words}; the disk of {log.parent} is full, so free some space there"
-    return words
+        return f"{message}; the disk of {log.parent} is full, so free some space there"
+    return message
 
 
-def last_words(log: Path, since_bytes: int) -> str:
+def last_log_message(log: Path, since_bytes: int) -> str:
     """Return the last line logged after ``since_bytes``, or its ``detail`` if it is an event."""
     try:
         with closing(LogFile(log)) as file:

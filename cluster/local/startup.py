@@ -26,20 +26,21 @@ from typing import Final
 from rich.console import Console
 from rich.text import Text
 
+from cluster.admin.api import NoResponse
+from cluster.admin.routes import readiness
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, interruptible
 from cluster.local import processes
-from cluster.local.admin import NoAnswer, readiness
-from cluster.local.processes import Process, make_command
-from cluster.local.vardir import VarDirectory
+from cluster.local.processes import Process, storage_command
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.formatting import listed
 from kvnode.views.nodes import Readiness
 
 #: The reason shown for a process that has not responded yet.
-NO_ANSWER: Final = "no response yet"
+NO_RESPONSE_YET: Final = "no response yet"
 _POLL_S: Final = 0.05
 #: On a busy machine, Python can take many seconds to start.
-_STARTED_WITHIN_S: Final = 60.0
+_SPAWN_TIMEOUT_S: Final = 60.0
 #: A busy machine may respond this slowly. A node that is not listening yet fails at once.
 _PROBE_TIMEOUT_S: Final = 2.0
 #: The interval between progress messages when the output is not a terminal.
@@ -54,11 +55,11 @@ _NUMBERS: Final = re.compile(r"[\d.:TZ-]+")
 #: How long an operator has to run the printed commands on another host.
 _REMOTE_START_S: Final = 3600.0
 #: The interval between checks for nodes that can never become ready.
-_STANDSTILL_S: Final = 3.0
+_DEADLOCK_CHECK_S: Final = 3.0
 
 
 @dataclass(slots=True)
-class Starting:
+class StartingProcess:
     """A process that a command is waiting for."""
 
     id: str
@@ -67,20 +68,20 @@ class Starting:
     log: Path
     #: Length of the log before this start.
     logged_bytes: int
-    #: Queries the process's readiness, with a timeout in seconds. Raises NoAnswer.
-    ask: Callable[[float], Readiness]
+    #: Queries the process's readiness, with a timeout in seconds. Raises NoResponse.
+    probe: Callable[[float], Readiness]
     #: Why the process does not serve yet; None once it does.
-    unready: str | None = NO_ANSWER
+    unready: str | None = NO_RESPONSE_YET
     #: Whether the node responds but is not a member of its region.
-    outside: bool = False
+    is_outside: bool = False
 
     def signs(self) -> set[str]:
         """Return the process's current signs of life. A new one counts as progress (rule 3)."""
         if self.process is None:
             return {f"{self.id} {self.unready}"}
-        line = _NUMBERS.sub("", processes.last_words(self.log, self.logged_bytes))
+        line = _NUMBERS.sub("", processes.last_log_message(self.log, self.logged_bytes))
         signs = {f"{self.id} {self.unready}", f"{self.id} logs {line}"}
-        if self.unready == NO_ANSWER:
+        if self.unready == NO_RESPONSE_YET:
             used_s = min(self.process.cpu_s(), _CPU_TO_START_MAX_S)
             signs.add(f"{self.id} has used {used_s // _CPU_STEP_S}")
         return signs
@@ -88,18 +89,18 @@ class Starting:
     def observe(self) -> None:
         """Update the readiness. Raises CommandError if the process has exited."""
         if self.process and not self.process.is_alive():
-            words = processes.why_ended(self.log, self.logged_bytes, "it logged nothing")
-            raise CommandError(f"{self.id} exited during startup: {words} (log {self.log})")
+            reason = processes.exit_reason(self.log, self.logged_bytes, "it logged nothing")
+            raise CommandError(f"{self.id} exited during startup: {reason} (log {self.log})")
         try:
-            answer = self.ask(_PROBE_TIMEOUT_S)
-        except NoAnswer:
+            readiness = self.probe(_PROBE_TIMEOUT_S)
+        except NoResponse:
             return
-        self.outside = not answer.takes_part
-        self.unready = None if answer.ready else ", ".join(answer.reasons) or "not ready"
+        self.is_outside = not readiness.takes_part
+        self.unready = None if readiness.ready else ", ".join(readiness.reasons) or "not ready"
 
 
 def initialise_nodes(
-    var: VarDirectory,
+    var: ClusterDirectory,
     nodes: Iterable[NodeSettings],
     cluster_file: Path,
     *options: str,
@@ -109,9 +110,9 @@ def initialise_nodes(
     if not names:
         return
     log = var.log_file(names[0])
-    logged_bytes = size(log)
+    logged_bytes = log_size(log)
     # Starting a process takes far longer than creating a database, so one process creates all.
-    process = processes.spawn(make_command(var, names, cluster_file, *options), log)
+    process = processes.spawn(storage_command(var, names, cluster_file, *options), log)
     try:
         process.wait()
     finally:
@@ -119,36 +120,36 @@ def initialise_nodes(
         process.kill()
         process.wait()
     if process.returncode:
-        words = processes.why_ended(log, logged_bytes, f"exit code {process.returncode}")
+        reason = processes.exit_reason(log, logged_bytes, f"exit code {process.returncode}")
         raise CommandError(
-            f"cannot prepare the database of {listed(names)}: {words} (log {log}). No data was "
+            f"cannot prepare the database of {listed(names)}: {reason} (log {log}). No data was "
             "lost; fix the cause and run the command again."
         )
 
 
-def start(var: VarDirectory, names: Iterable[str]) -> dict[str, Process]:
+def start(var: ClusterDirectory, names: Iterable[str]) -> dict[str, Process]:
     """Have the supervisor start processes, and return them by name once they exist.
 
     The supervisor also adopts running processes, such as nodes that an older release started. The
     processes may start even if this call is interrupted.
     """
     var.supervisor_lock.parent.mkdir(exist_ok=True)
-    if processes.supervisor(var) is None:
+    if processes.supervisor_pid(var) is None:
         # A new supervisor starts every process that has a pid file, so correct these files first. A
         # power cut leaves stale ones, and they are missing if VAR/run was removed.
-        found = processes.running(var)
-        for name in {*var.wanted()} - {*found}:
+        running = processes.running(var)
+        for name in {*var.wanted_processes()} - {*running}:
             var.pid_file(name).unlink()
-        for name in {*found} - {*var.wanted()}:
-            var.pid_file(name).write_text(f"{found[name].pid}\n", encoding="ascii")
-    left, begun = list(names), dict[str, Process]()
-    for name in left:
+        for name in {*running} - {*var.wanted_processes()}:
+            var.pid_file(name).write_text(f"{running[name].pid}\n", encoding="ascii")
+    waiting, started = list(names), dict[str, Process]()
+    for name in waiting:
         var.pid_file(name).write_bytes(b"")
-    log, deadline_s = var.log_file("supervisor"), time.monotonic() + _STARTED_WITHIN_S
-    command = processes.python("cluster.local.supervisor", str(var.root.resolve()))
+    log, deadline_s = var.log_file("supervisor"), time.monotonic() + _SPAWN_TIMEOUT_S
+    command = processes.python_command("cluster.local.supervisor", str(var.root.resolve()))
     supervisor: Popen[bytes] | None = None
-    while left or processes.supervisor(var) is None:
-        if (pid := processes.supervisor(var)) is not None:
+    while waiting or processes.supervisor_pid(var) is None:
+        if (pid := processes.supervisor_pid(var)) is not None:
             # Signal on every iteration, because a supervisor that is exiting ignores the signal.
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGUSR2)
@@ -157,90 +158,118 @@ def start(var: VarDirectory, names: Iterable[str]) -> dict[str, Process]:
         if (supervisor and supervisor.poll() is not None) or time.monotonic() > deadline_s:
             code = supervisor.returncode if supervisor else None
             how = f"exited with code {code}" if code is not None else "did not respond in time"
-            words = processes.why_ended(log, 0, f"the supervisor {how}")
-            raise CommandError(f"nothing could be started: {words} ({log})")
+            reason = processes.exit_reason(log, 0, f"the supervisor {how}")
+            raise CommandError(f"nothing could be started: {reason} ({log})")
         time.sleep(_POLL_S)
-        for name in left:
+        for name in waiting:
             # On a full disk the pid file stays empty, and the node is found by its database lock.
-            noted = processes.noted(var, name)
-            process = Process(noted, var.place(name)) if noted else processes.find(var, name)
-            begun |= {name: process} if process else {}
-        left = [name for name in left if name not in begun]
+            recorded_pid = processes.read_pid_file(var, name)
+            process = (
+                Process(recorded_pid, var.process_path(name))
+                if recorded_pid
+                else processes.find(var, name)
+            )
+            started |= {name: process} if process else {}
+        waiting = [name for name in waiting if name not in started]
     if supervisor is not None:
         # The supervisor outlives this command. Without a return code, Popen would warn about that.
         supervisor.returncode = 0
-    return begun
+    return started
 
 
-def size(log: Path) -> int:
+def log_size(log: Path) -> int:
     return log.stat().st_size if log.exists() else 0
 
 
-def awaited(late: Sequence[Starting]) -> str:
+def describe_pending(pending: Sequence[StartingProcess]) -> str:
     """Summarise the processes that are not ready, grouped by reason, in one short line."""
     names: dict[str | None, list[str]] = {}
-    for one in late:
-        names.setdefault(one.unready, []).append(one.id)
+    for process in pending:
+        names.setdefault(process.unready, []).append(process.id)
     most_first = sorted(names.items(), key=lambda reason: -len(reason[1]))
-    return listed([f"{listed(of)} ({reason})" for reason, of in most_first])
+    return listed([f"{listed(ids)} ({reason})" for reason, ids in most_first])
 
 
 def wait_until_ready(
-    starting: Sequence[Starting],
-    within_s: float,
+    starting: Sequence[StartingProcess],
+    timeout_s: float,
     console: Console,
     *,
-    members: bool = False,
-    patiently: bool = False,
-    standstill: Callable[[], str] = lambda: "",
-) -> list[Starting]:
+    wait_for_membership: bool = False,
+    extend_on_progress: bool = False,
+    check_deadlock: Callable[[], str] = lambda: "",
+) -> list[StartingProcess]:
     """Wait until all processes are ready or the time is up, and return those that are not ready.
 
     Args:
-        members: Also wait for nodes that have not yet learned that they are members.
-        patiently: Restart the timeout whenever there is progress.
-        standstill: Returns why the nodes can never become ready, or "" if they can. It is called
-            periodically once all nodes have responded.
+        wait_for_membership: Also wait for nodes that have not yet learned that they are members.
+        extend_on_progress: Restart the timeout whenever there is progress.
+        check_deadlock: Returns why the nodes can never become ready, or "" if they can. It is
+            called periodically once all nodes have responded.
     """
-    late, seen, now_s = list(starting), set[str](), time.monotonic()
-    deadline_s, tell_s, look_s = now_s + within_s, now_s + _REPORT_EVERY_S, now_s + _STANDSTILL_S
+    pending, seen, now_s = list(starting), set[str](), time.monotonic()
+    deadline_s, report_at_s, check_at_s = (
+        now_s + timeout_s,
+        now_s + _REPORT_EVERY_S,
+        now_s + _DEADLOCK_CHECK_S,
+    )
     with console.status("starting") as line:
         while True:
-            for one in late:
-                one.observe()
-            late = [one for one in late if one.unready and (members or not one.outside)]
+            for process in pending:
+                process.observe()
+            pending = [
+                process
+                for process in pending
+                if process.unready and (wait_for_membership or not process.is_outside)
+            ]
             now_s = time.monotonic()
-            if patiently and (new := {sign for one in late for sign in one.signs()} - seen):
+            if extend_on_progress and (
+                new := {sign for process in pending for sign in process.signs()} - seen
+            ):
                 seen |= new
-                deadline_s = now_s + within_s
-            if not late or now_s >= deadline_s:
-                return late
-            told = f"waiting for {awaited(late)}"
-            shown = Text(f"{len(starting) - len(late)} of {len(starting)} ready, {told}")
+                deadline_s = now_s + timeout_s
+            if not pending or now_s >= deadline_s:
+                return pending
+            message = f"waiting for {describe_pending(pending)}"
+            status_text = Text(
+                f"{len(starting) - len(pending)} of {len(starting)} ready, {message}"
+            )
             # A longer line would flicker.
-            shown.truncate(console.width - _SPINNER_WIDTH, overflow="ellipsis")
-            line.update(shown)
-            if not console.is_terminal and now_s >= tell_s:
-                tell_s = now_s + _REPORT_EVERY_S
-                console.print(told, markup=False, highlight=False, soft_wrap=True)
-            if now_s >= look_s and all(one.unready != NO_ANSWER for one in late):
-                look_s = now_s + _STANDSTILL_S
-                if reason := standstill():
+            status_text.truncate(console.width - _SPINNER_WIDTH, overflow="ellipsis")
+            line.update(status_text)
+            if not console.is_terminal and now_s >= report_at_s:
+                report_at_s = now_s + _REPORT_EVERY_S
+                console.print(message, markup=False, highlight=False, soft_wrap=True)
+            if now_s >= check_at_s and all(
+                process.unready != NO_RESPONSE_YET for process in pending
+            ):
+                check_at_s = now_s + _DEADLOCK_CHECK_S
+                if reason := check_deadlock():
                     raise CommandError(
                         f"{reason}. The processes that this command had started were stopped."
                     )
             time.sleep(_POLL_S)
 
 
-def wait_elsewhere(
-    nodes: Sequence[NodeSettings], rest: str, console: Console, *, members: bool = True
+def wait_for_remote_nodes(
+    nodes: Sequence[NodeSettings],
+    advice: str,
+    console: Console,
+    *,
+    wait_for_membership: bool = True,
 ) -> None:
     """Wait for nodes that an operator starts on other hosts, or that are being rebuilt there.
 
-    ``rest`` is the advice to print after an interruption or when progress stops.
+    ``advice`` is the advice to print after an interruption or when progress stops.
     """
-    far = [Starting(one.id, None, Path(), 0, partial(readiness, one)) for one in nodes]
-    with interruptible(rest):
-        late = wait_until_ready(far, _REMOTE_START_S, console, members=members, patiently=True)
-    if late:
-        raise CommandError(f"no progress while waiting for {awaited(late)}; {rest}.")
+    remote = [StartingProcess(node.id, None, Path(), 0, partial(readiness, node)) for node in nodes]
+    with interruptible(advice):
+        pending = wait_until_ready(
+            remote,
+            _REMOTE_START_S,
+            console,
+            wait_for_membership=wait_for_membership,
+            extend_on_progress=True,
+        )
+    if pending:
+        raise CommandError(f"no progress while waiting for {describe_pending(pending)}; {advice}.")

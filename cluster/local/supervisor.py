@@ -33,36 +33,38 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from cluster.config.nodefile import read_trust, write_trusted
-from cluster.config.topology import overridden, read_cluster_file
+from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError, UsageError
 from cluster.local import processes
-from cluster.local.vardir import VarDirectory, has_database
-from kvnode.views.cluster import EDGE
+from kvnode.config.clusterfile import apply_config_file, read_cluster_file
+from kvnode.config.nodefile import read_trust_bundle
+from kvnode.config.writing import write_credentials_file
+from kvnode.errors import ConfigError
+from kvnode.topology.settings import EDGE
 
 #: The first restart delay. It doubles up to the maximum, and is reset once the process has run for
 #: longer than that maximum.
-_AGAIN_S: Final = 2.0
+_RESTART_DELAY_MIN_S: Final = 2.0
 _RESTART_DELAY_MAX_S: Final = 60.0
 #: The polling interval for adopted processes, whose exit causes no SIGCHLD here.
 _POLL_S: Final = 1.0
-_STOPPING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
-_OTHERS: Final = (signal.SIGHUP, signal.SIGUSR1)
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+_FORWARDED_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1)
 #: Signals for log rotation and certificate reloads. They kill a process that has no handler yet.
-_FOR_NODES: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_NODE_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
 
 #: A child process, or an adopted one.
-Running = subprocess.Popen[bytes] | processes.Process
+SupervisedProcess = subprocess.Popen[bytes] | processes.Process
 
 
 @contextmanager
-def held_back() -> Iterator[None]:
+def node_signals_blocked() -> Iterator[None]:
     """Block these signals in nodes that start inside this context, until they have handlers.
 
     ``kvnode.process`` unblocks them.
     """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _FOR_NODES)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _NODE_SIGNALS)
     try:
         yield
     finally:
@@ -76,14 +78,14 @@ class Supervisor:
     #: Returns the names of the processes that should run now.
     wanted: Callable[[], Collection[str]]
     #: Starts or adopts a process, given its name and how its predecessor exited.
-    start: Callable[[str, str], Running]
+    start: Callable[[str, str], SupervisedProcess]
     #: Whether the supervisor keeps running when no process is wanted.
-    stays: bool = True
-    _running: dict[str, Running] = field(default_factory=dict)
+    keep_alive: bool = True
+    _running: dict[str, SupervisedProcess] = field(default_factory=dict)
     #: By process: how it exited, when it is due to restart, and its current restart delay.
-    _ended: dict[str, str] = field(default_factory=dict)
+    _last_exit: dict[str, str] = field(default_factory=dict)
     _due_s: dict[str, float] = field(default_factory=dict)
-    _pause_s: dict[str, float] = field(default_factory=dict)
+    _delay_s: dict[str, float] = field(default_factory=dict)
     _stopping: bool = False
     _failed: bool = False
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -94,28 +96,28 @@ class Supervisor:
         ``ready`` is called once the signal handlers are installed.
         """
         loop = asyncio.get_running_loop()
-        ends = sys.stderr.isatty() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
-        for number in (*_STOPPING, *_OTHERS):
-            stops = number in _STOPPING or (ends and number == signal.SIGHUP)
-            loop.add_signal_handler(number, self._pass_on, number, stops)
+        stops_on_hangup = sys.stderr.isatty() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
+        for number in (*_STOP_SIGNALS, *_FORWARDED_SIGNALS):
+            stops = number in _STOP_SIGNALS or (stops_on_hangup and number == signal.SIGHUP)
+            loop.add_signal_handler(number, self._forward_signal, number, stops)
         loop.add_signal_handler(signal.SIGCHLD, self._changed.set)
-        loop.add_signal_handler(signal.SIGUSR2, self._start_at_once)
+        loop.add_signal_handler(signal.SIGUSR2, self._skip_restart_delays)
         ready()
         while True:
             self._changed.clear()
-            self._look()
+            self._reap()
             wanted = () if self._stopping else self.wanted()
             self._start_due(wanted)
-            if not self._running and (self._stopping or not (wanted or self.stays)):
+            if not self._running and (self._stopping or not (wanted or self.keep_alive)):
                 return int(self._failed)
-            if not wanted and not self.stays and list(self._running) == [EDGE]:
+            if not wanted and not self.keep_alive and list(self._running) == [EDGE]:
                 # All nodes have exited and the load balancer's pid file is gone, perhaps with
                 # VAR/run.
                 self._running[EDGE].send_signal(signal.SIGTERM)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), self._pause(wanted))
+                await asyncio.wait_for(self._changed.wait(), self._next_timeout(wanted))
 
-    def _pass_on(self, number: int, stops: bool) -> None:
+    def _forward_signal(self, number: int, stops: bool) -> None:
         self._stopping |= stops
         # Send SIGINT instead, because SIGHUP only makes a node reopen its log file.
         hangs_up = stops and number == signal.SIGHUP
@@ -123,141 +125,158 @@ class Supervisor:
             process.send_signal(signal.SIGINT if hangs_up else number)
         self._changed.set()
 
-    def _start_at_once(self) -> None:
+    def _skip_restart_delays(self) -> None:
         """Restart wanted processes without a delay, because a command is waiting."""
-        self._look()
+        self._reap()
         self._due_s.clear()
-        self._pause_s.clear()
-        self._ended.clear()
+        self._delay_s.clear()
+        self._last_exit.clear()
         self._changed.set()
 
-    def _look(self) -> None:
+    def _reap(self) -> None:
         for name, process in list(self._running.items()):
             if (code := process.poll()) is not None:
                 del self._running[name]
                 self._failed = self._stopping and (self._failed or code != 0)
-                how = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
+                exit_status = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
                 if isinstance(process, processes.Process):
                     # Only a process's parent learns its exit status.
-                    how = "exit status unknown"
-                self._schedule_restart(name, how)
+                    exit_status = "exit status unknown"
+                self._schedule_restart(name, exit_status)
 
-    def _schedule_restart(self, name: str, how: str) -> None:
-        now_s, pause_s = time.monotonic(), 2 * self._pause_s.get(name, 0.0)
+    def _schedule_restart(self, name: str, exit_status: str) -> None:
+        now_s, delay_s = time.monotonic(), 2 * self._delay_s.get(name, 0.0)
         if now_s - self._due_s.get(name, now_s) > _RESTART_DELAY_MAX_S:
-            pause_s = 0.0
-        self._pause_s[name] = min(max(_AGAIN_S, pause_s), _RESTART_DELAY_MAX_S)
-        self._due_s[name] = now_s + self._pause_s[name]
-        self._ended[name] = how
+            delay_s = 0.0
+        self._delay_s[name] = min(max(_RESTART_DELAY_MIN_S, delay_s), _RESTART_DELAY_MAX_S)
+        self._due_s[name] = now_s + self._delay_s[name]
+        self._last_exit[name] = exit_status
 
     def _start_due(self, wanted: Collection[str]) -> None:
         for name in wanted:
             if name in self._running or self._due_s.get(name, 0.0) > time.monotonic():
                 continue
             try:
-                self._running[name] = self.start(name, self._ended.get(name, ""))
-            except (OSError, CommandError) as error:
+                self._running[name] = self.start(name, self._last_exit.get(name, ""))
+            except (OSError, CommandError, ConfigError) as error:
                 # Retry: memory or a disk may become available.
                 print(f"cannot start {name}: {error}", file=sys.stderr, flush=True)
                 self._schedule_restart(name, str(error))
 
-    def _pause(self, wanted: Collection[str]) -> float | None:
+    def _next_timeout(self, wanted: Collection[str]) -> float | None:
         """Return how long to wait for a signal, or None to wait indefinitely."""
         due_s = [self._due_s[name] for name in wanted if name not in self._running]
-        pauses_s = [max(0.0, due_s - time.monotonic()) for due_s in due_s]
-        if any(isinstance(one, processes.Process) for one in self._running.values()):
-            pauses_s.append(_POLL_S)
-        return min(pauses_s, default=None)
+        delays_s = [max(0.0, due_s - time.monotonic()) for due_s in due_s]
+        if any(isinstance(process, processes.Process) for process in self._running.values()):
+            delays_s.append(_POLL_S)
+        return min(delays_s, default=None)
 
 
-def restarted(name: str, how: str) -> str:
+def restart_log_line(name: str, exit_status: str) -> str:
     """Return the log line for a restart, including how the process exited."""
-    told = {
+    event = {
         "event": "process.restarted",
         "level": "warning",
         "timestamp": datetime.now(UTC).isoformat(),
-        "detail": f"{name} exited or was killed ({how}), and is being restarted",
+        "detail": f"{name} exited or was killed ({exit_status}), and is being restarted",
     }
-    return f"{json.dumps(told)}\n"
+    return f"{json.dumps(event)}\n"
 
 
-def _start(var: VarDirectory, name: str, ended: str) -> Running:
+def _start(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProcess:
     """Start or adopt a process of a local cluster, and write its pid file."""
-    if (found := processes.find(var, name)) is not None:
-        return found
+    if (existing := processes.find(var, name)) is not None:
+        return existing
     log = var.log_file(name)
-    if ended:
+    if last_exit:
         with suppress(OSError), log.open("a", encoding="utf-8") as file:
-            file.write(restarted(name, ended))
+            file.write(restart_log_line(name, last_exit))
     if name == EDGE:
         # Imported on demand, because it is slow to import and few clusters use it.
         from cluster.local.balancer import edge_command  # noqa: PLC0415
 
         child = processes.spawn(edge_command(var), log)
     else:
-        with held_back():
+        with node_signals_blocked():
             child = processes.spawn(processes.run_command(var, name), log)
     try:
         # Do not create the file: if a command has just removed it, the process must stop.
-        noted = var.pid_file(name).open("r+b", buffering=0)
+        pid_file = var.pid_file(name).open("r+b", buffering=0)
     except OSError:
         child.kill()
         return child
     # This fails on a full disk. The node is then found by its database lock.
-    with noted, suppress(OSError):
-        noted.write(f"{child.pid}\n".encode())
-        noted.truncate()
+    with pid_file, suppress(OSError):
+        pid_file.write(f"{child.pid}\n".encode())
+        pid_file.truncate()
     return child
 
 
-def supervise(var: VarDirectory, *, stays: bool) -> int:
-    """Supervise a local cluster, and return the exit code. ``stays``: even with no processes."""
+def supervise(var: ClusterDirectory, *, stays: bool) -> int:
+    """Supervise a local cluster, and return the exit code.
+
+    With ``keep_alive``, the supervisor keeps running when no process is wanted.
+    """
     with var.supervisor_lock.open("ab") as lock:
 
-        def take() -> None:
+        def acquire_lock() -> None:
             try:
                 fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
                 raise UsageError(f"{lock.name} is locked by another supervisor.") from error
 
-        return asyncio.run(Supervisor(var.wanted, partial(_start, var), stays=stays).run(take))
+        return asyncio.run(
+            Supervisor(var.wanted_processes, partial(_start, var), keep_alive=stays).run(
+                acquire_lock
+            )
+        )
 
 
 def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
     """Run a host's nodes and return the exit code. With a single node, exec it instead."""
-    settings, trust = read_cluster_file(file), read_trust(file)
-    if trust is None or trust.credentials[0].kind != "node":
+    settings, bundle = read_cluster_file(file), read_trust_bundle(file)
+    if bundle is None or bundle.credentials[0].kind != "node":
         raise UsageError(
             f"{file} is not a node file. `stele cluster new` creates one for each host; to run a "
             "whole cluster on this machine, use `stele up`."
         )
     if config is not None:
-        write_trusted(file, overridden(settings, config), trust)
+        write_credentials_file(file, apply_config_file(settings, config), bundle)
     nodes = {
-        one.name: ("--node", one.name, "--directory", str((directory / one.name).resolve()))
-        for one in trust.credentials
+        credentials.name: (
+            "--node",
+            credentials.name,
+            "--directory",
+            str((directory / credentials.name).resolve()),
+        )
+        for credentials in bundle.credentials
     }
-    which = ("--cluster-file", str(file.resolve()))
+    file_arguments = ("--cluster-file", str(file.resolve()))
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     new = [
-        word for name, its in nodes.items() if not has_database(directory / name) for word in its
+        word
+        for name, arguments in nodes.items()
+        if not has_database(directory / name)
+        for word in arguments
     ]
     # The subprocess reports its errors on stderr, as the nodes do.
-    if new and (code := subprocess.call(processes.python("kvnode.storage", *which, *new))):  # noqa: S603
+    create = processes.python_command("kvnode.storage", *file_arguments, *new)
+    if new and (code := subprocess.call(create)):  # noqa: S603
         return code
     commands = {
-        name: processes.python("kvnode", "run", *which, *its) for name, its in nodes.items()
+        name: processes.python_command("kvnode", "run", *file_arguments, *arguments)
+        for name, arguments in nodes.items()
     }
     if len(commands) == 1:
         (command,) = commands.values()
-        with held_back():
+        with node_signals_blocked():
             os.execv(command[0], command)  # noqa: S606 (this interpreter)
 
-    def start(name: str, ended: str) -> subprocess.Popen[bytes]:
-        if ended:
-            sys.stderr.write(restarted(name, ended))
+    def start(name: str, last_exit: str) -> subprocess.Popen[bytes]:
+        if last_exit:
+            sys.stderr.write(restart_log_line(name, last_exit))
         # Use a separate process group, or Ctrl-C in a terminal would reach the node twice.
-        with held_back():
+        with node_signals_blocked():
             return subprocess.Popen(commands[name], process_group=0)  # noqa: S603 (the same)
 
     return asyncio.run(Supervisor(lambda: commands, start).run())
@@ -265,6 +284,6 @@ def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
 
 if __name__ == "__main__":
     try:
-        sys.exit(supervise(VarDirectory(Path(sys.argv[1])), stays=False))
-    except CommandError as told:
+        sys.exit(supervise(ClusterDirectory(Path(sys.argv[1])), stays=False))
+    except (CommandError, ConfigError) as told:
         sys.exit(str(told))

@@ -18,24 +18,23 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cluster.errors import CommandError
-from cluster.local import admin, processes
-from cluster.local.admin import (
-    MANY,
-    AnotherCluster,
-    Answers,
-    Ask,
-    Barred,
-    NoAnswer,
+from cluster.admin import findings, routes
+from cluster.admin.api import AccessDenied, NoResponse, Request, WrongCluster
+from cluster.admin.fanout import (
+    LARGE_CLUSTER_NODES,
+    Responses,
     Unreachable,
-    at_once,
-    node_status,
-    unreachable,
+    map_in_threads,
+    unreachable_error,
 )
+from cluster.admin.routes import node_status
+from cluster.directory import ClusterDirectory, has_database
+from cluster.errors import CommandError
+from cluster.local import processes
 from cluster.local.processes import OutOfReach
-from cluster.local.vardir import VarDirectory, has_database, shown_path
-from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.cluster import EDGE, EdgeView, NodeState, NodeView, answered, gone_regions
+from kvnode.config.commands import quote_path
+from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
+from kvnode.views.cluster import EdgeView, NodeState, NodeView, answered, gone_regions
 from kvnode.views.doctor import APART_S, Owners, diagnose
 from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
@@ -51,64 +50,69 @@ class ClusterState(Enum):
     UNREACHABLE = 3
 
 
-def look(
-    var: VarDirectory, nodes: Sequence[NodeSettings], *, whole: bool = False
+def query_nodes(
+    var: ClusterDirectory, nodes: Sequence[NodeSettings], *, full: bool = False
 ) -> list[NodeView]:
-    """Fetch every node's status. ``whole`` requests full member lists even in a large cluster.
+    """Fetch every node's status. ``full`` requests full member lists even in a large cluster.
 
     Raises Unreachable if another cluster occupies all the nodes' ports.
     """
-    reasons: list[NoAnswer] = []
-    brief = len(nodes) > MANY and not whole
-    ask = partial(node_status, brief=brief)
-    views = at_once(lambda node: _look(var, node, ask, reasons), nodes)
-    if any(isinstance(one, AnotherCluster) for one in reasons) and len(reasons) == len(nodes):
-        raise unreachable(nodes, *reasons)
+    reasons: list[NoResponse] = []
+    brief = len(nodes) > LARGE_CLUSTER_NODES and not full
+    request = partial(node_status, brief=brief)
+    views = map_in_threads(lambda node: _query_node(var, node, request, reasons), nodes)
+    if any(isinstance(reason, WrongCluster) for reason in reasons) and len(reasons) == len(nodes):
+        raise unreachable_error(nodes, *reasons)
     if brief:
         # One node per region provides the full member list.
         with suppress(Unreachable):
-            told = Answers(_best_informed(views), node_status).given
-            views = [replace(view, status=told.get(view.node.id, view.status)) for view in views]
-    ids, gone = members(views), gone_regions(views)
+            full_statuses = Responses(_nodes_with_newest_ring(views), node_status).received
+            views = [
+                replace(view, status=full_statuses.get(view.node.id, view.status)) for view in views
+            ]
+    ids, gone = members_by_region(views), gone_regions(views)
     return [_with_peer_reports(view, views, ids, gone) for view in views]
 
 
-def _best_informed(views: Sequence[NodeView]) -> list[NodeSettings]:
+def _nodes_with_newest_ring(views: Sequence[NodeView]) -> list[NodeSettings]:
     """Return one node of each region that has the region's newest ring."""
-    answering = [(view.status.ring.epoch, view.node) for view in views[::-1] if view.status]
-    newest_last = sorted(answering, key=itemgetter(0))
+    responding = [(view.status.ring.epoch, view.node) for view in views[::-1] if view.status]
+    newest_last = sorted(responding, key=itemgetter(0))
     return list({node.region: node for _, node in newest_last}.values())
 
 
-def _look(
-    var: VarDirectory, node: NodeSettings, ask: Ask[NodeStatus], reasons: list[NoAnswer]
+def _query_node(
+    var: ClusterDirectory,
+    node: NodeSettings,
+    request: Request[NodeStatus],
+    reasons: list[NoResponse],
 ) -> NodeView:
-    process, unseen = None, ""
+    process, process_error = None, ""
     try:
         process = processes.find(var, node.id)
     except OutOfReach as error:
-        unseen = str(error).rstrip(".")
+        process_error = str(error).rstrip(".")
     try:
-        status = ask(node, _TIMEOUT_S)
-    except NoAnswer as error:
+        status = request(node, _TIMEOUT_S)
+    except NoResponse as error:
         reasons.append(error)
-        name, why = node.id, str(error)
-        trouble = admin.trouble(node, error.__cause__)
-        if isinstance(error, Barred):
+        name, reason = node.id, str(error)
+        trouble = findings.connection_finding(node, error.__cause__)
+        if isinstance(error, AccessDenied):
             trouble = found("barred", name, why=error.reason)
-        elif isinstance(error, AnotherCluster):
-            trouble = found("taken", name, why=why)
-        elif unseen:
-            trouble = found("silent", name, why=unseen)
+        elif isinstance(error, WrongCluster):
+            trouble = found("taken", name, why=reason)
+        elif process_error:
+            trouble = found("silent", name, why=process_error)
         elif process:
-            trouble = found("hangs", name, why=why, log=shown_path(var.log_file(name)))
+            trouble = found("hangs", name, why=reason, log=quote_path(var.log_file(name)))
         elif (var.root / "run").is_dir():
             # The node belongs on this host, and has no process.
             trouble = found("down", name)
         is_down = trouble.code in ("down", "taken")
         state = NodeState.DOWN if is_down else NodeState.SILENT
         return NodeView(node, state, None, trouble, process)
-    if process is not None and processes.holder(process.place / "LOCK") != process.pid:
+    if process is not None and processes.lock_holder(process.path / "LOCK") != process.pid:
         return NodeView(node, NodeState.NOT_READY, status, found("removed", node.id), process)
     return answered(node, status, process)
 
@@ -139,31 +143,31 @@ def _with_peer_reports(
     return view
 
 
-def members(views: Sequence[NodeView]) -> dict[str, list[str]]:
+def members_by_region(views: Sequence[NodeView]) -> dict[str, list[str]]:
     """Return the ids of each region's members, according to the newest layout."""
     layouts = [view.status.layout for view in views if view.status and view.status.layout]
     newest = {
         region: max(
-            (one.regions[region] for one in layouts if region in one.regions),
+            (view.regions[region] for view in layouts if region in view.regions),
             key=lambda known: (known.epoch, len(known.members)),
         )
-        for region in dict.fromkeys(region for one in layouts for region in one.regions)
+        for region in dict.fromkeys(region for view in layouts for region in view.regions)
     }
     return {region: layout.ids for region, layout in newest.items()}
 
 
-def unnamed(nodes: Sequence[NodeView]) -> list[str]:
+def unlisted_members(nodes: Sequence[NodeView]) -> list[str]:
     """Return the members that joined after the cluster file was written."""
     names, gone = {view.node.id for view in nodes}, gone_regions(nodes)
     return [
         name
-        for region, ids in members(nodes).items()
+        for region, ids in members_by_region(nodes).items()
         for name in ids
         if name not in names and region not in gone
     ]
 
 
-def judge(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
+def overall_state(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
     """Return the overall state of the cluster.
 
     It is OK only if every member is ready, has no warnings and considers all others alive, and if
@@ -176,7 +180,7 @@ def judge(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
         and view.status.ready
         and not view.status.warnings
         and view.trouble is None
-        and not doubted(view)
+        and not suspected_members(view)
         for view in views
         if view.state is not NodeState.OUTSIDE
     )
@@ -184,7 +188,7 @@ def judge(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
     return ClusterState.OK if is_healthy else ClusterState.DEGRADED
 
 
-def doubted(view: NodeView) -> list[str]:
+def suspected_members(view: NodeView) -> list[str]:
     """Return a label such as ``a2 dead`` for each member that a node suspects or cannot reach."""
     members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
     return [
@@ -194,34 +198,39 @@ def doubted(view: NodeView) -> list[str]:
     ]
 
 
-def examine(
-    var: VarDirectory,
+def collect_findings(
+    var: ClusterDirectory,
     settings: ClusterSettings,
     views: Sequence[NodeView],
     edge: EdgeView | None = None,
-    besides: Sequence[Finding] = (),
+    extra_findings: Sequence[Finding] = (),
 ) -> list[Finding]:
     """Return all findings, worst first: about nodes, links between them, and local disks."""
     any_fenced = any(view.status and view.status.fenced for view in views)
-    owners = _owners(settings, views) if any_fenced else None
-    return diagnose(settings, views, owners, [*besides, *_disks(var, views), *_edge(edge, views)])
+    owners = _replicas_by_region(settings, views) if any_fenced else None
+    return diagnose(
+        settings,
+        views,
+        owners,
+        [*extra_findings, *_disk_findings(var, views), *_edge_findings(edge, views)],
+    )
 
 
-def _owners(settings: ClusterSettings, views: Sequence[NodeView]) -> dict[str, Owners]:
+def _replicas_by_region(settings: ClusterSettings, views: Sequence[NodeView]) -> dict[str, Owners]:
     try:
-        rings = list(Answers(_best_informed(views), admin.ring).given.values())
+        rings = list(Responses(_nodes_with_newest_ring(views), routes.ring).received.values())
     except Unreachable:
         return {}
-    return {region: ring_of(region, rings).owners for region in settings.region_names}
+    return {region: newest_ring(region, rings).owners for region in settings.region_names}
 
 
-def ring_of(region: str, rings: Sequence[RingView]) -> RegionRing:
+def newest_ring(region: str, rings: Sequence[RingView]) -> RegionRing:
     """Return a region's newest ring, preferring the reports of the region's own nodes."""
-    seen = [(one.all_regions[region], one.region == region) for one in rings]
-    return max(seen, key=lambda its: (its[1], its[0].epoch))[0]
+    candidates = [(view.all_regions[region], view.region == region) for view in rings]
+    return max(candidates, key=lambda candidate: (candidate[1], candidate[0].epoch))[0]
 
 
-def _edge(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator[Finding]:
+def _edge_findings(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator[Finding]:
     if edge is None:
         return
     ready = [view.node.id for view in views if view.state is NodeState.READY]
@@ -233,7 +242,7 @@ def _edge(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator[Finding]
         yield found("edge-skips", EDGE, severity=severity, others=skipped)
 
 
-def _disks(var: VarDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
+def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
     """Yield findings for local databases that are missing or were set aside."""
     # Check for ``run``, because ``nodes`` may have disappeared with an unmounted disk.
     if not (var.root / "run").is_dir():
@@ -245,35 +254,42 @@ def _disks(var: VarDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
     }
     if lost and len(lost) == len(views):
         places = list(lost.values())
-        yield found("no-databases", *lost, directory=places, root=shown_path(var.root))
+        yield found("no-databases", *lost, directory=places, root=quote_path(var.root))
     else:
         yield from (found("no-database", name, directory=at) for name, at in lost.items())
     is_served = any(view.state is NodeState.READY for view in views)
     for view in views:
         name = view.node.id
-        if kept := processes.recoverable(var, name):
+        if recoverable := processes.recoverable_databases(var, name):
             severity = None if is_served else Severity.CRITICAL
-            yield found("recoverable", name, severity=severity, directory=list(kept))
-        elif old := [*sorted(var.node_directory(name).glob("damaged-*")), *var.replaced(name)]:
+            yield found("recoverable", name, severity=severity, directory=list(recoverable))
+        elif old := [
+            *sorted(var.node_directory(name).glob("damaged-*")),
+            *var.replaced_directories(name),
+        ]:
             yield found("aside", name, directory=list(map(str, old)))
 
 
-def standstill(var: VarDirectory, settings: ClusterSettings) -> str:
+def deadlock_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
     """Return why running nodes can never become ready, with the fix; "" if they can."""
-    findings = examine(var, settings, look(var, settings.node))
-    if not any(one.code.startswith("copies-") for one in findings):
+    findings = collect_findings(var, settings, query_nodes(var, settings.node))
+    if not any(finding.code.startswith("copies-") for finding in findings):
         return ""
     # Recovery comes first, because `stele trust` would abandon the recoverable data.
     return _first_message(var, findings, "recoverable") or _first_message(var, findings, "copies-")
 
 
-def refuse_missing(var: VarDirectory, settings: ClusterSettings, names: Sequence[str]) -> None:
+def check_databases_exist(
+    var: ClusterDirectory, settings: ClusterSettings, names: Sequence[str]
+) -> None:
     """Raise CommandError if one of these nodes has lost its disk, or another cluster runs here."""
-    missing = _disks(var, look(var, settings.node))
-    of_these = (one for one in missing if not {*names}.isdisjoint(one.nodes))
-    if reason := _first_message(var, of_these, "no-database"):
+    missing = _disk_findings(var, query_nodes(var, settings.node))
+    relevant = (finding for finding in missing if not {*names}.isdisjoint(finding.nodes))
+    if reason := _first_message(var, relevant, "no-database"):
         raise CommandError(f"{reason}.")
 
 
-def _first_message(var: VarDirectory, findings: Iterable[Finding], code: str) -> str:
-    return next((str(describe(one, var)) for one in findings if one.code.startswith(code)), "")
+def _first_message(var: ClusterDirectory, findings: Iterable[Finding], code: str) -> str:
+    return next(
+        (str(describe(finding, var)) for finding in findings if finding.code.startswith(code)), ""
+    )

@@ -8,7 +8,7 @@
     tokens.py         the cluster's own tokens, and the claims that all tokens have
     provider.py       the tokens of an identity provider
 
-``cluster.config.nodefile`` stores certificates and keys in node and operator files. A cluster
+``kvnode.config.nodefile`` stores certificates and keys in node and operator files. A cluster
 without them has no authentication, and listens on loopback.
 
 Invariant: a peer's identity comes from its certificate, never from its address or its claims.

@@ -10,14 +10,13 @@ import json
 import sys
 from pathlib import Path
 
-from cluster.commands.streams import attach
-from cluster.config.topology import node_named, read_cluster_file
-from cluster.errors import UsageError
-from kvnode.errors import CannotStart
+from kvnode.config.clusterfile import find_node, read_cluster_file
+from kvnode.errors import CannotStart, ConfigError
 from kvnode.storage.commit import Changes
 from kvnode.storage.database import create_database
 from kvnode.storage.identity import Identity, Replaced
 from kvnode.storage.keys import IDENTITY_KEY, REPLACED_KEY
+from kvnode.streams import protect_standard_streams
 from kvnode.system import SystemClock
 
 
@@ -73,7 +72,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
 def _create(arguments: argparse.Namespace) -> None:
     settings = read_cluster_file(arguments.cluster_file)
     for name, directory in zip(arguments.nodes, arguments.directories, strict=True):
-        node = node_named(settings, name)
+        node = find_node(settings, name)
         identity = Identity.new(settings, node.id)
         rows: Changes = {IDENTITY_KEY: identity.encode()}
         if arguments.replace:
@@ -96,7 +95,7 @@ def _take_back(arguments: argparse.Namespace) -> None:
     from kvnode.storage.recovery.replacement import replace_if_corrupt, truncate_torn_writes  # noqa: PLC0415
 
     settings = read_cluster_file(arguments.cluster_file)
-    node, directory = node_named(settings, arguments.node), arguments.directory
+    node, directory = find_node(settings, arguments.node), arguments.directory
     identity = Identity.new(settings, node.id)
     truncate_torn_writes(directory, synced=settings.storage.fsync == "always")
     replace_if_corrupt(directory, identity, SystemClock().wall_ms())
@@ -105,11 +104,11 @@ def _take_back(arguments: argparse.Namespace) -> None:
 
 def main() -> int:
     """Run the command, and return the exit code: 0, or 1 after logging the error."""
-    attach()
+    protect_standard_streams()
     arguments = _arguments(sys.argv[1:])
     try:
         (arguments.act or _create)(arguments)
-    except (CannotStart, UsageError, OSError) as error:
+    except (CannotStart, ConfigError, OSError) as error:
         from kvnode.log import process_log  # noqa: PLC0415
 
         process_log(node=arguments.node).error("node.refused", detail=str(error))

@@ -1,8 +1,8 @@
 """The cluster's settings: one class for each table of the cluster file.
 
-Each setting is documented in ``cluster.config.clusterfile``, which writes those texts into every
+Each setting is documented in ``kvnode.config.template``, which writes those texts into every
 new file. Names end in their units, and defaults favour safety over speed.
-``cluster.config.topology`` reads and validates a file, and reports unknown keys and out-of-range
+``kvnode.config.clusterfile`` reads and validates a file, and reports unknown keys and out-of-range
 values by name.
 """
 
@@ -18,6 +18,8 @@ from kvnode.topology.ids import NodeId
 
 #: The limit for all regions together. A single region may have all of these nodes.
 NODES_MAX: Final = 1000
+#: The name of the load balancer among the processes of a local cluster. No node may have it.
+EDGE: Final = "edge"
 REGIONS_MAX: Final = 8
 PARTITIONS_MAX: Final = 4096
 WEIGHT_MAX: Final = 1000
@@ -232,7 +234,7 @@ class ClusterSettings(_Table, frozen=True, kw_only=True):
     #: 32 hexadecimal digits, generated once. Nodes and directories of another cluster are rejected.
     cluster_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
     #: Whether links use TLS, and clients and operators must authenticate. Each node then needs
-    #: credentials (``cluster.config.nodefile``).
+    #: credentials (``kvnode.config.nodefile``).
     secure: bool = False
     #: Whether nodes without ``secure`` may listen on addresses other than loopback.
     insecure: bool = False

@@ -21,8 +21,6 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.findings import Finding, Severity, found
 from kvnode.views.nodes import DrainState, NodeStatus, RegionSeen
 
-#: The load balancer's name among the processes of a local cluster. No node may use this name.
-EDGE: Final = "edge"
 #: Replication lag above this is reported. A large region takes a few seconds to agree on its
 #: watermark (``kvnode.services.regions.watermark_tree``).
 BEHIND_S: Final = 15.0

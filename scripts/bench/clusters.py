@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from cluster.config.nodefile import read_trust
-from cluster.config.topology import read_cluster_file
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import read_trust_bundle
 from kvnode.security.contexts import client_context
 from kvnode.security.tokens import Grant, Scope, Signer
-from kvnode.views.cluster import EDGE
+from kvnode.topology.settings import EDGE
 from scripts.bench.kinds import KEY_PREFIX, TOKENS
 from scripts.bench.load import Endpoint
 from scripts.bench.requests import Material
@@ -158,7 +158,7 @@ class SecureStele(Stele):
                 f"the secure cluster is not ready: {error}\n{status.stdout}{status.stderr}{logged}"
             ) from error
         host_file = self.directory / "prod" / "a1.stele"
-        trust = read_trust(host_file)
+        trust = read_trust_bundle(host_file)
         assert trust is not None, "a node file has a trust section"
         self.tls = client_context(trust.authority)
         # Signed here, because `stele token new` takes most of a second for each token.

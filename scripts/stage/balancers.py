@@ -13,10 +13,10 @@ from typing import Final
 
 import msgspec
 
+from cluster.admin.api import NoResponse
 from cluster.edge.envoy import envoy_configuration
 from cluster.edge.haproxy import haproxy_configuration
 from cluster.edge.policy import READY_PATH, SecureEdge, cluster_of
-from cluster.local.admin import NoAnswer
 from cluster.local.balancer import edge_url, envoy_command, find_envoy, nodes_in_rotation
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import ClusterError, LocalCluster, call, wait_until
@@ -42,7 +42,7 @@ class Balancer(msgspec.Struct, frozen=True):
             if self.name == ENVOY:
                 return nodes_in_rotation(self.settings)
             return _haproxy_rotation(self.settings)
-        except (NoAnswer, OSError, http.client.HTTPException):
+        except (NoResponse, OSError, http.client.HTTPException):
             return []
 
     def is_responding(self) -> bool:

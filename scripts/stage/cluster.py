@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from cluster.directory import ClusterDirectory
 from cluster.local import processes, startup
-from cluster.local.vardir import VarDirectory
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.processes import kill_all_under
 
@@ -81,7 +81,7 @@ class LocalCluster:
     ) -> None:
         assert 1 <= nodes <= NODES_MAX
         self.directory = directory
-        self.var = VarDirectory(directory / "var")
+        self.var = ClusterDirectory(directory / "var")
         #: Nodes by region.
         self.regions = {
             region: [f"{region}{number}" for number in range(1, nodes + 1)]
@@ -173,12 +173,14 @@ class LocalCluster:
 
     def kill(self, *nodes: str) -> None:
         """Send SIGKILL, as ``stele stop --kill`` does, and wait until the processes have exited."""
-        if missing := {*nodes}.difference(processes.stop(self.var, nodes, 0.0, by=signal.SIGKILL)):
+        if missing := {*nodes}.difference(
+            processes.stop(self.var, nodes, 0.0, stop_signal=signal.SIGKILL)
+        ):
             raise ClusterError(f"{', '.join(missing)} is not running\n{self.logs()}")
 
     def stop(self, *nodes: str) -> None:
         """Stop nodes gracefully, as ``stele stop`` does, and wait until they have exited."""
-        hung = processes.stop(self.var, nodes, _STOP_TIMEOUT_S, by=signal.SIGTERM)
+        hung = processes.stop(self.var, nodes, _STOP_TIMEOUT_S, stop_signal=signal.SIGTERM)
         if names := [node for node, is_hung in hung.items() if is_hung]:
             raise ClusterError(f"{', '.join(names)} did not stop after SIGTERM\n{self.logs()}")
 
@@ -200,7 +202,7 @@ class LocalCluster:
 
     def initialise(self, node: str) -> None:
         """Create an empty database for a node whose data directory was deleted."""
-        self._run(processes.make_command(self.var, [node], self.var.cluster_file), 0)
+        self._run(processes.storage_command(self.var, [node], self.var.cluster_file), 0)
 
     def close(self) -> None:
         """Kill all processes and release the ports. The files are kept for debugging."""

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from cluster.local.processes import last_words
+from cluster.local.processes import last_log_message
 from scripts.stage.cluster import ClusterError, LocalCluster, wait_until
 from scripts.stage.disks import fill
 from scripts.stage.proxied import ProxiedCluster
@@ -144,7 +144,7 @@ class Faults:
         with suppress(OSError, ValueError):
             return bool(self._cluster.status(node))
         if node not in self._cluster.running():
-            reason = last_words(self._cluster.var.log_file(node), 0)
+            reason = last_log_message(self._cluster.var.log_file(node), 0)
             raise ClusterError(f"{node} exited during start-up: {reason}")
         return False
 

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from cluster.local.processes import command_of
+from cluster.local.processes import command_line
 
 
 def process_table() -> Iterator[tuple[int, list[bytes]]]:
     """Yield the id and the command-line arguments of each process."""
     for entry in Path("/proc").glob("[0-9]*"):
-        yield int(entry.name), command_of(int(entry.name))
+        yield int(entry.name), command_line(int(entry.name))
 
 
 def kill_all_under(directory: Path) -> None:

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import msgspec
 
-from cluster.config.clusterfile import render_cluster_file
-from cluster.config.topology import plan_cluster
 from cluster.local import processes, startup
+from cluster.planner import plan_cluster
+from kvnode.config.template import render_cluster_file
 from kvnode.topology.settings import ClusterSettings
 from scripts.stage.cluster import LocalCluster
 from scripts.stage.proxy import Network
@@ -50,7 +50,7 @@ class ProxiedCluster(LocalCluster):
             port_base=self.port_base,
             config=self._config,
         )
-        with self.var.locked(make=True):
+        with self.var.locked(create=True):
             self.var.create(
                 self.settings,
                 lambda file: startup.initialise_nodes(self.var, self.settings.node, file),

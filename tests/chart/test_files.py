@@ -8,11 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.config.nodefile import read_trust
-from cluster.config.topology import read_cluster_file
-from cluster.errors import UsageError
 from cluster.hosts.files import create
-from cluster.hosts.plan import plan, read_place
+from cluster.hosts.plan import parse_host_spec, plan
 from deploy.helm.stele_chart import cli
 from deploy.helm.stele_chart.errors import Blocked
 from deploy.helm.stele_chart.release import Release, ordinal_of, zone_name
@@ -20,6 +17,9 @@ from deploy.helm.stele_chart.settings import to_toml
 from deploy.helm.stele_chart.startup import write_node_file
 from deploy.helm.stele_chart.state import Cluster, State, check_can_create
 from deploy.helm.stele_chart.store import Store
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import read_trust_bundle
+from kvnode.errors import ConfigError
 
 PROD = Release("docs", "prod", instance="docs")
 DRILL = replace(PROD, namespace="drill")
@@ -30,7 +30,7 @@ IDLE = {"http": {"idle_timeout_s": 80}}
 def files(tmp_path_factory):
     """The Secret of PROD, as the first chart version wrote it."""
     root = tmp_path_factory.mktemp("chart") / "docs"
-    settings, hosts = plan("ab" * 16, [read_place(PROD.place(n, "z")) for n in range(3)])
+    settings, hosts = plan("ab" * 16, [parse_host_spec(PROD.place(n, "z")) for n in range(3)])
     create(root, settings, hosts, "cd" * 32)
     return {path.name: path.read_text() for path in root.iterdir()}
 
@@ -117,7 +117,7 @@ def start(files, tmp_path, monkeypatch):
     def config_check(words, _):
         try:
             read_cluster_file(tmp_path / words[-1])
-        except UsageError as error:
+        except ConfigError as error:
             return "", str(error)
         return "", ""
 
@@ -127,7 +127,7 @@ def start(files, tmp_path, monkeypatch):
     def start(config, accepted=("http.idle_timeout_s",)):
         path = tmp_path / "node.stele"
         problem = write_node_file(replace(PROD, config=config), base, accepted, path)
-        assert read_trust(path).credentials[0].name == "docs-0"
+        assert read_trust_bundle(path).credentials[0].name == "docs-0"
         return problem, read_cluster_file(path)
 
     return start
@@ -181,7 +181,7 @@ def test_toml_round_trips(table):
 @pytest.mark.parametrize("machine", ["eu-west-1a", "ip-10-0-0-1.ec2.internal", "M" * 63])
 def test_any_release_and_machine_name_gives_a_valid_node(name, machine):
     release = replace(PROD, name=name)
-    settings, _ = plan("ab" * 16, [read_place(release.place(12, zone_name(machine)))])
+    settings, _ = plan("ab" * 16, [parse_host_spec(release.place(12, zone_name(machine)))])
     assert ordinal_of(settings.node[0].id) == 12
     assert zone_name("eu-west-1a") == "eu-west-1a"
     assert zone_name("a.b") != zone_name("a_b")

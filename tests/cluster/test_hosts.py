@@ -17,12 +17,13 @@ from typing import Any
 import pytest
 from playwright.sync_api import expect
 
+from cluster.admin import api, routes
 from cluster.backup.reading import open_backup, unpack
-from cluster.config.nodefile import Trust, write_trusted
+from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
-from cluster.local import admin
-from cluster.local.survey import ClusterState, judge, look
-from cluster.local.vardir import VarDirectory
+from cluster.local.survey import ClusterState, overall_state, query_nodes
+from kvnode.config.nodefile import TrustBundle
+from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import Authority
 from kvnode.security.tokens import Grant, Scope, Signer
 from scripts.browser import chromium, find_chromium, open_page
@@ -48,8 +49,8 @@ class Hosts:
         nodes = [word for name, at in PLACES.items() for word in ("--node", f"{name}={at}")]
         port = str(self.port_base + 101)
         self.stele("cluster", "new", "prod", *nodes, "--port-base", port, "--config", str(config))
-        self.var = VarDirectory(self.prod)
-        self.signing = ClusterFiles(self.var).signing()
+        self.var = ClusterDirectory(self.prod)
+        self.signing = ClusterFiles(self.var).signing_key()
         self.trust = ssl.create_default_context(cafile=self.prod / "ca.crt")
 
     @property
@@ -88,12 +89,12 @@ class Hosts:
         for node in nodes:
             # One after the other, for questions to those that run would slow down the others.
             wait_until(partial(self._answers, node))
-        wait_until(lambda: judge(look(self.var, nodes), None) is ClusterState.OK)
+        wait_until(lambda: overall_state(query_nodes(self.var, nodes), None) is ClusterState.OK)
 
     def _answers(self, node):
         try:
-            return admin.readiness(node, 5.0).ready
-        except admin.NoAnswer:
+            return routes.readiness(node, 5.0).ready
+        except api.NoResponse:
             return False
 
     def token(self, *scopes, tenant=""):
@@ -167,8 +168,8 @@ def test_a_document_that_one_node_took_is_on_all_and_with_a_service(hosts):
     authority = Authority(hosts.signing.certificate, hosts.signing.key)
     cluster_id, now_s = hosts.nodes[0].cluster_id, time.time()
     own = authority.credentials("service", cluster_id, "web", ["127.0.0.1"], now_s=now_s)
-    trust = Trust(hosts.signing.certificate, (own,), hosts.signing.secret)
-    write_trusted(hosts.root / "web.stele", hosts.var.settings(), trust)
+    trust = TrustBundle(hosts.signing.certificate, (own,), hosts.signing.secret)
+    write_credentials_file(hosts.root / "web.stele", hosts.var.settings(), trust)
     port, ops_port = hosts.port_base + 109, hosts.port_base + 2109
     ports = ("--port", str(port), "--ops-port", str(ops_port))
     hosts.run("web", "docservice", "--cluster-file", hosts.root / "web.stele", *ports)
@@ -222,7 +223,7 @@ def test_certificates_are_renewed_under_running_connections(hosts):
         assert number() != first
         assert ask(connection, "GET", "/documents/none", bearer=bearer)[0] == 400
     assert (hosts.prod / "operator.stele").read_text() != operators
-    with admin.answering(node, "/metrics", 30.0) as answer:
+    with api.open_response(node, "/metrics", 30.0) as answer:
         name = 'stele_certificate_expires_timestamp_seconds{certificate="node"}'
         assert name in answer.read().decode()
     file.write_text(before)

@@ -86,7 +86,7 @@ def test_down_keeps_the_documents_and_up_serves_them_again(single):
     """After a reboot the pid in a file may be anyone's, who is left alone: here this test's own."""
     created = call("POST", f"{single.http_url('a1')}/documents?w=all", {"content": "kept"})
     single.stele("down")
-    assert (single.running(), single.var.wanted()) == ({}, [])
+    assert (single.running(), single.var.wanted_processes()) == ({}, [])
     assert "no node is running" in single.stele("down").stdout
     single.var.pid_file("a1").write_text(f"{os.getpid()}\n")
     single.up()
@@ -239,10 +239,10 @@ def test_a_first_up_that_was_interrupted_leaves_nothing_running_and_the_next_one
 
 
 def _kill_supervisor(cluster):
-    supervisor = processes.holder(cluster.var.supervisor_lock)
+    supervisor = processes.lock_holder(cluster.var.supervisor_lock)
     assert supervisor
     os.kill(supervisor, signal.SIGKILL)
-    wait_until(lambda: not processes.holder(cluster.var.supervisor_lock))
+    wait_until(lambda: not processes.lock_holder(cluster.var.supervisor_lock))
 
 
 def test_a_node_that_ends_by_itself_is_started_again(single):

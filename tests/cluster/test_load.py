@@ -11,7 +11,7 @@ import pytest
 
 from cluster.loading.documents import Document
 from cluster.loading.files import find_sources, read_items
-from cluster.loading.forms import Asked
+from cluster.loading.formats import InputOptions
 from kvnode.topology.ids import format_document_id, uuid8_of_key
 from scripts.stage.cluster import call, wait_until
 
@@ -52,7 +52,9 @@ def _is_stored(cluster, document):
 
 
 def _documents(path):
-    return [one for one in read_items(find_sources([path]), Asked()) if isinstance(one, Document)]
+    return [
+        one for one in read_items(find_sources([path]), InputOptions()) if isinstance(one, Document)
+    ]
 
 
 def test_an_interrupted_load_says_how_to_go_on_and_can(single, fortunes):

@@ -21,10 +21,10 @@ from cluster.edge.policy import (
     SILENCE_S,
     UNUSED_CHECK_INTERVAL_S,
     SecureEdge,
-    listeners,
     patience_s,
 )
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
+from kvnode.config.ports import listeners
 from kvnode.security.authority import new_authority
 from kvnode.security.contexts import NodeContexts
 from scripts.failover import REPEATABLE as REPEATABLE_KINDS

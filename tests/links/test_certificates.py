@@ -7,9 +7,11 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from cluster.config.nodefile import only_name, read_credentials, read_trust, write_trusted
-from cluster.config.topology import read_cluster_file
-from cluster.errors import UsageError
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.credentials import read_credentials
+from kvnode.config.nodefile import read_trust_bundle, sole_credentials_name
+from kvnode.config.writing import write_credentials_file
+from kvnode.errors import ConfigError
 from kvnode.security.contexts import client_context
 from kvnode.security.identity import subject_of
 from kvnode.security.listener import ANYWHERE, SecureServer
@@ -37,10 +39,10 @@ class Files:
         return read_credentials(self.path, "a1", None, self)
 
     def change(self, own=None, **changed):
-        trust, settings = read_trust(self.path), read_cluster_file(self.path)
+        trust, settings = read_trust_bundle(self.path), read_cluster_file(self.path)
         assert trust
         trust = replace(trust, credentials=(own or trust.credentials[0],))
-        write_trusted(self.path, replace(settings, **changed), trust)
+        write_credentials_file(self.path, replace(settings, **changed), trust)
 
     def publish(self, own, key=""):
         """Put files there for clients to see, as a program for public certificates does."""
@@ -149,7 +151,7 @@ async def test_around_a_certificate_there_may_be_any_text(files):
 
 def test_a_host_with_a_name_listens_on_addresses_of_both_kinds(files):
     """The name may lead to either. Files made by the first release say so in the same way."""
-    (own,), (node,) = read_trust(files.path).credentials, read_cluster_file(files.path).node
+    (own,), (node,) = read_trust_bundle(files.path).credentials, read_cluster_file(files.path).node
     for host, listen in (("node1.example", ANYWHERE), ("10.0.0.1", "0.0.0.0")):
         files.change(replace(own, listen="0.0.0.0"), node=(replace(node, host=host),))
         assert files.read().listen == listen
@@ -204,20 +206,20 @@ def test_an_end_is_told_a_month_ahead(files):
 
 def test_a_file_without_credentials_is_refused_with_what_to_use(files):
     """Somebody has copied the cluster file alone, or another node's file."""
-    assert only_name(files.path) == "a1"
+    assert sole_credentials_name(files.path) == "a1"
     bare = files.path.with_name("cluster.toml")
     text = files.path.read_text().partition("\n# The cluster's CA certificate")[0]
     bare.write_text(text)
-    assert only_name(bare) is None
+    assert sole_credentials_name(bare) is None
     secret = files.path.with_name("secret")
     secret.write_text("00" * 32)
     secret.chmod(0o600)
-    with pytest.raises(UsageError, match="Use the node file that"):
+    with pytest.raises(ConfigError, match="Use the node file that"):
         read_credentials(bare, "a1", secret, files)
-    with pytest.raises(UsageError, match="--secret-file"):
+    with pytest.raises(ConfigError, match="--secret-file"):
         read_credentials(bare, "a1", None, files)
     files.change(replace(credentials("a3"), name="a1"))
-    with pytest.raises(UsageError, match="the certificate names node a3, not node a1"):
+    with pytest.raises(ConfigError, match="the certificate names node a3, not node a1"):
         files.read()
-    with pytest.raises(UsageError, match="credentials for a1"):
+    with pytest.raises(ConfigError, match="credentials for a1"):
         read_credentials(files.path, "a2", None, files)

@@ -8,8 +8,8 @@ import subprocess
 import pytest
 from msgspec.structs import replace
 
-from cluster.commands.planning import prometheus_configuration, prometheus_targets
-from cluster.config.topology import plan_cluster
+from cluster.commands.prometheus import prometheus_configuration, prometheus_targets
+from cluster.planner import plan_cluster
 from kvnode.topology.settings import AuthSettings
 from tests.prometheus.deployed import DIRECTORY, alerts
 

@@ -2,19 +2,21 @@
 
 import pytest
 
-from cluster.config.topology import newcomer, of_redis, plan_cluster, with_tables
-from cluster.errors import UsageError
+from cluster.planner import plan_cluster, plan_new_node
+from kvnode.config.clusterfile import override_settings
+from kvnode.config.ports import redis_ports
+from kvnode.errors import ConfigError
 
 
 def planned(**redis):
     settings = plan_cluster(cluster_id="0" * 32, nodes=3, regions=1, port_base=8000, config=None)
-    return with_tables(settings, {"redis": redis}, "file")
+    return override_settings(settings, {"redis": redis}, "file")
 
 
 def test_the_port_is_3000_above_the_http_port_if_enabled():
     on, off = planned(enabled=True), planned(port_offset=0)
-    assert [port for _, port, _ in of_redis(on, on.node)] == [11101, 11102, 11103]
-    assert list(of_redis(off, off.node)) == []
+    assert [port for _, port, _ in redis_ports(on, on.node)] == [11101, 11102, 11103]
+    assert list(redis_ports(off, off.node)) == []
 
 
 @pytest.mark.parametrize(
@@ -28,9 +30,9 @@ def test_the_port_is_3000_above_the_http_port_if_enabled():
     ],
 )
 def test_a_collision_names_the_setting_and_both_listeners(offset, problem):
-    with pytest.raises(UsageError, match=f"redis.port_offset = {offset} .* a1 {problem}"):
+    with pytest.raises(ConfigError, match=f"redis.port_offset = {offset} .* a1 {problem}"):
         planned(enabled=True, port_offset=offset)
 
 
 def test_a_new_node_avoids_the_redis_ports():
-    assert newcomer(planned(enabled=True, port_offset=3), "a4").http_port == 8107
+    assert plan_new_node(planned(enabled=True, port_offset=3), "a4").http_port == 8107

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.sizing import COEFFICIENTS, Demand, cores, sent_bytes
+from cluster.sizing import COEFFICIENTS, Workload, cores, sent_bytes
 from scripts.bench.growth import CREATES_PER_S, MIX
 from scripts.bench.results import lines_of
 from tests.simulate.growth import events, play, traffic
@@ -17,7 +17,7 @@ LENIENCE = {"rest": 0.35, "sent": 0.25, "taken": 0.2, "read": 0.5, "create": 0.5
 
 def request_us(nodes, regions, *, reads=0, writes=0):
     """What one of a million requests a second costs all nodes together, by the model."""
-    in_region, idle = nodes // regions, Demand(0, 0, 0, regions)
+    in_region, idle = nodes // regions, Workload(0, 0, 0, regions)
     asked = idle._replace(reads_per_s=1e6 * reads, writes_per_s=1e6 * writes)
     return (cores(asked, in_region) - cores(idle, in_region)) * nodes
 
@@ -26,13 +26,13 @@ def checks():
     """What is compared, in how many nodes, as it was measured, and by the model."""
     for line in PROCESSES:
         nodes, regions = line["nodes"], line["regions"]
-        rest = 100 * cores(Demand(0, 0, 0, regions), nodes // regions)
+        rest = 100 * cores(Workload(0, 0, 0, regions), nodes // regions)
         yield "rest", nodes, line["CPU %"], rest
         yield "read", nodes, line["a read, us"], request_us(nodes, regions, reads=1)
         yield "create", nodes, line["a create, us"], request_us(nodes, regions, writes=1)
     for line in (*PROCESSES, *SIMULATED):
         nodes, regions = line["nodes"], line["regions"]
-        used = Demand(READS_PER_S * nodes, CREATES_PER_S * nodes, 0, regions)
+        used = Workload(READS_PER_S * nodes, CREATES_PER_S * nodes, 0, regions)
         sent = sent_bytes(used, nodes // regions) / 1000
         yield "sent", nodes, line["used: KB/s"] - line["KB/s"], sent
     for line in EVENTS:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from cluster.backup import comparing, taking, writing
 from cluster.backup.comparing import Comparison
 from cluster.backup.manifest import write_manifest
-from cluster.backup.nodes import Silent
+from cluster.backup.nodes import NodeFailed
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, Directory
 from cluster.backup.taking import take
@@ -60,7 +60,7 @@ class SimNodes:
         machine = self._cluster.nodes[node]
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if machine.process.dead or machine.documents is None:
-            raise Silent("it does not listen")
+            raise NodeFailed("it does not listen")
         asked = machine.serving.background.reading.ask(question)
         task = self._cluster.loop.spawn(machine.process, asked)
         await asyncio.wait(
@@ -69,11 +69,11 @@ class SimNodes:
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if not task.done():
             self.failed[node] = "it does not answer"
-            raise Silent(self.failed[node])
+            raise NodeFailed(self.failed[node])
         try:
             return task.result()
         except ValueError as error:
-            raise Silent(str(error)) from error
+            raise NodeFailed(str(error)) from error
 
 
 async def backed_up(cluster, directory):
@@ -307,7 +307,7 @@ async def test_the_next_run_needs_only_what_one_that_was_broken_off_has_not_read
             before_s = cluster.loop.time()
             taken = await backed_up(cluster, directory)
             assert 0 < taken.lines <= len(cluster.history) - written
-            assert taken.layer.is_sure
+            assert taken.layer.is_complete
             assert missing(cluster, states(directory), before_s) == []
         assert states(directory) == on_disks(cluster)
 
@@ -329,7 +329,7 @@ async def test_a_directory_that_has_something_else_is_refused(cluster):
         first = asyncio.ensure_future(backed_up(cluster, directory))
         await asyncio.sleep(LATENCY_S)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(taking, "_WAIT_S", 0.0)
+            patch.setattr(taking, "_LOCK_WAIT_S", 0.0)
             with pytest.raises(BackupError, match="is in progress"):
                 await backed_up(cluster, directory)
         # Another one waits for it, and finds nothing new.

@@ -145,3 +145,20 @@ async def test_stale_region_does_not_bring_erased_content_back(cluster, tmp_path
             format_document_id(document_id) for document_id, _ in made
         }
         cluster.kill(*{"a1", "a2", "a3"} & {machine.name for machine in cluster.alive()})
+
+
+@simulated(ending())
+async def test_content_is_removed_when_its_key_is_reused_for_an_expired_document(cluster, tmp_path):
+    """The new document gets no line, so no later line would supersede the old content."""
+    document_id, traces = await create(cluster, "<old>", key="reused")
+    await backed_up(cluster, tmp_path)
+    await cluster.delete("a1", document_id, write=3)
+    await asyncio.sleep(PURGED_WITHIN_S)
+    await create(cluster, "<new>", key="reused", ttl_s=1)
+    await asyncio.sleep(1.1)
+    assert cluster.nodes["a1"].stored(document_id) is not None, "it has expired, but is not swept"
+    await backed_up(cluster, tmp_path)
+    assert contents(tmp_path) == set()
+    assert not search(tmp_path, traces)
+    # The history checker does not know that a key may be reused after the purge.
+    cluster.history.clear()

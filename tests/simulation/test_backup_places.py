@@ -179,6 +179,24 @@ def test_what_operators_have_said_comes_along():
         simulate(another, 1)
 
 
+def test_lost_document_stays_in_a_backup_without_a_complete_layer(tmp_path):
+    """A cluster with empty disks must not be mistaken for one that has purged the document."""
+
+    async def incomplete_backup(cluster):
+        await cluster.create("a1", "the only copy", write=3)
+        nodes = SimNodes(cluster)
+        nodes.failed = {"a9": "it is down"}
+        result = await taking.take(nodes, tmp_path, cluster.nodes["a1"].clock.wall_ms)
+        assert not result.layer.is_complete
+
+    async def backup_of_empty_disks(cluster):
+        assert (await backed_up(cluster, tmp_path)).layer.lost == 1
+
+    simulate(incomplete_backup, 0)
+    simulate(backup_of_empty_disks, 1)
+    assert [line.content for line in states(tmp_path).values()] == ["the only copy"]
+
+
 def test_a_hint_that_is_delivered_during_a_run_is_in_the_backup(monkeypatch):
     """It is delivered after the trees were read, so whoever asked for hints later would miss it."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)

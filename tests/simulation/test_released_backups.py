@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batches, items
+from cluster.backup.restoring import batches, restore_phases
 from kvnode.errors import Refused
 from kvnode.services.backup.lines import line_of
 from kvnode.storage.keys import record_key
@@ -23,7 +23,7 @@ from tests.simulation.run import simulated
 async def test_backup_of_a_released_version_is_restored(cluster, commit):
     backup = open_backup(Path(__file__).with_name("released_backups") / commit)
     assert not any(fault for _, fault in backup.faults())
-    for phase in items(backup):
+    for phase in restore_phases(backup):
         for _, batch in batches(phase, [["a1"]]):
             restored = await cluster.nodes["a1"].serving.background.restoring.answer(batch)
             assert not restored.missed

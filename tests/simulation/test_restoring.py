@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.backup.manifest import Manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import batches, items
+from cluster.backup.restoring import batches, restore_phases
 from cluster.backup.taking import take
 from docservice.documents import Created
 from kvnode.errors import StoreError
@@ -164,7 +164,7 @@ def test_deletions_go_last_because_they_may_be_forgotten_at_once(living_first):
 
     async def another(cluster):
         await asyncio.sleep(2 * RETENTION_S)
-        total, phases = Restored(), items(found[0])
+        total, phases = Restored(), restore_phases(found[0])
         for phase in phases if living_first else reversed(phases):
             await send(cluster, phase, total)
             await asyncio.sleep(PURGED_WITHIN_S)
@@ -282,7 +282,7 @@ async def taken(cluster, directory=None):
 async def restore(cluster, backup):
     """Do what ``stele restore`` does, one batch at a time."""
     total = Restored()
-    for phase in items(backup):
+    for phase in restore_phases(backup):
         await send(cluster, phase, total)
     return total
 

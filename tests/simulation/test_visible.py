@@ -22,7 +22,7 @@ from prometheus_client import CollectorRegistry
 from rich.console import Console
 
 from cluster.commands import status, tables
-from cluster.local.vardir import VarDirectory
+from cluster.directory import ClusterDirectory
 from kvnode.admin import health
 from kvnode.admin.console.overview import build_overview
 from kvnode.admin.console.pages import snapshot
@@ -46,7 +46,7 @@ WITHIN_S = 5.0
 KNOWN_WITHIN_S = WITHIN_S - 1.0
 #: After so long a purge counts as stuck here.
 STUCK_S = 60.0
-VAR = VarDirectory(Path("var"))
+VAR = ClusterDirectory(Path("var"))
 #: Deletions can be purged after seconds, so that purges soon wait for an absent node.
 TWO = settings_of(
     regions="ab",
@@ -163,10 +163,10 @@ def look(cluster):
     history = SimpleNamespace(points=[])
     page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
     views = [one.view for region in shown.regions.values() for one in region]
-    at_once = status.Look(views, None, shown.findings)
+    at_once = status.HealthSnapshot(views, None, shown.findings)
     said = {one.code: describe(one, VAR).what for one in grouped(shown.findings)}
     texts = {
-        "status": printed(lambda screen: tables.show(screen, *status.status_shown(VAR, at_once))),
+        "status": printed(lambda screen: tables.show(screen, *status.format_status(VAR, at_once))),
         "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),
         "console": unescape("\n".join(page.values())),
     }

@@ -5,8 +5,9 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from cluster.config.nodefile import Trust, write_trusted
-from cluster.config.topology import plan_cluster
+from cluster.planner import plan_cluster
+from kvnode.config.nodefile import TrustBundle
+from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import new_authority
 from kvnode.security.contexts import NodeContexts
 from kvnode.topology.settings import EdgeSettings
@@ -57,8 +58,8 @@ def write_cluster(directory, hosts, *, port_base, **changed):
         planned, secure=True, node=nodes, edge=EdgeSettings(port=0, drain_s=0), **changed
     )
     for own in (*(credentials(node.id) for node in settings.node), credentials("web", "service")):
-        trust = Trust(authority().certificate, (own,), SECRET.hex())
-        write_trusted(directory / f"{own.name}.stele", settings, trust)
-    operator = Trust(authority().certificate, (credentials("operator", "operator"),))
-    write_trusted(directory / "operator.stele", settings, operator)
+        trust = TrustBundle(authority().certificate, (own,), SECRET.hex())
+        write_credentials_file(directory / f"{own.name}.stele", settings, trust)
+    operator = TrustBundle(authority().certificate, (credentials("operator", "operator"),))
+    write_credentials_file(directory / "operator.stele", settings, operator)
     return settings

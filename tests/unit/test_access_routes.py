@@ -11,7 +11,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from cluster.local import admin
+from cluster.admin import api, routes
 from kvnode.admin.access import access_routes
 from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, Operations
@@ -123,9 +123,9 @@ async def test_exactly_the_name_that_was_typed_is_revoked(name):
         place = NodeSettings(
             id="a1", region="a", zone="z", http_port=1, rpc_port=1, ops_port=client._base_url.port
         )
-        await asyncio.to_thread(admin.revoke(name), place, 10.0)
-        with pytest.raises(admin.Declined, match="tenant"):
-            await asyncio.to_thread(admin.limit(name, Quota(1, 1)), place, 10.0)
+        await asyncio.to_thread(routes.revoke(name), place, 10.0)
+        with pytest.raises(api.Rejected, match="tenant"):
+            await asyncio.to_thread(routes.set_quota(name, Quota(1, 1)), place, 10.0)
     assert list(node.access.revoked) == [name]
     assert not node.access.quotas
 

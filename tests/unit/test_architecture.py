@@ -31,6 +31,7 @@ LAYERS = """
     kvnode
     kvnode.rpc
     kvnode.storage
+    kvnode.config
     kvnode.replica
     kvnode.coordinator
     kvnode.services
@@ -40,7 +41,8 @@ LAYERS = """
     kvnode.client kvnode.process
     docservice
     cluster cluster.edge
-    cluster.config
+    cluster.admin cluster.planner
+    cluster.directory
     cluster.local
     cluster.hosts cluster.loading
     cluster.backup
@@ -56,7 +58,7 @@ WORLD = """
 ADAPTERS = """
     kvnode.system kvnode.log kvnode.process kvnode.capacity kvnode.storage kvnode.replica.takeback
     kvnode.rpc.transport kvnode.security.listener docservice.standin
-    docservice.client cluster
+    kvnode.config kvnode.streams docservice.client cluster
 """
 #: Pure logic, which must not import any module in IO_MODULES.
 PURE = """
@@ -159,6 +161,12 @@ def test_no_module_imports_a_higher_layer(imports):
 
     ours = [(a, b) for a, b in imports if within(b, PACKAGES) and b not in PACKAGES]
     assert [(a, b) for a, b in ours if a not in PACKAGES and layer(b) > layer(a)] == []
+
+
+def test_nodes_and_document_services_do_not_import_the_command(imports):
+    """This holds for their entry points too, which the layers do not restrict."""
+    command = ["cluster"]
+    assert [(a, b) for a, b in imports if within(b, command) and not within(a, command)] == []
 
 
 def test_only_adapters_perform_io(imports):

@@ -13,19 +13,20 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.backup.exporting import Form as Written
-from cluster.backup.exporting import living, read_back, writing_to
+from cluster.admin.api import Rejected
+from cluster.admin.fanout import Unreachable
+from cluster.backup.exporting import ExportFormat as Written
+from cluster.backup.exporting import live_documents, open_export, read_exported_lines
 from cluster.backup.manifest import read_manifest, write_manifest
 from cluster.backup.storage import Directory
 from cluster.commands import backup as taking
-from cluster.commands import restore
-from cluster.encodings import Unreadable
+from cluster.commands import export, restore
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.loading.documents import Document
 from cluster.loading.files import Source, read_items
-from cluster.loading.forms import Asked, Form
-from cluster.local.admin import Declined, Unreachable
-from cluster.local.vardir import VarDirectory
+from cluster.loading.formats import InputFormat, InputOptions
+from kvnode.config.encodings import Unreadable
 from kvnode.topology.ids import format_document_id
 from kvnode.views.backup import Line, Restored
 from tests.support.backups import write_backup
@@ -45,7 +46,7 @@ _LINES = st.lists(_LINE, min_size=1, max_size=8, unique_by=lambda line: line.id)
 
 
 def documents_in(path, form):
-    items = list(read_items([Source(path)], Asked(form=form)))
+    items = list(read_items([Source(path)], InputOptions(file_format=form)))
     assert all(isinstance(item, Document) for item in items), items
     return [(item.content, item.ttl_seconds, item.idempotency_key) for item in items]
 
@@ -69,11 +70,15 @@ def place(tmp_path_factory):
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(lines=_LINES)
 def test_files_are_read_back_to_equal_documents(place, lines):
-    for form, marked in ((Form.JSONL, False), (Form.CSV, False), (Form.CSV, True)):
+    for form, marked in (
+        (InputFormat.JSONL, False),
+        (InputFormat.CSV, False),
+        (InputFormat.CSV, True),
+    ):
         path = place / f"all.{form}"
-        with writing_to(path, Written(form), NOW_MS, marked=marked) as write:
+        with open_export(path, Written(form), NOW_MS, with_bom=marked) as write:
             written = [line for line in lines if write(line)]
-        assert form is not Form.JSONL or written == lines
+        assert form is not InputFormat.JSONL or written == lines
         assert len(written) >= sum(line.content.isalnum() for line in lines)
         if written:
             assert documents_in(path, form) == expected(written)
@@ -83,19 +88,19 @@ def test_files_are_read_back_to_equal_documents(place, lines):
 @given(line=_LINE)
 def test_a_file_of_its_own_has_the_text_alone(place, line):
     directory = place / line.id
-    with writing_to(directory, Written.TEXT, NOW_MS) as write:
+    with open_export(directory, Written.TEXT, NOW_MS) as write:
         written = write(line)
     if written:
-        ((content, _, _),) = documents_in(directory / f"{line.id}.txt", Form.TEXT)
+        ((content, _, _),) = documents_in(directory / f"{line.id}.txt", InputFormat.TEXT)
         assert content == line.content
     shutil.rmtree(directory)
 
 
 def test_with_ids_a_line_comes_back_as_it_was(place):
     path, line = place / "with-ids", Line(format_document_id(bytes(16)), "Grüße\n", 7, 8, "ab")
-    with writing_to(path, Written.JSONL, NOW_MS, with_ids=True) as write:
+    with open_export(path, Written.JSONL, NOW_MS, with_ids=True) as write:
         assert write(line)
-    assert list(read_back([Source(path)])) == [line]
+    assert list(read_exported_lines([Source(path)])) == [line]
 
 
 @pytest.mark.parametrize("text", ["{", '{"content": "x"}', '{"id": "x", "content": "x"}'])
@@ -103,7 +108,7 @@ def test_another_line_is_refused_by_its_place(place, text):
     path = place / "other"
     path.write_text(f"\n{text}\n")
     with pytest.raises(Unreadable, match=r"other:2 is not a line from `stele export --with-ids`"):
-        list(read_back([Source(path)]))
+        list(read_exported_lines([Source(path)]))
 
 
 def test_a_time_without_a_zone_is_in_utc(monkeypatch):
@@ -111,7 +116,7 @@ def test_a_time_without_a_zone_is_in_utc(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "XYZ-9")
         time.tzset()
-        times = [restore._in_ms(text) for text in ("1970-01-02", "1970-01-02T09:00+09:00")]
+        times = [export._parse_time_ms(text) for text in ("1970-01-02", "1970-01-02T09:00+09:00")]
     time.tzset()
     assert times == [86_400_000] * 2
 
@@ -119,8 +124,8 @@ def test_a_time_without_a_zone_is_in_utc(monkeypatch):
 def test_only_documents_that_exist_are_chosen_and_by_their_time():
     alive = [Line("a", "1", 10), Line("b", "2", 20, NOW_MS + 1), Line("c", "3", 30)]
     gone = [Line("d", "4", 20, NOW_MS), Line("e", "5", 20, deleted_at_ms=30), Line("f")]
-    assert [line.id for line in living([*gone, *alive], NOW_MS)] == ["a", "b", "c"]
-    assert [line.id for line in living([*gone, *alive], NOW_MS, 20, 30)] == ["b"]
+    assert [line.id for line in live_documents([*gone, *alive], NOW_MS)] == ["a", "b", "c"]
+    assert [line.id for line in live_documents([*gone, *alive], NOW_MS, 20, 30)] == ["b"]
 
 
 UNREAD = {"b1": "it does not answer", "b2": "No route to host"}
@@ -141,15 +146,15 @@ def brought(monkeypatch):
     told = []
 
     def first_answer(nodes, ask):
-        if ask is restore.ask_about:
+        if ask is restore.fetch_about:
             return SimpleNamespace(secret_id="", cluster_id="5e" * 16, record_version=1)
         told.append(ask)
         return None
 
-    monkeypatch.setattr(restore.admin, "bring_access", lambda entries: entries)
-    monkeypatch.setattr(VarDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
-    monkeypatch.setattr(restore, "first_answer", first_answer)
-    monkeypatch.setattr(restore, "bring", lambda *_, **__: Restored(restored=1))
+    monkeypatch.setattr(restore.routes, "restore_access", lambda entries: entries)
+    monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
+    monkeypatch.setattr(restore, "first_response", first_answer)
+    monkeypatch.setattr(restore, "send_documents", lambda *_, **__: Restored(restored=1))
     return told
 
 
@@ -197,7 +202,7 @@ def test_revocations_come_before_documents_and_in_parts(tmp_path, capsys, brough
         assert max(map(len, brought)) == 1000
         return Restored()
 
-    monkeypatch.setattr(restore, "bring", bring)
+    monkeypatch.setattr(restore, "send_documents", bring)
     stele(capsys, "restore", str(backup))
 
 
@@ -207,19 +212,19 @@ def test_a_backup_of_an_older_release_says_what_it_lacks(tmp_path, capsys, broug
     assert brought == []
 
 
-@pytest.mark.parametrize("refusal", [Unreachable("no node answers."), Declined("it is damaged")])
+@pytest.mark.parametrize("refusal", [Unreachable("no node answers."), Rejected("it is damaged")])
 def test_nodes_that_take_no_revocations_still_get_the_documents(
     tmp_path, capsys, brought, monkeypatch, refusal
 ):
     """Those of an older release answer 404. The exit code says that something is missing."""
-    answer = restore.first_answer
+    answer = restore.first_response
 
     def first_answer(nodes, ask):
-        if ask is restore.ask_about:
+        if ask is restore.fetch_about:
             return answer(nodes, ask)
         raise refusal
 
-    monkeypatch.setattr(restore, "first_answer", first_answer)
+    monkeypatch.setattr(restore, "first_response", first_answer)
     backup = backup_with(tmp_path, access=[(b"tshop", bytes(8))])
     out, err = stele(capsys, "restore", str(backup), exit_code=1)
     assert "1  documents restored" in out
@@ -228,7 +233,7 @@ def test_nodes_that_take_no_revocations_still_get_the_documents(
 
 @pytest.mark.parametrize("filename", [None, "/backup/stele/manifest.json.new"])
 def test_an_error_of_a_disk_names_the_file_and_what_to_do(tmp_path, filename):
-    with pytest.raises(CommandError) as caught, taking.writing(tmp_path, "go on"):
+    with pytest.raises(CommandError) as caught, taking.explain_write_errors(tmp_path, "go on"):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), filename)
     assert str(caught.value) == f"{filename or tmp_path}: No space left on device; go on."
 

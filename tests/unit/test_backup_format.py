@@ -20,7 +20,7 @@ from cluster.backup.manifest import (
     Layer,
     Manifest,
     Part,
-    known_until,
+    deletions_complete_to,
     read_manifest,
     write_manifest,
 )
@@ -160,7 +160,7 @@ def test_no_number_of_doubtful_layers_hides_the_last_sure_one(doubt):
             at = layers.index(chosen[0])
             layers[at : at + len(chosen)] = [replace(chosen[-1], parts=[])]
         assert replace(EMPTY, layers=layers).complete_to_ms >= LAYERS_MAX - 1
-        assert known_until(layers)(0) >= LAYERS_MAX - 1
+        assert deletions_complete_to(layers)(0) >= LAYERS_MAX - 1
     assert len(layers) <= 2 * LAYERS_MAX
 
 

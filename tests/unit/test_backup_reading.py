@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from cluster.backup import nodes as asking
-from cluster.backup.nodes import Nodes, Silent
+from cluster.backup.nodes import NodeFailed, Nodes
 from kvnode.codec import encode
 from kvnode.errors import Malformed
 from kvnode.record import Create, Record, Tombstone
@@ -368,7 +368,7 @@ async def test_a_node_that_hangs_is_named_with_words(a1, monkeypatch):
     settings, connections = a1
     connections += [[answer(ABOUT)], [b""]]
     with Nodes(settings) as nodes:
-        with pytest.raises(Silent, match=r"a1: no response within 0\.1 s"):
+        with pytest.raises(NodeFailed, match=r"a1: no response within 0\.1 s"):
             await nodes.ask("a1", AskTrees([0], leaves=False), Trees)
         assert nodes.failed == {"a1": "no response within 0.1 s"}
         assert nodes.up() == []

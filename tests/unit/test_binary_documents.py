@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.backup.exporting import Form as Written
-from cluster.backup.exporting import read_back, writing_to
+from cluster.backup.exporting import ExportFormat as Written
+from cluster.backup.exporting import open_export, read_exported_lines
 from cluster.backup.locations import storage_at
 from cluster.backup.restoring import Item, batches
 from cluster.backup.storage import BackupError
 from cluster.commands.documents import _print_document
-from cluster.loading.documents import Document, Refusal
+from cluster.loading.documents import Document, Rejection
 from cluster.loading.files import Source, read_items
-from cluster.loading.forms import Asked, Form
+from cluster.loading.formats import InputFormat, InputOptions
 from kvnode.attributes import StoredAttributes, encode_attributes
 from kvnode.codec import encode
 from kvnode.errors import Refused
@@ -29,7 +29,7 @@ from tests.support.owners import virtually
 from tests.unit.test_backup_reading import A2, ALIVE, DOCUMENTS, Cluster
 
 ID = bytes(16)
-LARGE = Asked(content_bytes_max=CONTENT_BYTES_MAX)
+LARGE = InputOptions(content_bytes_max=CONTENT_BYTES_MAX)
 
 
 def line_with(content, **attributes):
@@ -42,22 +42,24 @@ def line_with(content, **attributes):
 def test_export_then_load_keeps_content_attributes_and_key(tmp_path_factory, some, times, media):
     path, content = tmp_path_factory.getbasetemp() / "binary.jsonl", some * times
     line = line_with(content, media_type=media, key="the key")
-    with writing_to(path, Written.JSONL, 0) as write:
+    with open_export(path, Written.JSONL, 0) as write:
         write(line)
     (loaded,) = read_items([Source(path)], LARGE)
     assert (loaded.data, loaded.idempotency_key) == (content, "the key")
     assert loaded.attributes == (media and {"media_type": media})
-    with writing_to(path, Written.JSONL, 0, with_ids=True) as write:
+    with open_export(path, Written.JSONL, 0, with_ids=True) as write:
         write(line)
-    assert list(read_back([Source(path)])) == [line]
+    assert list(read_exported_lines([Source(path)])) == [line]
 
 
 @pytest.mark.parametrize("content", [b"\x1f\x8b\x08", b"\xff\xfea\0", b"a\0b", b" "])
 def test_only_the_binary_format_stores_a_file_unchanged(tmp_path, content):
     (path := tmp_path / "file").write_bytes(content)
-    (binary,), (text,) = (read_items([Source(path)], Asked(f)) for f in (Form.BINARY, Form.TEXT))
+    (binary,), (text,) = (
+        read_items([Source(path)], InputOptions(f)) for f in (InputFormat.BINARY, InputFormat.TEXT)
+    )
     assert binary.data == content
-    assert isinstance(text, Refusal) or text.data != content
+    assert isinstance(text, Rejection) or text.data != content
 
 
 @pytest.mark.parametrize(
@@ -71,9 +73,9 @@ def test_only_the_binary_format_stores_a_file_unchanged(tmp_path, content):
 )
 def test_invalid_encoding_or_attributes_are_rejected(tmp_path, fields, reason):
     (path := tmp_path / "a.jsonl").write_text(json.dumps(fields))
-    (item,) = read_items([Source(path)], Asked())
+    (item,) = read_items([Source(path)], InputOptions())
     assert reason in item.reason
-    *_, item = read_items([Source(path)], Asked(column="content"))
+    *_, item = read_items([Source(path)], InputOptions(column="content"))
     assert isinstance(item, Document), "--column still ignores all other fields"
 
 

@@ -10,7 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from structlog.testing import LogCapture
 
-from cluster.config.topology import plan_cluster
+from cluster.planner import plan_cluster
 from kvnode.capacity.capacity import (
     SPARE_BYTES,
     WARNING_TTL_S,

@@ -16,18 +16,18 @@ import pytest
 import typer
 
 from cluster import __main__ as entry
+from cluster.admin import jobs, routes
+from cluster.admin.api import NoResponse
 from cluster.backup.manifest import Layer, write_manifest
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import Directory
-from cluster.commands import documents
+from cluster.commands import access
 from cluster.commands.options import complete_node
-from cluster.config.clusterfile import render_cluster_file
-from cluster.config.topology import plan_cluster
-from cluster.local import admin, jobs
-from cluster.local.admin import NoAnswer
-from cluster.local.survey import ClusterState, judge, look
-from cluster.local.vardir import VarDirectory
+from cluster.directory import ClusterDirectory
+from cluster.local.survey import ClusterState, overall_state, query_nodes
+from cluster.planner import plan_cluster
 from docservice.client import errors
+from kvnode.config.template import render_cluster_file
 from kvnode.views.backup import Line
 from kvnode.views.cluster import NodeState, NodeView, answered
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
@@ -59,7 +59,13 @@ def test_capacity_is_planned_without_a_cluster(capsys):
     assert value["nodes"] == value["clusters"] * 3 * value["nodes_in_region"]
     assert f"{value['nodes']:,}" in told
     assert f"limiting resource is {next(iter(value['of_bound']))}" in told
-    assert "2048" in stele(capsys, "capacity", *load, "--size", "4096", exit_code=2)[1]
+
+
+def test_capacity_accepts_every_document_size(capsys):
+    load = ("capacity", "--reads", "100", "--writes", "10", "--documents", "1e5", "--size")
+    plan = json.loads(stele(capsys, *load, "1000000", "-o", "json")[0])
+    assert plan["node"]["disk_bytes"] * plan["nodes"] >= 3 * 1e5 * 1e6
+    assert "1000000" in stele(capsys, *load, "1000001", exit_code=2)[1]
 
 
 def commands(group, *path):
@@ -96,7 +102,7 @@ def test_printed_retry_of_a_create_keeps_its_key(key, tmp_path, capsys, monkeypa
     def lost(*_):
         raise errors.NoAnswer("the server hung up", "unknown")
 
-    monkeypatch.setattr(documents.Access, "answers", lost)
+    monkeypatch.setattr(access.DocumentInvocation, "send_all", lost)
     _, said = stele(capsys, "put", "--key", key, content=b"text", exit_code=3)
     advice = re.search("retrying with (.*) cannot create a duplicate", said)
     assert advice is not None, said
@@ -218,12 +224,12 @@ def test_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsy
 
     def layout(node, _):
         if node.id in silent:
-            raise NoAnswer("nothing listens there")
+            raise NoResponse("nothing listens there")
         return staged
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(jobs, "first_member", lambda its, region: its.region_nodes(region)[0])
-        patch.setattr(admin, "layout", layout)
+        patch.setattr(routes, "layout", layout)
         plan = ("layout", "plan", "--var", str(tmp_path))
         assert "no node responds (tried a1, b1)" in stele(capsys, *plan, exit_code=3)[1]
         silent.remove("a1")
@@ -248,12 +254,12 @@ def test_warning_degrades_the_cluster_but_a_non_member_does_not():
         (answered(first, status_of(first, **doubts)), ClusterState.DEGRADED),
         (NodeView(first, NodeState.OUTSIDE, status_of(first, **doubts)), ClusterState.OK),
     ):
-        assert judge([view, *sound], None) is state
+        assert overall_state([view, *sound], None) is state
 
 
 def test_a_stopped_node_is_outside_when_no_member_counts_it(tmp_path):
     """The newest layout that any node knows says so; where none answers, it is just down."""
-    var = VarDirectory(tmp_path)
+    var = ClusterDirectory(tmp_path)
     var.pid_file("a2").parent.mkdir()
     members = [MemberShare(name, "z1", 1.0, 4, 4) for name in ("a1", "a3")]
     old = RegionLayout("a", 1, "stable", "stable", 0, [MemberShare("a2", "z1", 1.0, 4, 4)])
@@ -261,17 +267,17 @@ def test_a_stopped_node_is_outside_when_no_member_counts_it(tmp_path):
 
     def answer(node, _, *, brief):
         if node.id not in answers:
-            raise NoAnswer("nothing listens there")
+            raise NoResponse("nothing listens there")
         known = {"a": answers[node.id]}
         view = LayoutView(node.id, "a", "a1", "", known, 0, 0.0, 0, 0, {}, [], [], 0.0)
         return status_of(node, layout=view)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("cluster.local.survey.node_status", answer)
-        seen = [view.state for view in look(var, SETTINGS.node)]
+        seen = [view.state for view in query_nodes(var, SETTINGS.node)]
         assert seen == [NodeState.READY, NodeState.OUTSIDE, NodeState.READY]
         answers.clear()
-        assert {view.state for view in look(var, SETTINGS.node)} == {NodeState.DOWN}
+        assert {view.state for view in query_nodes(var, SETTINGS.node)} == {NodeState.DOWN}
 
 
 def test_backup_age_is_that_of_its_last_complete_layer(tmp_path, capsys):
@@ -395,7 +401,7 @@ def test_restore_reads_a_backup_named_dash(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("cluster.toml").write_text(render_cluster_file(SETTINGS))
     Path("-").mkdir()
-    monkeypatch.setattr("cluster.commands.restore.first_answer", lambda *_: None)
+    monkeypatch.setattr("cluster.commands.restore.first_response", lambda *_: None)
     _, error = stele(capsys, "restore", "./-", "--var", ".", exit_code=2)
     assert f"{tmp_path}/-" in error
     assert "no manifest.json" in error
@@ -416,10 +422,10 @@ def test_leave_warns_before_a_zone_loses_its_last_node(
         printed_before.append(capsys.readouterr().err)
         return SimpleNamespace(total=4)
 
-    monkeypatch.setattr("cluster.hosts.members.given_up", lambda _: [])
-    monkeypatch.setattr(jobs, "look", lambda *_: view)
+    monkeypatch.setattr("cluster.hosts.members.gone_regions", lambda _: [])
+    monkeypatch.setattr(jobs, "current_layout", lambda *_: view)
     monkeypatch.setattr(jobs, "first_member", lambda *_: settings.node[0])
-    monkeypatch.setattr("cluster.commands.layout.order", order)
+    monkeypatch.setattr("cluster.commands.layout.send_action", order)
     stele(capsys, "leave", leaving, "--no-wait", "--var", str(tmp_path))
     [warning] = printed_before
     assert ("zone z2 will have no nodes" in warning) == is_warned == bool(warning)

@@ -18,12 +18,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from cluster.config.topology import node_named, plan_cluster
+from cluster.planner import plan_cluster
 from kvnode.admin.console import pages, plots, sections
 from kvnode.admin.console.history import STEP_S, STEPS_KEPT, NodeHistory
 from kvnode.admin.console.monitor import ClusterMonitor, Event
 from kvnode.admin.console.overview import build_overview
 from kvnode.admin.events import EventRing
+from kvnode.config.clusterfile import find_node
 from kvnode.replica.access import AccessRegistry
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId, format_document_id
@@ -227,7 +228,7 @@ async def listening():
     elsewhere = tuple(replace(one, ops_port=1) for one in SETTINGS.node)
     node = SimpleNamespace(
         settings=replace(SETTINGS, node=elsewhere),
-        own=node_named(SETTINGS, "a1"),
+        own=find_node(SETTINGS, "a1"),
         rings=RINGS,
         clock=SystemClock(),
         certificates=None,

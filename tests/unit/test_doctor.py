@@ -8,7 +8,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cluster.config.topology import plan_cluster
+from cluster.planner import plan_cluster
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
 from kvnode.views.cluster import NodeState, NodeView, answered

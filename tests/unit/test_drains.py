@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from cluster.commands.nodes import _draining
+from cluster.commands.repair import _describe_drain
 from kvnode.errors import Refused
 from kvnode.services.drain import Drain
 from kvnode.services.jobs import Jobs, JobState
@@ -128,7 +128,7 @@ async def test_a_drain_names_the_clients_that_stay():
     job = node.drain.begin()
     assert job.detail["clients"] == ["10.0.0.7"]
     view = msgspec.convert(Jobs(node.clock).view(job), JobView)
-    assert _draining(msgspec.structs.replace(view, writes=0)) == (
+    assert _describe_drain(msgspec.structs.replace(view, writes=0)) == (
         "(requests still come from 10.0.0.7)"
     )
 

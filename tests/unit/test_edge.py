@@ -14,15 +14,16 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from cluster.__main__ import app
-from cluster.commands.nodes import welcome
+from cluster.commands.nodes import describe_endpoints
 from cluster.commands.tables import show
-from cluster.config.nodefile import Trust, write_trusted
+from cluster.directory import ClusterDirectory
 from cluster.edge import haproxy, policy
 from cluster.edge.envoy import envoy_configuration, envoy_nodes
 from cluster.edge.haproxy import haproxy_configuration
 from cluster.errors import UsageError
 from cluster.local import balancer, launch
-from cluster.local.vardir import VarDirectory
+from kvnode.config.nodefile import TrustBundle
+from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import new_authority
 from kvnode.security.identity import ANY_NODE
 from kvnode.topology.settings import ClusterSettings, EdgeSettings, HttpSettings, NodeSettings
@@ -113,7 +114,7 @@ def test_envoy_knows_every_node_in_every_region_its_own_first(settings):
 
 def test_an_edge_that_runs_is_told_of_new_nodes_by_a_whole_file(tmp_path):
     """Envoy looks when another file takes the place of the last; half a file would be refused."""
-    var = VarDirectory(tmp_path)
+    var = ClusterDirectory(tmp_path)
     balancer.update_edge(var, planned({"a": 3, "b": 1}))
     assert not any(tmp_path.iterdir()), "no edge was ever started"
     var.edge_file.parent.mkdir()
@@ -185,7 +186,7 @@ def test_a_machine_without_envoy_gets_a_cluster_without_an_edge_and_one_line(
     monkeypatch.setattr(balancer, "find_envoy", lambda: envoy)
     settings = replace(planned({"a": 1}), edge=EdgeSettings(port=port))
     lines = io.StringIO()
-    assert launch.every(settings, Console(file=lines)) == [*started, "a1"]
+    assert launch.process_names(settings, Console(file=lines)) == [*started, "a1"]
     assert lines.getvalue().startswith(said)
     assert lines.getvalue().count("\n") == bool(said)
 
@@ -196,7 +197,7 @@ def test_only_an_edge_that_serves_is_shown_to_newcomers(state, regions):
     """The first URL that is printed is the first that is tried. Several regions have one each."""
     lines = io.StringIO()
     view = EdgeView("http://127.0.0.1:8080", state)
-    show(Console(file=lines), *welcome(planned(regions), view))
+    show(Console(file=lines), *describe_endpoints(planned(regions), view))
     said = lines.getvalue()
     is_ready = state is NodeState.READY
     assert re.findall(r"http://[\d.:]+", said)[0] == (
@@ -226,7 +227,7 @@ def test_a_secure_edge_is_told_its_files(tmp_path, options, said):
     file, settings = tmp_path / "operator.stele", replace(planned({"a": 3}), secure=True)
     authority = new_authority(settings.cluster_id, "prod", now_s=time.time())
     own = authority.credentials("operator", settings.cluster_id, "me", now_s=time.time())
-    write_trusted(file, settings, Trust(authority.certificate, (own,)))
+    write_credentials_file(file, settings, TrustBundle(authority.certificate, (own,)))
     arguments = ["edge", "config", "--file", str(file), "--for", "haproxy", *options.split()]
     result = CliRunner().invoke(app, arguments)
     if said:

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles, create
-from cluster.hosts.plan import plan, read_place
-from cluster.local.vardir import VarDirectory
+from cluster.hosts.plan import parse_host_spec, plan
 from kvnode.admin.health import PURGE_STUCK_S, _check_result, findings
 from kvnode.capacity.capacity import Resource
 from kvnode.replica.quarantine import State
@@ -286,11 +286,11 @@ def test_each_certificate_has_its_own_remedy_and_the_authority_is_named_once():
 
 def test_warns_before_the_operator_file_expires(tmp_path):
     """Then no node could tell."""
-    settings, hosts = plan("ab" * 16, [read_place("a1=10.0.0.1")])
+    settings, hosts = plan("ab" * 16, [parse_host_spec("a1=10.0.0.1")])
     create(tmp_path / "prod", settings, hosts, "cd" * 32)
-    files, day_s = ClusterFiles(VarDirectory(tmp_path / "prod")), 86_400
-    assert files.ending(time.time() + (CREDENTIALS_DAYS - 31) * day_s) == []
-    soon = files.ending(time.time() + (CREDENTIALS_DAYS - 20) * day_s)
+    files, day_s = ClusterFiles(ClusterDirectory(tmp_path / "prod")), 86_400
+    assert files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 31) * day_s) == []
+    soon = files.expiring_certificates(time.time() + (CREDENTIALS_DAYS - 20) * day_s)
     (one,) = certificate_findings("FILE", soon)
     assert describe(one).found == "FILE has a certificate that expires in 20 days"
     assert "renew it with `stele renew`," in describe(one).do

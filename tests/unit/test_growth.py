@@ -10,15 +10,17 @@ import pytest
 import typer
 from rich.console import Console
 
-from cluster.commands import layout, nodes
-from cluster.commands.options import Invocation, Output
-from cluster.config.topology import plan_cluster
+from cluster.admin import api
+from cluster.admin.api import NoResponse
+from cluster.admin.fanout import Unreachable
+from cluster.commands import layout, nodes, repair
+from cluster.commands.options import Invocation, OutputFormat
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError, Interrupted, UsageError
 from cluster.hosts import members
-from cluster.hosts.plan import Place
-from cluster.local import admin, launch
-from cluster.local.admin import NoAnswer, Unreachable
-from cluster.local.vardir import VarDirectory
+from cluster.hosts.plan import HostSpec
+from cluster.local import launch
+from cluster.planner import plan_cluster
 from kvnode.views.layout import MemberShare, RegionLayout, Staged
 from kvnode.views.nodes import JobView
 
@@ -31,10 +33,10 @@ class Made(Exception):
 
 @pytest.fixture
 def idle(tmp_path, monkeypatch):
-    var = VarDirectory(tmp_path / "var")
+    var = ClusterDirectory(tmp_path / "var")
     var.root.mkdir()
     var.create(SETTINGS, lambda _: None)
-    monkeypatch.setattr(launch, "refuse_strangers", lambda *_: None)
+    monkeypatch.setattr(launch, "check_started_here", lambda *_: None)
     return var
 
 
@@ -48,11 +50,11 @@ def var(idle, monkeypatch):
     view = SimpleNamespace(
         own=SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[]), node="a1", begins_at=""
     )
-    monkeypatch.setattr(members, "Answers", lambda *_: SimpleNamespace(given={"a1": None}))
-    monkeypatch.setattr(members, "answers", lambda _: False)
-    monkeypatch.setattr(members, "look", lambda *_, **__: view)
-    monkeypatch.setattr(members, "all_views", lambda *_: [view])
-    monkeypatch.setattr(members, "given_up", lambda _: [])
+    monkeypatch.setattr(members, "Responses", lambda *_: SimpleNamespace(received={"a1": None}))
+    monkeypatch.setattr(members, "is_running", lambda _: False)
+    monkeypatch.setattr(members, "current_layout", lambda *_, **__: view)
+    monkeypatch.setattr(members, "layout_views", lambda *_: [view])
+    monkeypatch.setattr(members, "gone_regions", lambda _: [])
     monkeypatch.setattr(members.startup, "initialise_nodes", make)
     return idle
 
@@ -60,7 +62,7 @@ def var(idle, monkeypatch):
 def test_a_member_whose_disk_is_missing_gets_no_empty_one(var):
     """It is down because its disk is not mounted; only ``replace`` may give it another."""
     with pytest.raises(CommandError, match="a2 is a member of region a already"):
-        members.add_here(var, [Place("a2", "")], Console())
+        members.add_local_nodes(var, [HostSpec("a2", "")], Console())
 
 
 @pytest.mark.parametrize("prepare", [Path.mkdir, lambda _: None], ids=["empty", "missing"])
@@ -68,7 +70,7 @@ def test_a_new_node_gets_a_database_also_where_its_directory_is_ready(var, prepa
     """Whoever mounts a disk for it makes the directory first."""
     prepare(var.node_directory("a4"))
     with pytest.raises(Made, match="a4"):
-        members.add_here(var, [Place("a4", "")], Console())
+        members.add_local_nodes(var, [HostSpec("a4", "")], Console())
 
 
 @pytest.mark.parametrize(
@@ -93,8 +95,10 @@ def test_a_node_that_is_forgotten_is_staged_no_more(var, monkeypatch):
         SimpleNamespace(own=own, node="a2", begins_at="a1", staged=Staged()),
     ]
     sent = []
-    monkeypatch.setattr(members, "all_views", lambda *_, **__: views)
-    monkeypatch.setattr(members, "order", lambda node, _, __, what: sent.append((node.id, what)))
+    monkeypatch.setattr(members, "layout_views", lambda *_, **__: views)
+    monkeypatch.setattr(
+        members, "send_action", lambda node, _, __, what: sent.append((node.id, what))
+    )
     members.forget(var, ["a4"], Console())
     assert sent == [("a1", Staged(remove=(a4.node_id,)))]
     assert "a4" not in [node.id for node in var.settings().node]
@@ -102,18 +106,18 @@ def test_a_node_that_is_forgotten_is_staged_no_more(var, monkeypatch):
 
 def test_a_region_that_is_lost_for_good_can_be_taken_out(var, monkeypatch):
     """None of its nodes is there to say who its members are. That was refused for ever."""
-    known = members.all_views
+    known = members.layout_views
 
     def all_views(settings, region):
         if region == "b":
             raise Unreachable("no node answers (asked b1).")
         return known(settings, region)
 
-    monkeypatch.setattr(members, "all_views", all_views)
+    monkeypatch.setattr(members, "layout_views", all_views)
     every = ["b1", "b2", "b3", "b4"]
     with pytest.raises(Unreachable, match="stele region gone b"):
         members.forget(var, every, Console())
-    monkeypatch.setattr(members, "given_up", lambda _: ["b"])
+    monkeypatch.setattr(members, "gone_regions", lambda _: ["b"])
     with pytest.raises(CommandError, match="stele forget b1 b2 b3 b4"):
         members.forget(var, ["b1"], Console())
     members.forget(var, every, Console())
@@ -132,8 +136,10 @@ def test_leave_goes_on_when_it_is_typed_again(var, monkeypatch, capsys, shares, 
     """The nodes went on after an interruption, and the command was refused."""
     own = RegionLayout("a", 5, "fill", "", 3, shares)
     followed = []
-    monkeypatch.setattr(layout.jobs, "look", lambda *_: SimpleNamespace(own=own))
-    monkeypatch.setattr(layout, "_end", lambda _, __, epoch, **___: followed.append(epoch))
+    monkeypatch.setattr(layout.jobs, "current_layout", lambda *_: SimpleNamespace(own=own))
+    monkeypatch.setattr(
+        layout, "_follow_change", lambda _, __, epoch, **___: followed.append(epoch)
+    )
     layout.leave(Invocation(var.root), "a2")
     assert says in capsys.readouterr().out
     assert followed == ([5] if "leaving" in says else [])
@@ -172,7 +178,7 @@ def play(monkeypatch, answer):
         begun = JobView("1", "running", 0, 2)
         return lambda node, _: answer(node) if "jobs" in path else begun
 
-    monkeypatch.setattr(admin, "post", post)
+    monkeypatch.setattr(api, "post", post)
 
 
 def test_a_repair_is_over_when_each_node_is_done_or_silent(idle, monkeypatch, capsys):
@@ -180,12 +186,12 @@ def test_a_repair_is_over_when_each_node_is_done_or_silent(idle, monkeypatch, ca
 
     def answer(node):
         if node.id == "a2":
-            raise NoAnswer("refused")
+            raise NoResponse("refused")
         return JobView("1", "done", 2, 2)
 
     play(monkeypatch, answer)
     with pytest.raises(typer.Exit):
-        nodes.repair(Invocation(idle.root, Output.JSON), ["a1", "a2", "a3"])
+        repair.repair(Invocation(idle.root, OutputFormat.JSON), ["a1", "a2", "a3"])
     repaired = json.loads(capsys.readouterr().out)
     assert repaired["silent"] == ["a2"]
     assert [repaired["nodes"][name]["state"] for name in ("a1", "a3")] == ["done", "done"]
@@ -200,7 +206,7 @@ def test_who_interrupts_the_watching_is_told_what_goes_on(idle, monkeypatch):
 
     play(monkeypatch, answer)
     with pytest.raises(Interrupted) as caught:
-        nodes.repair(Invocation(idle.root), ["a1", "a2"])
+        repair.repair(Invocation(idle.root), ["a1", "a2"])
     # The command adds the full stop.
     assert (
         str(caught.value)

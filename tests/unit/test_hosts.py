@@ -8,18 +8,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.commands.hosts import unit_text
-from cluster.commands.options import console
-from cluster.config.clusterfile import render_cluster_file
-from cluster.config.nodefile import create_secret, read_secret, read_trust
-from cluster.config.topology import plan_cluster, read_cluster_file
+from cluster.admin import api, routes
+from cluster.commands.service import unit_text
+from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.errors import UsageError
 from cluster.hosts import members
-from cluster.hosts.files import ClusterFiles, create, identity_of
-from cluster.hosts.plan import PER_HOST_MAX, Place, joining, moved, plan, read_names, read_place
-from cluster.local import admin, supervisor
-from cluster.local.launch import named
-from cluster.local.vardir import VarDirectory
+from cluster.hosts.files import ClusterFiles, create, read_identity
+from cluster.hosts.plan import (
+    PER_HOST_MAX,
+    HostSpec,
+    parse_certificate_names,
+    parse_host_spec,
+    plan,
+    plan_conversion,
+    plan_new_host,
+)
+from cluster.local import supervisor
+from cluster.planner import plan_cluster
+from cluster.terminal import create_console
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import read_trust_bundle
+from kvnode.config.secret import read_secret
+from kvnode.config.template import render_cluster_file
+from kvnode.config.writing import create_secret
+from kvnode.errors import ConfigError
 from kvnode.security.authority import hosts_in, subject_in
 from kvnode.security.identity import ANY_IPV4
 from kvnode.views.layout import MemberShare, RegionLayout
@@ -28,25 +40,25 @@ from tests.support.mounts import small_disk
 from tests.unit.test_commands import ROOT, stele
 
 ID, SECRET = "ab" * 16, "cd" * 32
-THREE = [read_place(f"a{number}=10.0.0.{number}") for number in (1, 2, 3)]
+THREE = [parse_host_spec(f"a{number}=10.0.0.{number}") for number in (1, 2, 3)]
 
 
 @pytest.mark.parametrize(
     ("typed", "place"),
     [
-        ("a1=10.0.0.1", Place("a1", "10.0.0.1")),
+        ("a1=10.0.0.1", HostSpec("a1", "10.0.0.1")),
         # On its own host such a name often means 127.0.1.1.
-        ("a1=node1.example", Place("a1", "node1.example", "0.0.0.0")),
-        ("a1=[fd00::1],zone=z2,region=eu", Place("a1", "fd00::1", "", "eu", "z2")),
-        ("a1=0.0.0.0,advertise=203.0.113.7", Place("a1", "203.0.113.7", "0.0.0.0")),
-        ("a1=10.0.0.1,weight=2", Place("a1", "10.0.0.1", weight=2.0)),
-        ("a1=localhost", Place("a1", "localhost")),
-        ("a1=stele_a1", Place("a1", "stele_a1", "0.0.0.0")),
-        ("a1=node1.example.", Place("a1", "node1.example", "0.0.0.0")),
+        ("a1=node1.example", HostSpec("a1", "node1.example", "0.0.0.0")),
+        ("a1=[fd00::1],zone=z2,region=eu", HostSpec("a1", "fd00::1", "", "eu", "z2")),
+        ("a1=0.0.0.0,advertise=203.0.113.7", HostSpec("a1", "203.0.113.7", "0.0.0.0")),
+        ("a1=10.0.0.1,weight=2", HostSpec("a1", "10.0.0.1", weight=2.0)),
+        ("a1=localhost", HostSpec("a1", "localhost")),
+        ("a1=stele_a1", HostSpec("a1", "stele_a1", "0.0.0.0")),
+        ("a1=node1.example.", HostSpec("a1", "node1.example", "0.0.0.0")),
     ],
 )
 def test_a_host_is_typed_in_one_word(typed, place):
-    assert read_place(typed) == place
+    assert parse_host_spec(typed) == place
 
 
 @pytest.mark.parametrize(
@@ -64,7 +76,7 @@ def test_a_host_is_typed_in_one_word(typed, place):
 )
 def test_a_host_that_is_typed_wrong_is_refused_with_the_remedy(typed, why):
     with pytest.raises(UsageError, match=why):
-        read_place(typed)
+        parse_host_spec(typed)
 
 
 @given(
@@ -75,7 +87,7 @@ def test_a_host_that_is_typed_wrong_is_refused_with_the_remedy(typed, why):
 def test_every_host_has_the_same_ports(hosts, per_host, regions):
     """So one rule of a firewall is enough for all, and no two nodes of a host share a port."""
     places = [
-        Place(f"n{number}{region}", f"10.{far}.0.{number}", region=region)
+        HostSpec(f"n{number}{region}", f"10.{far}.0.{number}", region=region)
         for number in range(hosts)
         for far, region in enumerate(regions)
     ]
@@ -90,10 +102,10 @@ def test_every_host_has_the_same_ports(hosts, per_host, regions):
 
 def test_bounds_of_a_plan_are_told():
     """A mistyped number makes no files, nor does a name that no node can have."""
-    with pytest.raises(UsageError, match="id must be 1 to 32 lower-case letters"):
-        plan(ID, [read_place("A1=10.0.0.1")])
+    with pytest.raises(ConfigError, match="id must be 1 to 32 lower-case letters"):
+        plan(ID, [parse_host_spec("A1=10.0.0.1")])
     for wrong in ({"per_host": 0}, {"per_host": PER_HOST_MAX + 1}, {"port_base": 65_000}):
-        with pytest.raises(UsageError, match=r"must be|runs 1 to"):
+        with pytest.raises((ConfigError, UsageError), match=r"must be|runs 1 to"):
             plan(ID, THREE, **wrong)
 
 
@@ -101,14 +113,14 @@ def test_bounds_of_a_plan_are_told():
 def prod(tmp_path):
     settings, hosts = plan(ID, THREE)
     create(tmp_path / "prod", settings, hosts, SECRET)
-    return VarDirectory(tmp_path / "prod")
+    return ClusterDirectory(tmp_path / "prod")
 
 
 def test_each_host_gets_a_file_of_its_own(prod):
     """With the cluster, its secret, and one certificate; and only its owner may read it."""
     for name in ("a1", "a2", "a3"):
         path = prod.root / f"{name}.stele"
-        trust = read_trust(path)
+        trust = read_trust_bundle(path)
         assert (trust.secret, path.stat().st_mode & 0o777) == (SECRET, 0o600)
         (own,) = trust.credentials
         assert subject_in(own.certificate) == ("node", ID, name)
@@ -117,14 +129,14 @@ def test_each_host_gets_a_file_of_its_own(prod):
 
 def test_an_operators_file_opens_the_cluster_and_holds_no_secret(prod):
     """Its loss doesn't cost the documents. The directory and the file name the same cluster."""
-    trust = read_trust(prod.cluster_file)
+    trust = read_trust_bundle(prod.cluster_file)
     assert (trust.secret, trust.credentials[0].kind) == ("", "operator")
-    assert all(map(admin.is_secure, prod.settings().node))
-    assert VarDirectory(prod.cluster_file).settings() == prod.settings()
+    assert all(map(api.is_secure, prod.settings().node))
+    assert ClusterDirectory(prod.cluster_file).settings() == prod.settings()
     with pytest.raises(
         UsageError, match=r"grants no operator access\. Use the cluster's operator\.stele"
     ):
-        VarDirectory(prod.root / "a1.stele").settings()
+        ClusterDirectory(prod.root / "a1.stele").settings()
 
 
 def test_nothing_is_made_over_what_is_there_nor_without_the_key(prod):
@@ -141,13 +153,13 @@ def test_nothing_is_made_over_what_is_there_nor_without_the_key(prod):
 def test_all_nodes_answer_to_the_names_of_the_cluster(tmp_path):
     """Such as that of a load balancer. Later certificates have them too, until others are given."""
     settings, hosts = plan(ID, THREE)
-    names = read_names(["stele.example.", "*.stele.svc", "[fd00::9]"])
+    names = parse_certificate_names(["stele.example.", "*.stele.svc", "[fd00::9]"])
     create(tmp_path / "prod", settings, hosts, SECRET, names)
-    files = ClusterFiles(VarDirectory(tmp_path / "prod"))
-    a4 = joining(settings, read_place(f"a4={ANY_IPV4},advertise=10.0.0.4"))
+    files = ClusterFiles(ClusterDirectory(tmp_path / "prod"))
+    a4 = plan_new_host(settings, parse_host_spec(f"a4={ANY_IPV4},advertise=10.0.0.4"))
     files.admit(settings, a4)
     given = {"stele.example", "*.stele.svc", "fd00::9"}
-    (new,) = read_trust(files.root / "a4.stele").credentials
+    (new,) = read_trust_bundle(files.root / "a4.stele").credentials
     assert hosts_in(new.certificate) == {"10.0.0.4", *given}
     for names, expected in (
         (None, given),
@@ -168,22 +180,22 @@ def test_what_is_set_on_the_hosts_comes_into_all_files(prod, monkeypatch, capsys
     auth["scope_claim"] = ["scp", "roles"]
     told = {"a1": tables | {"auth": auth}, "a2": tables | {"auth": auth, "new": {"key": 1}}}
     told["a3"] = tables | {"storage": tables["storage"] | {"ballast_bytes": 7}}
-    monkeypatch.setattr(admin, "settings", lambda node, _: told[node.id])
-    monkeypatch.setattr(members, "_where_all_are", lambda settings, _: settings.node)
-    members.catch_up(prod, prod.settings().node, console())
+    monkeypatch.setattr(routes, "settings", lambda node, _: told[node.id])
+    monkeypatch.setattr(members, "_current_nodes", lambda settings, _: settings.node)
+    members.sync_files(prod, prod.settings().node, create_console())
     assert "auth.jwks, auth.issuer, auth.audience" in " ".join(capsys.readouterr().out.split())
     files = {path.stem: read_cluster_file(path) for path in prod.root.glob("*.stele")}
     assert {one.auth.jwks for one in files.values()} == {"keys.json"}
     ballast = {name: one.storage.ballast_bytes for name, one in files.items()}
     assert ballast.pop("a3") == 7
     assert set(ballast.values()) == {167772160}
-    members.catch_up(prod, prod.settings().node, console())
+    members.sync_files(prod, prod.settings().node, create_console())
     assert capsys.readouterr().out == ""
 
 
 def test_a_new_host_is_written_into_every_file(prod):
     """A host that is set up anew later must know all others."""
-    files, host = ClusterFiles(prod), joining(prod.settings(), read_place("a4=10.0.0.4"))
+    files, host = ClusterFiles(prod), plan_new_host(prod.settings(), parse_host_spec("a4=10.0.0.4"))
     (node,) = host.nodes
     assert (node.joins, node.region, node.ports) == (True, "a", (8000, 9000, 10000))
     wanted = msgspec.structs.replace(prod.settings(), node=(*prod.settings().node, node))
@@ -192,22 +204,22 @@ def test_a_new_host_is_written_into_every_file(prod):
     assert len(list(files.hosts())) == 4
     assert all(read_cluster_file(path) == wanted for path, _ in files.hosts())
     with pytest.raises(UsageError, match=r"`stele replace a4=10\.0\.0\.5`"):
-        joining(prod.settings(), read_place("a4=10.0.0.5"))
+        plan_new_host(prod.settings(), parse_host_spec("a4=10.0.0.5"))
 
 
 def test_a_local_cluster_goes_on_as_a_secure_one(tmp_path):
     """With its id, secret, settings and names, or its databases would be refused."""
     old = plan_cluster(cluster_id=ID, nodes=3, regions=2, port_base=8000, config=None)
-    there, _ = moved(old, [])
+    there, _ = plan_conversion(old, [])
     assert (there.cluster_id, there.replication, there.node) == (ID, old.replication, old.node)
-    places = [Place(node.id, f"10.0.0.{n}") for n, node in enumerate(old.node)]
-    apart, hosts = moved(old, places)
+    places = [HostSpec(node.id, f"10.0.0.{n}") for n, node in enumerate(old.node)]
+    apart, hosts = plan_conversion(old, places)
     assert [(one.id, one.region, one.zone) for one in apart.node] == [
         (one.id, one.region, one.zone) for one in old.node
     ]
     assert {node.ports for host in hosts for node in host.nodes} == {(8000, 9000, 10000)}
     with pytest.raises(UsageError, match=r"under its old name.*b3"):
-        moved(old, places[:-1])
+        plan_conversion(old, places[:-1])
 
 
 def test_files_are_made_by_one_command(tmp_path, capsys, monkeypatch):
@@ -227,14 +239,14 @@ def test_files_are_made_by_one_command(tmp_path, capsys, monkeypatch):
     create_secret(var / "cluster.secret")
     out, _ = stele(capsys, "cluster", "new", "same", "--from", "var")
     assert "run same/a2.stele --directory var/nodes\n" in out
-    found = read_trust(tmp_path / "same" / "a2.stele")
+    found = read_trust_bundle(tmp_path / "same" / "a2.stele")
     assert found.secret_bytes == read_secret(var / "cluster.secret")
     # A backup finds its documents again in clusters of other shapes, made one after the other.
     for name, old_one in (("next", "var"), ("last", "next")):
         out, _ = stele(capsys, "cluster", "new", name, "--node", "x1=10.0.0.9", "--like", old_one)
         assert out.endswith(f"let clients in:\n\n  stele --cluster {name} restore BACKUP\n")
-        identity = identity_of(VarDirectory(tmp_path / name))
-        assert identity == identity_of(VarDirectory(var))
+        identity = read_identity(ClusterDirectory(tmp_path / name))
+        assert identity == read_identity(ClusterDirectory(var))
         assert identity.cluster_id == ID
 
 
@@ -270,7 +282,7 @@ def test_the_unit_for_systemd_is_the_one_in_deploy(capsys):
 
 def test_the_service_waits_for_the_disks_that_are_mounted(tmp_path, monkeypatch, capsys):
     """Or it would fill the disk of the system with what it gets from other nodes."""
-    monkeypatch.setattr("cluster.commands.hosts.DATA", tmp_path)
+    monkeypatch.setattr("cluster.commands.service.DATA_DIRECTORY", tmp_path)
     for name in ("a1-1", "a1-2"):
         (tmp_path / name).mkdir()
     assert "mountpoint" not in stele(capsys, "unit")[0]
@@ -283,19 +295,23 @@ def test_the_name_of_a_host_stands_for_all_its_nodes(tmp_path):
     """Whoever works on a host drains it as a whole."""
     settings, hosts = plan(ID, THREE, per_host=2)
     create(tmp_path / "prod", settings, hosts, SECRET)
-    var = VarDirectory(tmp_path / "prod")
-    assert [node.id for node in named(var, ["a1", "a2-1", "a1-2"])] == ["a1-1", "a1-2", "a2-1"]
+    var = ClusterDirectory(tmp_path / "prod")
+    assert [node.id for node in nodes_by_name(var, ["a1", "a2-1", "a1-2"])] == [
+        "a1-1",
+        "a1-2",
+        "a2-1",
+    ]
     assert var.command("stele stop a1") == "`ssh root@10.0.0.1 systemctl stop stele`"
     assert var.command("stele logs a1") == "`ssh root@10.0.0.1 journalctl -u stele -n 20`"
     with pytest.raises(UsageError, match="has no node a9"):
-        named(var, ["a9"])
+        nodes_by_name(var, ["a9"])
 
 
 def test_renewed_files_say_where_their_nodes_listen(tmp_path):
     """Behind NAT that is not where others reach them. A host may have several."""
-    settings, hosts = plan(ID, [read_place(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2)
+    settings, hosts = plan(ID, [parse_host_spec(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2)
     create(tmp_path / "prod", settings, hosts, SECRET)
-    renewed = ClusterFiles(VarDirectory(tmp_path / "prod")).renew(settings.node)
+    renewed = ClusterFiles(ClusterDirectory(tmp_path / "prod")).renew(settings.node)
     assert {name: one.listen for name, one in renewed.items()} == {
         "a1-1": ANY_IPV4,
         "a1-2": ANY_IPV4,
@@ -328,13 +344,13 @@ def test_an_operators_file_hears_of_hosts_that_others_added_or_moved(prod, monke
     layout = SimpleNamespace(regions={"a": region, "b": lost})
     # Region b was given up, and taken out of the file.
     answer = layout, AccessView(addresses=told), ["b"]
-    monkeypatch.setattr(members, "first_answer", lambda *_: answer)
-    monkeypatch.setattr(members, "_set_on_hosts", lambda *_: [])
-    assert members.catch_up(prod, prod.settings().node, console())
+    monkeypatch.setattr(members, "first_response", lambda *_: answer)
+    monkeypatch.setattr(members, "_changed_settings", lambda *_: [])
+    assert members.sync_files(prod, prod.settings().node, create_console())
     assert "a2 is at 10.0.0.9, a4 is at 10.0.0.4" in " ".join(capsys.readouterr().out.split())
-    hosts = {node.id: node.host for node in VarDirectory(prod.root).settings().node}
+    hosts = {node.id: node.host for node in ClusterDirectory(prod.root).settings().node}
     assert hosts == {"a1": "10.0.0.1", "a2": "10.0.0.9", "a3": "10.0.0.3", "a4": "10.0.0.4"}
-    assert not members.catch_up(prod, prod.settings().node, console())
+    assert not members.sync_files(prod, prod.settings().node, create_console())
     assert capsys.readouterr().out == ""
 
 
@@ -348,7 +364,7 @@ def test_an_operators_file_is_made_and_refused_by_name(prod, monkeypatch, capsys
     assert "operator-ann.stele" in stele(capsys, *there, "operator", "new", "ann")[0]
     revoked = []
     monkeypatch.setattr(
-        admin, "revoke", lambda name: lambda *_: revoked.append(name) or AccessView()
+        routes, "revoke", lambda name: lambda *_: revoked.append(name) or AccessView()
     )
     stele(capsys, *there, "operator", "revoke", "ann")
     assert revoked == ["operator:ann"]
@@ -357,14 +373,14 @@ def test_an_operators_file_is_made_and_refused_by_name(prod, monkeypatch, capsys
 def test_settings_are_written_into_the_file_before_the_nodes_start(prod, tmp_path, monkeypatch):
     """What else the file has stays, and wrong settings change nothing."""
     file, settings = prod.root / "a1.stele", prod.settings()
-    trust, config = read_trust(file), tmp_path / "config.toml"
+    trust, config = read_trust_bundle(file), tmp_path / "config.toml"
     monkeypatch.setattr(supervisor.subprocess, "call", lambda _: 7)
     config.write_text('[http]\ntrusted_proxies = ["10.0.0.9"]\n')
     assert supervisor.run_host(file, tmp_path / "data", config) == 7
     now = read_cluster_file(file)
     assert now.http.trusted_proxies == ("10.0.0.9",)
-    assert (now.node, read_trust(file)) == (settings.node, trust)
+    assert (now.node, read_trust_bundle(file)) == (settings.node, trust)
     config.write_text("[http]\ntrusted_proxies = 9\n")
-    with pytest.raises(UsageError, match="trusted_proxies"):
+    with pytest.raises(ConfigError, match="trusted_proxies"):
         supervisor.run_host(file, tmp_path / "data", config)
     assert read_cluster_file(file) == now

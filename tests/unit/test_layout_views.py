@@ -10,9 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.config.clusterfile import render_cluster_file, with_nodes
-from cluster.config.topology import newcomer, plan_cluster, read_cluster_file
 from cluster.errors import UsageError
+from cluster.planner import plan_cluster, plan_new_node
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.template import render_cluster_file, replace_node_tables
+from kvnode.errors import ConfigError
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Phase, advanced, changed, first_layout
 from kvnode.topology.rings import rings_of
@@ -30,7 +32,7 @@ def test_a_region_grows_past_its_block_of_ports():
     """The next ones belong to another region, so the node gets the next that are free."""
     settings = plan_cluster(cluster_id="0" * 32, nodes=99, regions=2, port_base=8000, config=None)
     for name, port in (("a100", 8200), ("a101", 8300)):
-        node = newcomer(settings, name, region=None, zone=None, weight=1.0)
+        node = plan_new_node(settings, name, region=None, zone=None, weight=1.0)
         assert node.ports == (port, port + 1000, port + 2000)
         settings = msgspec.structs.replace(settings, node=(*settings.node, node))
 
@@ -134,11 +136,11 @@ def test_editing_nodes_preserves_the_rest_of_the_file(regions, data):
     text = text.replace('id = "a1"\n', 'id = "a1"  # below the window\n')
     settings = SETTINGS
     for number, region in enumerate(regions, 4):
-        node = newcomer(settings, f"{region}{number}", region=None, zone=None, weight=1.0)
+        node = plan_new_node(settings, f"{region}{number}", region=None, zone=None, weight=1.0)
         assert node.joins
         assert node.region == region
         nodes = tuple(sorted((*settings.node, node), key=lambda one: one.region))
-        text = with_nodes(text, settings.node, nodes)
+        text = replace_node_tables(text, settings.node, nodes)
         settings = msgspec.structs.replace(settings, node=nodes)
         assert _read(text) == settings
     ports = [port for node in settings.node for port in node.ports]
@@ -151,13 +153,13 @@ def test_editing_nodes_preserves_the_rest_of_the_file(regions, data):
         for node in settings.node
         if node.id != gone
     )
-    left = with_nodes(text, settings.node, kept)
+    left = replace_node_tables(text, settings.node, kept)
     assert left.startswith("# a word of mine")
     assert ("# below the window" in left) == (gone != "a1")
     if all(sum(not n.joins for n in kept if n.region == region) >= 3 for region in "ab"):
         assert _read(left) == msgspec.structs.replace(settings, node=kept)
     else:
-        with pytest.raises(UsageError, match=r"without joins = true|has 2"):
+        with pytest.raises(ConfigError, match=r"without joins = true|has 2"):
             _read(left)
 
 
@@ -173,14 +175,14 @@ def _read(text):
     [("a2", None, "a2 already"), ("x1", None, "--region"), ("x1", "z", "--region")],
 )
 def test_rejects_a_new_node_with_ambiguous_placement(name, region, reason):
-    with pytest.raises(UsageError, match=reason):
-        newcomer(SETTINGS, name, region=region, zone=None, weight=1.0)
-    assert newcomer(SETTINGS, "x1", region="b", zone=None, weight=2.0).region == "b"
+    with pytest.raises((ConfigError, UsageError), match=reason):
+        plan_new_node(SETTINGS, name, region=region, zone=None, weight=1.0)
+    assert plan_new_node(SETTINGS, "x1", region="b", zone=None, weight=2.0).region == "b"
 
 
 def test_a_node_that_joins_owns_nothing_in_the_file_s_own_layout():
     """It would take what nobody has given it."""
-    node = newcomer(SETTINGS, "a4", region=None, zone="z7", weight=1.0)
+    node = plan_new_node(SETTINGS, "a4", region=None, zone="z7", weight=1.0)
     settings = msgspec.structs.replace(SETTINGS, node=(*SETTINGS.node, node))
 
     assert rings_of(settings).nodes_of("a") == ["a1", "a2", "a3"]
@@ -192,10 +194,10 @@ def test_readded_node_gets_its_former_address():
     four = plan_cluster(cluster_id="ab" * 16, nodes=4, regions=1, port_base=8000, config=None)
     gone = four.node[1]
     left = msgspec.structs.replace(four, node=tuple(node for node in four.node if node != gone))
-    fifth = newcomer(left, "a5", region=None, zone=None, weight=1.0)
+    fifth = plan_new_node(left, "a5", region=None, zone=None, weight=1.0)
     assert fifth.ports == tuple(port + 4 for port in four.node[0].ports)
     settings = msgspec.structs.replace(left, node=(*left.node, fifth))
-    assert newcomer(settings, gone.id, region=None, zone=None, weight=1.0).ports == gone.ports
+    assert plan_new_node(settings, gone.id, region=None, zone=None, weight=1.0).ports == gone.ports
 
 
 NODES = {"a": ["a1", "a2"], "b": ["b1", "b2"]}

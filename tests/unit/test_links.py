@@ -10,18 +10,13 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from cluster.commands import documents
-from cluster.config.topology import plan_cluster
+from cluster.admin import api, findings
+from cluster.admin.api import AccessDenied, NoResponse, WrongCluster
+from cluster.admin.fanout import Unreachable, unreachable_error
+from cluster.admin.routes import readiness
+from cluster.commands import access
 from cluster.errors import UsageError
-from cluster.local import admin
-from cluster.local.admin import (
-    AnotherCluster,
-    Barred,
-    NoAnswer,
-    Unreachable,
-    readiness,
-    unreachable,
-)
+from cluster.planner import plan_cluster
 from kvnode.security.listener import NEEDS_TLS
 from kvnode.views.nodes import Readiness
 from tests.support.trusted import contexts, write_cluster
@@ -68,27 +63,27 @@ def listener(context, answers=Ready):
 def node(tmp_path_factory):
     directory = tmp_path_factory.mktemp("prod")
     write_cluster(directory, ["127.0.0.1"] * 3, port_base=8000)
-    return admin.opened(directory / "operator.stele").node[0]
+    return api.open_cluster_file(directory / "operator.stele").node[0]
 
 
 def at(node, port):
-    return admin.like(node, ops_port=port)
+    return api.copy_node(node, ops_port=port)
 
 
 def test_a_node_is_reached_by_its_certificate(node):
-    assert admin.url(node, 8101) == "https://127.0.0.1:8101"
+    assert api.url(node, 8101) == "https://127.0.0.1:8101"
     with listener(contexts("a1").operations) as port:
         assert readiness(at(node, port), 5.0).ready
     # Such as that of a document service, which no file names.
-    assert admin.is_secure(admin.like(node, id="127.0.0.1:10109"))
-    assert not admin.is_secure(replace(node))
+    assert api.is_secure(api.copy_node(node, id="127.0.0.1:10109"))
+    assert not api.is_secure(replace(node))
 
 
 def test_another_node_at_its_address_is_not_taken_for_it(node):
     """A drain of a1 must not reach a2."""
     with (
         listener(contexts("a2").operations) as port,
-        pytest.raises(NoAnswer, match="node a2 responded at the address of a1"),
+        pytest.raises(NoResponse, match="node a2 responded at the address of a1"),
     ):
         readiness(at(node, port), 5.0)
 
@@ -109,43 +104,49 @@ def test_another_node_at_its_address_is_not_taken_for_it(node):
 def test_a_lack_of_trust_is_told_with_its_remedy(node, cluster_id, answers, why, remedy):
     """Else it looks as if the node were down, and is started again in vain."""
     context = cluster_id and contexts("a1", cluster_id=cluster_id).operations
-    with listener(context or None, answers) as port, pytest.raises(Barred, match=why) as barred:
+    with (
+        listener(context or None, answers) as port,
+        pytest.raises(AccessDenied, match=why) as barred,
+    ):
         readiness(at(node, port), 5.0)
-    assert remedy in str(unreachable([node], barred.value))
+    assert remedy in str(unreachable_error([node], barred.value))
 
 
 def test_a_plain_clusters_file_for_nodes_that_are_secure_now_is_told(node):
     """After ``stele cluster new --from var``, commands for VAR reach them."""
-    with listener(None, Secure) as port, pytest.raises(Barred, match="takes only TLS") as barred:
+    with (
+        listener(None, Secure) as port,
+        pytest.raises(AccessDenied, match="takes only TLS") as barred,
+    ):
         readiness(replace(node, ops_port=port), 5.0)
-    assert "`stele --cluster DIR status`" in str(unreachable([node], barred.value))
+    assert "`stele --cluster DIR status`" in str(unreachable_error([node], barred.value))
 
 
 @pytest.mark.parametrize(
     ("error", "code"),
     [
         (ConnectionRefusedError(), "down"),
-        (admin.Hung(), "swallowed"),
+        (api.ResponseTimeout(), "swallowed"),
         (TimeoutError(), "unreachable"),
         (socket.gaierror(-2, "unknown"), "unknown-host"),
         (OSError(errno.EHOSTUNREACH, "no route"), "no-route"),
         (ConnectionResetError(), "broken-off"),
-        (admin.Stranger("a2 answers"), "moved"),
+        (api.WrongNode("a2 answers"), "moved"),
         (None, "silent"),
     ],
 )
 def test_what_is_in_the_way_of_a_node_is_told_apart(node, error, code):
     """To start a process that runs helps nobody whose network drops packets."""
-    assert admin.trouble(node, error).code == code
+    assert findings.connection_finding(node, error).code == code
 
 
 def test_a_node_that_takes_a_connection_and_falls_silent_does_not_count_as_down(node):
     """As behind a network that drops long packets: TCP connects, and no handshake arrives."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         silent = at(node, server.getsockname()[1])
-        with pytest.raises(NoAnswer) as caught:
+        with pytest.raises(NoResponse) as caught:
             readiness(silent, 0.1)
-    assert isinstance(caught.value.__cause__, admin.Hung)
+    assert isinstance(caught.value.__cause__, api.ResponseTimeout)
 
 
 def directory(nodes):
@@ -164,7 +165,7 @@ def other(monkeypatch):
             raise found[node.id]
         return Readiness(ready=True)
 
-    monkeypatch.setattr(documents, "readiness", readiness)
+    monkeypatch.setattr(access, "readiness", readiness)
     return found
 
 
@@ -172,27 +173,27 @@ def test_only_nodes_of_the_cluster_that_answer_get_documents(other):
     """Not another cluster on the port of one, nor one that hangs: a request would wait for it."""
     var = directory(2)
     a1 = var.settings().node[0]
-    other |= {"a1": AnotherCluster(a1, "cd" * 16), "a2": NoAnswer("no answer within 1 s")}
-    nodes, _ = documents.reached(var, "", 1.0)
+    other |= {"a1": WrongCluster(a1, "cd" * 16), "a2": NoResponse("no answer within 1 s")}
+    nodes, _ = access.find_usable_nodes(var, "", 1.0)
     assert nodes == {"http://127.0.0.1:8201": "b1", "http://127.0.0.1:8202": "b2"}
 
 
 def test_without_any_node_of_the_cluster_it_is_said_who_answers(other):
     """Else the ports of a forgotten cluster look like a broken one."""
     var = directory(1)
-    other |= {one.id: AnotherCluster(one, "cd" * 16) for one in var.settings().node}
+    other |= {one.id: WrongCluster(one, "cd" * 16) for one in var.settings().node}
     with pytest.raises(Unreachable, match=f"{'cd' * 16}.*{'ab' * 16}"):
-        documents.reached(var, "", 1.0)
+        access.find_usable_nodes(var, "", 1.0)
 
 
 @pytest.mark.usefixtures("other")
 def test_of_a_large_cluster_nodes_of_each_region_are_asked():
     """A region may be down, and a thousand questions cost more than a document."""
-    nodes, _ = documents.reached(directory(100), "", 1.0)
+    nodes, _ = access.find_usable_nodes(directory(100), "", 1.0)
     assert len(nodes) <= 30
     assert {name[0] for name in nodes.values()} == {"a", "b"}
 
 
 def test_a_plain_cluster_has_no_tenants():
     with pytest.raises(UsageError, match="Omit --tenant"):
-        documents.reached(directory(1), "shop", 1.0)
+        access.find_usable_nodes(directory(1), "shop", 1.0)

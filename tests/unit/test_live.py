@@ -9,13 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.commands import live
-from cluster.commands.options import Invocation, Output
-from cluster.config.clusterfile import render_cluster_file
-from cluster.local import admin
-from cluster.local.admin import NoAnswer, Unreachable
+from cluster.admin import routes
+from cluster.admin.api import NoResponse
+from cluster.admin.fanout import Unreachable
+from cluster.commands import logs
+from cluster.commands.options import Invocation, OutputFormat
 from cluster.local.logfiles import LogFile
 from kvnode.admin.events import EventRing
+from kvnode.config.template import render_cluster_file
 from kvnode.views.nodes import LogLine
 from tests.unit.test_commands import SETTINGS, stele
 
@@ -63,8 +64,8 @@ def test_follow_shows_every_line_once_across_rotations(tmp_path_factory, rotatio
 
     path.touch()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as shown:
-        patch.setattr(live, "watch", rotate)
-        live.show_logs(Invocation(var, Output.JSON), ["a1"], follow=True)
+        patch.setattr(logs, "watch", rotate)
+        logs.show_logs(Invocation(var, OutputFormat.JSON), ["a1"], follow=True)
     assert [json.loads(line)["text"] for line in shown.getvalue().splitlines()] == written
 
 
@@ -123,10 +124,10 @@ def test_prints_each_event_once_and_in_order(steps):
 
     last, told = {}, []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(admin, "events", events)
+        patch.setattr(routes, "events", events)
         for number, name in enumerate([*steps, None]):
             if name is None:
-                news = live._news(NODES, last, {}).values()
+                news = logs._poll_events(NODES, last, {}).values()
                 every = [json.loads(line) for its in news for line in its]
                 told += [one["number"] for one in sorted(every, key=itemgetter("timestamp"))]
             else:
@@ -141,19 +142,19 @@ def test_reports_an_outage_and_its_end_once_each(monkeypatch, capsys):
 
     def events(node, _, after=""):
         if node.id in down:
-            raise NoAnswer("Connection refused")
+            raise NoResponse("Connection refused")
         return [] if after else [LogLine("b00t-1", '{"timestamp": "2026-01-01T00:00:00Z"}')]
 
-    monkeypatch.setattr(admin, "events", events)
+    monkeypatch.setattr(routes, "events", events)
     last, silent = {}, {}
     with pytest.raises(Unreachable):
-        live._news(NODES, last, silent)
+        logs._poll_events(NODES, last, silent)
     down -= {"a1", "a2"}
-    assert len(live._news(NODES, last, silent)) == 2
-    assert not any(live._news(NODES, last, silent).values())
+    assert len(logs._poll_events(NODES, last, silent)) == 2
+    assert not any(logs._poll_events(NODES, last, silent).values())
     assert list(silent) == ["a3"]
     down.clear()
-    live._news(NODES, last, silent)
+    logs._poll_events(NODES, last, silent)
     assert not silent
     said = capsys.readouterr().err.splitlines()
     assert said == ["a3 does not respond (Connection refused)", "a3 is back"]

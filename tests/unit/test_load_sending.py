@@ -19,13 +19,13 @@ import docservice.client as stele
 from cluster.backup import restoring
 from cluster.backup.manifest import VERSION, Layer, Manifest
 from cluster.backup.reading import open_backup
-from cluster.backup.restoring import Item, RestoreError, Sending, batches, items
+from cluster.backup.restoring import Item, RestoreError, Restorer, batches, restore_phases
 from cluster.backup.storage import BackupError
-from cluster.commands.restore import opened, refuse_damaged
+from cluster.commands.restore import check_intact, open_source
 from cluster.errors import UsageError
 from cluster.loading import sending
-from cluster.loading.documents import Document, Place, Refusals
-from cluster.loading.sending import Load
+from cluster.loading.documents import Document, Position, Rejections
+from cluster.loading.sending import Loader
 from cluster.zstd import zstd
 from docservice.client.errors import Deleted, NotFound, refusal
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
@@ -79,13 +79,13 @@ class Cluster:
 
 def documents(ttl_seconds=None):
     return [
-        Document(Place("file", n + 1), f"text {n}", str(n), (ttl_seconds or {}).get(n))
+        Document(Position("file", n + 1), f"text {n}", str(n), (ttl_seconds or {}).get(n))
         for n in range(COUNT)
     ]
 
 
 def load(cluster, found=None, patience_s=0.0):
-    loaded, advanced = Load(stele.How("quorum"), patience_s=patience_s), []
+    loaded, advanced = Loader(stele.How("quorum"), retry_for_s=patience_s), []
     asyncio.run(loaded.store([cluster], found or documents(), advanced.append))
     assert sum(advanced) == COUNT
     return loaded
@@ -95,19 +95,19 @@ def test_a_document_that_does_not_come_back_is_named_by_its_place(monkeypatch):
     cluster = Cluster(read={3: "text 3 ", 299: MISSING, COUNT - 1: GONE})
     loaded = load(cluster)
     assert (loaded.created, loaded.verified) == (COUNT, COUNT - 3)
-    assert {one.place.line: one.reason for one in loaded.lost.first} == {
+    assert {one.position.line: one.reason for one in loaded.lost.first} == {
         4: f"{id_of(3)} read back: the content differs",
         300: f"{id_of(299)} read back: not found",
         COUNT: f"{id_of(COUNT - 1)} read back: deleted in the meantime",
     }
-    monkeypatch.setattr(Refusals, "LISTED_MAX", 2)
+    monkeypatch.setattr(Rejections, "LISTED_MAX", 2)
     loaded = load(cluster)
     assert (loaded.lost.count, len(loaded.lost.first)) == (3, 2)
 
 
 def test_what_is_missing_for_a_moment_is_read_again(monkeypatch):
     """Its copies may be on a node that was killed, and is about to come back."""
-    monkeypatch.setattr(sending, "_AGAIN_AFTER_S", 0.0)
+    monkeypatch.setattr(sending, "_RETRY_DELAY_S", 0.0)
     cluster = Cluster()
     cluster.read = SimpleNamespace(get={3: MISSING}.pop)
     assert load(cluster, patience_s=60.0).verified == COUNT
@@ -135,8 +135,8 @@ OWNERS = [("a1", "a2"), ("a2", "a3"), ("a3", "a1"), ("a1", "a3")]
 
 @pytest.fixture(autouse=True)
 def _without_pauses(monkeypatch):
-    monkeypatch.setattr(restoring, "_AGAIN_AFTER_S", 0.0)
-    monkeypatch.setattr(restoring, "_LEFT_ALONE_S", 0.0)
+    monkeypatch.setattr(restoring, "_RETRY_DELAY_S", 0.0)
+    monkeypatch.setattr(restoring, "_AVOID_FAILED_S", 0.0)
 
 
 def lines_of(count, seed=0, **fields):
@@ -170,7 +170,7 @@ class Nodes:
 def test_each_document_arrives_once_at_an_owner_whoever_refuses(count, refusals):
     """With the time until which the backup is sure of it, which its neighbours need not share."""
     nodes, advanced = Nodes(refusals), []
-    sending = Sending(OWNERS, nodes.send, advanced.append, patience_s=60.0)
+    sending = Restorer(OWNERS, nodes.send, advanced.append, retry_for_s=60.0)
     found = [Item(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
     asyncio.run(sending.run(found))
     assert nodes.taken == Counter((one.line.id, one.complete_to_ms) for one in found)
@@ -182,7 +182,7 @@ def test_a_restore_that_gets_nowhere_ends_with_the_reason():
     """Without space on the disk that is at once."""
     for is_full, patience_s in ((False, 0.0), (True, 60.0)):
         nodes = Nodes([Restored(missed=1, reason="a1 is low on disk", is_full=is_full)] * 99)
-        sending = Sending(OWNERS, nodes.send, print, patience_s=patience_s)
+        sending = Restorer(OWNERS, nodes.send, print, retry_for_s=patience_s)
         reason = "a1 is low on disk" + ": free some space" * is_full
         with pytest.raises(RestoreError, match=reason):
             asyncio.run(sending.run(Item(line, 0) for line in lines_of(3)))
@@ -198,7 +198,7 @@ def test_living_documents_go_first_and_each_knows_until_when_the_backup_is_sure(
     ]
     manifest = Manifest(VERSION, "5e" * 16, 4, 1, "", layers=layers)
     backup = SimpleNamespace(manifest=manifest, newest=lambda: iter([*deleted, *alive]))
-    first, then = items(backup)
+    first, then = restore_phases(backup)
     first, then = list(first), list(then)
     assert [one.line for one in first] == alive
     assert [one.line for one in then] == deleted
@@ -220,19 +220,19 @@ def test_a_batch_is_never_longer_than_a_node_accepts():
 
 def test_of_a_damaged_backup_nothing_is_restored(tmp_path):
     backup = open_backup(write_backup(tmp_path / "backup", lines_of(3), lines_of(3, seed=1)))
-    refuse_damaged(backup)
+    check_intact(backup)
     (backup.storage.path / "1.index").write_bytes(b"not needed here")
-    refuse_damaged(backup)
+    check_intact(backup)
     (backup.storage.path / "2.jsonl.zst").write_bytes(b"")
     with pytest.raises(UsageError, match=r"2\.jsonl\.zst has 0 bytes .* nothing was restored"):
-        refuse_damaged(backup)
+        check_intact(backup)
 
 
 def test_a_backup_is_found_in_a_directory(tmp_path):
     lines = lines_of(3)
-    with opened(write_backup(tmp_path / "backup", lines)) as backup:
+    with open_source(write_backup(tmp_path / "backup", lines)) as backup:
         assert {line.id for line in backup.newest()} == {line.id for line in lines}
-    with pytest.raises(BackupError, match=r"no manifest\.json"), opened(tmp_path):
+    with pytest.raises(BackupError, match=r"no manifest\.json"), open_source(tmp_path):
         pass
 
 
@@ -249,7 +249,7 @@ def test_a_backup_is_found_in_a_tar_file(tmp_path, monkeypatch, name, compress):
     with tarfile.open(fileobj=plain, mode="w") as members:
         members.add(directory, name)
     (tmp_path / "packed").write_bytes(compress(plain.getvalue()))
-    with opened(tmp_path / "packed") as backup:
+    with open_source(tmp_path / "packed") as backup:
         assert {line.id for line in backup.newest()} == {line.id for line in lines}
 
 
@@ -269,7 +269,7 @@ def archive(path, *names):
     ],
 )
 def test_another_archive_is_refused_with_the_reason(tmp_path, names, reason):
-    with pytest.raises(BackupError, match=reason), opened(archive(tmp_path / "x", *names)):
+    with pytest.raises(BackupError, match=reason), open_source(archive(tmp_path / "x", *names)):
         pass
 
 
@@ -278,6 +278,6 @@ def test_an_archive_that_was_cut_short_is_no_whole_backup(tmp_path):
     path.write_bytes(path.read_bytes()[:20])
     with (
         pytest.raises(BackupError, match=r"is not a complete tar archive|is truncated"),
-        opened(path),
+        open_source(path),
     ):
         pass

@@ -15,13 +15,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.commands.options import console
 from cluster.loading import documents as limits
 from cluster.loading import files
-from cluster.loading.documents import Document, Duplicate, Refusal, Skipped, Unread, key_of
-from cluster.loading.files import SourceError, find_sources, kept, read_documents
-from cluster.loading.forms import Asked, Form
-from cluster.local.launch import say
+from cluster.loading.documents import (
+    Document,
+    Duplicate,
+    Rejection,
+    Skipped,
+    UnreadableFile,
+    derive_key,
+)
+from cluster.loading.files import SourceError, find_sources, read_documents, spool_pipe
+from cluster.loading.formats import InputFormat, InputOptions
+from cluster.terminal import create_console, print_text
 from cluster.zstd import zstd
 from docservice.client.arguments import TTL_SECONDS_MAX
 from kvnode.record import V1_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX
@@ -46,15 +52,17 @@ SAMPLES = {
 
 def _read(content, name="file", **asked):
     raw = content.encode() if isinstance(content, str) else content
-    with closing(kept(name, io.BytesIO(raw))) as pipe:
+    with closing(spool_pipe(name, io.BytesIO(raw))) as pipe:
         seen = {}
-        found = list(read_documents([pipe], Asked(**asked), seen))
-        assert list(read_documents([pipe], Asked(**asked), seen)) == found  # now from the disk
+        found = list(read_documents([pipe], InputOptions(**asked), seen))
+        assert (
+            list(read_documents([pipe], InputOptions(**asked), seen)) == found
+        )  # now from the disk
     return found
 
 
 def _read_all(sources, **asked):
-    return list(read_documents(sources, Asked(**asked), {}))
+    return list(read_documents(sources, InputOptions(**asked), {}))
 
 
 def _texts(items):
@@ -64,8 +72,8 @@ def _texts(items):
 
 def _reason(items):
     (item,) = items
-    assert isinstance(item, Refusal), item
-    return f"{item.place}: {item.reason}"
+    assert isinstance(item, Rejection), item
+    return f"{item.position}: {item.reason}"
 
 
 # Files as people, Windows and spreadsheets save them
@@ -107,7 +115,7 @@ def test_a_legacy_code_page_is_asked_for_and_never_guessed(name):
     """Any bytes are valid in Latin-1, as whatever text."""
     raw = SAMPLES[name].encode("cp1252")
 
-    refused = [item for item in _read(raw, name) if isinstance(item, Refusal)]
+    refused = [item for item in _read(raw, name) if isinstance(item, Rejection)]
     assert [("--encoding cp1252" in one.reason) for one in refused] == [True]
     assert _texts(_read(raw, name, encoding="cp1252")) == _texts(_read(SAMPLES[name], name))
 
@@ -164,7 +172,7 @@ def test_what_has_only_one_meaning_is_read(content, texts):
 def test_comments_of_a_program_separate_no_fortunes(name, content):
     """Such a file would be cut into pieces."""
     assert "--format fortune" in _reason(_read(content, name))
-    assert len(_texts(_read(content, name, form=Form.FORTUNE))) == 2
+    assert len(_texts(_read(content, name, form=InputFormat.FORTUNE))) == 2
 
 
 @pytest.mark.parametrize(
@@ -212,16 +220,16 @@ def test_what_is_cut_short_says_so_after_what_was_read():
     for content in ('[{"content": "a"},', '[{"content": "a"}, {"content": "b', '{"content": "a"}]'):
         first, last = _read(content, "a.json")
         assert isinstance(first, Document)
-        assert isinstance(last, Unread)
+        assert isinstance(last, UnreadableFile)
         assert last.reason.endswith("the rest of the file was not read")
 
 
 @pytest.mark.parametrize(
     ("form", "texts"),
     [
-        (Form.TEXT, ["one\n\ntwo\n"]),
-        (Form.LINES, ["one", "two"]),
-        (Form.FORTUNE, ["one\n\ntwo"]),
+        (InputFormat.TEXT, ["one\n\ntwo\n"]),
+        (InputFormat.LINES, ["one", "two"]),
+        (InputFormat.FORTUNE, ["one\n\ntwo"]),
     ],
 )
 def test_plain_text_is_what_the_user_says_it_is(form, texts):
@@ -233,7 +241,7 @@ def test_an_empty_file_holds_nothing_and_is_no_document():
     for content in ("", "\n \n", "\ufeff"):
         (item,) = _read(content, "a.jsonl")
         assert isinstance(item, Skipped)
-        assert "the file is empty" in _reason(_read(content, form=Form.TEXT))
+        assert "the file is empty" in _reason(_read(content, form=InputFormat.TEXT))
 
 
 # Texts and keys
@@ -257,12 +265,12 @@ def test_fortunes_come_back_as_they_were_written(texts, closed):
     """A text keeps its own line breaks and spaces, and is found at the line that is named."""
     written = "\n%\n".join(texts) + ("\n%\n" if closed else "\n")
 
-    items = _read(written, form=Form.FORTUNE)
+    items = _read(written, form=InputFormat.FORTUNE)
 
     assert _texts(items) == texts
     lines = written.encode().splitlines(keepends=True)
     for item, text in zip(items, texts, strict=True):
-        start = item.place.line - 1
+        start = item.position.line - 1
         assert b"".join(lines[start:]).startswith(text.encode())
 
 
@@ -296,7 +304,7 @@ def test_json_is_read_in_full_and_each_key_belongs_to_one_body(written, ascii_on
             assert (item.content, item.ttl_seconds) == body
             assert item.idempotency_key == line.get("idempotency_key", item.idempotency_key)
         else:
-            assert isinstance(item, Duplicate if first[key] == body else Refusal)
+            assert isinstance(item, Duplicate if first[key] == body else Rejection)
 
 
 @given(st.integers(CONTENT_BYTES_MAX - 3, CONTENT_BYTES_MAX + 3), st.sampled_from("aé€😀"))
@@ -312,13 +320,13 @@ def test_the_bound_is_in_bytes_of_utf_8(length, character):
         if length <= CONTENT_BYTES_MAX:
             assert isinstance(item, Document)
         else:
-            assert isinstance(item, Refusal)
+            assert isinstance(item, Rejection)
             assert item.reason == f"{length:,} bytes, more than 2,048"
 
 
 def test_the_limits_are_those_of_the_server():
     """What is refused here names the line; the server could only name the document."""
-    here = (Asked().content_bytes_max, limits.TTL_SECONDS_MAX)
+    here = (InputOptions().content_bytes_max, limits.TTL_SECONDS_MAX)
     assert here == (CONTENT_BYTES_MAX, TTL_SECONDS_MAX)
 
 
@@ -358,9 +366,9 @@ def test_a_line_that_is_no_document_is_refused_with_the_reason(line, reason):
     """The good line after it is still read, and the number is that of the bad one."""
     bad, good = _read(b'\n%b\n{"content": "good"}' % line, "docs.jsonl")
 
-    assert isinstance(bad, Refusal)
+    assert isinstance(bad, Rejection)
     assert reason in bad.reason
-    assert (bad.place.file, bad.place.line) == ("docs.jsonl", 2)
+    assert (bad.position.file, bad.position.line) == ("docs.jsonl", 2)
     assert isinstance(good, Document)
 
 
@@ -374,7 +382,7 @@ MESSAGES = [{"id": 7, "text": "hi", "by": {"text": "ann"}}, {"text": "ho", "ttl_
 def test_texts_are_taken_from_the_field_that_the_user_names(content):
     """As from a column of a table; without its name the refusal says what to type."""
     *ignored, first, second = _read(content, "a.json", column="text")
-    assert [item.what for item in ignored] == [
+    assert [item.description for item in ignored] == [
         'the field "id" is not stored',
         'the field "by" is not stored',
     ]
@@ -411,12 +419,12 @@ class TestKeyValueDumps:
         rows = [("k1", "a", "text", "x", 5), ("k2", "b", "text", "y", 5)]
         dump = _dump(name, "idempotency_key key value content expires", *rows)
         *ignored, first, second = _read(dump, name, column="value")
-        assert [item.what.split('"')[1] for item in ignored] == ["key", "content", "expires"]
+        assert [item.description.split('"')[1] for item in ignored] == ["key", "content", "expires"]
         assert (first.idempotency_key, second.idempotency_key) == ("k1", "k2")
 
     def test_the_key_column_can_be_the_content(self, name):
         [item] = _read(_dump(name, "key ttl", ("C major", 5)), name, column="key")
-        assert (item.content, item.idempotency_key) == ("C major", key_of(b"C major", 5))
+        assert (item.content, item.idempotency_key) == ("C major", derive_key(b"C major", 5))
 
     @pytest.mark.parametrize(("ttl", "why"), [(1_800_000_000, "Unix time"), (-1, "whole number")])
     def test_a_ttl_that_is_no_duration_is_rejected(self, name, ttl, why):
@@ -429,7 +437,7 @@ def test_the_number_of_reported_fields_is_limited():
     dump = "".join(f'{{"content": "{number}", "f{number}": 0}}\n' for number in range(300))
     ignored = [item for item in _read(dump, column="content") if isinstance(item, Skipped)]
     assert len(ignored) == 101
-    assert "and perhaps others" in ignored[-1].what
+    assert "and perhaps others" in ignored[-1].description
 
 
 def test_equal_texts_are_kept_apart_on_request():
@@ -438,7 +446,7 @@ def test_equal_texts_are_kept_apart_on_request():
     assert [type(one) for one in _read(chat)] == [Document, *[Duplicate] * 2, Document, Duplicate]
     *kept, last = _read(chat, keep_equal=True)
     keys = [one.idempotency_key for one in kept]
-    made = key_of(b"ok", None)
+    made = derive_key(b"ok", None)
     assert (keys, type(last)) == ([made, f"{made}-2", f"{made}-3", "a b"], Duplicate)
 
 
@@ -460,7 +468,7 @@ anything = st.binary(max_size=30) | st.lists(pieces, max_size=30).map(b"".join)
 
 @given(
     anything,
-    st.sampled_from([None, *Form]),
+    st.sampled_from([None, *InputFormat]),
     st.sampled_from([b"", *MARKS]),
     st.sampled_from([None, "cp1252", "utf-16", "shift_jis", "utf-16-le"]),
 )
@@ -468,21 +476,21 @@ def test_any_bytes_in_any_form_give_documents_or_refusals(content, form, mark, e
     """Never an exception, and no document without a text that stands in the file."""
     for packed in (mark + content, gzip.compress(content)):
         for item in _read(packed, form=form, encoding=encoding):
-            assert isinstance(item, Document | Refusal | Duplicate | Skipped)
+            assert isinstance(item, Document | Rejection | Duplicate | Skipped)
 
 
 ENDLESS = {
-    "a line": (Form.FORTUNE, b"a"),
-    "an object": (Form.JSONL, b'{"content": '),
-    "a text in an object": (Form.JSON, b'{"content":"a'),
-    "braces": (Form.JSON, b"{"),
-    "an array": (Form.JSON, b"["),
-    "escapes": (Form.JSON, b'{"\\'),
-    "a quoted cell": (Form.CSV, b'content\n"'),
-    "cells in quotes": (Form.CSV, b'content\n"\n","'),
-    "empty rows": (Form.CSV, b"content\n\n\n\n\n"),
-    "separators": (Form.FORTUNE, b"%\n"),
-    "a file": (Form.TEXT, b"a"),
+    "a line": (InputFormat.FORTUNE, b"a"),
+    "an object": (InputFormat.JSONL, b'{"content": '),
+    "a text in an object": (InputFormat.JSON, b'{"content":"a'),
+    "braces": (InputFormat.JSON, b"{"),
+    "an array": (InputFormat.JSON, b"["),
+    "escapes": (InputFormat.JSON, b'{"\\'),
+    "a quoted cell": (InputFormat.CSV, b'content\n"'),
+    "cells in quotes": (InputFormat.CSV, b'content\n"\n","'),
+    "empty rows": (InputFormat.CSV, b"content\n\n\n\n\n"),
+    "separators": (InputFormat.FORTUNE, b"%\n"),
+    "a file": (InputFormat.TEXT, b"a"),
 }
 
 
@@ -494,7 +502,7 @@ def test_time_and_memory_follow_the_length_of_the_input(name):
     tracemalloc.start()
     began_s = time.process_time()
     try:
-        with closing(kept("endless", io.BytesIO(content))) as pipe:
+        with closing(spool_pipe("endless", io.BytesIO(content))) as pipe:
             found = _read_all([pipe], form=form)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
@@ -507,18 +515,18 @@ def test_time_and_memory_follow_the_length_of_the_input(name):
 def test_a_bomb_and_an_endless_pipe_cost_their_bound(monkeypatch):
     """Refused with a sentence as soon as the bound is met."""
     bomb = gzip.compress(b"\n%\na" * 100_000)
-    monkeypatch.setattr(files, "_KEPT_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(files, "_SPOOL_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(files, "_EXPANSION_FREE_BYTES", 100_000)
-    with closing(kept("bomb", io.BytesIO(bomb))) as pipe:
+    with closing(spool_pipe("bomb", io.BytesIO(bomb))) as pipe:
         *_, last = _read_all([pipe])
-    assert isinstance(last, Unread)
+    assert isinstance(last, UnreadableFile)
     assert "expands to more than 200 times its size" in last.reason
 
     (source,) = find_sources([Path("-")], io.BytesIO(LINES.encode() * 15_000))
     with closing(source):
         *_, last = _read_all([source])
-    assert isinstance(last, Unread)
-    assert str(last.place) == "standard input"
+    assert isinstance(last, UnreadableFile)
+    assert str(last.position) == "standard input"
     assert "too large for a pipe" in last.reason
 
 
@@ -556,14 +564,14 @@ def test_of_a_directory_each_part_is_read_or_named(tmp_path, monkeypatch):
         return scan(path)
 
     monkeypatch.setattr(os, "scandir", guarded)
-    items = _read_all(find_sources([top]), form=Form.TEXT)
+    items = _read_all(find_sources([top]), form=InputFormat.TEXT)
 
     assert [one.content for one in items if isinstance(one, Document)] == ["one", "three"]
-    assert {one.place.file.removeprefix(f"{top}"): type(one) for one in items} == {
+    assert {one.position.file.removeprefix(f"{top}"): type(one) for one in items} == {
         "/one.txt": Document,
         "/linked/three.txt": Document,
-        "/private": Unread,
-        "/gone": Unread,
+        "/private": UnreadableFile,
+        "/gone": UnreadableFile,
         "/pipe": Skipped,
         "": Skipped,
     }
@@ -618,12 +626,12 @@ def test_a_file_that_cannot_be_read_does_not_hide_the_others(tmp_path):
     (tmp_path / "a.jsonl").unlink()
 
     refused, *found = _read_all(sources)
-    assert isinstance(refused, Unread)
+    assert isinstance(refused, UnreadableFile)
     assert "No such file" in refused.reason
     assert len(found) == 2
 
 
 def test_a_place_in_a_file_is_shown_as_it_is(capsys):
     """Between colons, some numbers are names of pictures."""
-    say(console(), "refused docs.csv:100: no text")
+    print_text(create_console(), "refused docs.csv:100: no text")
     assert capsys.readouterr().out == "refused docs.csv:100: no text\n"

@@ -18,13 +18,12 @@ import msgpack
 import pytest
 from crc32c import crc32c
 
-from cluster.config.topology import read_cluster_file
-from cluster.errors import UsageError
 from docservice.http.headers import consistency_in
 from docservice.http.server.messages import RequestRefused
 from docservice.session import InvalidToken, Session, Tokens, gone, shown
 from kvnode.codec import decode, encode
-from kvnode.errors import CannotStart, CorruptBlock, CorruptRecord, UnsupportedFormat
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.errors import CannotStart, ConfigError, CorruptBlock, CorruptRecord, UnsupportedFormat
 from kvnode.record import Create, Record, Tombstone
 from kvnode.rpc.batches import PLAIN, RECORDS_MAX, ZLIB, pairs_of, unpack
 from kvnode.rpc.frames import FRAME_BYTES_MAX, FrameDecoder, ProtocolError, encode_frame
@@ -252,5 +251,5 @@ def test_any_cluster_file_is_read_or_refused(tmp_path):
     for number in range(500):
         given = changed([CLUSTER_FILE, b"".join(chance.sample(lines, len(lines)))], chance)
         file.write_bytes(deep[number] if number < len(deep) else given)
-        with contextlib.suppress(UsageError):
+        with contextlib.suppress(ConfigError):
             read_cluster_file(file)

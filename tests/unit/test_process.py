@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.local import processes
-from cluster.local.supervisor import held_back
+from cluster.local.supervisor import node_signals_blocked
 from kvnode.errors import CannotStart
 from kvnode.log import LogFile, process_log
 from kvnode.process import Signals, run_program
@@ -132,7 +132,7 @@ print("ready")
 def test_a_signal_waits_for_a_process_that_has_only_begun_to_start(tmp_path):
     """Logs are rotated at any time, and Python needs most of a second to begin."""
     log = tmp_path / "a1.log"
-    with held_back():
+    with node_signals_blocked():
         child = processes.spawn([sys.executable, "-c", STARTS], log)
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         os.kill(child.pid, number)

@@ -16,13 +16,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
+from cluster.admin.api import NoResponse
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local import launch, processes, startup, supervisor
-from cluster.local.admin import NoAnswer
 from cluster.local.processes import OutOfReach
-from cluster.local.startup import Starting, wait_until_ready
+from cluster.local.startup import StartingProcess, wait_until_ready
 from cluster.local.supervisor import Supervisor
-from cluster.local.vardir import VarDirectory
 from kvnode.views.nodes import Readiness
 from scripts.stage.processes import kill_all_under
 
@@ -39,7 +39,7 @@ Sleeper = subprocess.Popen[bytes]
 
 @pytest.fixture
 def var(tmp_path):
-    var = VarDirectory(tmp_path / "var")
+    var = ClusterDirectory(tmp_path / "var")
     var.node_directory("a1").mkdir(parents=True)
     (var.root / "run").mkdir()
     return var
@@ -89,7 +89,7 @@ def test_a_process_that_is_not_the_node_is_never_found(var, started, whose):
     arguments = {
         "another program": ["x"],
         "another node": _as_node(var, "a2"),
-        "another VAR": _as_node(VarDirectory(var.root / "other")),
+        "another VAR": _as_node(ClusterDirectory(var.root / "other")),
     }
     _sleeper(started, arguments[whose], noted=var.pid_file("a1"))
     assert _pid(var) is None
@@ -106,7 +106,7 @@ def test_finds_a_node_by_its_database_lock_but_not_by_a_copy(var, started, tmp_p
     """Without ``VAR/run``. ``cp -al`` makes a copy with the same lock, which may be removed."""
     shutil.rmtree(var.root / "run")
     pid = _sleeper(started, _as_node(var), LOCKED.format(str(var.node_directory("a1") / "LOCK")))
-    copy = VarDirectory(tmp_path / "copy")
+    copy = ClusterDirectory(tmp_path / "copy")
     shutil.copytree(var.root, copy.root, copy_function=os.link)
     assert (_pid(var), _pid(copy)) == (pid, None)
     assert processes.running(copy) == {}
@@ -125,9 +125,9 @@ def test_a_supervisor_behind_an_emulator_is_of_this_installation(var, started, m
     """In a container for another kind of processor, the kernel names the emulator first."""
     lock = LOCKED.format(str(var.supervisor_lock))
     pid = _sleeper(started, ["cluster.local.supervisor"], lock)
-    command = [b"/usr/bin/qemu-aarch64-static", *processes.command_of(pid)]
-    monkeypatch.setattr(processes, "command_of", lambda pid: command)
-    assert processes.supervisor(var) == pid
+    command = [b"/usr/bin/qemu-aarch64-static", *processes.command_line(pid)]
+    monkeypatch.setattr(processes, "command_line", lambda pid: command)
+    assert processes.supervisor_pid(var) == pid
 
 
 def test_a_zombie_is_gone(var, started):
@@ -137,7 +137,7 @@ def test_a_zombie_is_gone(var, started):
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     assert Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
     assert _pid(var) is None
-    assert var.wanted() == []
+    assert var.wanted_processes() == []
 
 
 def test_a_process_that_ignores_the_request_to_stop_is_killed_and_named(var, started):
@@ -150,7 +150,7 @@ def test_a_process_that_ignores_the_request_to_stop_is_killed_and_named(var, sta
 
 def test_a_process_that_was_just_spawned_is_alive(var):
     """Else a command that looks at once takes it for one that has ended at its start."""
-    place = var.place("a1")
+    place = var.process_path("a1")
     command = [sys.executable, "-S", "-c", "import signal; signal.pause()", str(place)]
     for _ in range(20):
         with processes.spawn(command, var.log_file("a1")) as child:
@@ -166,7 +166,7 @@ def test_node_counts_as_alive_during_exec(var):
         "if int(left): os.execv(rest[0], [*rest, str(int(left) - 1), place])\n"
         "print('ended', flush=True)"
     )
-    place = var.place("a1")
+    place = var.process_path("a1")
     command = [sys.executable, "-S", "-E", "-c", anew, "20", str(place)]
     with processes.spawn(command, var.log_file("a1")) as child:
         process = processes.Process(child.pid, place)
@@ -195,22 +195,22 @@ def test_last_words_are_the_last_line_since_the_start(tmp_path_factory, before, 
     earlier = "".join(f"{line}\n" for line in before)
     refusal = json.dumps({"event": "node.refused", "detail": detail})
     log.write_text(earlier + "".join(f"{line}\n" for line in [*after, refusal]), encoding="utf-8")
-    assert processes.last_words(log, len(earlier.encode())) == detail
-    assert processes.last_words(log, log.stat().st_size) == ""
+    assert processes.last_log_message(log, len(earlier.encode())) == detail
+    assert processes.last_log_message(log, log.stat().st_size) == ""
 
 
 def test_a_process_that_could_not_log_on_a_full_disk_still_has_a_reason(tmp_path, monkeypatch):
-    assert processes.why_ended(tmp_path / "log", 0, "exit code 1") == "exit code 1"
+    assert processes.exit_reason(tmp_path / "log", 0, "exit code 1") == "exit code 1"
     monkeypatch.setattr("os.statvfs", lambda _: os.statvfs_result([0] * 10))
-    reason = processes.why_ended(tmp_path / "log", 0, "exit code 1")
+    reason = processes.exit_reason(tmp_path / "log", 0, "exit code 1")
     assert reason == f"exit code 1; the disk of {tmp_path} is full, so free some space there"
 
 
 def test_last_words_of_a_traceback_are_its_error(tmp_path):
     log = tmp_path / "a1.log"
     log.write_text("Traceback:\n  File\nModuleNotFoundError: No module named 'x'\n\n")
-    assert processes.last_words(log, 0) == "ModuleNotFoundError: No module named 'x'"
-    assert processes.last_words(tmp_path / "none", 0) == ""
+    assert processes.last_log_message(log, 0) == "ModuleNotFoundError: No module named 'x'"
+    assert processes.last_log_message(tmp_path / "none", 0) == ""
 
 
 def test_kills_only_the_leftover_processes_of_a_test_run(tmp_path):
@@ -255,7 +255,7 @@ def _play(host, play, *, stays):
 
     async def run():
         loop = asyncio.get_running_loop()
-        return await Supervisor(lambda: sorted(host.wanted), host.start, stays=stays).run(
+        return await Supervisor(lambda: sorted(host.wanted), host.start, keep_alive=stays).run(
             lambda: loop.call_soon(play)
         )
 
@@ -272,7 +272,7 @@ def test_a_process_that_was_stopped_while_it_began_is_ended(var, monkeypatch):
     child = SimpleNamespace(pid=1, kill=lambda: ended.append("a1"))
     monkeypatch.setattr(processes, "spawn", lambda *_: child)
     assert supervisor._start(var, "a1", "") is child
-    assert (ended, var.wanted()) == (["a1"], [])
+    assert (ended, var.wanted_processes()) == (["a1"], [])
 
 
 def test_a_start_that_fails_stops_only_what_it_has_started(var, monkeypatch):
@@ -283,7 +283,7 @@ def test_a_start_that_fails_stops_only_what_it_has_started(var, monkeypatch):
 
     monkeypatch.setattr(processes, "find", lambda _, name: name == "a1" or None)
     monkeypatch.setattr(processes, "stop", lambda _, names, *__: stopped.extend(names))
-    monkeypatch.setattr(VarDirectory, "settings", lambda _: SimpleNamespace(node=[]))
+    monkeypatch.setattr(ClusterDirectory, "settings", lambda _: SimpleNamespace(node=[]))
     monkeypatch.setattr(launch, "_prepare", lambda *_: None)
     monkeypatch.setattr(startup, "start", fail)
     with (
@@ -296,7 +296,7 @@ def test_a_start_that_fails_stops_only_what_it_has_started(var, monkeypatch):
 
 def test_restarts_an_exited_process_while_it_is_wanted(monkeypatch):
     """A crash is one thing, ``stele stop --kill`` another. With the last one it ends itself."""
-    monkeypatch.setattr(supervisor, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(supervisor, "_RESTART_DELAY_MIN_S", 0.0)
     host = Host()
 
     def play():
@@ -353,7 +353,7 @@ def test_closed_terminal_stops_nodes_that_log_to_files(monkeypatch):
 
 def test_a_node_that_can_not_be_started_is_tried_again(monkeypatch, capsys):
     """There was no memory for a moment. The others must not lose their supervisor by that."""
-    monkeypatch.setattr(supervisor, "_AGAIN_S", 0.0)
+    monkeypatch.setattr(supervisor, "_RESTART_DELAY_MIN_S", 0.0)
     host, tries = Host(), iter([OSError("no memory")])
     host.wanted = {"a1"}
     start = host.start
@@ -405,16 +405,16 @@ class Machine:
 
     def ask(self, _):
         reason = self._says(self.now_s)
-        if reason == startup.NO_ANSWER:
-            raise NoAnswer
+        if reason == startup.NO_RESPONSE_YET:
+            raise NoResponse
         return Readiness(ready=reason is None, reasons=[reason] if reason else [])
 
     def wait(self):
         """Whether it was ready before patience ended."""
         process = SimpleNamespace(is_alive=lambda: True, cpu_s=self.cpu_s)
-        one = Starting("a1", process, self.log, 0, self.ask)
+        one = StartingProcess("a1", process, self.log, 0, self.ask)
         console = Console(file=self.told, width=200)
-        return not wait_until_ready([one], STILL_S, console, patiently=True)
+        return not wait_until_ready([one], STILL_S, console, extend_on_progress=True)
 
 
 @pytest.fixture
@@ -441,14 +441,14 @@ def test_waiting_message_is_short_for_many_nodes(tmp_path):
     """A line for each of 27 nodes would fill the screen each time."""
 
     def late(name, reason):
-        one = Starting(name, None, tmp_path, 0, None)
+        one = StartingProcess(name, None, tmp_path, 0, None)
         one.unready = reason
         return one
 
-    silent = [late(f"a{number}", startup.NO_ANSWER) for number in range(20)]
+    silent = [late(f"a{number}", startup.NO_RESPONSE_YET) for number in range(20)]
     joining = [late("b1", "b2 may yet connect"), late("b3", "b2 may yet connect")]
     others = [late(f"c{number}", f"{number} partitions to go") for number in range(9)]
-    told = startup.awaited([*others, *joining, *silent])
+    told = startup.describe_pending([*others, *joining, *silent])
     assert told.startswith(
         "a0, a1, a2 and 17 more (no response yet), b1, b3 (b2 may yet connect), c0 (0 part"
     )
@@ -457,10 +457,10 @@ def test_waiting_message_is_short_for_many_nodes(tmp_path):
 
 def test_cpu_time_before_the_first_response_is_progress(make_machine):
     """It reads its log, or the machine gives it little time. One that only spins is given up."""
-    machine = make_machine(lambda s: None if s > 200 else startup.NO_ANSWER)
+    machine = make_machine(lambda s: None if s > 200 else startup.NO_RESPONSE_YET)
     machine.cpu_s = lambda: machine.now_s / 50
     assert machine.wait()
-    machine = make_machine(lambda _: startup.NO_ANSWER)
+    machine = make_machine(lambda _: startup.NO_RESPONSE_YET)
     machine.cpu_s = machine.monotonic
     assert not machine.wait()
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.config.topology import newcomer, plan_cluster
+from cluster.planner import plan_cluster, plan_new_node
 from kvnode.topology.claim import _first_claim, claim
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.layout import changed, first_layout
@@ -105,7 +105,7 @@ def test_all_that_is_told_follows_each_phase_of_a_change():
     assert [len(rings.owners(one)) for one in (0, rings.partitions - 1)] == [6, 6]
     agrees_with_its_layouts(rings)
     before = rings.copy()
-    joins = newcomer(SETTINGS, "a9", region=None, zone="z9", weight=1.0)
+    joins = plan_new_node(SETTINGS, "a9", region=None, zone="z9", weight=1.0)
     for layout in steps(changed(rings.layouts["a"], add=[joins], remove=[NodeId("a1")])):
         rings.adopt(layout)
         agrees_with_its_layouts(rings)

@@ -2,9 +2,9 @@
 
 import json
 
-from cluster.config.nodefile import read_trust
+from cluster.admin import api
 from cluster.hosts import members
-from cluster.local import admin
+from kvnode.config.nodefile import read_trust_bundle
 from tests.unit.test_commands import stele
 
 NODES = ("--node=eu1=127.0.0.1,region=eu", "--node=us1=127.0.0.2,region=us")
@@ -16,7 +16,7 @@ def test_like_keeps_the_authority_only_on_request(tmp_path, capsys):
     stele(capsys, "cluster", "new", str(tmp_path / "drill"), *NODES, *like)
     stele(capsys, "cluster", "new", str(tmp_path / "same"), *NODES, *like, "--same-ca")
     old, drill, same = (
-        read_trust(tmp_path / name / "eu1.stele") for name in ("old", "drill", "same")
+        read_trust_bundle(tmp_path / name / "eu1.stele") for name in ("old", "drill", "same")
     )
     assert old.secret == drill.secret == same.secret
     assert old.authority == same.authority != drill.authority
@@ -26,11 +26,11 @@ def test_like_keeps_the_authority_only_on_request(tmp_path, capsys):
 def test_renew_for_one_region_leaves_the_others_alone(tmp_path, capsys, monkeypatch):
     root, contacted = tmp_path / "prod", []
     stele(capsys, "cluster", "new", str(root), *NODES)
-    monkeypatch.setattr(members, "catch_up", lambda *_: False)
-    monkeypatch.setattr(admin, "post", lambda *_: lambda node, _: contacted.append(node.id))
-    before = read_trust(root / "us1.stele")
+    monkeypatch.setattr(members, "sync_files", lambda *_: False)
+    monkeypatch.setattr(api, "post", lambda *_: lambda node, _: contacted.append(node.id))
+    before = read_trust_bundle(root / "us1.stele")
     out, _ = stele(
         capsys, "--cluster", str(root), "renew", "--region=eu", "--name=eu.test", "-ojson"
     )
     assert json.loads(out)["renewed"] == contacted == ["eu1"]
-    assert read_trust(root / "us1.stele") == before
+    assert read_trust_bundle(root / "us1.stele") == before

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.sizing import COEFFICIENTS, Demand, plan, use
+from cluster.sizing import COEFFICIENTS, Workload, node_usage, plan
 from kvnode.topology.settings import NODES_MAX, REGIONS_MAX
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -20,7 +20,7 @@ PERFORMANCE = DOCS / "internals" / "performance.md"
 LENIENCE = 0.5
 
 demands = st.builds(
-    Demand,
+    Workload,
     reads_per_s=st.floats(0, 1e8),
     writes_per_s=st.floats(0, 1e7),
     documents=st.floats(0, 1e12),
@@ -35,27 +35,30 @@ def test_a_plan_is_enough_and_one_node_less_is_not(demand):
     """So is one cluster less, however many nodes the others have."""
     found = plan(demand)
     part = demand.divided(found.clusters)
-    assert found.use == use(part, found.nodes)
-    assert found.use.fits
+    assert found.usage == node_usage(part, found.nodes)
+    assert found.usage.fits
     most = NODES_MAX // demand.regions
     assert demand.copies <= found.nodes <= most
     if found.nodes > demand.copies:
-        assert not use(part, found.nodes - 1).fits
+        assert not node_usage(part, found.nodes - 1).fits
     if found.clusters > 1:
-        assert not use(demand.divided(found.clusters - 1), most).fits
+        assert not node_usage(demand.divided(found.clusters - 1), most).fits
 
 
 @given(demands, st.sampled_from(["reads_per_s", "writes_per_s", "documents"]))
 def test_who_wants_more_needs_no_fewer_nodes(demand, what):
     more = demand._replace(**{what: 2 * getattr(demand, what)})
-    assert use(more, 9).cores >= use(demand, 9).cores
+    assert node_usage(more, 9).cores >= node_usage(demand, 9).cores
     assert plan(more).clusters >= plan(demand).clusters
 
 
 def test_three_nodes_that_own_everything_read_as_was_measured():
     """No read needs another node there, so the row of the measurement is the whole cost."""
     reads_per_s = 30_000
-    busy = use(Demand(reads_per_s, 0, 0, 1), 3).cores - use(Demand(0, 0, 0, 1), 3).cores
+    busy = (
+        node_usage(Workload(reads_per_s, 0, 0, 1), 3).cores
+        - node_usage(Workload(0, 0, 0, 1), 3).cores
+    )
     assert busy * 3 == pytest.approx(reads_per_s * COEFFICIENTS["read"] / 1e6)
 
 

@@ -10,15 +10,17 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from rich.console import Console
 
-from cluster.commands import live, status
-from cluster.commands.options import Invocation, console
+from cluster.admin.api import NoResponse
+from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses
+from cluster.commands import status, top
+from cluster.commands.options import Invocation
 from cluster.commands.tables import FittingTable, print_findings, show
-from cluster.config.clusterfile import render_cluster_file
-from cluster.config.topology import plan_cluster
+from cluster.directory import ClusterDirectory
 from cluster.errors import CommandError
 from cluster.local import survey
-from cluster.local.admin import MANY, Answers, NoAnswer
-from cluster.local.vardir import VarDirectory
+from cluster.planner import plan_cluster
+from cluster.terminal import create_console
+from kvnode.config.template import render_cluster_file
 from kvnode.topology.rings import rings_of
 from kvnode.views import tables
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, RegionSeen, answered
@@ -28,7 +30,7 @@ from kvnode.views.nodes import HintsKept, HintsView, RingShare
 from kvnode.views.rates import Traffic
 from tests.support.statuses import status_of
 
-VAR = VarDirectory(Path("/srv/a-long-path/var"))
+VAR = ClusterDirectory(Path("/srv/a-long-path/var"))
 WORDS = st.text("abcdefgh/:. 0123456789", min_size=1, max_size=14).map(str.strip).filter(bool)
 LARGE = plan_cluster(cluster_id="ab" * 16, nodes=125, regions=8, port_base=8000, config=None)
 SMALL = plan_cluster(cluster_id="ab" * 16, nodes=40, regions=1, port_base=8000, config=None)
@@ -111,9 +113,9 @@ def status_lines(settings, down, count=None, **options):
     ready = [view.node.id for view in views if view.status]
     edge = EdgeView("http://127.0.0.1:8080", NodeState.READY, None, ready)
     troubles = [view.trouble for view in views if view.trouble]
-    seen = status.Look(views, edge, troubles)
-    var = VarDirectory(Path("var"))
-    return printed(*status.status_shown(var, seen, **options)).splitlines()
+    seen = status.HealthSnapshot(views, edge, troubles)
+    var = ClusterDirectory(Path("var"))
+    return printed(*status.format_status(var, seen, **options)).splitlines()
 
 
 def test_the_status_of_a_thousand_nodes_fits_a_screen():
@@ -131,13 +133,13 @@ def test_the_status_of_a_thousand_nodes_fits_a_screen():
     assert "sends requests to a2, a3, a4 and 987 more" in lines[-1]
     every = status_lines(SMALL, ["a7"], every=True)
     assert [line.split()[0] for line in every[2:42]] == [node.id for node in SMALL.node]
-    assert status_lines(SMALL, ["a7"], count=MANY)[2].startswith("a1 ")
+    assert status_lines(SMALL, ["a7"], count=LARGE_CLUSTER_NODES)[2].startswith("a1 ")
     assert not any(line.startswith("a5 ") for line in status_lines(SMALL, ["a7"]))
 
 
 def test_nodes_are_chosen_by_region_zone_and_name(tmp_path):
     (tmp_path / "cluster.toml").write_text(render_cluster_file(LARGE))
-    chosen = Invocation(tmp_path).chosen
+    chosen = Invocation(tmp_path).select_nodes
     assert {node.id for node in chosen(["b"], ["z2"])} == {f"b{n}" for n in range(2, 126, 3)}
     assert [node.id for node in chosen(names=["a7", "h1"])] == ["a7", "h1"]
     assert len(chosen()) == 1000
@@ -154,7 +156,7 @@ def test_large_cluster_fetches_one_full_status_per_region(monkeypatch, tmp_path)
 
     def answer(node, _, *, brief=False):
         if node.id == "a9":
-            raise NoAnswer("nothing listens there")
+            raise NoResponse("nothing listens there")
         if brief:
             return known_of(SMALL, node)
         whole.append(node.id)
@@ -162,10 +164,13 @@ def test_large_cluster_fetches_one_full_status_per_region(monkeypatch, tmp_path)
         return replace(known_of(SMALL, node), layout=view)
 
     monkeypatch.setattr(survey, "node_status", answer)
-    states = {view.node.id: view.state for view in survey.look(VarDirectory(tmp_path), SMALL.node)}
+    states = {
+        view.node.id: view.state
+        for view in survey.query_nodes(ClusterDirectory(tmp_path), SMALL.node)
+    }
     assert (whole, states["a9"]) == (["a1"], NodeState.OUTSIDE)
     whole.clear()
-    survey.look(VarDirectory(tmp_path), SMALL.node, whole=True)
+    survey.query_nodes(ClusterDirectory(tmp_path), SMALL.node, full=True)
     assert len(whole) == 39
 
 
@@ -174,26 +179,26 @@ def test_hints_table_keeps_the_largest_backlogs(capsys):
 
     def ask(node, _):
         if node.region == "h":
-            raise NoAnswer("nothing listens there")
+            raise NoResponse("nothing listens there")
         return HintsView({f"h{n}": HintsKept(n, 100, 3.0) for n in range(1, 126)}, {"h1": 2})
 
-    kept = tables.hints(Answers(LARGE.node, ask).given)
+    kept = tables.hints(Responses(LARGE.node, ask).received)
     assert kept.rows[0] == ("a1", "h125", "125", "100 B", "3 s", "now")
     assert (len(kept.rows), kept.more) == (tables.ROWS_MAX, 875 * 125 - tables.ROWS_MAX)
-    show(console(), kept)
+    show(create_console(), kept)
     assert "and 109,355 more" in capsys.readouterr().out
 
 
 def test_the_traffic_of_many_nodes_is_shown_by_zone():
     now = Traffic(200, 60, 100, 40, 2, {"0.01": 200, "+Inf": 200})
-    before = {node.id: live._Reading(1.0, Traffic(), 0, 0) for node in SMALL.node[1:]}
-    after = {node.id: live._Reading(3.0, now, 5, 1) for node in SMALL.node}
-    measured = live._between(before, after)
+    before = {node.id: top._Reading(1.0, Traffic(), 0, 0) for node in SMALL.node[1:]}
+    after = {node.id: top._Reading(3.0, now, 5, 1) for node in SMALL.node}
+    measured = top._deltas(before, after)
     by_zone, by_node = (
-        printed(live._table(SMALL.node, measured, every=every), width=200).splitlines()
+        printed(top._table(SMALL.node, measured, show_all=every), width=200).splitlines()
         for every in (False, True)
     )
     assert (len(by_zone), len(by_node)) == (5, 42)
     assert by_node[3].split()[:6] == ["a2", "z2", "100", "30", "50", "20"]
     assert by_zone[2].split()[:6] == ["a", "z1", "14", "1,300", "390", "650"]
-    assert live._rates(SMALL.node, measured)["nodes"][0] == {"node": "a1"}
+    assert top._rates(SMALL.node, measured)["nodes"][0] == {"node": "a1"}

@@ -12,15 +12,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.config.clusterfile import WHY, render_cluster_file
-from cluster.config.nodefile import create_secret, read_secret
-from cluster.config.topology import (
-    overridden,
-    plan_cluster,
-    read_cluster_file,
-    validated,
-)
 from cluster.errors import UsageError
+from cluster.planner import plan_cluster
+from kvnode.config.clusterfile import apply_config_file, read_cluster_file, validate_settings
+from kvnode.config.secret import read_secret
+from kvnode.config.template import DESCRIPTIONS, render_cluster_file
+from kvnode.config.writing import create_secret
+from kvnode.errors import ConfigError
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import (
     NODES_MAX,
@@ -116,8 +114,10 @@ def test_a_written_cluster_file_reads_back_as_the_same_settings(tmp_path_factory
 def test_every_setting_stands_in_the_file_with_its_reason_and_default():
     text = render_cluster_file(msgspec.structs.replace(plan(), secure=True))
     parsed = tomllib.loads(re.sub(r"^# (?=[a-z_]+ = |\[[a-z]+\])", "", text, flags=re.MULTILINE))
-    assert {f"{table}.{key}" for table in plan().tables for key in parsed[table]} == set(WHY)
-    assert len(re.findall(r"\bDefault\b", text)) == len(WHY)
+    assert {f"{table}.{key}" for table in plan().tables for key in parsed[table]} == set(
+        DESCRIPTIONS
+    )
+    assert len(re.findall(r"\bDefault\b", text)) == len(DESCRIPTIONS)
     assert max(map(len, text.splitlines())) <= 100
 
 
@@ -165,7 +165,7 @@ def test_any_value_in_any_place_is_taken_or_refused_in_one_sentence_that_names_i
     config = file(tmp_path_factory.mktemp("config"), f"[{table}]\n{key} = {toml(value)}")
     try:
         settings = plan(config=config)
-    except UsageError as error:
+    except ConfigError as error:
         sentence = str(error)
         assert sentence.startswith(f"{config}: ")
         assert f"{table}.{key}" in sentence or (value is None and "TOML" in sentence)
@@ -217,7 +217,7 @@ def test_a_refusal_names_the_key_and_what_is_meant_there(tmp_path, line):
     """Whoever edits such a file once a year does not know the keys by heart."""
     config, said = line.split(" | ")
     path = file(tmp_path, config.strip().replace("/", "\n"))
-    with pytest.raises(UsageError, match=re.escape(said)) as caught:
+    with pytest.raises(ConfigError, match=re.escape(said)) as caught:
         plan(config=path)
     assert re.fullmatch(rf"{path}: [^\n]*\.", str(caught.value))
 
@@ -252,7 +252,7 @@ def test_an_edit_that_breaks_the_cluster_file_is_refused(tmp_path, line):
     text = render_cluster_file(plan())
     assert old in text
     path = file(tmp_path, text.replace(old, new.replace("http:x", "http://x"), 1))
-    with pytest.raises(UsageError, match=re.escape(said)):
+    with pytest.raises(ConfigError, match=re.escape(said)):
         read_cluster_file(path)
 
 
@@ -268,8 +268,8 @@ def test_a_config_is_read_however_an_editor_has_saved_it(tmp_path, encoding, end
     assert planned.replication == msgspec.structs.replace(plan().replication, copies=2)
     assert planned.hints == msgspec.structs.replace(plan().hints, window_s=5)
     assert planned.edge.port == 0, "a cluster can do without an edge"
-    assert overridden(planned, path) == planned
-    assert overridden(plan(), path) != plan()
+    assert apply_config_file(planned, path) == planned
+    assert apply_config_file(plan(), path) != plan()
 
 
 @pytest.mark.parametrize(
@@ -283,10 +283,10 @@ def test_a_cluster_file_has_as_many_nodes_and_regions_as_a_cluster(nodes, region
     )
     copies = ReplicationSettings(copies=1)
     whole = ClusterSettings(cluster_id=CLUSTER_ID, replication=copies, node=members)
-    with pytest.raises(UsageError, match=complaint):
-        validated(whole, "the file")
-    with pytest.raises(UsageError, match="add at least one"):
-        validated(msgspec.structs.replace(whole, node=()), "the file")
+    with pytest.raises(ConfigError, match=complaint):
+        validate_settings(whole, "the file")
+    with pytest.raises(ConfigError, match="add at least one"):
+        validate_settings(msgspec.structs.replace(whole, node=()), "the file")
 
 
 def test_what_is_not_a_readable_text_file_is_refused(tmp_path):
@@ -297,7 +297,7 @@ def test_what_is_not_a_readable_text_file_is_refused(tmp_path):
         (tmp_path, "directory"),
         (latin, "not valid utf-8"),
     ):
-        with pytest.raises(UsageError, match=complaint):
+        with pytest.raises(ConfigError, match=complaint):
             read_cluster_file(path)
 
 
@@ -338,13 +338,13 @@ def test_a_new_secret_is_random_and_its_owners_alone(tmp_path):
         create_secret(paths[0])
     for mode in (0o604, 0o640, 0o620):
         paths[0].chmod(mode)
-        with pytest.raises(UsageError, match=re.escape(f"run `chmod 600 {paths[0]}`.")):
+        with pytest.raises(ConfigError, match=re.escape(f"run `chmod 600 {paths[0]}`.")):
             read_secret(paths[0])
     for content in (b"", b"00" * 31, b"zz" * 32, b"\xff" * 64, b"00" * 33):
         paths[1].write_bytes(content)
-        with pytest.raises(UsageError, match="must be 64 hexadecimal digits"):
+        with pytest.raises(ConfigError, match="must be 64 hexadecimal digits"):
             read_secret(paths[1])
-    with pytest.raises(UsageError, match="cannot read the cluster secret"):
+    with pytest.raises(ConfigError, match="cannot read the cluster secret"):
         read_secret(tmp_path / "none")
 
 

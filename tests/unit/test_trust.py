@@ -11,10 +11,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
-from cluster.config.clusterfile import render_cluster_file
-from cluster.config.nodefile import Trust, exposed, read_trust, write_trusted
-from cluster.config.topology import plan_cluster, read_cluster_file
-from cluster.errors import UsageError
+from cluster.planner import plan_cluster
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import TrustBundle, read_trust_bundle
+from kvnode.config.secret import permission_problem
+from kvnode.config.template import render_cluster_file
+from kvnode.config.writing import write_credentials_file
+from kvnode.errors import ConfigError
 from kvnode.security.authority import (
     AUTHORITY_DAYS,
     CREDENTIALS_DAYS,
@@ -28,7 +31,7 @@ from tests.support.trusted import CLUSTER, DAY_S, authority, contexts, credentia
 
 OURS, A1 = authority().certificate, credentials("a1")
 SECRET = "ab" * 32
-TRUST = Trust(OURS, (A1,), SECRET)
+TRUST = TrustBundle(OURS, (A1,), SECRET)
 
 
 def shake(server, client, host=None):
@@ -107,7 +110,7 @@ def test_expired_certificate_can_be_renewed():
     ],
 )
 def test_a_secret_may_come_from_a_mount(tmp_path, mode, owner, group, is_exposed):
-    why = exposed(
+    why = permission_problem(
         tmp_path, os.stat_result((stat.S_IFREG | mode, 1, 1, 1, owner, group, 0, 0, 0, 0))
     )
     assert bool(why) == is_exposed
@@ -152,29 +155,29 @@ def settings():
 
 def test_a_node_file_reads_back_as_it_was_written(tmp_path, settings):
     path, plain = tmp_path / "a1.stele", tmp_path / "cluster.toml"
-    write_trusted(path, settings, TRUST)
-    assert read_trust(path) == TRUST
+    write_credentials_file(path, settings, TRUST)
+    assert read_trust_bundle(path) == TRUST
     assert read_cluster_file(path) == settings
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [one.name for one in tmp_path.iterdir()] == ["a1.stele"]
     path.chmod(0o640)
-    with pytest.raises(UsageError, match="other users can read the private key"):
-        read_trust(path)
+    with pytest.raises(ConfigError, match="other users can read the private key"):
+        read_trust_bundle(path)
     plain.write_text(render_cluster_file(settings))
-    assert read_trust(plain) is None
+    assert read_trust_bundle(plain) is None
 
 
 def test_non_loopback_address_needs_tls_or_insecure(tmp_path, settings):
     path = tmp_path / "a1.stele"
-    write_trusted(path, settings, TRUST)
+    write_credentials_file(path, settings, TRUST)
     secure = path.read_text()
     path.write_text(re.sub("^secure = true$", "", secure, flags=re.MULTILINE))
-    with pytest.raises(UsageError, match="only loopback addresses such as"):
+    with pytest.raises(ConfigError, match="only loopback addresses such as"):
         read_cluster_file(path)
     path.write_text(secure.replace("\nsecure = true", "\ninsecure = true"))
     assert read_cluster_file(path).insecure
     path.write_text(secure.replace("\nsecure = true", "\nsecure = true\ninsecure = true"))
-    with pytest.raises(UsageError, match="contradict"):
+    with pytest.raises(ConfigError, match="contradict"):
         read_cluster_file(path)
 
 
@@ -185,8 +188,8 @@ def test_no_secret_gets_into_a_message(tmp_path, settings):
         assert SECRET not in f"{value!r} {value}"
     path = tmp_path / "a1.stele"
     for damaged in (SECRET, f"{SECRET}'"):
-        write_trusted(path, settings, TRUST)
+        write_credentials_file(path, settings, TRUST)
         path.write_text(path.read_text().replace(f'"{SECRET}"', damaged))
-        with pytest.raises(UsageError, match="secret") as refused:
-            read_trust(path)
+        with pytest.raises(ConfigError, match="secret") as refused:
+            read_trust_bundle(path)
         assert SECRET not in str(refused.value)

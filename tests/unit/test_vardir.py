@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from rich.console import Console
 
-from cluster.config.nodefile import read_secret
-from cluster.config.topology import plan_cluster
+from cluster.directory import ClusterDirectory
 from cluster.errors import UsageError
 from cluster.local import launch
-from cluster.local.vardir import VarDirectory
+from cluster.planner import plan_cluster
+from kvnode.config.secret import read_secret
 from kvnode.topology.settings import ClusterSettings
 from tests.support.mounts import small_disk
 
@@ -32,7 +32,7 @@ class PowerCut(Exception):
 def var(tmp_path):
     root = tmp_path / "var"
     root.mkdir()
-    return VarDirectory(root)
+    return ClusterDirectory(root)
 
 
 def _initialise(var, fail_after=99):
@@ -105,7 +105,7 @@ def test_a_removal_that_was_interrupted_can_be_repeated(var, monkeypatch):
         raise PowerCut(path)
 
     with monkeypatch.context() as patched:
-        patched.setattr("cluster.local.vardir.shutil.rmtree", cut)
+        patched.setattr("cluster.directory.shutil.rmtree", cut)
         with pytest.raises(PowerCut):
             var.remove()
     assert var.has_cluster()
@@ -133,14 +133,14 @@ def test_old_data_is_moved_aside_inside_the_node_directory(var):
     directory = var.node_directory("a1")
     with small_disk(directory, 1 << 20):
         (directory / "lost+found").mkdir()
-        assert var.put_aside("a1", "T") is None
+        assert var.move_aside("a1", "T") is None
         for name in ("000005.ldb", "CURRENT"):
             (directory / name).touch()
-        aside = var.put_aside("a1", "T")
+        aside = var.move_aside("a1", "T")
         assert sorted(path.name for path in aside.iterdir()) == ["000005.ldb", "CURRENT"]
         assert sorted(path.name for path in directory.iterdir()) == ["lost+found", aside.name]
-        assert var.replaced("a1") == [aside]
-        assert var.put_aside("a1", "T") is None
+        assert var.replaced_directories("a1") == [aside]
+        assert var.move_aside("a1", "T") is None
 
 
 def test_clean_removes_nothing_while_a_disk_is_mounted(var):
@@ -173,10 +173,10 @@ def test_a_cluster_file_behind_a_link_is_changed_where_it_is(var, tmp_path):
 
 def test_two_commands_exclude_each_other(tmp_path):
     """Two first starts at once would otherwise mix two clusters in one directory."""
-    var = VarDirectory(tmp_path / "deep" / "var")
+    var = ClusterDirectory(tmp_path / "deep" / "var")
     with pytest.raises(UsageError, match="there is no cluster"), var.locked():
         pass
-    with var.locked(make=True):
+    with var.locked(create=True):
         with pytest.raises(UsageError, match="another command is changing"), var.locked():
             pass
         _initialise(var)
@@ -187,22 +187,22 @@ def test_two_commands_exclude_each_other(tmp_path):
 def test_an_empty_directory_stays_and_a_file_in_the_place_of_var_is_refused(var):
     """A refused command changes nothing; the directory may have an owner and a mode of its own."""
     for make in (False, True):
-        with var.locked(make=make):
+        with var.locked(create=make):
             pass
         assert var.root.is_dir()
-    file = VarDirectory(var.root / "file")
+    file = ClusterDirectory(var.root / "file")
     file.root.touch()
-    with pytest.raises(UsageError, match="cannot be used"), file.locked(make=True):
+    with pytest.raises(UsageError, match="cannot be used"), file.locked(create=True):
         pass
 
 
 def test_printed_commands_name_the_cluster_directory():
     """An advice that acts on another cluster would be worse than none."""
-    assert VarDirectory(Path("var")).command("stele down") == "`stele down`"
-    assert VarDirectory(Path("/x")).command("stele start a2") == "`stele start a2 --var /x`"
+    assert ClusterDirectory(Path("var")).command("stele down") == "`stele down`"
+    assert ClusterDirectory(Path("/x")).command("stele start a2") == "`stele start a2 --var /x`"
     told = "a2 is down; `stele start a2` starts it, `stele stop a2 --var y` is for another"
-    assert VarDirectory(Path("/x")).pasteable(told) == told.replace("a2` s", "a2 --var /x` s")
-    assert VarDirectory(Path("var")).pasteable(told) == told
+    assert ClusterDirectory(Path("/x")).pasteable(told) == told.replace("a2` s", "a2 --var /x` s")
+    assert ClusterDirectory(Path("var")).pasteable(told) == told
 
 
 @settings(max_examples=30, deadline=None)
@@ -216,7 +216,7 @@ def test_printed_commands_name_the_cluster_directory():
 @example("$HOME")
 def test_a_printed_command_can_be_pasted_whatever_var_is_called(name):
     """It reaches the program as one argument."""
-    var = VarDirectory(Path("/tmp") / name)
+    var = ClusterDirectory(Path("/tmp") / name)
     program, *arguments = shlex.split(var.command("stele stop a2").strip("`"))
     assert (program, arguments) == ("stele", ["stop", "a2", "--var", str(var.root)])
 
@@ -229,7 +229,7 @@ def test_a_printed_command_names_a_program_that_is_there(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for path in ("/nowhere", str(tmp_path)):
         monkeypatch.setenv("PATH", path)
-        typed = VarDirectory(Path("var")).command("stele status").strip("`")
+        typed = ClusterDirectory(Path("var")).command("stele status").strip("`")
         program, *rest = shlex.split(typed)
         assert Path(program).samefile(Path(sys.executable).with_name("stele"))
         assert rest == ["status"]

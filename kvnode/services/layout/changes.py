@@ -140,7 +140,7 @@ class LayoutChanges(NodePart):
         return sum(map(self._is_up, near)) >= enough and any(map(self._is_up, others))
 
     def _check(self, newcomer: NodeSettings) -> None:
-        """Check a new node as ``cluster.config.topology`` does. Raises Malformed, Refused."""
+        """Check a new node as ``kvnode.config.validation`` does. Raises Malformed, Refused."""
         name = newcomer.id
         # Layouts may still have the addresses of a cluster that ran on one host.
         if is_loopback(self._context.own.host) and not is_loopback(newcomer.host):

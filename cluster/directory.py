@@ -1,4 +1,4 @@
-"""VAR, the directory of a cluster: its files, its creation and its removal.
+"""A cluster's directory (VAR, after ``--var``): its files, its creation and its removal.
 
 A local cluster has the files below. A cluster on other hosts has ``operator.stele`` instead
 (``cluster.hosts``), and VAR may then be the path of that file.
@@ -6,13 +6,13 @@ A local cluster has the files below. A cluster on other hosts has ``operator.ste
     cluster.toml                  the nodes and every setting
     cluster.secret                the cluster secret, mode 0600
     nodes/<id>/                   a node's database
-    nodes/<id>/replaced-<time>/   one that was put aside when the node was replaced; older releases
+    nodes/<id>/replaced-<time>/   its old database, after the node was replaced; older releases
                                   called it nodes/<id>.replaced-<time>/
     log/<id>.log                  a node's output
-    run/<id>.pid                  a node's process id; it is there as long as the node is to run
-    run/lock                      is locked by the process that keeps the nodes running
-    run/edge.json                 the configuration of the edge
-    run/edge-nodes-<region>.json  the nodes to which the edge sends a region's requests
+    run/<id>.pid                  a node's process id; exists as long as the node should run
+    run/lock                      locked by the supervisor
+    run/edge.json                 the load balancer's configuration
+    run/edge-nodes-<region>.json  the load balancer's node list for a region
 
 Rules
 -----
@@ -23,7 +23,7 @@ Rules
    anything else. A mistyped VAR must not destroy a home directory.
 3. Commands that change VAR take a lock on the directory. The kernel releases it however the command
    exits.
-4. Processes on other hosts are not started or stopped from here. ``refuse_remote`` prints the
+4. Processes on other hosts are not started or stopped from here. ``require_local`` prints the
    command to use instead.
 """
 
@@ -31,7 +31,6 @@ import fcntl
 import os
 import shlex
 import shutil
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -39,34 +38,34 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
-from cluster.config.clusterfile import render_cluster_file, with_nodes
-from cluster.config.nodefile import create_secret
-from cluster.config.tomlfile import read_text
-from cluster.config.topology import read_cluster_file
+from cluster.admin import api
 from cluster.errors import UsageError
-from cluster.local import admin
-from kvnode.storage.disk import FILESYSTEM_ENTRIES, sync_directory, write_synced
-from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.cluster import EDGE
-from kvnode.views.pasting import RemoteTyping, pasteable
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.commands import LocalCommandStyle, stele_program
+from kvnode.config.tomlfile import read_text
+from kvnode.errors import ConfigError
+from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
+from kvnode.views.pasting import RemoteTyping, host_of, pasteable
+
+# Every command imports this module and few write files, so the writers are imported on demand.
+# ruff: noqa: PLC0415
 
 _CLUSTER_FILE: Final = "cluster.toml"
 _UNFINISHED_FILE: Final = "cluster.toml.unfinished"
 _REWRITTEN_FILE: Final = "cluster.toml.rewritten"
-DEFAULT_ROOT: Final = Path("var")
 _SECRET_FILE: Final = "cluster.secret"  # noqa: S105 (a file's name)
 OPERATOR_FILE: Final = "operator.stele"
 #: Suffixes of files that give access to a cluster. Without TLS, cluster.toml is enough.
-_ENDINGS: Final = (".stele", ".toml")
-_REPLACED: Final = "replaced-"
-_CONTENTS: Final = (
+_CLUSTER_FILE_SUFFIXES: Final = (".stele", ".toml")
+_REPLACED_PREFIX: Final = "replaced-"
+_OWN_ENTRIES: Final = (
     *(_CLUSTER_FILE, _UNFINISHED_FILE, _REWRITTEN_FILE, _SECRET_FILE),
     *("nodes", "log", "run"),
 )
 
 
 @dataclass(frozen=True)
-class VarDirectory:
+class ClusterDirectory:
     """A cluster directory. ``root`` keeps the user's spelling, which messages then use."""
 
     root: Path
@@ -76,18 +75,17 @@ class VarDirectory:
 
         The result names the program by a path that works here, since ``stele`` may not be on PATH.
         """
-        program, root = stele_program(), shlex.quote(str(self.root))
         if self.remote:
-            return RemoteTyping(program, root, self._nodes).command(words)
-        typed = f"{program} {words.partition(' ')[2]}"
-        return f"`{typed}`" if self.root == DEFAULT_ROOT else f"`{typed} --var {root}`"
+            root = shlex.quote(str(self.root))
+            return RemoteTyping(stele_program(), root, self._nodes).command(words)
+        return LocalCommandStyle(self.root).command(words)
 
     @cached_property
     def _nodes(self) -> Sequence[NodeSettings]:
         """The cluster's nodes. Cached, because a large cluster may have hundreds of findings."""
         try:
             return read_cluster_file(self.cluster_file).node
-        except UsageError:
+        except ConfigError:
             return ()
 
     def pasteable(self, sentence: str) -> str:
@@ -100,10 +98,10 @@ class VarDirectory:
 
     @property
     def cluster_file(self) -> Path:
-        if self.root.suffix in _ENDINGS and self.root.is_file():
+        if self.root.suffix in _CLUSTER_FILE_SUFFIXES and self.root.is_file():
             return self.root
-        of_operator = self.root / OPERATOR_FILE
-        return of_operator if of_operator.exists() else self.root / _CLUSTER_FILE
+        operator_file = self.root / OPERATOR_FILE
+        return operator_file if operator_file.exists() else self.root / _CLUSTER_FILE
 
     @property
     def secret_file(self) -> Path:
@@ -117,27 +115,27 @@ class VarDirectory:
         nodes = self.root / "nodes"
         return sorted(path.name for path in nodes.iterdir()) if nodes.is_dir() else []
 
-    def put_aside(self, node: str, at: str) -> Path | None:
+    def move_aside(self, node: str, timestamp: str) -> Path | None:
         """Move a node's files into a subdirectory and return it, or None if there are no files.
 
         The files stay inside the node's directory, because that may be a mount point.
         """
         directory = self.node_directory(node)
-        held = _held(directory) if directory.exists() else []
-        held = [path for path in held if not path.name.startswith(_REPLACED)]
-        if not held:
+        entries = _list_entries(directory) if directory.exists() else []
+        entries = [path for path in entries if not path.name.startswith(_REPLACED_PREFIX)]
+        if not entries:
             return None
-        aside = directory / f"{_REPLACED}{at}"
+        aside = directory / f"{_REPLACED_PREFIX}{timestamp}"
         aside.mkdir(mode=0o700)
         # Move CURRENT first, so that an interruption leaves nothing that looks like a database.
-        for path in sorted(held, key=lambda path: path.name != "CURRENT"):
+        for path in sorted(entries, key=lambda path: path.name != "CURRENT"):
             path.rename(aside / path.name)
         return aside
 
-    def replaced(self, node: str) -> list[Path]:
+    def replaced_directories(self, node: str) -> list[Path]:
         """Return the directories that hold a node's replaced databases, oldest first."""
-        renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED}*"))
-        return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED}*"))]
+        renamed = sorted((self.root / "nodes").glob(f"{node}.{_REPLACED_PREFIX}*"))
+        return [*renamed, *sorted(self.node_directory(node).glob(f"{_REPLACED_PREFIX}*"))]
 
     def log_file(self, node: str) -> Path:
         return self.root / "log" / f"{node}.log"
@@ -145,7 +143,7 @@ class VarDirectory:
     def pid_file(self, name: str) -> Path:
         return self.root / "run" / f"{name}.pid"
 
-    def wanted(self) -> list[str]:
+    def wanted_processes(self) -> list[str]:
         """Return the names of the processes that should be running: those with a pid file."""
         return sorted(path.stem for path in (self.root / "run").glob("*.pid"))
 
@@ -160,7 +158,7 @@ class VarDirectory:
     def edge_file(self) -> Path:
         return self.root / "run" / "edge.json"
 
-    def place(self, name: str) -> Path:
+    def process_path(self, name: str) -> Path:
         """Return the path by which a process's command line identifies it."""
         return (self.edge_file if name == EDGE else self.node_directory(name)).resolve()
 
@@ -171,27 +169,30 @@ class VarDirectory:
         """Read the cluster's settings, with the credentials for reaching its nodes."""
         if not self.has_cluster():
             raise UsageError(self._no_cluster())
-        return admin.opened(self.cluster_file)
+        return api.open_cluster_file(self.cluster_file)
 
-    def rewrite(self, wanted: ClusterSettings) -> None:
+    def rewrite(self, settings: ClusterSettings) -> None:
         """Update the nodes in the cluster file, preserving the rest of its text."""
+        from kvnode.config.template import replace_node_tables
+        from kvnode.storage.disk import write_synced
+
         before = read_cluster_file(self.cluster_file).node
-        text = with_nodes(read_text(self.cluster_file), before, wanted.node)
+        text = replace_node_tables(read_text(self.cluster_file), before, settings.node)
         # If the file is a symlink, for example into a repository, replace its target.
-        file_itself = self.cluster_file.resolve()
-        draft = file_itself.with_name(_REWRITTEN_FILE)
+        target = self.cluster_file.resolve()
+        draft = target.with_name(_REWRITTEN_FILE)
         write_synced(draft, text)
         try:
-            if read_cluster_file(draft) != wanted:
+            if read_cluster_file(draft) != settings:
                 raise UsageError(
                     f"cannot update {self.cluster_file}, because its nodes are not written as "
                     "[[node]] tables. Edit the file by hand."
                 )
-            draft.rename(file_itself)
+            draft.rename(target)
         finally:
             draft.unlink(missing_ok=True)
 
-    def refuse_remote(self, command: str) -> None:
+    def require_local(self, command: str) -> None:
         """Raise UsageError, with the equivalent of ``command``, if the nodes run on other hosts."""
         if self.remote:
             raise UsageError(
@@ -199,20 +200,20 @@ class VarDirectory:
             )
 
     @contextmanager
-    def locked(self, *, make: bool = False) -> Iterator[None]:
-        """Lock a local cluster's directory against other commands. ``make`` creates it first."""
-        self.refuse_remote("stele restart NODE")
-        if make:
-            # If this fails, ``changing`` reports the error.
+    def locked(self, *, create: bool = False) -> Iterator[None]:
+        """Lock a local cluster's directory against other commands. ``create`` creates it first."""
+        self.require_local("stele restart NODE")
+        if create:
+            # If this fails, ``files_locked`` reports the error.
             with suppress(OSError):
                 self.root.mkdir(parents=True, exist_ok=True)
         elif not self.root.is_dir():
             raise UsageError(self._no_cluster())
-        with self.changing():
+        with self.files_locked():
             yield
 
     @contextmanager
-    def changing(self) -> Iterator[None]:
+    def files_locked(self) -> Iterator[None]:
         """Lock the files of a local or remote cluster against other commands."""
         try:
             descriptor = os.open(self.cluster_file.parent, os.O_RDONLY | os.O_DIRECTORY)
@@ -239,10 +240,14 @@ class VarDirectory:
                 raises, ``create`` can be called again.
             secret: The secret of the cluster that this one replaces, if any.
         """
+        from kvnode.config.template import render_cluster_file
+        from kvnode.config.writing import create_secret
+        from kvnode.storage.disk import sync_directory, write_synced
+
         assert not self.has_cluster()
         unfinished = self.root / _UNFINISHED_FILE
-        present = [] if unfinished.exists() else [path.name for path in _held(self.root)]
-        if present and set(present) <= set(_CONTENTS):
+        present = [] if unfinished.exists() else [path.name for path in _list_entries(self.root)]
+        if present and set(present) <= set(_OWN_ENTRIES):
             raise UsageError(
                 f"{self.root} has {' and '.join(present)} but no {_CLUSTER_FILE}. Restore that "
                 "file, or delete the directory if you do not need its documents."
@@ -252,7 +257,7 @@ class VarDirectory:
                 f"{self.root} is not empty and holds no cluster. Pass an empty or new directory "
                 "with --var DIR."
             )
-        for name in _CONTENTS:
+        for name in _OWN_ENTRIES:
             _remove(self.root / name)
         write_synced(unfinished, render_cluster_file(settings))
         for name in ("nodes", "log", "run"):
@@ -266,10 +271,10 @@ class VarDirectory:
         # remove the documents that were written since.
         sync_directory(self.root)
 
-    def refuse_mounted(self) -> None:
+    def check_not_mounted(self) -> None:
         """Raise UsageError if a node's data is on a mounted disk, which removal would empty."""
-        places = (self.root / "nodes", *map(self.node_directory, self.node_names()))
-        if mounted := ", ".join(str(place) for place in places if place.is_mount()):
+        paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
+        if mounted := ", ".join(str(place) for place in paths if place.is_mount()):
             raise UsageError(
                 f"{mounted} is a mount point, so nothing was removed. Stop the cluster and unmount "
                 "the disk first; its data is kept."
@@ -282,16 +287,16 @@ class VarDirectory:
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."
             )
         # Symlinks in the directory may lead to data elsewhere, which is kept.
-        places = (self.root / "nodes", *map(self.node_directory, self.node_names()))
-        stays = [path.resolve() for path in places if path.is_symlink() and path.exists()]
+        paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
+        kept = [path.resolve() for path in paths if path.is_symlink() and path.exists()]
         # The cluster file goes last, so that an interrupted removal can be repeated.
-        for name in reversed(_CONTENTS):
+        for name in reversed(_OWN_ENTRIES):
             _remove(self.root / name)
         # The directory stays if it has other files or is a mount point.
         with suppress(OSError):
             self.root.rmdir()
-            return stays
-        return [*stays, *_held(self.root)]
+            return kept
+        return [*kept, *_list_entries(self.root)]
 
     def _no_cluster(self) -> str:
         return (
@@ -300,8 +305,10 @@ class VarDirectory:
         )
 
 
-def _held(directory: Path) -> list[Path]:
+def _list_entries(directory: Path) -> list[Path]:
     """List a directory, without the entries that belong to the file system itself."""
+    from kvnode.storage.disk import FILESYSTEM_ENTRIES
+
     return sorted(path for path in directory.iterdir() if path.name not in FILESYSTEM_ENTRIES)
 
 
@@ -311,30 +318,30 @@ def has_database(directory: Path) -> bool:
     return any(next(directory.glob(name), None) for name in files)
 
 
-def shown_path(path: Path) -> str:
-    """Format a path for a printed command: quoted, and never starting with a dash."""
-    text = str(path)
-    return shlex.quote(f"./{text}" if text.startswith("-") else text)
-
-
-def stele_program() -> str:
-    """Return the shell command for this ``stele``: its bare name if PATH finds it, else a path."""
-    own = Path(sys.executable).with_name("stele")
-    if not own.exists():
-        return f"{shlex.quote(sys.executable)} -m cluster"
-    found = shutil.which(own.name)
-    if found is not None and own.samefile(found):
-        return own.name
-    try:
-        return shown_path(Path(f"./{own.relative_to(Path.cwd())}"))
-    except (ValueError, OSError):
-        # The program is not below the working directory, or that directory is gone.
-        return shlex.quote(str(own))
-
-
 def _remove(path: Path) -> None:
     """Remove a file, a link (not its target) or a tree, if there is one."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
+
+
+def nodes_by_name(var: ClusterDirectory, names: Sequence[str]) -> list[NodeSettings]:
+    """Return the settings of the named nodes. A host's name selects all nodes on that host.
+
+    The load balancer's name is ignored. Raises UsageError for an unknown name.
+    """
+    nodes = {node.id: node for node in var.settings().node}
+    selected: dict[str, NodeSettings] = {}
+    for name in names:
+        if name == EDGE:
+            continue
+        matches = (
+            [name] if name in nodes else [node_id for node_id in nodes if host_of(node_id) == name]
+        )
+        if not matches:
+            raise UsageError(
+                f"{var.cluster_file} has no node {name}; its nodes are {', '.join(nodes)}."
+            )
+        selected |= {node_id: nodes[node_id] for node_id in matches}
+    return list(selected.values())

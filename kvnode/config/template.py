@@ -18,9 +18,9 @@ from kvnode.views.formatting import duration, size
 
 _WIDTH: Final = 96
 #: From this value on, the comments also give seconds and bytes in a larger unit.
-_EASY_MAX: Final = 120
+_UNIT_HINT_MIN: Final = 120
 
-_HEAD = """\
+_FILE_HEADER = """\
 # The settings and nodes of a Stele cluster. Nodes read this file when they start, so restart them
 # after an edit. Validate it with `stele config check FILE`.
 # A name ends in its unit: _s seconds, _ms milliseconds, _bytes bytes.
@@ -62,9 +62,9 @@ _NEW_KEYS: Final = frozenset(
 #: Example values for the keys that are unset by default.
 _EXAMPLES: Final = {"lifecycle.recovery_window_s": 86_400}
 #: These tables apply only to secure clusters.
-_OF_SECURE: Final = frozenset({"tls", "auth"})
+_SECURE_TABLES: Final = frozenset({"tls", "auth"})
 
-WHY: Final = {
+DESCRIPTIONS: Final = {
     "replication.copies": (
         "Replication factor (N): replicas of each document in each region, each on its own node."
     ),
@@ -224,9 +224,9 @@ WHY: Final = {
     "auth.metrics_open": "Whether /metrics is served without a token.",
 }
 
-_TABLE_BEGINS: Final = re.compile(r"^(?=\[)", re.MULTILINE)
+_TABLE_START: Final = re.compile(r"^(?=\[)", re.MULTILINE)
 
-_NODES = """\
+_NODES_COMMENT = """\
 
 # The nodes. Each region stores all documents, and places their replicas in different zones.
 # weight is a node's relative share of its region's data (default 1). host is the address at which
@@ -240,7 +240,7 @@ _NODES = """\
 def render_cluster_file(settings: ClusterSettings) -> str:
     """Return the text of a cluster file. Cached, because every host's file repeats it."""
     defaults = msgspec.to_builtins(ClusterSettings(cluster_id=settings.cluster_id, node=()))
-    parts = [_HEAD.format(cluster_id=_toml(settings.cluster_id))]
+    parts = [_FILE_HEADER.format(cluster_id=_format_toml(settings.cluster_id))]
     if settings.secure:
         parts.append(_SECURE)
     if settings.insecure:
@@ -249,7 +249,7 @@ def render_cluster_file(settings: ClusterSettings) -> str:
     if settings.initial_format != defaults["initial_format"]:
         parts.append(_INITIAL_FORMAT.format(settings.initial_format))
     for table, values in msgspec.to_builtins(settings).items():
-        if not isinstance(values, dict) or (table in _OF_SECURE and not settings.secure):
+        if not isinstance(values, dict) or (table in _SECURE_TABLES and not settings.secure):
             continue
         unset = {
             key
@@ -261,43 +261,50 @@ def render_cluster_file(settings: ClusterSettings) -> str:
         else:
             parts.append(f"\n[{table}]\n")
         for key, value in values.items():
-            default, why = defaults[table][key], WHY[f"{table}.{key}"]
+            default, description = defaults[table][key], DESCRIPTIONS[f"{table}.{key}"]
             if default is not None:
-                why += f" Default {_toml(default)}{_in_words(key, default)}."
-            parts += (f"# {line}\n" for line in textwrap.wrap(why, _WIDTH))
+                description += f" Default {_format_toml(default)}{_unit_hint(key, default)}."
+            parts += (f"# {line}\n" for line in textwrap.wrap(description, _WIDTH))
             # TOML has no null, so the comment shows an example.
-            shown = _EXAMPLES[f"{table}.{key}"] if value is None else value
-            parts.append(f"{'# ' if key in unset else ''}{key} = {_toml(shown)}\n")
-    parts.append(_NODES)
-    parts += (_node(node) for node in settings.node)
+            example = _EXAMPLES[f"{table}.{key}"] if value is None else value
+            parts.append(f"{'# ' if key in unset else ''}{key} = {_format_toml(example)}\n")
+    parts.append(_NODES_COMMENT)
+    parts += (_render_node(node) for node in settings.node)
     return "".join(parts)
 
 
-def with_nodes(text: str, before: Sequence[NodeSettings], now: Sequence[NodeSettings]) -> str:
+def replace_node_tables(
+    text: str, before: Sequence[NodeSettings], after: Sequence[NodeSettings]
+) -> str:
     """Replace the ``[[node]]`` tables in a cluster file's text, and keep everything else.
 
     The result is wrong if the file lists its nodes in another TOML syntax, so the caller must parse
     and check it.
     """
-    tables = _TABLE_BEGINS.split(text)
-    others = "".join(one for one in tables if not one.startswith("[[node]]"))
-    own = (one for one in tables if one.startswith("[[node]]"))
-    written = dict(zip(before, own, strict=False))
+    tables = _TABLE_START.split(text)
+    others = "".join(table for table in tables if not table.startswith("[[node]]"))
+    node_tables = (table for table in tables if table.startswith("[[node]]"))
+    written = dict(zip(before, node_tables, strict=False))
     return (
         others.rstrip("\n")
         + "\n"
-        + "".join(f"\n{written[one].rstrip()}\n" if one in written else _node(one) for one in now)
+        + "".join(
+            f"\n{written[node].rstrip()}\n" if node in written else _render_node(node)
+            for node in after
+        )
     )
 
 
-def _node(node: NodeSettings) -> str:
+def _render_node(node: NodeSettings) -> str:
     values = msgspec.to_builtins(node)
     if not node.joins:
         del values["joins"]
-    return "\n[[node]]\n" + "".join(f"{key} = {_toml(value)}\n" for key, value in values.items())
+    return "\n[[node]]\n" + "".join(
+        f"{key} = {_format_toml(value)}\n" for key, value in values.items()
+    )
 
 
-def _toml(value: object) -> str:
+def _format_toml(value: object) -> str:
     """Format a value as TOML. Strings use JSON's escapes, and TOML also requires one for DEL."""
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
@@ -306,9 +313,9 @@ def _toml(value: object) -> str:
     return repr(value)
 
 
-def _in_words(key: str, value: object) -> str:
+def _unit_hint(key: str, value: object) -> str:
     """Return a suffix such as `` (64 MiB)`` or `` (3 h)``, or "" for a small number."""
-    if not isinstance(value, int | float) or value < _EASY_MAX:
+    if not isinstance(value, int | float) or value < _UNIT_HINT_MIN:
         return ""
-    words = size(value) if "bytes" in key else duration(value) if key.endswith("_s") else ""
-    return f" ({words})" if words else ""
+    hint = size(value) if "bytes" in key else duration(value) if key.endswith("_s") else ""
+    return f" ({hint})" if hint else ""

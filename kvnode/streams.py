@@ -4,7 +4,8 @@ Rules
 -----
 1. After a broken pipe (``stele status | head -1``), a command still finishes its work, and its exit
    code reports the result. Further output is dropped.
-2. A command that runs until it is stopped polls ``is_read``, and exits once the pipe is broken.
+2. A command that runs until it is stopped polls ``stdout_has_reader``, and exits once the pipe is
+   broken.
 3. A stream that the caller has closed (``>&-``) is opened on the null device. Otherwise the next
    file or socket would get its descriptor, and with it all output.
 """
@@ -20,10 +21,10 @@ if TYPE_CHECKING:
 
 _STDIN, _STDOUT, _STDERR = range(3)
 #: Characters that the terminal's encoding lacks are printed as escapes, without an exception.
-_ERRORS: Final = "backslashreplace"
+_ENCODING_ERRORS: Final = "backslashreplace"
 
 
-class _Patient(io.FileIO):
+class _PipeTolerantFile(io.FileIO):
     """A file that silently drops writes once its pipe is broken.
 
     Any other failure, such as a full disk, is raised only once. Otherwise flushing the buffers at
@@ -44,43 +45,43 @@ class _Patient(io.FileIO):
         return memoryview(data).nbytes
 
 
-def attach() -> None:
+def protect_standard_streams() -> None:
     """Protect the standard streams against closing and broken pipes. Entry points call this first.
 
     Streams that were already replaced, for example by a test, are left alone.
     """
-    for number in (_STDIN, _STDOUT, _STDERR):
+    for descriptor in (_STDIN, _STDOUT, _STDERR):
         try:
-            os.fstat(number)
+            os.fstat(descriptor)
         except OSError:
             # The stream is closed. A new file gets the lowest free number, which is this one.
             os.open(os.devnull, os.O_RDWR)
     if sys.stdin is None:
         sys.stdin = os.fdopen(_STDIN, closefd=False)
     if sys.stdout is sys.__stdout__:
-        sys.stdout = _attached(sys.stdout, _STDOUT)
+        sys.stdout = _wrap_stream(sys.stdout, _STDOUT)
     if sys.stderr is sys.__stderr__:
-        sys.stderr = _attached(sys.stderr, _STDERR)
+        sys.stderr = _wrap_stream(sys.stderr, _STDERR)
 
 
-def _attached(before: TextIO | None, number: int) -> TextIO:
-    if before is not None:
-        before.flush()
+def _wrap_stream(original: TextIO | None, descriptor: int) -> TextIO:
+    if original is not None:
+        original.flush()
     return io.TextIOWrapper(
-        io.BufferedWriter(_Patient(number, "w", closefd=False)),
-        encoding=before.encoding if before else "utf-8",
-        errors=_ERRORS,
-        line_buffering=os.isatty(number) or number == _STDERR,
+        io.BufferedWriter(_PipeTolerantFile(descriptor, "w", closefd=False)),
+        encoding=original.encoding if original else "utf-8",
+        errors=_ENCODING_ERRORS,
+        line_buffering=os.isatty(descriptor) or descriptor == _STDERR,
     )
 
 
-def is_read() -> bool:
+def stdout_has_reader() -> bool:
     """Return whether standard output still has a reader, as far as that can be detected."""
     try:
-        number = sys.stdout.fileno()
+        descriptor = sys.stdout.fileno()
     except (OSError, ValueError):
         # The output is kept in memory.
         return True
     poll = select.poll()
-    poll.register(number, 0)
+    poll.register(descriptor, 0)
     return not poll.poll(0)

@@ -23,14 +23,14 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from cluster.encodings import Unreadable, recognise
-from cluster.errors import UsageError
+from kvnode.config.encodings import Unreadable, detect_encoding
+from kvnode.errors import ConfigError
 
 _VALUE_LENGTH_MAX: Final = 60
 _HEADER: Final = re.compile(r"\s*(?P<kind>\[\[?)\s*(?P<name>[\w-]+)\s*\]")
 _KEY: Final = re.compile(r"\s*([\w.-]+)\s*=")
-_PLACE: Final = re.compile(r" - at `\$\.?(?P<path>.*)`$")
-_STEP: Final = re.compile(r"([^.\[\]]+)(?=[.\[]|$)|\[(\d+)\]")
+_ERROR_PATH: Final = re.compile(r" - at `\$\.?(?P<path>.*)`$")
+_PATH_STEP: Final = re.compile(r"([^.\[\]]+)(?=[.\[]|$)|\[(\d+)\]")
 _FIELD: Final = re.compile(r"Object (contains unknown|missing required) field `(.*?)`")
 _PATTERNS: Final = {
     r"^[0-9a-f]{32}\Z": "32 lower-case hexadecimal digits",
@@ -46,42 +46,44 @@ def read_text(path: Path) -> str:
     """Return the decoded text of a TOML file, with LF line endings."""
     try:
         raw = path.read_bytes()
-        encoding, mark = recognise(raw)
+        encoding, mark = detect_encoding(raw)
         text = raw[mark:].decode(encoding)
     except OSError as error:
-        raise UsageError(f"{path}: cannot be read ({error.strerror}).") from error
+        raise ConfigError(f"{path}: cannot be read ({error.strerror}).") from error
     except Unreadable as error:
-        raise UsageError(f"{path}: is not a text file: {error}.") from error
+        raise ConfigError(f"{path}: is not a text file: {error}.") from error
     except UnicodeDecodeError as error:
-        raise UsageError(f"{path}: is not valid {error.encoding}; save it as UTF-8.") from error
+        raise ConfigError(f"{path}: is not valid {error.encoding}; save it as UTF-8.") from error
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def parsed(text: str, source: object) -> dict[str, object]:
-    """Parse TOML text. Raises UsageError, whose message starts with ``source``."""
+def parse_toml(text: str, source: object) -> dict[str, object]:
+    """Parse TOML text. Raises ConfigError, whose message starts with ``source``."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        why, _, at = str(error).partition(" (at ")
-        found = re.match(r"line (\d+)", at)
-        number = int(found[1]) if found else text.rstrip().count("\n") + 1
+        reason, _, location = str(error).partition(" (at ")
+        line_match = re.match(r"line (\d+)", location)
+        number = int(line_match[1]) if line_match else text.rstrip().count("\n") + 1
         # Word processors and web pages replace ASCII quotes, dashes and spaces with lookalikes.
         line = text.split("\n")[number - 1]
-        odd = [one for one in line if one > "\x7f" and unicodedata.category(one)[0] in "PSZC"]
-        do = 'write a setting as key = 3, key = true or key = "text"'
-        if odd:
-            do = (
-                f"replace the {unicodedata.name(odd[0], 'character').lower()} with its ASCII "
-                "equivalent"
+        lookalikes = [
+            char for char in line if char > "\x7f" and unicodedata.category(char)[0] in "PSZC"
+        ]
+        advice = 'write a setting as key = 3, key = true or key = "text"'
+        if lookalikes:
+            advice = (
+                f"replace the {unicodedata.name(lookalikes[0], 'character').lower()} with its "
+                "ASCII equivalent"
             )
-        said = f"{source}: line {number}: is not valid TOML: {why}; {do}."
-        raise UsageError(said) from error
+        message = f"{source}: line {number}: is not valid TOML: {reason}; {advice}."
+        raise ConfigError(message) from error
     except (ValueError, RecursionError) as error:
         # A number is too long, or the nesting is too deep.
-        raise UsageError(f"{source}: is not valid TOML: {error}; correct it there.") from error
+        raise ConfigError(f"{source}: is not valid TOML: {error}; correct it there.") from error
 
 
-def line_of(text: str, path: Sequence[str | int]) -> str:
+def locate_key(text: str, path: Sequence[str | int]) -> str:
     """Return the location of a key or table, such as ``line 7: ``, or "" if it is not found.
 
     Args:
@@ -104,7 +106,9 @@ def line_of(text: str, path: Sequence[str | int]) -> str:
     return ""
 
 
-def explain(error: msgspec.ValidationError, raw: object, root: type, text: str = "") -> str:
+def explain_validation_error(
+    error: msgspec.ValidationError, raw: object, root: type, text: str = ""
+) -> str:
     """Rewrite a msgspec validation error as one sentence, without the file name.
 
     Args:
@@ -113,77 +117,88 @@ def explain(error: msgspec.ValidationError, raw: object, root: type, text: str =
         root: A struct type.
         text: The file's text, for finding the line number.
     """
-    at, field = _PLACE.search(str(error)), _FIELD.match(str(error))
-    name = at["path"] if at else ""
-    path = [int(index) if index else key for key, index in _STEP.findall(name)]
+    location, field = _ERROR_PATH.search(str(error)), _FIELD.match(str(error))
+    name = location["path"] if location else ""
+    path = [int(index) if index else key for key, index in _PATH_STEP.findall(name)]
     if field is None:
-        found = json.dumps(reduce(operator.getitem, path, raw), default=str)  # type: ignore[arg-type]
-        if len(found) > _VALUE_LENGTH_MAX:
-            found = f"{found[:_VALUE_LENGTH_MAX]}..."
-        return f"{line_of(text, path)}{name} must be {_allowed(_type_at(root, path))}, not {found}."
-    what, key = field.groups()
+        actual = json.dumps(reduce(operator.getitem, path, raw), default=str)  # type: ignore[arg-type]
+        if len(actual) > _VALUE_LENGTH_MAX:
+            actual = f"{actual[:_VALUE_LENGTH_MAX]}..."
+        allowed = _describe_type(_type_at(root, path))
+        return f"{locate_key(text, path)}{name} must be {allowed}, not {actual}."
+    problem, key = field.groups()
     where = f"{name or 'the top level'} has"
-    if what.startswith("missing"):
-        wanted = _allowed(_type_at(root, [*path, key]))
-        return f"{line_of(text, path)}{where} no {key}; add it: {wanted}."
-    known = [one.encode_name for one in _type_at(root, path).fields]
-    elsewhere = [
-        f"{table.encode_name}.{one.encode_name}"
+    if problem.startswith("missing"):
+        expected = _describe_type(_type_at(root, [*path, key]))
+        return f"{locate_key(text, path)}{where} no {key}; add it: {expected}."
+    known = [member.encode_name for member in _type_at(root, path).fields]
+    all_keys = [
+        f"{table.encode_name}.{member.encode_name}"
         for table in inspect.type_info(root).fields  # type: ignore[attr-defined]
-        for one in getattr(table.type, "fields", ())
+        for member in getattr(table.type, "fields", ())
     ]
-    plain = key.lower().replace("-", "_")
-    meant = get_close_matches(plain, known, n=1)
-    meant = meant or [one for one in elsewhere if one.endswith(f".{plain}")]
-    hint = f"did you mean {' or '.join(meant)}?" if meant else f"known keys: {', '.join(known)}"
-    line = line_of(text, [*path, key])
+    normalised = key.lower().replace("-", "_")
+    suggestions = get_close_matches(normalised, known, n=1)
+    suggestions = suggestions or [
+        dotted for dotted in all_keys if dotted.endswith(f".{normalised}")
+    ]
+    hint = (
+        f"did you mean {' or '.join(suggestions)}?"
+        if suggestions
+        else f"known keys: {', '.join(known)}"
+    )
+    line = locate_key(text, [*path, key])
     return f"{line}{where} an unknown key {key} ({hint}); correct or remove it."
 
 
 def _type_at(root: type, path: Sequence[str | int]) -> Any:  # noqa: ANN401 (any of msgspec's)
-    found: Any = inspect.type_info(root)
+    current: Any = inspect.type_info(root)
     for step in path:
         if isinstance(step, int):
-            its = getattr(found, "types", (found,))
-            found = next(one.item_type for one in its if isinstance(one, inspect.VarTupleType))
+            options = getattr(current, "types", (current,))
+            current = next(
+                option.item_type for option in options if isinstance(option, inspect.VarTupleType)
+            )
         else:
-            found = next(field.type for field in found.fields if field.encode_name == step)
-    return found
+            current = next(field.type for field in current.fields if field.encode_name == step)
+    return current
 
 
-def _allowed(wanted: inspect.Type) -> str:
+def _describe_type(expected: inspect.Type) -> str:
     """Describe the values that a type allows, to follow the words "must be"."""
-    match wanted:
+    match expected:
         case inspect.BoolType():
-            words = "true or false"
+            description = "true or false"
         case inspect.IntType():
-            words = "a whole number" + _bounds(wanted)
+            description = "a whole number" + _describe_range(expected)
         case inspect.FloatType():
-            words = "a number" + _bounds(wanted)
+            description = "a number" + _describe_range(expected)
         case inspect.StrType(pattern=None):
-            words = "text"
+            description = "text"
         case inspect.StrType(pattern=str(pattern)):
-            words = _PATTERNS[pattern]
+            description = _PATTERNS[pattern]
         case inspect.LiteralType(values=values):
-            words = " or ".join(json.dumps(value) for value in values)
+            description = " or ".join(json.dumps(value) for value in values)
         case inspect.UnionType(types=types):
             # None represents an omitted key.
             given = (kind for kind in types if not isinstance(kind, inspect.NoneType))
-            words = " or ".join(map(_allowed, given))
+            description = " or ".join(map(_describe_type, given))
         case inspect.VarTupleType(item_type=inspect.StructType()):
-            words = "a list of tables, which are written [[...]]"
+            description = "a list of tables, which are written [[...]]"
         case inspect.VarTupleType(item_type=item):
-            words = f"a list, and each item {_allowed(item)}"
+            description = f"a list, and each item {_describe_type(item)}"
         case inspect.StructType():
-            words = "a table"
+            description = "a table"
         case _:
-            raise AssertionError(f"no description for {wanted}")
-    return words
+            raise AssertionError(f"no description for {expected}")
+    return description
 
 
-def _bounds(number: inspect.IntType | inspect.FloatType) -> str:
+def _describe_range(number: inspect.IntType | inspect.FloatType) -> str:
     if number.ge is not None and number.le is not None:
         return f" from {number.ge} to {number.le}"
     bounds = {"above": number.gt, "of at least": number.ge, "at most": number.le}
-    words = " and ".join(f"{name} {one}" for name, one in bounds.items() if one is not None)
-    return f" {words}" if words else ""
+    description = " and ".join(
+        f"{name} {bound}" for name, bound in bounds.items() if bound is not None
+    )
+    return f" {description}" if description else ""

@@ -1,0 +1,8 @@
+"""The client for the admin API of nodes, on this machine or on others.
+
+api.py        sends one request to one node, with or without TLS
+routes.py     typed requests for the admin routes
+fanout.py     sends a request to several nodes
+findings.py   turns a connection error into a finding
+jobs.py       follows repairs, drains and layout changes
+"""

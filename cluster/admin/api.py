@@ -1,0 +1,250 @@
+"""Sends HTTP requests to a node's admin API, with or without TLS.
+
+Rules
+-----
+1. Every request goes through ``open_response``, usually by way of ``get`` or ``post``. A
+   ``Request`` is a value that can be sent to one node or to many (``cluster.admin.fanout``).
+2. Requests and responses name their cluster. A node of another cluster on the same port ignores the
+   request, and is reported as WrongCluster.
+3. The cluster file holds the credentials. ``open_cluster_file`` attaches them to each node's
+   settings, so callers need not handle them.
+4. A node's certificate establishes its identity. A different node at its address is rejected.
+5. The HTTP API may use a certificate that the operator supplied. Its host name is then verified, as
+   in a browser.
+"""
+
+import http.client
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar, cast
+
+import msgspec
+
+from cluster.errors import CommandError, UsageError
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import read_trust_bundle
+from kvnode.security.contexts import client_context
+from kvnode.security.identity import subject_of
+from kvnode.topology.ids import CLUSTER_HEADER
+from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
+
+_RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024
+#: A longer cluster id in a response is truncated for the error message.
+_ID_LENGTH_MAX: Final = 32
+_REJECTIONS: Final = (http.HTTPStatus.BAD_REQUEST, http.HTTPStatus.CONFLICT)
+_AUTH_ERRORS: Final = (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN)
+_REASON_LENGTH_MAX: Final = 200
+_Answer = TypeVar("_Answer")
+#: Sends a request to one node, with a timeout in seconds. Raises NoResponse or Rejected.
+Request = Callable[[NodeSettings, float], _Answer]
+
+
+#: The attribute of a node's settings that holds its ``_TLSContexts``. It is never serialised.
+_CONTEXTS_ATTRIBUTE: Final = "keys"
+
+
+class _TLSContexts(NamedTuple):
+    #: For the operations listener.
+    operations: ssl.SSLContext
+    #: For the HTTP API. It is the same context, unless the operator supplied a certificate.
+    clients: ssl.SSLContext
+
+
+class WrongNode(OSError):
+    """A different node responded than the one that was called. The message names both."""
+
+
+def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSettings:
+    """Read a cluster file, and attach the credentials for reaching its nodes.
+
+    With ``allow_expired``, nodes are trusted even if their certificates have expired.
+    """
+    settings, bundle = read_cluster_file(file), read_trust_bundle(file)
+    if bundle is not None:
+        if bundle.credentials[0].kind != "operator":
+            names = ", ".join(credentials.name for credentials in bundle.credentials)
+            raise UsageError(
+                f"{file} is the node file of {names}, and grants no operator access. Use the "
+                "cluster's operator.stele."
+            )
+        operations = client_context(
+            bundle.authority, bundle.credentials[0], allow_expired=allow_expired
+        )
+        clients = operations
+        if settings.tls.certificate:
+            clients = ssl.create_default_context()
+            clients.load_verify_locations(cadata=bundle.authority)
+        for node in settings.node:
+            node.__dict__[_CONTEXTS_ATTRIBUTE] = _TLSContexts(operations, clients)
+    elif settings.secure:
+        raise UsageError(
+            f"{file} has no credentials, but the cluster is secure. Use operator.stele."
+        )
+    return settings
+
+
+def copy_node(node: NodeSettings, **changes: object) -> NodeSettings:
+    """Copy a node's settings with some changes, keeping its credentials."""
+    other = msgspec.structs.replace(node, **changes)
+    if _CONTEXTS_ATTRIBUTE in node.__dict__:
+        other.__dict__[_CONTEXTS_ATTRIBUTE] = node.__dict__[_CONTEXTS_ATTRIBUTE]
+    return other
+
+
+def is_secure(node: NodeSettings) -> bool:
+    """Return whether a node is reached over TLS."""
+    return _CONTEXTS_ATTRIBUTE in node.__dict__
+
+
+def client_tls_context(node: NodeSettings) -> ssl.SSLContext | None:
+    """Return the TLS context for a node's HTTP API, or None if the cluster has no TLS."""
+    contexts = cast("_TLSContexts | None", node.__dict__.get(_CONTEXTS_ATTRIBUTE))
+    return None if contexts is None else contexts.clients
+
+
+def url(node: NodeSettings, port: int) -> str:
+    """Return the base URL of one of a node's ports."""
+    return f"{'https' if is_secure(node) else 'http'}://{host_and_port(node.host, port)}"
+
+
+def connect(node: NodeSettings, port: int, timeout_s: float) -> http.client.HTTPConnection:
+    """Return a connection to one of a node's ports, with TLS in a secure cluster."""
+    contexts = cast("_TLSContexts | None", node.__dict__.get(_CONTEXTS_ATTRIBUTE))
+    if contexts is None:
+        return http.client.HTTPConnection(node.host, port, timeout=timeout_s)
+    if port == node.http_port and contexts.clients is not contexts.operations:
+        return http.client.HTTPSConnection(
+            node.host, port, timeout=timeout_s, context=contexts.clients
+        )
+    return _NodeConnection(node, port, timeout_s, contexts.operations)
+
+
+class ResponseTimeout(TimeoutError):
+    """The connection was established, but the response timed out."""
+
+
+class _NodeConnection(http.client.HTTPSConnection):
+    """A connection that verifies the node's identity (rule 4)."""
+
+    def __init__(
+        self, node: NodeSettings, port: int, timeout_s: float, context: ssl.SSLContext
+    ) -> None:
+        super().__init__(node.host, port, timeout=timeout_s, context=context)
+        self._node = node
+
+    def connect(self) -> None:
+        super().connect()
+        assert isinstance(self.sock, ssl.SSLSocket)
+        subject = subject_of(self.sock.getpeercert())
+        # A document service has no name in the cluster file, so its address serves as its id.
+        is_service = subject is not None and subject.kind == "service" and ":" in self._node.id
+        if subject is None or not (
+            is_service or (subject.kind, subject.name) == ("node", self._node.id)
+        ):
+            self.close()
+            peer = f"{subject.kind} {subject.name}" if subject else "an unidentified peer"
+            raise WrongNode(f"{peer} responded at the address of {self._node.id}")
+
+
+class Rejected(CommandError):
+    """The node rejected the request. The message is its reason, without a full stop."""
+
+
+class NoResponse(Exception):
+    """The node is unreachable, timed out, or sent an invalid response."""
+
+
+class WrongCluster(NoResponse):
+    """A node of another cluster responded, and ignored the request."""
+
+    def __init__(self, node: NodeSettings, cluster_id: str) -> None:
+        super().__init__(
+            f"port {node.ops_port} is used by a node of cluster {cluster_id}, but {node.id} "
+            f"belongs to cluster {node.cluster_id}"
+        )
+
+
+class AccessDenied(NoResponse):
+    """The node is reachable, but it and the operator do not trust each other.
+
+    ``reason`` follows the node's name. ``kvnode.views.rejections.remedy`` has the fix for it.
+    """
+
+    def __init__(self, node: NodeSettings, reason: str) -> None:
+        super().__init__(f"{node.id} cannot be queried: {reason}")
+        self.reason = reason
+
+
+@contextmanager
+def open_response(
+    node: NodeSettings,
+    path: str,
+    timeout_s: float,
+    *,
+    method: str = "GET",
+    body: bytes | None = None,
+    reuse: http.client.HTTPConnection | None = None,
+) -> Iterator[http.client.HTTPResponse]:
+    """Send a request and yield the response, which must be read inside the context.
+
+    Read errors inside the context also raise NoAnswer. ``reuse`` is a connection to reuse.
+    """
+    connection = reuse or connect(node, node.ops_port, timeout_s)
+    keep_open = False
+    headers = {CLUSTER_HEADER: node.cluster_id} if node.cluster_id else {}
+    try:
+        connection.request(method, path, body, headers)
+        response = connection.getresponse()
+        # Nodes of older releases don't name their cluster.
+        cluster_id = response.getheader(CLUSTER_HEADER)
+        if cluster_id and node.cluster_id and cluster_id != node.cluster_id:
+            raise WrongCluster(node, cluster_id[:_ID_LENGTH_MAX])
+        if response.status in (*_AUTH_ERRORS, *_REJECTIONS):
+            reason = response.read(_RESPONSE_BYTES_MAX).decode(errors="replace").strip()
+            from kvnode.security.listener import NEEDS_TLS  # noqa: PLC0415 (it imports asyncio)
+
+            if reason and NEEDS_TLS.endswith(f"{reason}\n".encode()):
+                raise AccessDenied(node, "it takes only TLS")
+            if response.status in _REJECTIONS:
+                raise Rejected(reason)
+            reason = reason[:_REASON_LENGTH_MAX].rstrip(".") or str(response.status)
+            raise AccessDenied(node, f"it does not accept this operator: {reason}")
+        yield response
+        keep_open = reuse is not None
+    except ssl.SSLError as error:
+        from kvnode.security.listener import reason_of  # noqa: PLC0415 (it imports asyncio)
+
+        raise AccessDenied(node, reason_of(error)) from error
+    except TimeoutError as error:
+        was_connected = connection.sock is not None
+        raise NoResponse(f"no response within {timeout_s:g} s") from (
+            ResponseTimeout() if was_connected else error
+        )
+    except (OSError, http.client.HTTPException) as error:
+        reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        raise NoResponse(reason) from error
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise NoResponse(f"invalid response to {path}: {error}") from error
+    finally:
+        if not keep_open:
+            connection.close()
+
+
+def get(path: str, response_type: type[_Answer]) -> Request[_Answer]:
+    """Build a GET request whose JSON response has the type ``response_type``."""
+    return post(path, response_type, method="GET")
+
+
+def post(
+    path: str, response_type: type[_Answer], body: object = None, method: str = "POST"
+) -> Request[_Answer]:
+    """Build a request with an optional JSON body, and a JSON response of ``response_type``."""
+    encoded = None if body is None else msgspec.json.encode(body)
+
+    def send(node: NodeSettings, timeout_s: float) -> _Answer:
+        with open_response(node, path, timeout_s, method=method, body=encoded) as response:
+            return msgspec.json.decode(response.read(_RESPONSE_BYTES_MAX), type=response_type)
+
+    return send

@@ -1,0 +1,96 @@
+"""Sends an admin request to several nodes: concurrently, or in turn until one responds."""
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, Generic, TypeVar
+
+from cluster.admin.api import AccessDenied, NoResponse, Request, WrongCluster, post
+from cluster.errors import EXIT_UNREACHABLE, CommandError
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.rejections import remedy
+
+_Answer = TypeVar("_Answer")
+_Item = TypeVar("_Item")
+
+#: The timeout of requests that go to many nodes.
+TIMEOUT_S: Final = 5.0
+#: This many nodes are queried concurrently. If that many hang, the rest must wait.
+_CONCURRENCY_MAX: Final = 128
+#: Larger clusters are summarised, and only some of their nodes are queried about all members.
+LARGE_CLUSTER_NODES: Final = 30
+
+
+# Many nodes ---------------------------------------------------------------------------------------
+
+
+class Unreachable(CommandError):
+    """No node responds."""
+
+    code = EXIT_UNREACHABLE
+
+
+def map_in_threads(function: Callable[[_Item], _Answer], items: Sequence[_Item]) -> list[_Answer]:
+    """Apply a function to all items in threads, and return the results in order."""
+    with ThreadPoolExecutor(max_workers=min(len(items) or 1, _CONCURRENCY_MAX)) as pool:
+        return list(pool.map(function, items))
+
+
+class Responses(Generic[_Answer]):
+    """Queries several nodes concurrently. Raises Unreachable if none responds."""
+
+    def __init__(self, nodes: Sequence[NodeSettings], request: Request[_Answer]) -> None:
+        self.received: dict[str, _Answer] = {}
+        #: The error of each node that did not respond.
+        self.errors: dict[str, NoResponse] = {}
+        responses = map_in_threads(lambda node: try_request(node, request), nodes)
+        for node, response in zip(nodes, responses, strict=True):
+            if isinstance(response, NoResponse):
+                self.errors[node.id] = response
+            else:
+                self.received[node.id] = response
+        if not self.received:
+            raise unreachable_error(nodes, *self.errors.values())
+
+
+def first_response(nodes: Sequence[NodeSettings], request: Request[_Answer]) -> _Answer:
+    """Query the nodes in turn, and return the first response. Raises Unreachable."""
+    missing: list[NoResponse] = []
+    for node in nodes:
+        response = try_request(node, request)
+        if not isinstance(response, NoResponse):
+            return response
+        missing.append(response)
+    raise unreachable_error(nodes, *missing)
+
+
+def send_action(
+    node: NodeSettings,
+    path: str,
+    response_type: type[_Answer],
+    body: object = None,
+    method: str = "POST",
+) -> _Answer:
+    """Send an admin action to one node. Raises Unreachable or Rejected."""
+    return first_response([node], post(f"/admin/{path}", response_type, body, method))
+
+
+def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Unreachable:
+    """Build the error for nodes that all failed, naming a wrong cluster or wrong credentials."""
+    for reason in reasons:
+        if isinstance(reason, WrongCluster):
+            return Unreachable(
+                f"{reason}. Pass the right cluster directory with --var DIR, or give one of the "
+                "clusters different ports."
+            )
+        if isinstance(reason, AccessDenied):
+            return Unreachable(f"{reason}; {remedy(reason.reason)}.")
+    tried = ", ".join(node.id for node in nodes)
+    return Unreachable(f"no node responds (tried {tried}). Check the cluster with `stele status`.")
+
+
+def try_request(node: NodeSettings, request: Request[_Answer]) -> _Answer | NoResponse:
+    """Send a request to one node, and return the response or the NoAnswer error."""
+    try:
+        return request(node, TIMEOUT_S)
+    except NoResponse as error:
+        return error

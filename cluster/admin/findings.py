@@ -1,0 +1,33 @@
+"""Turns the error of a request to a remote node into a finding for ``status`` and ``doctor``."""
+
+import errno
+import http.client
+import socket
+from collections.abc import Mapping
+from typing import Final
+
+from cluster.admin.api import ResponseTimeout, WrongNode
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.catalog import Code
+from kvnode.views.findings import Finding, found
+
+#: The finding code for each type of request error. The first match counts.
+_FINDING_CODES: Final[Mapping[type[Exception], Code]] = {
+    ConnectionRefusedError: "down",
+    WrongNode: "moved",
+    ResponseTimeout: "swallowed",
+    TimeoutError: "unreachable",
+    socket.gaierror: "unknown-host",
+    ConnectionError: "broken-off",
+    http.client.HTTPException: "broken-off",
+}
+
+
+def connection_finding(node: NodeSettings, error: BaseException | None) -> Finding:
+    """Return the finding for a remote node, given the error of a request to it."""
+    codes = (code for kind, code in _FINDING_CODES.items() if isinstance(error, kind))
+    code: Code = next(codes, "silent")
+    if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
+        code = "no-route"
+    reason = str(error or "reason unknown")
+    return found(code, node.id, host=node.host, port=node.ops_port, why=reason)

@@ -1,0 +1,125 @@
+"""Follows the nodes' long-running jobs: layout changes, repairs and drains.
+
+Rules
+-----
+1. A layout change starts at its region's first member. Every node of the region knows which.
+2. Following a job does not affect it. The job continues when the command exits, and several
+   commands can follow the same job.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from rich.console import Console
+from rich.progress import Progress
+
+from cluster.admin import api, routes
+from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses
+from cluster.errors import interruptible
+from cluster.terminal import print_text
+from kvnode.config.clusterfile import find_node
+from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views.formatting import listed
+from kvnode.views.layout import LayoutView, in_words, moved
+from kvnode.views.nodes import JobView
+
+_POLL_S: Final = 0.2
+#: A description, the units completed, and the total.
+JobProgress = tuple[str, int, int]
+
+
+def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress | None]) -> None:
+    """Show a progress bar until ``poll`` returns None. ``advice`` is the advice after Ctrl-C."""
+    progress = Progress(console=console, transient=True, disable=not console.is_terminal)
+    with interruptible(f"the nodes continue in the background; {advice}"), progress:
+        task = progress.add_task("")
+        while work := poll():
+            description, done, total = work
+            progress.update(task, description=description, completed=done, total=total)
+            time.sleep(_POLL_S)
+
+
+def current_layout(settings: ClusterSettings, region: str) -> LayoutView:
+    """Return a region's newest layout, as its nodes report it. Raises Unreachable."""
+    return newest_view(layout_views(settings, region))
+
+
+def newest_view(views: Sequence[LayoutView]) -> LayoutView:
+    """Return the view with the newest layout, preferring the views of members."""
+    members = [view for view in views if view.node in view.own.ids]
+    return max(members or views, key=lambda view: (view.own.epoch, len(view.own.members)))
+
+
+def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
+    """Return the layout views of a region's responding nodes. Raises Unreachable if none does.
+
+    In a large region, only one node with the newest layout is queried for the full view.
+    """
+    nodes = settings.region_nodes(region)
+    if len(nodes) <= LARGE_CLUSTER_NODES:
+        return list(Responses(nodes, routes.layout).received.values())
+    views = Responses(nodes, api.get("/admin/layout?brief", LayoutView)).received
+    best_node = newest_view(list(views.values())).node
+    views |= Responses([node for node in nodes if node.id == best_node], routes.layout).received
+    return list(views.values())
+
+
+def first_member(settings: ClusterSettings, region: str) -> NodeSettings:
+    """Return the node that starts a region's layout changes. Raises Unreachable or UsageError."""
+    return find_node(settings, current_layout(settings, region).begins_at)
+
+
+def follow_layout_change(
+    settings: ClusterSettings, region: str, after: int, console: Console
+) -> LayoutView:
+    """Follow a layout change until the region is stable at an epoch later than ``after``."""
+
+    def work() -> JobProgress | None:
+        views = layout_views(settings, region)
+        view = newest_view(views)
+        if view.own.is_stable and view.own.epoch > after:
+            return None
+        total = max(view.moves_total for view in views)
+        return f"region {region}: {in_words(view)}", moved(views), total
+
+    _show_progress(console, "`stele layout --watch` shows the progress", work)
+    return current_layout(settings, region)
+
+
+def follow_jobs(
+    nodes: Sequence[NodeSettings],
+    jobs: dict[str, JobView],
+    console: Console,
+    describe: Callable[[JobView], str],
+) -> list[str]:
+    """Follow jobs until they finish, and return the nodes that stopped responding.
+
+    ``jobs`` is updated with their latest state. ``describe`` describes a job for the progress bar.
+    """
+    lost = list[str]()
+
+    def fetch_job(node: NodeSettings, timeout_s: float) -> JobView:
+        return api.get(f"/admin/jobs/{jobs[node.id].id}", JobView)(node, timeout_s)
+
+    def work() -> JobProgress | None:
+        known = {name: job for name, job in jobs.items() if name not in lost}
+        running = [node for node in nodes if node.id in known and known[node.id].state == "running"]
+        if not running:
+            return None
+        responses = Responses(running, fetch_job)
+        for name, error in responses.errors.items():
+            print_text(console, f"{name} stopped responding ({error})")
+        lost.extend(responses.errors)
+        jobs.update(responses.received)
+        done, total = (
+            sum(getattr(job, field) for job in known.values()) for field in ("done", "total")
+        )
+        return (
+            listed([f"{name} {describe(job)}".rstrip() for name, job in known.items()]),
+            done,
+            total,
+        )
+
+    _show_progress(console, "`stele doctor` shows what is left", work)
+    return lost

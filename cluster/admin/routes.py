@@ -1,0 +1,108 @@
+"""Typed requests for the routes of the admin API that several commands use."""
+
+from collections.abc import Sequence
+from typing import Any
+from urllib.parse import quote
+
+from cluster.admin.api import Request, get, post
+from kvnode.topology.settings import NodeSettings
+from kvnode.views.backup import Entry
+from kvnode.views.layout import LayoutView
+from kvnode.views.nodes import (
+    EVENTS_MAX,
+    AccessView,
+    HintsView,
+    LogLine,
+    NodeStatus,
+    OwnersView,
+    Quota,
+    Readiness,
+    RecoveredView,
+    RegionsView,
+    RingView,
+    Snapshot,
+    Token,
+)
+from kvnode.views.traces import TracesView
+
+# The routes ---------------------------------------------------------------------------------------
+
+
+readiness = get("/readyz", Readiness)
+#: The hints that the node holds for other nodes.
+hints = get("/admin/hints", HintsView)
+#: The owners of each partition.
+ring = get("/admin/ring", RingView)
+#: The node's view of every region's layout.
+layout = get("/admin/layout", LayoutView)
+#: The node's view of regions that were declared gone or readmitted.
+regions = get("/admin/regions", RegionsView)
+#: Issued and revoked tokens, and tenant quotas.
+access = get("/admin/tokens", AccessView)
+
+
+def node_status(node: NodeSettings, timeout_s: float, *, brief: bool = False) -> NodeStatus:
+    """Fetch a node's status. With ``brief``, healthy members are omitted."""
+    return get(f"/admin/status{'?brief' if brief else ''}", NodeStatus)(node, timeout_s)
+
+
+def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
+    """Fetch a node's settings by table. Raises NoResponse for nodes of older releases."""
+    request = get("/admin/settings", dict[str, dict[str, dict[str, Any]]])
+    return request(node, timeout_s)["tables"]
+
+
+def snapshot(
+    node: NodeSettings, timeout_s: float, after: str = "", *, brief: bool = False
+) -> Snapshot:
+    """Fetch a node's snapshot, with the events after the event id ``after``."""
+    query = f"?after={after}{'&brief' if brief else ''}"
+    return get(f"/ui/glance{query}", Snapshot)(node, timeout_s)
+
+
+def events(node: NodeSettings, timeout_s: float, after: str = "") -> list[LogLine]:
+    """Fetch a node's events after the event id ``after`` (default: all), oldest first."""
+    page = snapshot(node, timeout_s, after).events
+    if len(page) < EVENTS_MAX:
+        return page
+    return page + events(node, timeout_s, page[-1].id)
+
+
+def traces(query: str) -> Request[TracesView]:
+    """Build the request for traces. ``query`` is a path or query of ``kvnode.admin.traces``."""
+    return get(f"/admin/traces{query}", TracesView)
+
+
+def owners(document_id: str, tenant: str) -> Request[OwnersView]:
+    """Build the request for a document's replicas. Without a tenant, the id is the stored id."""
+    return get(_tenant_path(tenant, "owners", document_id), OwnersView)
+
+
+def recover(document_id: str, tenant: str, user: str) -> Request[RecoveredView]:
+    """Build the request to recover a deleted document. ``user`` names the user, for the log."""
+    return post(_tenant_path(tenant, "recover", document_id), RecoveredView, {"by": user})
+
+
+def _tenant_path(tenant: str, *path: str) -> str:
+    return "/".join(["/admin", *(("tenants", quote(tenant, safe="")) if tenant else ()), *path])
+
+
+def new_token(name: str, allow: Sequence[str], tenant: str, days: float) -> Request[Token]:
+    """Build the request that issues a token with the scopes in ``allow``."""
+    body = {"name": name, "tenant": tenant, "allow": list(allow), "days": days}
+    return post("/admin/tokens", Token, body)
+
+
+def revoke(name: str) -> Request[AccessView]:
+    """Build the request that revokes all tokens with this name."""
+    return post(f"/admin/tokens/{quote(name, safe='')}", AccessView, method="DELETE")
+
+
+def set_quota(tenant: str, quota: Quota) -> Request[AccessView]:
+    """Build the request that sets a tenant's rate limits."""
+    return post(f"/admin/tenants/{quote(tenant, safe='')}", AccessView, quota)
+
+
+def restore_access(entries: Sequence[Entry]) -> Request[dict[str, Any]]:
+    """Build the request that restores tokens and tenant quotas from a backup."""
+    return post("/admin/access", dict[str, Any], entries)

@@ -1,0 +1,162 @@
+"""Connects the commands for documents to a cluster's HTTP API.
+
+Rules
+-----
+1. Nodes are probed before any document is sent. So another cluster on the same ports receives no
+   documents, and no request waits for a node that hangs.
+2. A secure cluster accepts only requests with a token. The command uses the operator's credentials
+   to issue itself a short-lived one.
+"""
+
+import logging
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from typing import Annotated, Final, cast
+
+import msgspec
+import typer
+
+import docservice.client as stele
+from cluster.admin import api
+from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, first_response
+from cluster.commands.options import Invocation, OutputFormat, OutputOption, TenantOption, VarOption
+from cluster.directory import ClusterDirectory
+from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
+from docservice.client import Options, Retrying
+from docservice.client.errors import Outcome
+from docservice.client.sync import BlockingCore
+from docservice.client.wire import (
+    Answer,
+    Operation,
+    single_request,
+)
+from kvnode.config.commands import DEFAULT_ROOT
+
+#: HTTP statuses that mean that the command's arguments or input are invalid.
+_USAGE_STATUSES: Final = (400, 413, 415, 422)
+#: Enough time for one attempt.
+_RETRY_FOR_S_MIN: Final = 1.0
+_TRY_TIMEOUT_S: Final = 8.0
+_PROBE_TIMEOUT_S: Final = 1.0
+_TOKEN_DAYS: Final = 1 / 24
+_OUTCOMES: Final[Mapping[Outcome, str]] = {
+    "not_applied": "nothing was changed",
+    "unknown": "the request may or may not have been applied",
+    "applied": "the request was applied",
+}
+
+
+class _Readiness(msgspec.Struct):
+    """The field of ``/readyz`` that is needed here. The full types are slow to import."""
+
+    ready: bool
+
+
+class _IssuedToken(msgspec.Struct):
+    """The field of a new token that is needed here."""
+
+    token: str
+
+
+readiness = api.get("/readyz", _Readiness)
+
+
+def client_options(retry_for_s: float) -> Options:
+    """Return the options for a client that retries each request for up to ``retry_for_s``."""
+    # A command has few requests in flight and backs off between attempts, so retries need no
+    # budget. It needs no session either, because it has made no earlier requests.
+    retrying = Retrying(try_timeout_s=_TRY_TIMEOUT_S, budget_max=math.inf)
+    # The command reports failures itself.
+    logging.getLogger("stele.client").addHandler(logging.NullHandler())
+    return {"deadline_s": retry_for_s, "retrying": retrying, "session": False}
+
+
+def find_usable_nodes(
+    var: ClusterDirectory, tenant: str, retry_for_s: float
+) -> tuple[dict[str, str], Options]:
+    """Probe the nodes, and return the usable ones (ids by URL) and the options for a client.
+
+    In a large cluster, only an evenly spaced sample of the nodes is probed.
+    """
+    settings, options = var.settings(), client_options(retry_for_s)
+    if tenant and not settings.secure:
+        raise UsageError(
+            f"{var.root} is not a secure cluster, so it has no tenants. Omit --tenant."
+        )
+    sample = settings.node[:: -(-len(settings.node) // LARGE_CLUSTER_NODES)]
+    responding = Responses(sample, lambda node, _: readiness(node, _PROBE_TIMEOUT_S)).received
+    ready = [name for name, probe in responding.items() if probe.ready]
+    nodes = [node for node in sample if node.id in (ready or responding)]
+    if tls_context := api.client_tls_context(nodes[0]):
+        allow = ("create", "read", "delete")
+        body = {"name": "stele", "tenant": tenant, "allow": allow, "days": _TOKEN_DAYS}
+        request = api.post("/admin/tokens", _IssuedToken, body)
+        options |= {"token": lambda: first_response(nodes, request).token, "ca": tls_context}
+    return {api.url(node, node.http_port): node.id for node in nodes}, options
+
+
+class DocumentInvocation(Invocation):
+    """An ``Invocation`` with the options of commands that send requests for single documents."""
+
+    def __init__(
+        self,
+        var: VarOption = DEFAULT_ROOT,
+        output: OutputOption = OutputFormat.TABLE,
+        consistency: Annotated[
+            str | None,
+            typer.Option(
+                "-c",
+                "--consistency",
+                help="Consistency level: one, two, quorum or all (default: the cluster's).",
+            ),
+        ] = None,
+        tenant: TenantOption = "",
+        retry_for_s: Annotated[
+            float,
+            typer.Option("--patience", help="Seconds to keep retrying after temporary errors."),
+        ] = 10.0,
+    ) -> None:
+        super().__init__(var, output)
+        self._level = parse_consistency(consistency)
+        self._tenant, self._retry_for_s = tenant, max(retry_for_s, _RETRY_FOR_S_MIN)
+
+    def send_all(self, operations: Iterable[Operation]) -> Iterator[tuple[str, Answer]]:
+        """Send operations in order, and yield each response with the id of its node."""
+        nodes, options = find_usable_nodes(self.var, self._tenant, self._retry_for_s)
+        with closing(BlockingCore(list(nodes), **options)) as client:
+            for operation in operations:
+                response = client.send(single_request(operation, self._level))
+                yield nodes[response.server], response
+
+
+@contextmanager
+def explain_client_errors(retry_advice: str = "") -> Iterator[None]:
+    """Turn a client error into a CommandError with the appropriate exit code.
+
+    ``retry_advice`` is the advice for an unknown outcome. It is empty for requests that only read.
+    """
+    try:
+        yield
+    except stele.SteleError as error:
+        problem_text, code = f"no node responds ({error})", EXIT_UNREACHABLE
+        if isinstance(error, stele.TakeOutcomeUnknown):
+            problem_text = str(error)
+        if isinstance(error, stele.ProblemError):
+            problem = error.problem
+            problem_text = f"{problem.title}: {problem.detail}" if problem.detail else problem.title
+            code = EXIT_USAGE if problem.status in _USAGE_STATUSES else EXIT_DEGRADED
+        sentence = problem_text.rstrip(".")
+        if retry_advice:
+            sentence += f"; {_OUTCOMES[error.outcome]}"
+        if retry_advice and error.outcome == "unknown":
+            sentence += f", and {retry_advice}"
+        raise CommandError(f"{sentence}.", code) from error
+
+
+def parse_consistency(consistency: str | None, *, sloppy: bool | None = None) -> stele.How:
+    """Return the client's request options for the value of ``--consistency``. Raises UsageError."""
+    try:
+        return stele.How(cast("stele.Consistency | None", consistency), sloppy)
+    except ValueError as error:
+        raise UsageError(f"--{error}.") from None

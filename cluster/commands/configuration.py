@@ -1,0 +1,128 @@
+"""``stele config`` validates a cluster file, and ``stele edge`` configures a load balancer."""
+
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import typer
+from msgspec.structs import replace
+
+from cluster.commands.options import Invocation, Reporter, parse_address
+from cluster.edge.envoy import envoy_configuration
+from cluster.edge.haproxy import haproxy_configuration
+from cluster.edge.policy import SecureEdge
+from cluster.errors import EXIT_USAGE, CommandError, UsageError
+from cluster.planner import plan_cluster
+from cluster.terminal import print_json
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.tomlfile import parse_toml, read_text
+from kvnode.errors import ConfigError
+
+_ANY_CLUSTER_ID: Final = "0" * 32
+#: Enough nodes for the largest replication factor.
+_ENOUGH_NODES: Final = 9
+#: The statistics port if the cluster file sets none. Envoy's own examples use it.
+_STATISTICS_PORT: Final = 9901
+
+
+FileOption = Annotated[
+    Path | None,
+    typer.Option(help="Read this cluster file instead of the cluster directory's.", metavar="FILE"),
+]
+AuthorityOption = Annotated[
+    str,
+    typer.Option(
+        "--ca", help="The cluster's CA certificate (secure clusters only).", metavar="FILE"
+    ),
+]
+
+
+def check_config(
+    call: Reporter,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="TOML file to check.")],
+) -> None:
+    """Validate a cluster file, or a settings file for --config.
+
+    Reports the first error with its key, the allowed values and the actual value. Exit code 2: the
+    file is invalid.
+    """
+    try:
+        if not {"cluster_id", "node"} & parse_toml(read_text(file), file).keys():
+            plan_cluster(
+                cluster_id=_ANY_CLUSTER_ID, nodes=_ENOUGH_NODES, regions=1, port_base=1, config=file
+            )
+            description = "settings for a new cluster, to be passed with --config"
+        else:
+            description = f"a cluster of {len(read_cluster_file(file).node)} nodes"
+    except (UsageError, ConfigError) as error:
+        if not call.is_json:
+            raise
+        result = {"file": str(file), "sound": False, "reason": str(error)}
+        call.finish(result, exit_code=EXIT_USAGE)
+    else:
+        call.finish({"file": str(file), "sound": True}, f"{file} is valid: {description}.")
+
+
+def configure_edge(
+    call: Invocation,
+    balancer: Annotated[
+        Literal["envoy", "haproxy"], typer.Option("--for", help="Load balancer to configure.")
+    ] = "envoy",
+    file: FileOption = None,
+    listen: Annotated[
+        str,
+        typer.Option(
+            help="Address to listen on (default: from [edge] in the cluster file).",
+            metavar="HOST:PORT",
+        ),
+    ] = "",
+    ca: AuthorityOption = "ca.crt",
+    certificate: Annotated[
+        str,
+        typer.Option(
+            help="TLS certificate to present to clients (secure clusters only).", metavar="FILE"
+        ),
+    ] = "",
+    key: Annotated[
+        str,
+        typer.Option(
+            help="Private key of --certificate, if it is in a separate file.", metavar="FILE"
+        ),
+    ] = "",
+) -> None:
+    """Print a load balancer configuration for this cluster.
+
+    Envoy's configuration is always JSON. With -o json, HAProxy's is wrapped in a JSON object.
+    """
+    settings = read_cluster_file(file) if file else call.settings
+    if listen:
+        host, port = parse_address(listen, "--listen")
+        statistics = settings.edge.admin_port or _STATISTICS_PORT
+        edge = replace(settings.edge, host=host, port=port, admin_port=statistics)
+        settings = replace(settings, edge=edge)
+    if not settings.edge.port:
+        raise CommandError(
+            "the cluster file has edge.port = 0, so the load balancer has no address. Set the port "
+            "there, or pass --listen 0.0.0.0:8080."
+        )
+    secure = None
+    if settings.secure:
+        if not certificate:
+            certificate, key = settings.tls.certificate, settings.tls.key
+        if not certificate:
+            raise UsageError(
+                "the load balancer of a secure cluster needs a TLS certificate for clients. Pass "
+                "--certificate and --key."
+            )
+        secure = SecureEdge(ca, certificate, key or certificate)
+    if balancer == "envoy":
+        print_json(envoy_configuration(settings, secure=secure))
+        return
+    if secure:
+        key_path = str(Path(certificate).with_suffix(".key"))
+        if secure.key not in (certificate, key_path):
+            raise UsageError(
+                f"HAProxy expects the key in {key_path}. Copy it there, and pass that path as "
+                "--key."
+            )
+    text = haproxy_configuration(settings, secure)
+    call.write({"configuration": text}, text)

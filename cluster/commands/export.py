@@ -1,0 +1,148 @@
+"""``stele export``: writes the live documents of a cluster or a backup to files."""
+
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cluster.backup.exporting import ExportFormat, live_documents, open_export
+from cluster.backup.reading import Backup, open_backup
+from cluster.backup.storage import Directory
+from cluster.commands.backup import (
+    TEMPORARY_FILES_ADVICE,
+    explain_write_errors,
+    now_ms,
+    report_gaps,
+    run_backup,
+)
+from cluster.commands.options import Invocation, path
+from cluster.commands.restore import STANDARD_STREAM, location, open_source
+from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.terminal import create_console, print_stderr
+
+
+def _parse_time_ms(text: str) -> int:
+    at = datetime.fromisoformat(text)
+    return round((at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp() * 1000)
+
+
+TimeOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="TIME",
+        help="Creation time in UTC: 2026-12-31 or 2026-12-31T23:59.",
+        parser=_parse_time_ms,
+    ),
+]
+
+
+def export(
+    call: Invocation,
+    target: Annotated[
+        Path,
+        typer.Argument(
+            metavar="TARGET", help="A new file or directory, or - for standard output.", parser=path
+        ),
+    ],
+    source: Annotated[
+        str | None,
+        typer.Option(
+            "--from",
+            metavar="BACKUP",
+            help="Read this backup instead of the cluster.",
+            parser=location,
+        ),
+    ] = None,
+    file_format: Annotated[
+        ExportFormat | None,
+        typer.Option("--format", help="Output format (default: from TARGET's extension)."),
+    ] = None,
+    with_ids: Annotated[
+        bool,
+        typer.Option("--with-ids", help="Include ids and times, for `stele load --with-ids`."),
+    ] = False,
+    excel: Annotated[
+        bool,
+        typer.Option(
+            "--excel", help="Start CSV with a byte-order mark, so that Excel reads UTF-8."
+        ),
+    ] = False,
+    since: TimeOption = None,
+    until: TimeOption = None,
+) -> None:
+    """Export all live documents to files.
+
+    The formats are JSON lines, CSV, and one text file per document. --since and --until select
+    documents by their creation time.
+    """
+    export_format = file_format or _format_from_name(target)
+    if with_ids and export_format is not ExportFormat.JSONL:
+        raise UsageError(
+            "--with-ids needs --format jsonl, because the other formats cannot hold ids."
+        )
+    if excel and export_format is not ExportFormat.CSV:
+        raise UsageError(f"--excel applies only to CSV, not to {export_format}. Add --format csv.")
+    if target != STANDARD_STREAM and target.exists():
+        raise UsageError(f"{target} already exists. Choose a new name.")
+    if target == STANDARD_STREAM and export_format is ExportFormat.TEXT:
+        raise UsageError(
+            "--format text writes one file per document. Pass a new directory instead of -."
+        )
+    at_ms = now_ms()
+    # Standard output may carry the documents, so messages go to standard error.
+    call.console = create_console(stderr=True)
+    with (
+        _open_source(call, source) as backup,
+        open_export(target, export_format, at_ms, with_ids=with_ids, with_bom=excel) as write,
+    ):
+        counts = Counter(map(write, live_documents(backup.newest(), at_ms, since or 0, until)))
+        written, left_out = counts[True], counts[False]
+        incomplete = report_gaps(backup.manifest.newest, call.console)
+    if call.is_json and target != STANDARD_STREAM:
+        call.finish({"target": str(target), "written": written, "left_out": left_out})
+    else:
+        print_stderr(f"{written:,} documents written")
+    if left_out:
+        print_stderr(
+            f"stele: {left_out:,} documents were left out, because they are blank or binary, or "
+            f"have characters or attributes that {export_format} cannot hold. Use --format jsonl "
+            "to export all."
+        )
+    if left_out or incomplete:
+        raise typer.Exit(EXIT_DEGRADED)
+
+
+def _format_from_name(target: Path) -> ExportFormat:
+    if target == STANDARD_STREAM:
+        return ExportFormat.JSONL
+    try:
+        return ExportFormat(target.suffix.removeprefix("."))
+    except ValueError:
+        raise UsageError(
+            f"cannot tell the format from the name {target}. End it with .jsonl or .csv, or add "
+            "--format."
+        ) from None
+
+
+@contextmanager
+def _open_source(call: Invocation, source: str | None) -> Iterator[Backup]:
+    """Open the backup at ``source``, or take a temporary backup of the cluster if it is None."""
+    if source is not None:
+        with open_source(source) as backup:
+            yield backup
+        return
+    with tempfile.TemporaryDirectory(prefix="stele-export-") as directory:
+        with explain_write_errors(Path(directory), TEMPORARY_FILES_ADVICE):
+            result = run_backup(call.settings, Directory(Path(directory)), call.console)
+        if result.layer.doubtful:
+            raise UsageError(
+                "some documents have fewer than a majority of their replicas available. Try "
+                "again once `stele status` shows all nodes as ready, or export a backup with "
+                "--from."
+            )
+        yield open_backup(Path(directory))

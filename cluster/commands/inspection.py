@@ -1,0 +1,287 @@
+"""Commands that inspect data and requests: ring, owners, hints, traces and trace."""
+
+import json
+import re
+import secrets
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+import typer
+from rich.text import Text
+
+from cluster.admin import api, routes
+from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, first_response
+from cluster.commands.options import (
+    AllOption,
+    Invocation,
+    TenantOption,
+    check_document_id,
+    parse_address,
+)
+from cluster.commands.tables import (
+    FittingTable,
+    Printable,
+    data_url,
+    event_line,
+    format_range,
+    node_table,
+)
+from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.local.survey import newest_ring
+from cluster.terminal import print_stderr
+from kvnode.topology.ids import parse_document_id
+from kvnode.topology.settings import NodeSettings
+from kvnode.views import tables
+from kvnode.views.findings import describe, found, grouped
+from kvnode.views.formatting import listed, moment
+from kvnode.views.nodes import OwnersView, RegionRing, RingView
+from kvnode.views.traces import TracesView, together
+
+_TRACE_ID = re.compile(r"[0-9a-f]{32}")
+#: A trace has this name prefix if it started in another process, such as a document service.
+_REMOTE_TRACE_PREFIX: Final = "rpc."
+
+
+def show_ring(
+    call: Invocation,
+    partitions: Annotated[
+        bool, typer.Option("--partitions", help="Also list the replicas of each partition.")
+    ] = False,
+    every: AllOption = False,
+) -> None:
+    """Show how the ring's partitions are assigned to nodes.
+
+    Exit code 1: a replica is down, or nodes disagree about the ring.
+    """
+    settings = call.settings
+    owners: dict[str, Sequence[Sequence[str]]] = {}
+
+    def request(node: NodeSettings, timeout_s: float) -> RingView:
+        found = routes.ring(node, timeout_s)
+        for ring in found.all_regions.values():
+            # Nearly all nodes return the same ring, so keep only one copy of it in memory.
+            ring.owners = owners.setdefault(ring.digest, ring.owners)
+        return found
+
+    rings = Responses(settings.node, request).received
+    regions = {
+        region: newest_ring(region, list(rings.values())) for region in settings.region_names
+    }
+    others = [
+        name
+        for name, view in rings.items()
+        if any(
+            ring.epoch == regions[region].epoch and ring.digest != regions[region].digest
+            for region, ring in view.all_regions.items()
+        )
+    ]
+    output = [
+        part
+        for ring in regions.values()
+        for part in _format_ring(ring, owners=partitions, every=every)
+    ]
+    if others:
+        output.append(
+            f"{listed(others)} use a different ring; restart them with the same cluster file"
+        )
+    is_degraded = any(ring.under_replicated for ring in [*rings.values(), *regions.values()])
+    # A node's response also contains the other regions' rings, which would be duplicates here.
+    own = {
+        name: msgspec.to_builtins(ring) | {"other_regions": {}} for name, ring in regions.items()
+    }
+    value = {"regions": own, "disagreeing": others}
+    call.finish(value, *output, exit_code=is_degraded or bool(others))
+
+
+def _format_ring(ring: RegionRing, *, owners: bool, every: bool) -> list[Printable]:
+    replicas = ring.partitions * ring.copies
+    output: list[Printable] = [
+        node_table(
+            ring.nodes,
+            lambda node: (node.id, ring.region, node.zone),
+            {
+                "weight": lambda group: format_range(node.weight for node in group),
+                "partitions": lambda group: format_range(node.owned for node in group),
+                "share": lambda group: f"{sum(node.owned for node in group) / replicas:.1%}",
+            },
+            show_all=every,
+            spare=("weight",),
+        )
+    ]
+    if owners:
+        rows = [(", ".join(names), str(number)) for number, names in enumerate(ring.owners)]
+        output += ["", FittingTable(("owners", "partition"), rows, ("partition",))]
+    output.append(
+        f"\nregion {ring.region}, ring {ring.epoch} ({ring.digest}): {ring.partitions} partitions "
+        f"with {ring.copies} copies each,\nof which {ring.quorum_share:.0%} have a quorum up"
+    )
+    if ring.under_replicated:
+        output.append(f"{ring.under_replicated} partitions have a replica that is down")
+    return [*output, ""]
+
+
+def show_owners(
+    call: Invocation,
+    document: Annotated[str, typer.Argument(metavar="ID", help="Document id.")],
+    tenant: TenantOption = "",
+) -> None:
+    """Show a document's replicas and what each of them holds.
+
+    Exit code 1: the replicas differ, or one does not respond.
+    """
+    check_document_id(document)
+    replicas_view = first_response(call.settings.node, routes.owners(document, tenant))
+    owners = [replica for replica in replicas_view.replicas if replica.node in replicas_view.owners]
+    are_equal = all(replica.answered and replica.record == owners[0].record for replica in owners)
+    doubtful = any(replica.doubt or replica.damaged for replica in owners)
+    call.finish(
+        replicas_view, *_format_replicas(replicas_view), exit_code=doubtful or not are_equal
+    )
+
+
+def _format_replicas(replicas_view: OwnersView) -> list[Printable]:
+    stored_id_note = (
+        f"\nits stored id is {replicas_view.stored_id}" if replicas_view.stored_id else ""
+    )
+    where = f"\n{replicas_view.id} is in partition {replicas_view.partition}; times are UTC"
+    where += stored_id_note
+    return [tables.replicas(replicas_view), where]
+
+
+def show_hints(call: Invocation, every: AllOption = False) -> None:
+    """Show the hints (writes for unavailable nodes) that await handoff.
+
+    Exit code 1: a node does not respond.
+    """
+    responses = Responses(call.settings.node, routes.hints)
+    limit = LARGE_CLUSTER_NODES * len(responses.received) if every else tables.ROWS_MAX
+    table = tables.hints(responses.received, limit)
+    findings = [found("silent", name, why=str(reason)) for name, reason in responses.errors.items()]
+    findings += [
+        found("owed", name, others=list(pending), count=sum(pending.values()))
+        for name, view in responses.received.items()
+        if (pending := view.comparisons_owed)
+    ]
+    call.finish(
+        {"nodes": responses.received, "silent": list(responses.errors)},
+        table if table.rows else "no hints are pending",
+        *(describe(finding).found for finding in grouped(findings)),
+        exit_code=bool(responses.errors),
+    )
+
+
+def list_traces(
+    call: Invocation,
+    slowest: Annotated[
+        bool, typer.Option("--slowest", help="List the slowest traces instead of the newest.")
+    ] = False,
+    limit: Annotated[int, typer.Option(min=1, max=500, help="Number of traces to list.")] = 20,
+) -> None:
+    """List the newest or slowest traced requests.
+
+    Exit code 1: a node does not respond.
+    """
+    query = f"?order={'slowest' if slowest else 'newest'}&limit={limit}"
+    responses = Responses(call.settings.node, routes.traces(query))
+    traces = together(responses.received.values())
+    traces.sort(key=lambda trace: trace.duration_us if slowest else trace.started_us, reverse=True)
+    for name in responses.errors:
+        print_stderr(f"{name} does not respond")
+    empty_message = "no request was traced yet; send a traceparent header to have a request traced"
+    call.finish(
+        {"traces": traces[:limit], "silent": list(responses.errors)},
+        tables.traces(traces[:limit]) if traces else empty_message,
+        exit_code=bool(responses.errors),
+    )
+
+
+def show_trace(
+    call: Invocation,
+    wanted: Annotated[str, typer.Argument(metavar="ID", help="Trace id or document id.")],
+    tenant: TenantOption = "",
+    at: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--at",
+            help="Also query the operations port of a standalone document service.",
+            metavar="HOST:PORT",
+        ),
+    ] = None,
+) -> None:
+    """Show the trace of a request, or all traces of a document.
+
+    For a document, also shows its events and replicas. Only a sample of requests is traced; if
+    there is no trace, the command shows how to request one. Exit code 1: no node knows the id.
+    """
+    nodes = call.settings.node
+    argument, wanted = wanted, wanted.lower()
+    document = wanted if parse_document_id(wanted) is not None else None
+    if document is None and not _TRACE_ID.fullmatch(wanted):
+        raise UsageError(
+            f"{argument} is neither a trace id (32 hexadecimal digits) nor a document id (a UUID)."
+        )
+    request = routes.traces(f"?document={document}" if document else f"/{wanted}")
+    services = [
+        api.copy_node(nodes[0], id=where, host=host, ops_port=port)
+        for where in at or ()
+        for host, port in [parse_address(where, "--at")]
+    ]
+    result = first_response(nodes, request)
+    if services:
+        result.traces = together(
+            [result, *(first_response([service], request) for service in services)]
+        )
+    result.traces.sort(key=lambda trace: trace.started_us, reverse=True)
+    events, owners = _document_history(nodes, document, tenant) if document else ([], None)
+    output: list[Printable] = []
+    for trace in reversed(result.traces):
+        at_ms = trace.started_us // 1000
+        head = f"{trace.name}, trace {trace.trace_id}, {moment(at_ms)} UTC"
+        output += [head, tables.spans(trace), ""]
+    if owners:
+        lines: list[Text | str] = [event_line(event["node"], event) for event in events]
+        output += [*lines, *[""] * bool(events), *_format_replicas(owners)]
+    history = {"events": events, "owners": owners} if owners else {}
+    call.finish(msgspec.to_builtins(result) | history, *output)
+    _print_trace_hints(call, result, wanted)
+    is_known = events or (owners and any(replica.record for replica in owners.replicas))
+    if not result.traces and not is_known:
+        raise typer.Exit(EXIT_DEGRADED)
+
+
+def _print_trace_hints(call: Invocation, result: TracesView, wanted: str) -> None:
+    for name in result.silent:
+        print_stderr(f"{name} does not respond, so its spans are missing")
+    if any(trace.name.startswith(_REMOTE_TRACE_PREFIX) for trace in result.traces):
+        print_stderr(
+            "a request started in another process; pass --at HOST:PORT to include a standalone "
+            "document service"
+        )
+    if result.traces:
+        return
+    trace_id, span_id = secrets.token_hex(16), secrets.token_hex(8)
+    is_document = parse_document_id(wanted) is not None
+    reason = "no request for it was traced" if is_document else f"no node has trace {wanted}"
+    responder = next(node for node in call.settings.node if node.id == result.node)
+    print_stderr(
+        f"{reason}. Only a sample of requests is traced. To trace one, send a traceparent header:\n"
+        f"  curl -H 'traceparent: 00-{trace_id}-{span_id}-01' "
+        f"{data_url(responder)}/documents/{wanted if is_document else 'ID'}\n"
+        f"  {call.var.command(f'stele trace {trace_id}').strip('`')}"
+    )
+
+
+def _document_history(
+    nodes: Sequence[NodeSettings], document: str, tenant: str
+) -> tuple[list[dict[str, Any]], OwnersView]:
+    """Return a document's events and replicas, which exist even if no request was traced."""
+    owners = first_response(nodes, routes.owners(document, tenant))
+    ids = {document, owners.stored_id}
+    events = [
+        {"node": name, **event}
+        for name, logged in Responses(nodes, routes.events).received.items()
+        for event in (json.loads(entry.line) for entry in logged)
+        if not ids.isdisjoint(map(str, event.values()))
+    ]
+    return sorted(events, key=lambda event: str(event["timestamp"])), owners

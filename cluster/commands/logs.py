@@ -1,0 +1,185 @@
+"""Commands that show what nodes have logged: ``events`` and ``logs``."""
+
+import json
+import re
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from datetime import datetime
+from typing import Annotated, Any, Final, NamedTuple
+
+import typer
+
+from cluster.admin import fanout, routes
+from cluster.admin.api import NoResponse
+from cluster.admin.fanout import unreachable_error
+from cluster.commands.options import (
+    Invocation,
+    complete_node,
+)
+from cluster.commands.tables import event_line
+from cluster.directory import nodes_by_name
+from cluster.errors import EXIT_DEGRADED, UsageError
+from cluster.local.logfiles import LogFile
+from cluster.terminal import print_json, print_stderr, printable, watch
+from kvnode.topology.settings import EDGE, NodeSettings
+from kvnode.views.nodes import LogLine
+
+#: The polling interval for events and logs.
+_POLL_S: Final = 0.5
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+class _Line(NamedTuple):
+    """A log line. Lines sort by time, then by node, then by position in the log."""
+
+    at_s: float
+    node: str
+    place: int
+    text: str
+    #: None if the line is not a JSON event, such as a traceback or a line of the load balancer.
+    event: dict[str, Any] | None
+
+
+def _parse_lines(node: str, texts: Sequence[str]) -> Iterator[_Line]:
+    """Parse log lines. A line without a timestamp inherits that of the previous line."""
+    at_s = 0.0
+    for place, text in enumerate(texts):
+        event = None
+        with suppress(ValueError):
+            # The load balancer's timestamp format.
+            at_s = datetime.strptime(text[:24], "%Y-%m-%dT%H:%M:%S.%f%z").timestamp()
+        with suppress(ValueError, TypeError, KeyError):
+            value = json.loads(text)
+            if isinstance(value["event"], str):
+                at_s, event = datetime.fromisoformat(value["timestamp"]).timestamp(), value
+        yield _Line(at_s, node, place, text, event)
+
+
+def _print_lines(
+    lines_by_node: Mapping[str, Sequence[str]], call: Invocation, since_s: float = 0.0
+) -> None:
+    for line in sorted(
+        parsed for name, texts in lines_by_node.items() for parsed in _parse_lines(name, texts)
+    ):
+        if line.at_s < since_s:
+            continue
+        if call.is_json and line.event:
+            typer.echo(line.text)
+        elif call.is_json:
+            print_json({"node": line.node, "text": line.text}, one_line=True)
+        elif line.event:
+            call.console.print(event_line(line.node, line.event), soft_wrap=True)
+        else:
+            # Align the text with that of events.
+            call.report(f"{'':12} {line.node:<4} {printable(line.text)}")
+
+
+def follow_events(
+    call: Invocation,
+    since: Annotated[
+        str, typer.Option(help="Show events from this long ago: 90s, 10m, 2h or 1d.")
+    ] = "10m",
+    follow: Annotated[bool, typer.Option(help="Keep printing new events until Ctrl-C.")] = True,
+) -> None:
+    """Show the events of all nodes in time order.
+
+    Each node keeps its last 2,000 events in memory.
+    """
+    duration = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", since)
+    if not duration:
+        raise UsageError(
+            f"--since {since} is not a duration. Use a value such as 90s, 10m, 2h or 1d."
+        )
+    since_s = time.time() - float(duration[1]) * _UNITS_S[duration[2]]
+    nodes, last, unreachable = call.settings.node, dict[str, str](), dict[str, None]()
+
+    def poll() -> None:
+        _print_lines(_poll_events(nodes, last, unreachable), call, since_s)
+
+    if follow:
+        watch(poll, _POLL_S)
+    else:
+        poll()
+    if unreachable and not follow:
+        raise typer.Exit(EXIT_DEGRADED)
+
+
+def _poll_events(
+    nodes: Sequence[NodeSettings], last: dict[str, str], unreachable: dict[str, None]
+) -> dict[str, list[str]]:
+    """Fetch each node's events since the last poll, and update ``last`` and ``unreachable``."""
+
+    def fetch(node: NodeSettings, timeout_s: float) -> list[LogLine]:
+        return routes.events(node, timeout_s, last.get(node.id, ""))
+
+    new_events: dict[str, list[str]] = {}
+    responses = fanout.map_in_threads(lambda node: fanout.try_request(node, fetch), nodes)
+    if not last and all(isinstance(response, NoResponse) for response in responses):
+        raise unreachable_error(nodes)
+    for name, told in zip([node.id for node in nodes], responses, strict=True):
+        if isinstance(told, NoResponse):
+            if name not in unreachable:
+                unreachable[name] = None
+                print_stderr(f"{name} does not respond ({told})")
+            continue
+        if name in unreachable:
+            del unreachable[name]
+            print_stderr(f"{name} is back")
+        if told:
+            last[name] = told[-1].id
+        new_events[name] = [entry.line for entry in told]
+    return new_events
+
+
+def show_logs(
+    call: Invocation,
+    nodes: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[NODE...]",
+            help="Node ids such as a2, or edge for the load balancer (default: all).",
+            autocompletion=complete_node,
+        ),
+    ] = None,
+    lines: Annotated[
+        int, typer.Option("-n", "--lines", min=0, help="Number of lines to show from each log.")
+    ] = 20,
+    follow: Annotated[
+        bool, typer.Option("-f", "--follow", help="Keep printing new lines until Ctrl-C.")
+    ] = False,
+) -> None:
+    """Show the last lines of the nodes' log files in time order.
+
+    Includes nodes that are down. Exit code 1: a node has no log on this machine.
+    """
+    node_ids = [node.id for node in call.settings.node]
+    nodes_by_name(call.var, [name for name in nodes or () if name != EDGE])
+    if call.var.remote:
+        remote_command = call.var.command(" ".join(("stele logs", *(nodes or node_ids[:1]))))
+        raise UsageError(
+            f"the nodes of {call.var.root} keep their logs on their own hosts. Use "
+            f"{remote_command}, or {call.var.command('stele events')} for the recent events of "
+            "all nodes."
+        )
+    files: dict[str, LogFile] = {}
+    with ExitStack() as opened:
+        for name in dict.fromkeys(nodes or [*node_ids, EDGE]):
+            with suppress(FileNotFoundError):
+                files[name] = opened.enter_context(closing(LogFile(call.var.log_file(name))))
+        _print_lines(
+            {name: file.tail(lines, partial=not follow) for name, file in files.items()}, call
+        )
+
+        def print_new() -> None:
+            _print_lines({name: file.read_new() for name, file in files.items()}, call)
+
+        if follow:
+            watch(print_new, _POLL_S)
+    missing = [name for name in nodes or () if name not in files]
+    for name in missing:
+        print_stderr(
+            f"{name} has no log in {call.var.log_file(name).parent}: it was never started here"
+        )
+    if missing or not files:
+        raise typer.Exit(EXIT_DEGRADED)

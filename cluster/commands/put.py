@@ -1,0 +1,156 @@
+"""``stele put``: creates one document from a file or from standard input."""
+
+import secrets
+import shlex
+import sys
+from contextlib import closing, suppress
+from io import BytesIO
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+import typer
+
+import docservice.client as stele
+from cluster.admin import api
+from cluster.admin.fanout import first_response
+from cluster.commands.access import DocumentInvocation, explain_client_errors
+from cluster.commands.documents import describe_acks, parse_acks, utf_8_key
+from cluster.commands.options import EncodingOption, path
+from cluster.directory import ClusterDirectory
+from cluster.errors import CommandError, UsageError
+from cluster.loading.documents import Document, Rejection
+from cluster.loading.files import STANDARD_INPUT, SourceError, find_sources, read_items
+from cluster.loading.formats import InputFormat, InputOptions
+from cluster.terminal import print_stderr
+from docservice.client.errors import InvalidHeader
+from docservice.client.wire import (
+    creating,
+)
+from kvnode.errors import ConfigError
+from kvnode.record import V1_CONTENT_BYTES_MAX
+
+_KEY_BYTES: Final = 16
+#: How much of the input is read to check whether it is blank.
+_READ_BYTES: Final = 64 * 1024
+#: A file name in an error message is truncated to this length.
+_FILE_NAME_CHARS_MAX: Final = 60
+
+
+MediaTypeOption = Annotated[
+    str | None, typer.Option(metavar="TYPE", help="Media type to store, such as image/png.")
+]
+
+
+def attributes_from_options(media_type: str | None) -> dict[str, Any] | None:
+    """Return the attributes that the options of ``put`` and ``load`` specify."""
+    return None if media_type is None else {"media_type": media_type}
+
+
+def content_limit(var: ClusterDirectory) -> int:
+    """Return the cluster's ``documents.content_bytes_max``, or the default without a cluster.
+
+    A node is queried, because an operator's file does not have the current settings.
+    """
+    from kvnode.views.backup import About  # noqa: PLC0415 (most puts do not get here)
+
+    limit = V1_CONTENT_BYTES_MAX
+    # A dry run needs no cluster, and other commands report the failure with their next request.
+    with suppress(CommandError, ConfigError):
+        settings = var.settings()
+        limit = settings.documents.content_bytes_max
+        limit = first_response(settings.node, api.get("/admin/backup", About)).content_bytes_max
+    return limit
+
+
+def put(
+    call: DocumentInvocation,
+    file: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="[FILE]", help="File to store (default: standard input).", parser=path
+        ),
+    ] = None,
+    encoding: EncodingOption = None,
+    binary: Annotated[
+        bool,
+        typer.Option("--binary", help="Store the bytes unchanged, without reading them as text."),
+    ] = False,
+    media_type: MediaTypeOption = None,
+    empty: Annotated[
+        bool, typer.Option("--empty", help="Allow an empty or blank document.")
+    ] = False,
+    ttl: Annotated[
+        int | None, typer.Option(metavar="SECONDS", help="TTL: seconds until the document expires.")
+    ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option(
+            help="Idempotency key. Repeating the command with it creates no duplicate.",
+            callback=utf_8_key,
+        ),
+    ] = None,
+) -> None:
+    """Create a document, and print its id.
+
+    If the outcome is unknown, the error includes the idempotency key. Retry with that --key.
+    """
+    key = key or secrets.token_hex(_KEY_BYTES)
+    if binary and encoding:
+        raise UsageError("--binary never converts the input. Omit --encoding.")
+    input_options = InputOptions(InputFormat.BINARY if binary else InputFormat.TEXT, encoding)
+    content = _read_content(file, input_options, call.var, empty=empty)
+    document = stele.NewDocument(content, ttl, key, attributes=attributes_from_options(media_type))
+    with explain_client_errors(f"retrying with --key {_quote_key(key)} cannot create a duplicate"):
+        create = creating(document, InvalidHeader)
+        [(node, response)] = call.send_all([create])
+    created: dict[str, Any] = msgspec.json.decode(response.body)
+    replayed = response.headers.get("idempotency-replayed") == "true"
+    call.write(
+        created | {"key": key, "acks": parse_acks(response), "replayed": replayed}, created["id"]
+    )
+    if not call.is_json:
+        print_stderr(f"created by {node}: {describe_acks(response)}")
+
+
+def _quote_key(key: str) -> str:
+    """Quote a key for a shell, escaping any control characters."""
+    if key.isprintable():
+        return shlex.quote(key)
+    return "$'" + "".join(f"\\x{byte:02x}" for byte in key.encode()) + "'"
+
+
+def _read_content(
+    file: Path | None, input_options: InputOptions, var: ClusterDirectory, *, empty: bool
+) -> str | bytes:
+    """Return the content of a file or of standard input, read as ``stele load`` reads it."""
+    try:
+        if file is not None and file.is_dir():
+            raise UsageError(f"{file} is a directory. Use `stele load` to store the files in it.")
+        # When the shell has closed standard input (<&-), Python has none.
+        stdin = getattr(sys.stdin, "buffer", None) or BytesIO()
+        [source] = find_sources([file or Path(STANDARD_INPUT)], stdin)
+    except (SourceError, OSError) as error:
+        raise UsageError(
+            f"file {str(file)[:_FILE_NAME_CHARS_MAX]} does not exist. To store this text itself, "
+            "pipe it into `stele put`."
+        ) from error
+    with closing(source):
+        [item] = read_items([source], input_options)
+        if not isinstance(item, Document):
+            # Query the cluster's size limit only if the default limit may have been the problem.
+            larger = msgspec.structs.replace(input_options, content_bytes_max=content_limit(var))
+            [item] = read_items([source], larger)
+        if isinstance(item, Document):
+            return item.content
+        with suppress(OSError), source.open() as stream:
+            if not (text := stream.read(_READ_BYTES)).strip():
+                if empty:
+                    return text.decode()
+                raise UsageError(f"{source.name} is empty. Pass --empty to store it anyway.")
+    assert isinstance(item, Rejection), item
+    binary_would_not_help = (
+        input_options.file_format is InputFormat.BINARY or "content_bytes_max" in item.reason
+    )
+    advice = "" if binary_would_not_help else "; to store the bytes unchanged, add --binary"
+    raise UsageError(f"{source.name}: {item.reason}{advice}.")

@@ -1,0 +1,130 @@
+"""``stele region``: declares a region permanently lost, or readmits it."""
+
+import time
+from collections.abc import Collection, Sequence
+from typing import Annotated, Final
+
+import typer
+
+from cluster.admin import api, routes
+from cluster.admin.fanout import Responses
+from cluster.commands.layout import check_region
+from cluster.commands.options import (
+    Invocation,
+)
+from cluster.errors import CommandError, UsageError
+from cluster.hosts import members as changes
+from cluster.local.launch import is_running
+from cluster.local.startup import wait_for_remote_nodes
+from cluster.local.survey import deadlock_reason
+from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views.formatting import listed
+from kvnode.views.nodes import RegionsView
+
+#: Connected nodes gossip a region's new state within this time.
+_GOSSIP_TIMEOUT_S: Final = 5.0
+_POLL_S: Final = 0.2
+RegionArgument = Annotated[str, typer.Argument(metavar="REGION", help="Region, such as b.")]
+
+
+def declare_gone(
+    call: Invocation,
+    region: RegionArgument,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Proceed, and accept the loss of data.")
+    ] = False,
+) -> None:
+    """Declare a region permanently lost, so that the others stop waiting for it.
+
+    Documents that exist only in that region are lost. If its nodes are still running, they stop
+    serving requests as soon as they learn of the declaration, until they are rebuilt from another
+    region. Without --yes, the command only explains the consequences.
+    """
+    settings = call.settings
+    nodes = _region_nodes(settings, region)
+    if not yes:
+        alive = [node.id for node in nodes if is_running(node)]
+        still_running = (
+            f"{', '.join(alive)} still respond{'s' * (len(alive) == 1)}, and " if alive else ""
+        )
+        raise CommandError(
+            f"{still_running}region {region} would lose all documents that it has not replicated "
+            "yet. Its nodes stop serving once they learn of the declaration; until then their "
+            "clients may still read documents that other regions have deleted. To proceed, run "
+            f"`stele region gone --yes {region}`."
+        )
+    responses = _declare(settings, region, gone=True)
+    unaware = [*dict.fromkeys([*_wait_for_gossip(settings, responses), *responses.errors])]
+    call.report(f"region {region} is declared gone; notified: {', '.join(responses.received)}")
+    if unaware:
+        call.report(
+            f"deleted documents cannot be purged until {', '.join(unaware)} have been notified too"
+        )
+    else:
+        call.report("the other regions no longer wait for it or queue writes for it")
+    call.finish(_declaration_result(region, "gone", responses, unaware), exit_code=bool(unaware))
+
+
+def readmit(call: Invocation, region: RegionArgument) -> None:
+    """Readmit a region that was declared gone, and wait until it is rebuilt."""
+    settings = call.settings
+    nodes = _region_nodes(settings, region)
+    responses = _declare(settings, region, gone=False)
+    call.report(f"region {region} is readmitted; notified: {', '.join(responses.received)}")
+    if responses.errors:
+        call.report(f"{', '.join(responses.errors)} will be notified after starting")
+    running = [node for node in nodes if is_running(node)]
+    if missing := " ".join(node.id for node in nodes if node not in running):
+        call.report(
+            f"start its other nodes with `stele start {missing}`, or use `stele replace {missing}` "
+            "if their disks are lost"
+        )
+    _wait_for_gossip(settings, responses)
+    if others_gone := [name for name in changes.gone_regions(settings) if name != region]:
+        others = ", ".join(f"`stele region back {name}`" for name in others_gone)
+        obstacle = f"region {', '.join(others_gone)} was also declared gone; next, run {others}"
+    else:
+        obstacle = deadlock_reason(call.var, settings)
+    if obstacle:
+        call.report(obstacle)
+    elif running:
+        wait_for_remote_nodes(running, "`stele status` shows the progress", call.console)
+        call.report(f"{listed([node.id for node in running])} rebuilt and ready")
+    call.finish(
+        _declaration_result(region, "back", responses, responses.errors), exit_code=bool(obstacle)
+    )
+
+
+def _region_nodes(settings: ClusterSettings, region: str) -> Sequence[NodeSettings]:
+    nodes = settings.region_nodes(check_region(settings, region))
+    if len(nodes) == len(settings.node):
+        raise UsageError(
+            f"region {region} is the cluster's only region, so it cannot be declared gone."
+        )
+    return nodes
+
+
+def _declare(settings: ClusterSettings, region: str, *, gone: bool) -> Responses[RegionsView]:
+    """Tell the nodes of all other regions that a region is gone, or back."""
+    others = [node for node in settings.node if node.region != region]
+    path = f"/admin/{'gone' if gone else 'back'}/{region}"
+    return Responses(others, api.post(path, RegionsView))
+
+
+def _declaration_result(
+    region: str, state: str, responses: Responses[RegionsView], unaware: Collection[str]
+) -> dict[str, object]:
+    notified = [name for name in responses.received if name not in unaware]
+    return {"region": region, "state": state, "know": notified, "unaware": list(unaware)}
+
+
+def _wait_for_gossip(settings: ClusterSettings, responses: Responses[RegionsView]) -> list[str]:
+    """Wait briefly for a region's new state to spread, and return the nodes that lack it."""
+    notified_nodes = [node for node in settings.node if node.id in responses.received]
+    deadline_s = time.monotonic() + _GOSSIP_TIMEOUT_S
+    while True:
+        views = Responses(notified_nodes, routes.regions).received.values()
+        unaware = list(dict.fromkeys(name for view in views for name in view.unaware))
+        if not unaware or time.monotonic() > deadline_s:
+            return unaware
+        time.sleep(_POLL_S)

@@ -1,0 +1,243 @@
+"""Commands that repair nodes and data: replace, repair, drain, trust and recover."""
+
+import getpass
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from cluster import directory
+from cluster.admin import api, routes
+from cluster.admin.fanout import Responses, first_response, send_action, unreachable_error
+from cluster.admin.jobs import follow_jobs
+from cluster.commands import hosts
+from cluster.commands.nodes import report_readiness, stop_for_restart
+from cluster.commands.options import (
+    Invocation,
+    NodeArgument,
+    NodesArgument,
+    OptionalNodesArgument,
+    TenantOption,
+    WaitOption,
+    check_document_id,
+)
+from cluster.commands.status import print_state
+from cluster.errors import CommandError, interruptible
+from cluster.local import launch, processes
+from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
+from cluster.terminal import print_stderr
+from kvnode.views.findings import Finding, describe, found, grouped
+from kvnode.views.formatting import listed
+from kvnode.views.nodes import JobView, Readiness
+
+
+def replace(
+    call: Invocation,
+    nodes: NodesArgument,
+    in_place: Annotated[
+        bool,
+        typer.Option(
+            "--in-place", help="Rebuild running nodes from their peers, without stopping them."
+        ),
+    ] = False,
+    wait: WaitOption = True,
+) -> None:
+    """Rebuild nodes from their peers after a disk is lost or suspect.
+
+    A stopped node starts with an empty database, and its old files are moved aside. If you name all
+    nodes of a region, they are rebuilt from another region. For a lost host, pass NODE=HOST, such
+    as a2=10.0.0.9, to create the node file for its replacement; the address may be the old one.
+    """
+    unready: Sequence[StartingProcess] = ()
+    if in_place:
+        for node in directory.nodes_by_name(call.var, nodes):
+            job = {node.id: send_action(node, f"nodes/{node.id}/replace", JobView)}
+            if follow_jobs([node], job, call.console, lambda _: "(partitions)"):
+                raise unreachable_error([node])
+            call.report(f"{node.id} was rebuilt from its peers: {job[node.id].total} partitions")
+    elif call.var.remote:
+        hosts.replace(call, nodes, wait=wait)
+    else:
+        unready = launch.replace(call.var, nodes, call.console)
+        was = "was rebuilt and is ready" if len(nodes) == 1 else "were rebuilt and are ready"
+        report_readiness(call, unready, f"{', '.join(nodes)} {was}")
+    print_state(call, is_late=bool(unready))
+
+
+def repair(
+    call: Invocation,
+    nodes: OptionalNodesArgument = None,
+    wait: WaitOption = True,
+) -> None:
+    """Run anti-entropy repair now, on the given nodes or on all."""
+    selected = call.select_nodes(names=nodes)
+    responses = Responses(selected, api.post("/admin/repair", JobView))
+    jobs, unreachable = responses.received, list(responses.errors)
+    findings = [found("silent", name, why=str(error)) for name, error in responses.errors.items()]
+    if wait:
+        _print_results(call, findings)
+        started = [node for node in selected if node.id in jobs]
+        unreachable += follow_jobs(
+            started, jobs, call.console, lambda job: f"(with {listed(job.peers)})" * bool(job.peers)
+        )
+        findings = [
+            found("repaired", name, count=done.done, pushed=done.pushed, pulled=done.pulled)
+            for name, done in jobs.items()
+            if name not in unreachable
+        ]
+    else:
+        findings += [found("begun", name, count=job.total) for name, job in jobs.items()]
+    _print_results(call, findings)
+    call.finish({"nodes": jobs, "silent": unreachable}, exit_code=bool(unreachable))
+
+
+def _print_results(call: Invocation, findings: Sequence[Finding]) -> None:
+    """Print each node's result, merging results that are the same."""
+    for finding in grouped(findings):
+        call.report(describe(finding).found)
+
+
+def drain(
+    call: Invocation,
+    nodes: NodesArgument,
+    back: Annotated[
+        bool, typer.Option("--back", help="Put drained nodes back in service.")
+    ] = False,
+    wait: WaitOption = True,
+) -> None:
+    """Take nodes out of service without stopping them.
+
+    Clients move to other nodes, and pending hints are delivered. A drained node serves clients
+    again after --back or a restart.
+    """
+    selected, names, arguments = (
+        directory.nodes_by_name(call.var, nodes),
+        ", ".join(nodes),
+        " ".join(nodes),
+    )
+    unready: list[str] = []
+    if back:
+        message = f"{names} ready again"
+        for node in selected:
+            readiness = send_action(node, f"nodes/{node.id}/drain", Readiness, method="DELETE")
+            if not readiness.ready:
+                unready.append(node.id)
+                call.report(
+                    f"{node.id} is no longer drained, but is not ready: "
+                    f"{', '.join(readiness.reasons)}"
+                )
+    else:
+        message = (
+            f"{names} drained, with no clients and no pending writes; run `stele stop "
+            f"{arguments}`, or undo it with `stele drain --back {arguments}`"
+        )
+        jobs = {node.id: send_action(node, f"nodes/{node.id}/drain", JobView) for node in selected}
+        if wait:
+            follow_jobs(selected, jobs, call.console, _describe_drain)
+        for name, job in jobs.items():
+            if job.state == "cancelled":
+                call.report(f"{name} is back in service: another command cancelled the drain")
+        unready = [name for name, job in jobs.items() if job.state != "done"]
+        if unready and not wait:
+            unready, message = [], f"{names} draining; `stele doctor` shows when it has finished"
+    if not unready:
+        call.report(message)
+    print_state(call, is_late=bool(unready))
+
+
+def _describe_drain(job: JobView) -> str:
+    if job.writes:
+        return f"({job.writes:,} writes to hand over)"
+    if job.clients:
+        return f"(requests still come from {listed(job.clients)})"
+    return f"(last client request {job.quiet_s:.0f} s ago)"
+
+
+def trust(
+    call: Invocation,
+    node: NodeArgument,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Proceed, although deleted documents may reappear.")
+    ] = False,
+) -> None:
+    """Force a node to serve its data, although it may have missed deletes.
+
+    Use this only when `stele doctor` suggests it: all replicas of a partition are fenced, or the
+    node runs on copied files. Documents that were deleted and purged while the node was away may
+    reappear.
+    """
+    (selected,) = directory.nodes_by_name(call.var, [node])
+    if not yes:
+        raise CommandError(
+            f"documents that were deleted while {node} was away may come back. To proceed, run "
+            f"`stele trust --yes {node}`."
+        )
+    if count := send_action(selected, "trust", JobView).total:
+        call.report(f"{node} serves {count} partitions again; its peers rebuild from it")
+    else:
+        call.report(f"the data files of {node} are now accepted as current")
+    print_state(call)
+
+
+def recover(
+    call: Invocation,
+    document: Annotated[
+        str | None,
+        typer.Argument(metavar="ID", help="Id of the deleted document."),
+    ] = None,
+    tenant: TenantOption = "",
+) -> None:
+    """Copy a deleted document's content into a new document.
+
+    Prints the new id. This works until the content is erased (lifecycle.recovery_window_s). Without
+    an ID, the command instead takes back databases that older releases set aside after a power cut,
+    and starts the cluster.
+    """
+    if document is None:
+        _recover_databases(call)
+        return
+    check_document_id(document)
+    recovered = first_response(
+        call.settings.node, routes.recover(document, tenant, getpass.getuser())
+    )
+    call.write(recovered, recovered.id)
+    if not call.is_json:
+        print_stderr(f"{recovered.id} has the content of {document}, which stays deleted.")
+
+
+def _recover_databases(call: Invocation) -> None:
+    """Take back databases that were set aside after an incomplete write, and start the cluster.
+
+    Data that the nodes have stored since then is kept, and nothing is deleted.
+    """
+    var, console, settings = call.var, call.console, call.settings
+    recoverable = {
+        node.id: directories
+        for node in settings.node
+        if (directories := processes.recoverable_databases(var, node.id))
+    }
+    if not recoverable:
+        raise CommandError(
+            f"no node of {var.root} has a recoverable database. To recover a document, pass its "
+            "id; to check the cluster, run `stele doctor`."
+        )
+    if any(processes.find(var, name) for name in recoverable):
+        stop_for_restart(call, list(recoverable))
+    with interruptible(), var.locked():
+        for node in directory.nodes_by_name(var, list(recoverable)):
+            initialise_nodes(var, [node], var.cluster_file, "--take-back")
+        for name, directories in recoverable.items():
+            call.report(
+                f"{name} has recovered its data; you can delete {', '.join(directories)} later"
+            )
+        stopped = [
+            name
+            for name in launch.process_names(settings, console)
+            if not processes.find(var, name)
+        ]
+        with launch.starting(var, stopped, console) as starting:
+            unready = wait_until_ready(
+                starting, launch.NO_PROGRESS_TIMEOUT_S, console, extend_on_progress=True
+            )
+    report_readiness(call, unready, "the cluster is ready")
+    print_state(call, is_late=bool(unready))

@@ -1,0 +1,137 @@
+"""Commands that control access to a secure cluster: ``operator``, ``token`` and ``tenant``."""
+
+from typing import Annotated, TypeVar
+
+import typer
+from msgspec.structs import astuple
+
+from cluster.admin import routes
+from cluster.admin.api import Request
+from cluster.admin.fanout import first_response
+from cluster.commands.options import Invocation
+from cluster.commands.tables import FittingTable, Printable
+from cluster.directory import ClusterDirectory
+from cluster.errors import UsageError
+from cluster.hosts.files import ClusterFiles
+from cluster.terminal import print_stderr
+from kvnode.security.identity import name_of_operator
+from kvnode.security.tokens import Scope
+from kvnode.views.nodes import AccessView, Quota
+
+_Answer = TypeVar("_Answer")
+TokenArgument = Annotated[
+    str, typer.Argument(metavar="NAME", help="Token name, usually that of the application.")
+]
+OperatorArgument = Annotated[str, typer.Argument(metavar="NAME", help="Operator name.")]
+
+
+def new_operator(call: Invocation, name: OperatorArgument) -> None:
+    """Create an operator file for another person."""
+    path = ClusterFiles(call.var).new_operator(name)
+    status = ClusterDirectory(path).command("stele status")
+    message = f"{path} gives {name} operator access; try it with {status}"
+    call.finish({"file": str(path), "name": name}, message)
+
+
+def revoke_operator(call: Invocation, name: OperatorArgument) -> None:
+    """Revoke all operator files issued under a name so far."""
+    access = _send_access_request(call, routes.revoke(name_of_operator(name)))
+    call.finish(access, f"the files of operator {name} are now revoked")
+
+
+def new_token(
+    call: Invocation,
+    name: TokenArgument,
+    allow: Annotated[
+        str,
+        typer.Option(
+            help="Comma-separated scopes: create, read, delete, operate, metrics.", metavar="LIST"
+        ),
+    ] = "create,read,delete",
+    tenant: Annotated[str, typer.Option(help="Tenant whose documents the token can access.")] = "",
+    days: Annotated[float, typer.Option(help="Days until the token expires (at most 400).")] = 90,
+) -> None:
+    """Issue a token and print it. It cannot be shown again."""
+    try:
+        scopes = [Scope(scope.strip()) for scope in allow.split(",")]
+    except ValueError as error:
+        raise UsageError(f"--allow {allow}: {error}. The scopes are {', '.join(Scope)}.") from None
+    if days <= 0:
+        raise UsageError(f"--days {days:g} must be positive, such as --days 90.")
+    token = _send_access_request(call, routes.new_token(name, scopes, tenant, days))
+    if not call.is_json:
+        tenant_note = f" for tenant {tenant}" if tenant else ""
+        print_stderr(f"{name} may {', '.join(scopes)}{tenant_note} until {token.expires_at}")
+    call.write(token, token.token)
+
+
+def list_tokens(call: Invocation) -> None:
+    """List issued tokens, revocations and tenant quotas.
+
+    The tokens themselves are not stored. Tokens issued by nodes of earlier releases are not listed.
+    """
+    _print_access(call, _send_access_request(call, routes.access))
+
+
+def revoke_token(call: Invocation, name: TokenArgument) -> None:
+    """Revoke all tokens issued under a name so far, on every node."""
+    access = _send_access_request(call, routes.revoke(name))
+    message = f"the tokens of {name} are now revoked; the name can be used for a new token"
+    call.finish(access, message)
+
+
+def limit_tenant(
+    call: Invocation,
+    tenant: Annotated[
+        str,
+        typer.Argument(metavar="TENANT", help="Tenant name, or _default for the default tenant."),
+    ],
+    requests_per_s: Annotated[
+        float, typer.Option(min=0, help="Request rate limit per node (0 = unlimited).")
+    ] = 0,
+    bytes_per_s: Annotated[
+        float,
+        typer.Option(min=0, help="Limit on document bytes per second and node (0 = unlimited)."),
+    ] = 0,
+) -> None:
+    """Set a tenant's rate limits. Requests over a limit get 429."""
+    quota = Quota(requests_per_s, bytes_per_s)
+    _print_access(call, _send_access_request(call, routes.set_quota(tenant, quota)))
+
+
+def _send_access_request(call: Invocation, request: Request[_Answer]) -> _Answer:
+    """Send a request about tokens or tenants. Raises UsageError if the cluster is not secure."""
+    settings = call.settings
+    if not settings.secure:
+        raise UsageError(
+            f"{call.var.root} is not a secure cluster, so it has no tokens or tenants. Create a "
+            "secure cluster with `stele cluster new`."
+        )
+    return first_response(settings.node, request)
+
+
+def _print_access(call: Invocation, access: AccessView) -> None:
+    """Print the issued tokens, revocations and quotas."""
+    issued = [
+        (
+            *(token.name, ", ".join(token.allow), token.tenant or "-"),
+            *(token.issued_at[:10], token.expires_at[:10]),
+        )
+        for token in access.issued
+    ]
+    revoked = [(revocation.name, revocation.until) for revocation in access.revoked]
+    quotas = [
+        (tenant, *(f"{rate:,.0f}" if rate else "-" for rate in astuple(quota)))
+        for tenant, quota in access.quotas.items()
+    ]
+    output: list[Printable] = []
+    if issued:
+        output += [FittingTable(("token", "scopes", "tenant", "issued", "expires"), issued), ""]
+    empty_message = "no token is revoked"
+    output.append(
+        FittingTable(("revoked", "tokens issued until"), revoked) if revoked else empty_message
+    )
+    if quotas:
+        numbers = ("requests/s", "bytes/s")
+        output += ["", FittingTable(("tenant", *numbers), quotas, numbers)]
+    call.finish(access, *output)

@@ -1,0 +1,241 @@
+"""Detects a file's format from its name or first bytes, and reads its documents.
+
+Rules
+-----
+1. A format is detected only by features that no other format has. Otherwise the user must specify
+   it: a whole file, or each of its lines, becomes a document only on request.
+2. The user must also specify the format if the file's extension contradicts its content.
+3. In a fortune file, texts are separated by lines that consist of ``%`` and optional trailing
+   whitespace. The line break before the ``%`` is part of the separator. All other line breaks are
+   kept.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from enum import StrEnum
+from itertools import chain
+from typing import Any, Final
+
+import msgspec
+
+from cluster.encodings import Line, entry_bytes_max, split_lines, to_utf_8
+from cluster.loading import jsonfiles, tables
+from cluster.loading.documents import (
+    ALIASES,
+    FIELDS,
+    Document,
+    Item,
+    Position,
+    Rejection,
+    Skipped,
+    build_document,
+)
+from kvnode.config.encodings import Unreadable, detect_encoding
+from kvnode.record import V1_CONTENT_BYTES_MAX
+
+
+class InputFormat(StrEnum):
+    """The input formats: the values of ``--format``."""
+
+    JSON = "json"
+    JSONL = "jsonl"
+    CSV = "csv"
+    TSV = "tsv"
+    FORTUNE = "fortune"
+    LINES = "lines"
+    TEXT = "text"
+    #: Each file is one document, byte for byte. Never chosen automatically.
+    BINARY = "binary"
+
+
+class InputOptions(msgspec.Struct, frozen=True):
+    """The user's options for reading files. Options that are None are detected."""
+
+    file_format: InputFormat | None = None
+    #: A name that ``canonical_encoding`` has returned.
+    encoding: str | None = None
+    separator: str | None = None
+    #: The column or field that holds the content.
+    column: str | None = None
+    #: Whether equal documents without a key are each stored.
+    keep_equal: bool = False
+    #: The cluster's size limit for a document.
+    content_bytes_max: int = V1_CONTENT_BYTES_MAX
+    #: The attributes for documents that are whole files.
+    attributes: dict[str, Any] | None = None
+
+
+_FORMATS_BY_EXTENSION: Final = {
+    ".json": InputFormat.JSON,
+    ".jsonl": InputFormat.JSONL,
+    ".ndjson": InputFormat.JSONL,
+    ".csv": InputFormat.CSV,
+    ".tsv": InputFormat.TSV,
+    ".tab": InputFormat.TSV,
+}
+COMPRESSED_EXTENSIONS: Final = (".gz", ".gzip", ".zst", ".zstd")
+#: The extensions of fortune files. Other files, such as TeX sources, also have lines of %.
+_FORTUNE_EXTENSIONS: Final = ("", ".txt", ".u8", ".fortune", ".fortunes")
+#: The start of an object, or of an array that is empty or starts with an object. Plain text rarely
+#: starts like that.
+_JSON_START: Final = re.compile(rb'\{\s*["}]|\[\s*(?:\{|\]|\Z)')
+#: A comment of TeX, Erlang, MATLAB, Prolog or PostScript.
+_COMMENT: Final = re.compile(rb"%(?:%|[ \t]+\S)")
+_ARRAY_START: Final = re.compile(rb"\[\s*(?:\{|\]|\Z)")
+
+
+def read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[Item]:
+    """Yield the documents of one file, in any encoding and format. Raises Unreadable."""
+    limit = options.content_bytes_max
+    for item in _read(name, blocks, options):
+        if isinstance(item, Document) and (size := len(item.data)) > limit:
+            yield Rejection(item.position, f"{size:,} bytes, more than the limit of {limit:,}")
+        else:
+            yield item
+
+
+def _read(name: str, blocks: Iterator[bytes], options: InputOptions) -> Iterator[Item]:
+    if options.file_format is InputFormat.BINARY:
+        yield _read_whole(name, blocks, options)
+        return
+    first = next(blocks, b"")
+    encoding, mark_length = detect_encoding(first, options.encoding)
+    text = to_utf_8(chain([first[mark_length:]], blocks), encoding)
+    head = next(text, b"")
+    if not head.strip() and options.file_format is not InputFormat.TEXT:
+        if next(text, b""):
+            raise Unreadable("the file starts with a long run of blank lines; remove them")
+        yield Skipped(Position(name), "the file is empty")
+        return
+    file_format = options.file_format or detect_format(name, head)
+    all_blocks, limit = chain([head], text), entry_bytes_max(options.content_bytes_max)
+    lines = split_lines(all_blocks, limit)
+    match file_format:
+        case InputFormat.JSON | InputFormat.JSONL if has_object_lines(head):
+            yield from jsonfiles.read_lines(name, lines, options.column, limit)
+        case InputFormat.JSON | InputFormat.JSONL:
+            yield from jsonfiles.read_objects(name, all_blocks, options.column, limit)
+        case InputFormat.CSV | InputFormat.TSV:
+            separators = (
+                tables.SEPARATORS if file_format is InputFormat.CSV else tables.TSV_SEPARATORS
+            )
+            candidates = [options.separator] if options.separator else separators
+            header = tables.find_header(head.splitlines(), candidates, options.column)
+            yield from tables.read_table(name, lines, header, limit)
+        case InputFormat.FORTUNE | InputFormat.LINES:
+            yield from _read_texts(name, lines, limit, per_line=file_format is InputFormat.LINES)
+        case InputFormat.TEXT:
+            yield _read_whole(name, all_blocks, options)
+
+
+def detect_format(name: str, head: bytes) -> InputFormat:
+    """Detect the format from a file's name and first block. Raises Unreadable if ambiguous."""
+    by_extension = _FORMATS_BY_EXTENSION.get(_extension(name))
+    lines = head.splitlines()
+    body = _without_comments(lines)
+    is_json = _JSON_START.match(body) is not None
+    if is_json and by_extension in (InputFormat.CSV, InputFormat.TSV):
+        raise Unreadable(
+            f"the file has a {_extension(name)} extension but looks like JSON; pass --format json "
+            f"or --format {by_extension}"
+        )
+    if by_extension is not None:
+        return by_extension
+    has_separator = any(map(_is_separator, lines))
+    first = next((line for line in lines if line.strip()), b"")
+    if is_json and has_separator and not jsonfiles.is_complete_object(first):
+        raise Unreadable(
+            "the file looks like JSON but has lines of %; pass --format json or --format fortune"
+        )
+    if is_json:
+        return InputFormat.JSON
+    if (
+        has_separator
+        and _extension(name) in _FORTUNE_EXTENSIONS
+        and not any(map(_COMMENT.match, lines))
+    ):
+        return InputFormat.FORTUNE
+    if _starts_with_header(body):
+        return InputFormat.CSV
+    raise Unreadable(
+        "the file is plain text with no document separators; pass --format text for one document "
+        "per file, --format lines for one per line, or --format fortune or csv"
+    )
+
+
+def has_object_lines(head: bytes) -> bool:
+    """Return whether a JSON file has one object per line, without an enclosing array."""
+    lines = _without_comments(head.splitlines()).splitlines()
+    is_array = _ARRAY_START.match(b"\n".join(lines[:2])) is not None
+    return not is_array and any(map(jsonfiles.is_complete_object, lines))
+
+
+def _extension(name: str) -> str:
+    name = name.lower()
+    for extension in COMPRESSED_EXTENSIONS:
+        name = name.removesuffix(extension)
+    _, dot, extension = name.rpartition("/")[2].rpartition(".")
+    return dot + extension if dot else ""
+
+
+def _without_comments(lines: list[bytes]) -> bytes:
+    for number, line in enumerate(lines):
+        if line.strip() and not line.strip().startswith(jsonfiles.COMMENTS):
+            return b"\n".join(lines[number:]).lstrip()
+    return b""
+
+
+def _starts_with_header(body: bytes) -> bool:
+    """Return whether the first line is a header of two or more columns that are all known."""
+    first = body.splitlines()[0].decode(errors="replace") if body else ""
+    by_extension = [{*tables.column_names(first, separator)} for separator in tables.SEPARATORS]
+    known = {*FIELDS, *ALIASES}
+    return any("content" in names and len(names) > 1 and names <= known for names in by_extension)
+
+
+def _is_separator(line: bytes) -> bool:
+    return line.rstrip() == b"%"
+
+
+def _read_texts(
+    file: str, lines: Iterable[Line], limit: int, *, per_line: bool
+) -> Iterator[Document | Rejection]:
+    """Yield a document for each line if ``per_line`` is set, or else for each fortune text."""
+    first, text = 1, bytearray()
+    for number, line in lines:
+        separates = not per_line and _is_separator(line)
+        if not separates and len(text) <= limit:
+            text += line
+        if separates or per_line:
+            yield from _parse_text(Position(file, first), text, limit)
+            first, text = number + 1, bytearray()
+    yield from _parse_text(Position(file, first), text, limit)
+
+
+def _parse_text(position: Position, text: bytearray, limit: int) -> Iterator[Document | Rejection]:
+    if len(text) > limit:
+        yield Rejection(position, f"over {limit:,} bytes, more than the cluster accepts")
+    elif text.strip():
+        yield build_document(
+            position, bytes(text).removesuffix(b"\n").removesuffix(b"\r"), raw=True
+        )
+
+
+def _read_whole(file: str, blocks: Iterable[bytes], options: InputOptions) -> Document | Rejection:
+    """Read a whole file as one document, including its final line break. Raises Unreadable."""
+    content, limit, binary = (
+        b"",
+        options.content_bytes_max,
+        options.file_format is InputFormat.BINARY,
+    )
+    for block in blocks:
+        content += block
+        if len(content) > limit:
+            raise Unreadable(
+                f"the file has more than {limit:,} bytes, the limit in documents.content_bytes_max"
+            )
+    if not (content if binary else content.strip()):
+        raise Unreadable("the file is empty")
+    return build_document(
+        Position(file), content, raw=not binary, binary=binary, attributes=options.attributes
+    )

@@ -1,0 +1,182 @@
+"""Chooses the nodes, ports and settings of a new cluster, and of nodes that are added later."""
+
+from collections import Counter
+from collections.abc import Mapping
+from itertools import chain, count
+from operator import attrgetter
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from cluster.errors import UsageError
+from kvnode.config.clusterfile import apply_config_file, override_settings, validate_settings
+from kvnode.config.ports import PORT_MAX, edge_ports, redis_ports
+from kvnode.topology.formats import NEWEST_FORMAT
+from kvnode.topology.settings import (
+    NODES_MAX,
+    PARTITIONS_MAX,
+    REGIONS_MAX,
+    ClusterSettings,
+    EdgeSettings,
+    NodeSettings,
+    ReplicationSettings,
+    is_loopback,
+)
+
+#: One zone for each of three replicas. More zones would add no safety.
+ZONES: Final = 3
+REGION_NAMES: Final = "abcdefgh"
+#: The minimum number of partitions per node. Each partition has several replicas.
+_PARTITIONS_PER_NODE: Final = 2.5
+#: The offsets from PORT_BASE of the load balancer's ports and of the first region's ports.
+_EDGE_PORT_OFFSET, _NODE_PORT_OFFSET = 80, 100
+#: The minimum distance between the ports of two regions, and of two kinds of listener.
+_REGION_PORTS, _LISTENER_PORTS = 100, 1000
+
+
+def plan_cluster(
+    *, cluster_id: str, nodes: int, regions: int, port_base: int, config: Path | None
+) -> ClusterSettings:
+    """Return the settings of a new local cluster with ``nodes`` nodes in each region.
+
+    Region a uses the ports from ``port_base`` + 101 (HTTP), + 1101 (RPC) and + 2101 (operations).
+    Each further region is 100 higher. These ranges grow if they are too small for the nodes.
+    """
+    if not 1 <= regions <= REGIONS_MAX:
+        raise UsageError(f"REGIONS={regions}: a cluster has 1 to {REGIONS_MAX} regions.")
+    nodes_max = NODES_MAX // regions
+    if not 1 <= nodes <= nodes_max:
+        explanation = "" if regions == 1 else f", because a cluster has at most {NODES_MAX}"
+        raise UsageError(f"NODES={nodes}: a region has 1 to {nodes_max} nodes{explanation}.")
+    block = _round_up(nodes + 1, _REGION_PORTS)
+    listener_offset = _round_up(_NODE_PORT_OFFSET + block * regions, _LISTENER_PORTS)
+    highest = PORT_MAX - (2 * listener_offset + _NODE_PORT_OFFSET + block * (regions - 1) + nodes)
+    if not 1 <= port_base <= highest:
+        raise UsageError(
+            f"PORT_BASE={port_base}: {regions} x {nodes} nodes need a port base from 1 to "
+            f"{highest}."
+        )
+    first = port_base + _NODE_PORT_OFFSET
+    members = [
+        NodeSettings(
+            id=f"{region}{number}",
+            region=region,
+            zone=f"z{(number - 1) % ZONES + 1}",
+            http_port=port,
+            rpc_port=port + listener_offset,
+            ops_port=port + 2 * listener_offset,
+        )
+        for place, region in enumerate(REGION_NAMES[:regions])
+        for number in range(1, nodes + 1)
+        for port in [first + block * place + number]
+    ]
+    port = port_base + _EDGE_PORT_OFFSET
+    edge = EdgeSettings(port=port, admin_port=port + 2 * listener_offset)
+    return apply_initial_settings(
+        ClusterSettings(cluster_id=cluster_id, edge=edge, node=tuple(members)), config
+    )
+
+
+def apply_initial_settings(settings: ClusterSettings, config: Path | None) -> ClusterSettings:
+    """Choose a new cluster's replication factor and partition count, then apply ``config``.
+
+    The partition count cannot be changed later, and data is balanced in whole partitions, so a
+    large region starts with more of them.
+    """
+    sizes = Counter(node.region for node in settings.node).values()
+    # With fewer nodes than the default replication factor, the user wants a small cluster.
+    copies = min(ReplicationSettings().copies, *sizes)
+    partitions = ReplicationSettings().partitions
+    while partitions < PARTITIONS_MAX and partitions < _PARTITIONS_PER_NODE * max(sizes):
+        partitions *= 2
+    replication = ReplicationSettings(copies=copies, partitions=partitions)
+    plan = msgspec.structs.replace(settings, replication=replication, initial_format=NEWEST_FORMAT)
+    # Validate the arguments first, so that their errors are not blamed on the config file.
+    validated_plan = validate_settings(plan, "the plan")
+    return apply_config_file(validated_plan, config) if config else validated_plan
+
+
+def plan_new_node(
+    settings: ClusterSettings,
+    name: str,
+    region: str | None = None,
+    zone: str | None = None,
+    weight: float = 1.0,
+    host: str | None = None,
+) -> NodeSettings:
+    """Return the settings for a node that is being added to a cluster.
+
+    On loopback, the ports are derived from the number in the node's name if they are free. A node
+    that returns under its old name thus gets its old ports, where its peers expect it. By default
+    the region is derived from the name, the zone is the one with the fewest nodes, and the host is
+    that of the region's last node.
+    """
+    if any(node.id == name for node in settings.node):
+        raise UsageError(f"node {name} already exists. Choose another name.")
+    regions = settings.region_names
+    candidates = (
+        regions if len(regions) == 1 else [prefix for prefix in regions if name.startswith(prefix)]
+    )
+    chosen_region = region or max(candidates, key=len, default="")
+    region_nodes = settings.region_nodes(chosen_region)
+    if not region_nodes:
+        raise UsageError(
+            f"cannot tell which region {name} is for. Pass --region, or append ,region=NAME to "
+            f"its host. The regions are {', '.join(regions)}."
+        )
+    zone_sizes = Counter(node.zone for node in region_nodes)
+    host = host or region_nodes[-1].host
+    same_host = [node for node in settings.node if node.host == host]
+    taken = {port for node in same_host for port in node.ports}
+    taken |= {port for _, port, _ in (*redis_ports(settings, same_host), *edge_ports(settings))}
+    # All hosts use the same ports. Several nodes on one host get consecutive ports.
+    by_port = attrgetter("http_port")
+    last = max((node for node in same_host if node in region_nodes), key=by_port, default=None)
+    first = last or min(settings.node, key=by_port)
+    preferred_step = node_number(name) - node_number(first.id) if last and is_loopback(host) else 0
+    http_port, rpc_port, ops_port = next(
+        ports
+        for step in chain([preferred_step], count())
+        if taken.isdisjoint(ports := [port + step for port in first.ports])
+        and settings.redis.port(ports[0]) not in taken
+    )
+    node = NodeSettings(
+        id=name,
+        region=chosen_region,
+        zone=zone or min(zone_sizes, key=lambda candidate: zone_sizes[candidate]),
+        weight=weight,
+        host=host,
+        http_port=http_port,
+        rpc_port=rpc_port,
+        ops_port=ops_port,
+        joins=True,
+    )
+    extended = msgspec.structs.replace(settings, node=(*settings.node, node))
+    return validate_settings(extended, f"node {name}").node[-1]
+
+
+def node_number(name: str) -> int:
+    """Return the number at the end of a node's name, or 0 if there is none."""
+    return int(name[len(name.rstrip("0123456789")) :] or 0)
+
+
+def rebase_host_settings(
+    own: Mapping[str, object], before: ClusterSettings, after: ClusterSettings, source: str
+) -> ClusterSettings:
+    """Apply a change of the cluster's settings to one host's file, keeping its own overrides.
+
+    ``own`` holds the tables in the host's file. A value that differs from ``before`` is an
+    override.
+    """
+    old = before.tables
+    kept = {
+        name: {key: value for key, value in table.items() if value != old[name].get(key)}
+        for name, table in own.items()
+        if name in old and isinstance(table, dict)
+    }
+    return override_settings(after, kept, source) if any(kept.values()) else after
+
+
+def _round_up(count: int, step: int) -> int:
+    return -(-count // step) * step

@@ -1,0 +1,131 @@
+"""Prints messages, JSON and progress bars, for terminals and for pipes."""
+
+import json
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import typer
+
+from kvnode import streams
+from kvnode.views.pasting import wrapped
+
+# rich takes longer to import than `stele get` takes to run, so it is imported on demand.
+# ruff: noqa: PLC0415
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
+
+
+#: Output to a pipe or a file needs no omitted columns or wrapped lines.
+_WIDTH_WITHOUT_TERMINAL: Final = 1_000
+#: The width of a terminal that does not report its size.
+_WIDTH: Final = 80
+
+
+def create_console(*, stderr: bool = False) -> "Console":
+    """Return the console for messages. With ``stderr``, it uses stderr to keep stdout for JSON."""
+    from rich.console import Console
+
+    stream = sys.stderr if stderr else sys.stdout
+    return Console(
+        stderr=stderr,
+        width=None if stream.isatty() else _WIDTH_WITHOUT_TERMINAL,
+        # Otherwise rich would turn the location docs.csv:100: into an emoji.
+        emoji=False,
+    )
+
+
+def watch(
+    poll: Callable[[], object], interval_s: float, pause: Callable[[float], object] = time.sleep
+) -> None:
+    """Call ``poll`` repeatedly, until Ctrl-C or until standard output has no reader.
+
+    ``pause`` waits between calls. If it returns a true value, the loop stops.
+    """
+    with suppress(KeyboardInterrupt):
+        while streams.stdout_has_reader():
+            poll()
+            if pause(interval_s):
+                break
+
+
+@contextmanager
+def live_display() -> Iterator[Callable[["RenderableType"], None]]:
+    """Yield a function that redraws its previous output in place.
+
+    In a pipe or a dumb terminal, the function appends instead.
+    """
+    from rich.live import Live
+
+    console = create_console()
+    if console.is_terminal and not console.is_dumb_terminal:
+        with Live(console=console, auto_refresh=False) as live:
+            yield partial(live.update, refresh=True)
+    else:
+        yield console.print
+
+
+#: Takes the number of completed steps and, if a step is not one document, the number of documents.
+Advance = Callable[..., None]
+
+
+@contextmanager
+def progress_bars(console: "Console") -> Iterator[Callable[[str, int], Advance]]:
+    """Yield a function that starts a progress bar, given its name and number of steps.
+
+    The bar shows documents per second and the remaining time. It is hidden without a terminal.
+    """
+    from rich.progress import Progress, TextColumn
+
+    columns = *Progress.get_default_columns(), TextColumn("{task.fields[rate]:>10}")
+    hidden = not console.is_terminal
+    with Progress(*columns, console=console, transient=True, disable=hidden) as progress:
+
+        def start_bar(name: str, total: int) -> Advance:
+            task = progress.add_task(name, total=total, rate="")
+            started_s, done = time.monotonic(), 0
+
+            def advance(steps: int, documents: int | None = None) -> None:
+                nonlocal done
+                done += steps if documents is None else documents
+                rate = done / max(time.monotonic() - started_s, 1e-3)
+                progress.update(task, advance=steps, rate=f"{rate:,.0f}/s")
+
+            return advance
+
+        yield start_bar
+
+
+def print_json(value: object, *, one_line: bool = False) -> None:
+    typer.echo(json.dumps(msgspec.to_builtins(value), indent=None if one_line else 2))
+
+
+def print_stderr(sentence: str) -> None:
+    """Print a message to standard error."""
+    typer.echo(wrapped(sentence, _stderr_width()) if sys.stderr.isatty() else sentence, err=True)
+
+
+def _stderr_width() -> int:
+    """Return the width of the terminal on standard error, even if standard output is a pipe."""
+    with suppress(OSError, ValueError):
+        return shutil.get_terminal_size(os.get_terminal_size(sys.stderr.fileno())).columns or _WIDTH
+    return _WIDTH
+
+
+def printable(text: str) -> str:
+    """Escape control characters, so that untrusted text is safe to print on a terminal."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+
+
+def print_text(console: "Console", text: str) -> None:
+    """Print text without interpreting markup. Lines are wrapped only on a terminal."""
+    wrapped_text = wrapped(text, console.width) if console.is_terminal else text
+    console.print(wrapped_text, markup=False, highlight=False, soft_wrap=True)

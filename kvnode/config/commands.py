@@ -1,0 +1,44 @@
+"""Writes ``stele`` commands for a local cluster, in a form that works when pasted into a shell."""
+
+import shlex
+import shutil
+import sys
+from pathlib import Path
+from typing import Final
+
+DEFAULT_ROOT: Final = Path("var")
+
+
+class LocalCommandStyle:
+    """The ``CommandStyle`` of the local cluster in directory ``root``."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+
+    def command(self, words: str) -> str:
+        """Rewrite a command such as ``stele start a2`` for this cluster, in backquotes."""
+        command = f"{stele_program()} {words.partition(' ')[2]}"
+        if self._root != DEFAULT_ROOT:
+            command += f" --var {shlex.quote(str(self._root))}"
+        return f"`{command}`"
+
+
+def quote_path(path: Path) -> str:
+    """Format a path for a printed command: quoted, and never starting with a dash."""
+    text = str(path)
+    return shlex.quote(f"./{text}" if text.startswith("-") else text)
+
+
+def stele_program() -> str:
+    """Return the shell command for this ``stele``: its bare name if PATH finds it, else a path."""
+    program = Path(sys.executable).with_name("stele")
+    if not program.exists():
+        return f"{shlex.quote(sys.executable)} -m cluster"
+    on_path = shutil.which(program.name)
+    if on_path is not None and program.samefile(on_path):
+        return program.name
+    try:
+        return quote_path(Path(f"./{program.relative_to(Path.cwd())}"))
+    except (ValueError, OSError):
+        # The program is not below the working directory, or that directory is gone.
+        return shlex.quote(str(program))

@@ -1,0 +1,97 @@
+"""Loads the settings, secret and certificates that a node or document service starts with."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from kvnode.config.clusterfile import read_cluster_file
+from kvnode.config.nodefile import TrustBundle, read_trust_bundle
+from kvnode.config.secret import read_secret
+from kvnode.config.writing import write_credentials_file
+from kvnode.errors import ConfigError
+from kvnode.security.identity import ANY_IPV4, Credentials
+from kvnode.security.listener import ANYWHERE
+from kvnode.topology.settings import ClusterSettings, is_address
+
+# Imported on demand: every command reads these files, and cryptography and structlog are slow to
+# import.
+if TYPE_CHECKING:
+    from kvnode.log import Log
+    from kvnode.security.certificates import Certificates
+
+
+class ProcessCredentials(NamedTuple):
+    """The settings and credentials that a node or a document service starts with."""
+
+    settings: ClusterSettings
+    secret: bytes
+    #: None if the cluster does not use TLS.
+    certificates: "Certificates | None" = None
+    #: The listen address, if it differs from the advertised one.
+    listen: str = ""
+
+
+def read_credentials(
+    path: Path, name: str | None, secret_file: Path | None, log: "Log"
+) -> ProcessCredentials:
+    """Read the settings, secret and certificates that a process needs to join its cluster.
+
+    Args:
+        name: The node whose credentials to use, if the file has several.
+        secret_file: The secret of a cluster without TLS. A node file includes the secret.
+    """
+    settings, bundle = read_cluster_file(path), read_trust_bundle(path)
+    if secret_file is None and bundle is None:
+        raise ConfigError(f"{path} does not include the cluster secret. Pass --secret-file.")
+    secret = read_secret(secret_file) if secret_file else bundle.secret_bytes  # type: ignore[union-attr]
+    if not settings.secure:
+        return ProcessCredentials(settings, secret)
+    if bundle is None:
+        raise ConfigError(
+            f"{path} has no credentials, but the cluster is secure. Use the node file that `stele "
+            "cluster new` created."
+        )
+    own = bundle.credentials_for(name)
+    advertised = next((node.host for node in settings.node if node.id == own.name), "")
+    listen = ANYWHERE if own.listen == ANY_IPV4 and not is_address(advertised) else own.listen
+    return ProcessCredentials(
+        settings, secret, _load_certificates(path, bundle, own, settings, log), listen
+    )
+
+
+def _load_certificates(
+    path: Path, bundle: TrustBundle, own: Credentials, settings: ClusterSettings, log: "Log"
+) -> "Certificates":
+    from kvnode.security.certificates import Certificates, PresentedCertificates  # noqa: PLC0415
+
+    # Relative paths start at the node file's directory.
+    client_files = [
+        path.parent / name for name in (settings.tls.certificate, settings.tls.key) if name
+    ]
+    files = [path, *client_files]
+
+    def read() -> PresentedCertificates:
+        try:
+            current = read_trust_bundle(path)
+            if current is None:
+                raise ValueError(f"{path} no longer has credentials")
+            # Text outside the PEM blocks may be in any encoding.
+            texts = (file.read_text("ascii", "replace") for file in client_files)
+            return PresentedCertificates(current.credentials_for(own.name), *texts)
+        except ConfigError as error:
+            raise ValueError(str(error)) from error
+
+    def save(renewed: Credentials) -> None:
+        current = read_trust_bundle(path)
+        assert current is not None, "its credentials are in use"
+        updated = tuple(
+            renewed if credentials.name == own.name else credentials
+            for credentials in current.credentials
+        )
+        write_credentials_file(path, read_cluster_file(path), replace(current, credentials=updated))
+
+    try:
+        return Certificates(settings.cluster_id, bundle.authority, files, read, save, log)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{path}: cannot use the certificates: {error}") from error

@@ -1,0 +1,97 @@
+"""Reads the credentials in the node files and operator files of a secure cluster.
+
+A node file is all that its host needs. An operator file gives access to the nodes' operations
+ports. Both are cluster files with two more tables:
+
+    [trust]          authority: the certificate of the cluster's CA
+                     secret: the cluster secret; only in node files
+    [[credentials]]  kind, name, certificate, key, listen: one for each node of the host, or one for
+                     the operator (``kvnode.security.identity.Credentials``)
+"""
+
+import re
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvnode.config.clusterfile import CREDENTIALS_TABLES
+from kvnode.config.secret import decode_secret, permission_problem
+from kvnode.config.tomlfile import parse_toml, read_text
+from kvnode.errors import ConfigError
+from kvnode.security.identity import Credentials, Redacted
+
+# Imported on demand: every command reads these files, and cryptography and structlog are slow to
+# import.
+
+_TABLE_START: Final = re.compile(r"^(?=\[)", re.MULTILINE)
+
+
+class TrustBundle(Redacted, msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The secrets and certificates in a node file or an operator file."""
+
+    #: The certificate of the cluster's CA, as PEM.
+    authority: str
+    #: One entry for each node of the host, or a single entry for the operator.
+    credentials: tuple[Credentials, ...]
+    #: 64 hexadecimal digits; empty in operator files.
+    secret: str = ""
+
+    @property
+    def secret_bytes(self) -> bytes:
+        return decode_secret(self.secret, "trust.secret in a node file")
+
+    def credentials_for(self, name: str | None) -> Credentials:
+        """Return the credentials with this name, or the only ones if ``name`` is None."""
+        matching = [
+            credentials for credentials in self.credentials if name in (None, credentials.name)
+        ]
+        if len(matching) != 1:
+            known = ", ".join(credentials.name for credentials in self.credentials)
+            advice = f"There are none for {name}" if name else "Choose one with --node"
+            raise ConfigError(f"this file has credentials for {known}. {advice}.")
+        return matching[0]
+
+
+def read_trust_bundle(path: Path) -> TrustBundle | None:
+    """Return the credentials in a cluster file, or None if it has none."""
+    return read_tables_and_bundle(path)[1]
+
+
+def read_tables_and_bundle(path: Path) -> tuple[dict[str, object], TrustBundle | None]:
+    """Return a cluster file's unvalidated settings, and its credentials. Raises ConfigError.
+
+    The nodes are not parsed: a cluster may have a thousand nodes, and as many files to read.
+    """
+    raw = _parse_without_nodes(path)
+    raw.pop("node", None)
+    table, credentials = (raw.pop(name, None) for name in CREDENTIALS_TABLES)
+    if table is credentials is None:
+        return raw, None
+    if problem := permission_problem(path, path.stat()):
+        raise ConfigError(f"{path}: other users can read the private key in this file {problem}.")
+    merged = {**(table if isinstance(table, dict) else {}), "credentials": credentials}
+    try:
+        return raw, msgspec.convert(merged, TrustBundle)
+    except msgspec.ValidationError as error:
+        raise ConfigError(
+            f"{path}: invalid credentials: {error}. Restore the file from a copy."
+        ) from error
+
+
+def _parse_without_nodes(path: Path) -> dict[str, object]:
+    text = read_text(path)
+    tables = _TABLE_START.split(text)
+    try:
+        return parse_toml(
+            "".join(section for section in tables if not section.startswith("[[node]]")), path
+        )
+    except ConfigError:
+        # Parse the full text, so that the error has the correct line number.
+        return parse_toml(text, path)
+
+
+def sole_credentials_name(path: Path) -> str | None:
+    """Return the name in a file's credentials if it has exactly one set, or else None."""
+    bundle = read_trust_bundle(path)
+    return bundle.credentials[0].name if bundle and len(bundle.credentials) == 1 else None

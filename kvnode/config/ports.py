@@ -1,0 +1,59 @@
+"""Lists the ports on which a cluster's nodes and its load balancer listen."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from kvnode.topology.settings import (
+    EDGE,
+    ClusterSettings,
+    NodeSettings,
+)
+
+PORT_MAX: Final = 65_535
+#: A host, a port, and a description of the listener.
+PortUse = tuple[str, int, str]
+
+
+def node_ports(nodes: Iterable[NodeSettings]) -> Iterator[PortUse]:
+    """Yield the HTTP, RPC and operations port of each node."""
+    for node in nodes:
+        for name in ("http_port", "rpc_port", "ops_port"):
+            yield node.host, getattr(node, name), f"{name} of node {node.id}"
+
+
+def redis_ports(settings: ClusterSettings, nodes: Iterable[NodeSettings]) -> Iterator[PortUse]:
+    """Yield the Redis port of each node, if that protocol is enabled."""
+    for node in nodes:
+        port = settings.redis.port(node.http_port)
+        if port is not None:
+            yield node.host, port, f"the Redis port of node {node.id}"
+
+
+def edge_ports(settings: ClusterSettings) -> Iterator[PortUse]:
+    """Yield the load balancer's ports, if it is enabled."""
+    if settings.edge.port:
+        for listener in listeners(settings):
+            yield settings.edge.host, listener.port, listener.name
+        yield settings.edge.host, settings.edge.admin_port, "edge.admin_port"
+
+
+class Listener(msgspec.Struct, frozen=True):
+    """A port for clients, and the region whose nodes come first there."""
+
+    name: str
+    port: int
+    region: str
+
+
+def listeners(settings: ClusterSettings) -> list[Listener]:
+    """One listener for everybody, which prefers the first region, and then one for each region."""
+    port, names = settings.edge.port, settings.region_names
+    return [
+        Listener(EDGE, port, names[0]),
+        *(
+            Listener(f"{EDGE}-{region}", port + number, region)
+            for number, region in enumerate(names, start=1)
+        ),
+    ]

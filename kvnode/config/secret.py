@@ -1,0 +1,79 @@
+"""Reads the cluster secret: 32 random bytes with which a node proves that it is a member.
+
+A local cluster keeps the secret in a separate file, and a secure cluster keeps it in each node
+file. A file with secrets is rejected if other users can read it, because they may have copied it.
+"""
+
+import os
+import secrets
+import shlex
+import stat
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvnode.errors import ConfigError
+
+# Imported on demand: every command reads these files, and cryptography and structlog are slow to
+# import.
+
+
+SECRET_BYTES: Final = 32
+
+
+def permission_problem(path: Path, file_stat: os.stat_result) -> str:
+    """Return the mode and a fix if other users can access a secret file, or "" if they cannot.
+
+    A file that root owns and nobody can write may be world-readable. Kubernetes, Docker and Podman
+    mount secrets that way, and the container cannot change the mode.
+    """
+    is_read_only = bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    is_mounted = file_stat.st_uid == 0 and (is_read_only or not file_stat.st_mode & 0o222)
+    mode = stat.S_IMODE(file_stat.st_mode)
+    if not mode & (0o033 if is_mounted else 0o077):
+        return ""
+    remedy = (
+        "mount it with mode 0400" if is_read_only else f"run `chmod 600 {shlex.quote(str(path))}`"
+    )
+    return f"(mode {mode:04o}); {remedy}"
+
+
+class ClusterIdentity(msgspec.Struct, frozen=True):
+    """A cluster's id and secret. Both are random by default.
+
+    Document ids depend on them: the id maps keys to documents, and the secret separates tenants.
+    """
+
+    cluster_id: str = msgspec.field(default_factory=partial(secrets.token_hex, 16))
+    #: 64 hexadecimal digits.
+    secret: str = msgspec.field(default_factory=partial(secrets.token_hex, SECRET_BYTES))
+
+
+def read_secret(path: Path) -> bytes:
+    """Read a secret file, which only its owner may be able to access. Raises ConfigError."""
+    try:
+        with path.open("rb") as file:
+            problem = permission_problem(path, os.fstat(file.fileno()))
+            text = file.read()
+    except OSError as error:
+        raise ConfigError(
+            f"{path}: cannot read the cluster secret ({error.strerror}). Restore the file that "
+            "the cluster was created with."
+        ) from error
+    if problem:
+        raise ConfigError(f"{path}: other users can read the cluster secret {problem}.")
+    return decode_secret(text.decode("latin-1"), f"{path}: the cluster secret")
+
+
+def decode_secret(text: str, subject: str) -> bytes:
+    """Decode a hexadecimal secret. Raises ConfigError, whose message starts with ``subject``."""
+    with suppress(ValueError):
+        if len(secret := bytes.fromhex(text)) == SECRET_BYTES:
+            return secret
+    raise ConfigError(
+        f"{subject} must be {2 * SECRET_BYTES} hexadecimal digits; restore the file that the "
+        "cluster was created with."
+    )

@@ -43,7 +43,7 @@ from docservice.creation import (
     normalised,
 )
 from docservice.events import DocumentEvents, Origin
-from docservice.session import Session, SessionEntry, gone, shown
+from docservice.session import Session, SessionEntry, deleted_entry, live_entry
 from docservice.tenants import TenantStore
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
@@ -85,10 +85,6 @@ from kvnode.topology.ids import (
 from kvnode.topology.settings import ClusterSettings, resolve_quorum
 from kvnode.tracing import CURRENT
 from kvnode.work import all_of
-
-#: Reads a live document (``kvnode/native/reads.h``), given the database, the tenant's mask, the
-#: time and further arguments. The result starts with the document's partition.
-NativeRead = Callable[[object, bytes, int, tuple[object, ...]], tuple[Any, ...] | None]
 
 #: A document to create, with the session and the origin of its request.
 _Creation = tuple[NewDocument, Session, Origin]
@@ -181,7 +177,7 @@ class DocumentService:
     Args:
         secret: The cluster's secret. It is needed only for tenants other than the default one.
         counts: The metrics that count the calls to the store.
-        own: This process's database, which ``use_local_replica`` reads.
+        own: This process's database, which ``read_local`` reads.
         events: Logs creates and deletes.
     """
 
@@ -427,34 +423,21 @@ class DocumentService:
         it returns None, nothing has changed, and the caller falls back to ``read``. A traced
         request always falls back, so that it gets its spans.
         """
-        if self._own is None or CURRENT.get() is not None:
+        own = self._own
+        if own is None or options.quorum != 1 or options.each_region or CURRENT.get() is not None:
             return None
-        started_s, wanted = self._clock.monotonic_s(), (document_id, session.noted, session.brought)
-        live = self.use_local_replica(options, self._read_live, wanted)
-        if live is None:
+        database = own.database()
+        if database is None:
+            return None
+        started_s = self._clock.monotonic_s()
+        wanted = document_id, session.noted, session.received
+        live = self._read_live(database, self.mask, self._wall_ms(), wanted)
+        if live is None or not own.may_answer(live[0]):
             return None
         _, create, session.noted = live
         if self._local_reads is not None:
             self._local_reads.add(self._clock.monotonic_s() - started_s)
         return Found(create, Fetched(Record(create), 1, 1, self.copies))
-
-    def use_local_replica(
-        self, options: ReadOptions, read: NativeRead, wanted: tuple[object, ...]
-    ) -> tuple[Any, ...] | None:
-        """Run a native read, and return its result if this node's replica may serve it alone."""
-        own = self._own
-        if own is None or options.quorum != 1 or options.each_region:
-            return None
-        database = own.database()
-        if database is None:
-            return None
-        result = read(database, self.mask, self._wall_ms(), wanted)
-        return result if result is not None and own.may_answer(result[0]) else None
-
-    def count_local_reads(self, durations_s: Sequence[float]) -> None:
-        """Count reads for which an adapter has called ``use_local_replica`` itself."""
-        if self._local_reads is not None:
-            self._local_reads.add_all(durations_s)
 
     async def read(
         self, document_id: DocumentId, options: ReadOptions, deadline_s: float, session: Session
@@ -476,7 +459,7 @@ class DocumentService:
             counts = {"acked": error.acked, "required": error.required}
             raise SessionUnreachable(error.detail, **counts) from error
         record, acked, required = fetched.record, fetched.answered, fetched.required
-        if known is not None and known.is_beyond(record) and not self._may_be_purged(known):
+        if known is not None and known.is_newer_than(record) and not self._may_be_purged(known):
             # No replica has the document, and it cannot have been purged yet, so it must still be
             # in transit to them.
             raise SessionUnreachable("no replica has it yet", acked=acked, required=acked)
@@ -605,16 +588,18 @@ class DocumentService:
         self, session: Session, document_id: DocumentId, create: Create, now_ms: int
     ) -> None:
         if self._note_natively is not None:
-            noted = self._note_natively(document_id, create, session.noted, session.brought, now_ms)
+            noted = self._note_natively(
+                document_id, create, session.noted, session.received, now_ms
+            )
             if noted is not None:
                 session.noted = noted
                 return
         limits = {"retention_ms": self._retention_ms, "clock_skew_ms": self._clock_skew_ms}
-        session.note(document_id, shown(create, region=self.region, now_ms=now_ms, **limits))
+        session.note(document_id, live_entry(create, region=self.region, now_ms=now_ms, **limits))
 
     def _deleted_entry(self, record: Record | None) -> SessionEntry:
         now_ms, skew_ms = self._clock.wall_ms(), self._clock_skew_ms
-        return gone(record, region=self.region, now_ms=now_ms, clock_skew_ms=skew_ms)
+        return deleted_entry(record, region=self.region, now_ms=now_ms, clock_skew_ms=skew_ms)
 
     def _deleted_message(self, document_id: DocumentId, until_ms: int) -> str:
         """Return the message for a deleted document, including when its key can be reused."""

@@ -67,6 +67,8 @@ class Service:
         self.settings = settings
         #: This process's replica, if it has one.
         self.own = own
+        #: The metrics of calls to the store, if they are collected.
+        self.counts = counts
         #: Reads and writes session tokens.
         self.sessions = Tokens(secret)
         self.authenticator = authenticator

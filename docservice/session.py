@@ -75,7 +75,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
             return None
         return SeenCreate(self.created_at_ms, self.checksum_head, self.region)
 
-    def is_beyond(self, record: Record | None) -> bool:
+    def is_newer_than(self, record: Record | None) -> bool:
         """Whether a replica's record is older than this, because it lacks the document."""
         seen_create = self.seen_create
         return seen_create is not None and not seen_create.is_in(record)
@@ -85,7 +85,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return self.deleted and create.created_at_ms <= self.until_ms
 
 
-def shown(
+def live_entry(
     create: Create, *, region: bytes, now_ms: int, retention_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
     """Record that the client has read or created a document."""
@@ -96,7 +96,9 @@ def shown(
     return SessionEntry(False, region, _seconds(now_ms), until_ms, create.created_at_ms, head)
 
 
-def gone(record: Record | None, *, region: bytes, now_ms: int, clock_skew_ms: int) -> SessionEntry:
+def deleted_entry(
+    record: Record | None, *, region: bytes, now_ms: int, clock_skew_ms: int
+) -> SessionEntry:
     """Record that the client has deleted a document, or was told that it is deleted.
 
     ``record`` is the record with the tombstone, or the expired one, if it is known.
@@ -131,12 +133,12 @@ class Session(msgspec.Struct, gc=False, eq=False):
     """
 
     #: The rows of the client's token, and those that this request has added, newest first.
-    brought: bytes = b""
+    received: bytes = b""
     noted: bytes = b""
 
     def known(self, document_id: bytes) -> SessionEntry | None:
         """What the client has seen of a document, or None."""
-        for rows in (self.noted, self.brought):
+        for rows in (self.noted, self.received):
             if rows and (at := _find(rows, document_id)) >= 0:
                 return _unpack(rows, at)
         return None
@@ -149,21 +151,21 @@ class Session(msgspec.Struct, gc=False, eq=False):
         row, rest = _pack(document_id, known), self.noted
         self.noted = row + _without(rest, document_id)[:_REST_BYTES_MAX] if rest else row
 
-    def add(self, other: Self) -> None:
+    def merge(self, other: Self) -> None:
         """Add the content of another token from the same request."""
         known_by_id: dict[bytes, SessionEntry] = {}
-        for rows in (self.brought, other.brought):
+        for rows in (self.received, other.received):
             for at in range(0, len(rows), _ROW.size):
                 document_id, known = rows[at : at + DOCUMENT_ID_BYTES], _unpack(rows, at)
                 before = known_by_id.get(document_id)
                 known_by_id[document_id] = known if before is None else join(before, known)
         newest = sorted(known_by_id.items(), key=lambda item: (-item[1].seen_s, item[0]))
-        self.brought = b"".join(_pack(*item) for item in newest)
+        self.received = b"".join(_pack(*item) for item in newest)
 
     @property
     def rows(self) -> bytes:
         """The rows for the next token: those that were added, then the newest of the old ones."""
-        rows, noted = self.brought, self.noted
+        rows, noted = self.received, self.noted
         for at in range(0, len(noted), _ROW.size):
             rows = _without(rows, noted[at : at + DOCUMENT_ID_BYTES])
         return (noted + rows)[:_ROWS_BYTES_MAX]
@@ -182,7 +184,7 @@ class Tokens:
 
     def write(self, session: Session) -> str:
         if self._native is not None:
-            token: str = self._native.write(session.noted, session.brought)
+            token: str = self._native.write(session.noted, session.received)
             return token
         body = MAGIC + session.rows
         return b2a_base64(body + self._tag(body), newline=False).decode()
@@ -196,7 +198,7 @@ class Tokens:
             raise InvalidToken
         session = Session()
         for part in parts:
-            session.add(self._read(part.strip()))
+            session.merge(self._read(part.strip()))
         return session
 
     def _read(self, token: str) -> Session:

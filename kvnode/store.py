@@ -17,6 +17,7 @@ import msgspec
 from kvnode.codec import decode_verified, encode
 from kvnode.errors import KeyDeleted, KeyReused, StoreError
 from kvnode.record import Create, Record, SeenCreate, Status
+from kvnode.topology.ids import PartitionId
 from kvnode.work import start
 
 T = TypeVar("T")
@@ -40,6 +41,8 @@ class ReadOptions(msgspec.Struct, frozen=True, gc=False):
     #: The create that the caller has already seen. An older state is returned only if all replicas
     #: agree on it.
     seen: SeenCreate | None = None
+    #: The request of a failed ``OwnDisk.confirm``, which the store takes over for this read.
+    started: object = None
 
 
 class WriteOptions(msgspec.Struct, frozen=True, gc=False):
@@ -238,6 +241,10 @@ def first_create(held: Record, fingerprint: bytes, now_ms: int) -> Create:
     return held.create
 
 
+#: Gets None if a peer has the same record. Otherwise it gets options for ``DocumentStore.read``.
+OnConfirmed = Callable[[ReadOptions | None], None]
+
+
 class OwnDisk(Protocol):
     """Direct access to this process's database, for the native core (``kvnode.native``)."""
 
@@ -246,6 +253,20 @@ class OwnDisk(Protocol):
 
     def may_answer(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition without consulting others."""
+
+    def confirm(
+        self,
+        partition: PartitionId,
+        document_id: bytes,
+        header: bytes,
+        options: ReadOptions,
+        deadline_s: float,
+        done: OnConfirmed,
+    ) -> None:
+        """Complete a read at R=2 by having a peer confirm the header of this node's record.
+
+        ``may_answer`` must hold for the partition. ``done`` is called once, after this returns.
+        """
 
 
 class DocumentStore(Protocol):

@@ -67,7 +67,7 @@ from docservice.service import Caller, Service
 from docservice.session import Session
 from kvnode.ports import Clock
 from kvnode.security.tokens import Scope
-from kvnode.store import WriteOptions
+from kvnode.store import ReadOptions, WriteOptions
 from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
 from kvnode.work import await_callback
@@ -82,6 +82,13 @@ _QUERIES_MAX: Final = 256
 Admission = Caller | Exception | None
 #: Gets the response, or None if the client has disconnected.
 _OnReply = Callable[[Reply | None], None]
+
+
+class LocalAttempt(msgspec.Struct):
+    """How to continue a read that ``docservice.http.localreads`` has tried without success."""
+
+    options: ReadOptions
+    deadline_s: float
 
 
 class _CreateCall(msgspec.Struct):
@@ -105,7 +112,7 @@ class DocumentApi:
         self.replies = replies
         self._service = service
         self._now_s = clock.monotonic_s
-        self._timeout_ms_max = http.request_timeout_ms
+        self.timeout_ms_max = http.request_timeout_ms
         self._bodies = BodyReader()
         self._routing = RoutingHints(service.own, service.settings, clock.monotonic_s)
         self._bulks = BulkRunner(service, replies)
@@ -119,7 +126,13 @@ class DocumentApi:
         self._create_bytes_max = create_bytes_max(content_bytes_max)
 
     async def respond(
-        self, exchange: Exchange, route: str, path: str, query: str, caller: Admission
+        self,
+        exchange: Exchange,
+        route: str,
+        path: str,
+        query: str,
+        caller: Admission,
+        attempt: LocalAttempt | None = None,
     ) -> Reply | None:
         """Serve any request. Returns None if the client has disconnected."""
         request, replies = exchange.request, self.replies
@@ -132,7 +145,9 @@ class DocumentApi:
                 sessions = self._service.sessions
                 session = session_of(headers, sessions) if SESSION in headers else Session()
                 if route is DOCUMENT or route is DOCUMENTS:
-                    reply = await self._document(request, caller.documents, session, path, query)
+                    reply = await self._document(
+                        request, caller.documents, session, path, query, attempt
+                    )
                 elif route is BULK:
                     reply = await self._bulk(exchange, caller, session, query)
                 elif route is OBJECT:
@@ -149,9 +164,9 @@ class DocumentApi:
             return None
         except Exception as error:  # noqa: BLE001 (see rule 2)
             reply = replies.refused(error, headers, session)
-        return self._complete(reply, route, request, caller)
+        return self.complete(reply, route, request, caller)
 
-    def _complete(self, reply: Reply, route: str, request: Request, caller: Admission) -> Reply:
+    def complete(self, reply: Reply, route: str, request: Request, caller: Admission) -> Reply:
         """Label a response, add its CORS headers, and charge its body to the caller."""
         reply.route, cors = route, self.replies.cors
         if cors is not None and not reply.code:
@@ -161,7 +176,13 @@ class DocumentApi:
         return reply
 
     async def _document(
-        self, request: Request, documents: DocumentService, session: Session, path: str, query: str
+        self,
+        request: Request,
+        documents: DocumentService,
+        session: Session,
+        path: str,
+        query: str,
+        attempt: LocalAttempt | None,
     ) -> Reply:
         """Read or delete a document, by the id in the path or by the key in the query."""
         method, headers, replies = request.method, request.headers, self.replies
@@ -178,16 +199,16 @@ class DocumentApi:
             reply = await self._delete(documents, document_id, query, session, headers)
             reply.head += self._routing.line(document_id, documents.tenant)
             return replies.located(reply, document_id) if by_key else reply
-        quorums = self.quorums(query)
-        within_ms = self._timeout_ms_max
-        if TIMEOUT_MS in headers:
-            within_ms = timeout_ms(headers, within_ms)
-        require_json_accepted(headers)
-        found = documents.read_local(document_id, quorums.read, session)
+        if attempt is None:
+            options = self.quorums(query).read
+            deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
+            require_json_accepted(headers)
+            found = documents.read_local(document_id, options, session)
+        else:
+            options, deadline_s, found = attempt.options, attempt.deadline_s, None
         is_local = found is not None
         if found is None:
-            deadline_s = self._now_s() + within_ms / 1000
-            found = await documents.read(document_id, quorums.read, deadline_s, session)
+            found = await documents.read(document_id, options, deadline_s, session)
         if not CONDITIONS.isdisjoint(headers) and is_not_modified(headers, found.create):
             reply = replies.not_modified(found, session, by_key=by_key)
         else:
@@ -205,7 +226,7 @@ class DocumentApi:
         headers: Headers,
     ) -> Reply:
         erase, query = take_erase(query) if query else (False, "")
-        quorums, within_ms = self.quorums(query), timeout_ms(headers, self._timeout_ms_max)
+        quorums, within_ms = self.quorums(query), timeout_ms(headers, self.timeout_ms_max)
         condition, request_id = condition_of_delete(headers), self.replies.new_request_id()
         deadline_s, origin = (
             self._now_s() + within_ms / 1000,
@@ -240,7 +261,7 @@ class DocumentApi:
             # Without this, any web page could send a take with no CORS preflight.
             require_json_body(headers)
         require_json_accepted(headers)
-        deadline_s = self._now_s() + timeout_ms(headers, self._timeout_ms_max) / 1000
+        deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
         origin = partial(origin_of, headers, None)
         found = await documents.take(document_id, deadline_s, session, origin)
         # As after a read by key, no cache may store the response.
@@ -250,7 +271,7 @@ class DocumentApi:
     def create(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
         """Serve a create. Its steps are callbacks, which cost less CPU than a coroutine."""
         request, session = exchange.request, None
-        headers, body, within_ms = request.headers, request.body, self._timeout_ms_max
+        headers, body, within_ms = request.headers, request.body, self.timeout_ms_max
         try:
             sessions = self._service.sessions
             session = session_of(headers, sessions) if SESSION in headers else Session()
@@ -263,7 +284,7 @@ class DocumentApi:
                 within_ms = timeout_ms(headers, within_ms)
         except Exception as error:  # noqa: BLE001 (see rule 2)
             refusal = self.replies.refused(error, headers, session)
-            done(self._complete(refusal, DOCUMENTS, request, caller))
+            done(self.complete(refusal, DOCUMENTS, request, caller))
             return
         call = _CreateCall(request, caller, session, key, options, within_ms, done)
         if isinstance(body, bytes) and len(body) <= CREATE_BYTES_MAX:
@@ -313,7 +334,7 @@ class DocumentApi:
             return
         else:
             reply = replies.refused(result, headers, call.session)
-        call.done(self._complete(reply, DOCUMENTS, call.request, call.caller))
+        call.done(self.complete(reply, DOCUMENTS, call.request, call.caller))
 
     async def _bulk(
         self, exchange: Exchange, caller: Caller, session: Session, query: str
@@ -328,7 +349,7 @@ class DocumentApi:
                 "invalid-header", "a bulk request has an idempotency_key for each operation"
             )
         quorums = self.quorums(query)
-        within_ms = timeout_ms(headers, self._timeout_ms_max)
+        within_ms = timeout_ms(headers, self.timeout_ms_max)
         body: bytes = await await_callback(
             partial(exchange.read_body, BULK_BYTES_MAX, cost=cost_of_bulk)
         )

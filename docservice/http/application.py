@@ -70,8 +70,8 @@ class DocumentApplication:
         self._metrics = metrics
         self._now_s = tracer.clock.monotonic_s
         self._local = None
-        if native.core is not None:
-            self._local = LocalReads(service, replies, self._api.quorums, self._traces, metrics)
+        if native.core is not None and service.own is not None:
+            self._local = LocalReads(service, service.own, self._api, self._traces, metrics)
 
     def respond(self, exchange: Exchange, end: bytes) -> Outcome[Reply]:
         request = exchange.request
@@ -90,12 +90,13 @@ class DocumentApplication:
         ):
             serve = partial(self._api.respond, exchange, route, path, query, caller)
             return self._traces.trace(span, request, serve)
-        if method == "GET" and end and self._local is not None and isinstance(caller, Caller):
-            response = self._local.respond(request, caller, route, path, query, end)
-            if response is not None:
-                return response
-        elif method == "POST" and route is DOCUMENTS and isinstance(caller, Caller):
-            return partial(self._api.create, exchange, caller, query)
+        if (route is DOCUMENT or route is DOCUMENTS) and type(caller) is Caller:
+            if method == "GET" and end and self._local is not None:
+                outcome = self._local.respond(exchange, caller, route, path, query, end)
+                if outcome is not None:
+                    return outcome
+            elif method == "POST" and route is DOCUMENTS:
+                return partial(self._api.create, exchange, caller, query)
         return self._api.respond(exchange, route, path, query, caller)
 
     def _is_preflight(self, request: Request) -> bool:

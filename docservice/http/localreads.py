@@ -7,106 +7,159 @@ by one for a conditional read or a HEAD.
 
 Rules
 -----
-1. The caller has been admitted before, like every other. The query and the headers are checked by
-   the same functions as on the general path.
+1. The service has already admitted the caller. The query and the headers are checked by the same
+   functions as in ``DocumentApi``.
 2. If anything is invalid, or the document is not live in this node's database, nothing has changed.
-   The request continues on the general path, which reports any error.
-3. Durations are added to the metrics a few times a second, because adding each alone took a fifth
-   of the time.
+   The request continues in ``DocumentApi``, which reports any error.
+3. At R=2 the response is sent only after a peer has confirmed that it has the same record
+   (``kvnode.coordinator.confirmation``). Otherwise it is discarded, and the request continues in
+   ``DocumentApi`` with its original deadline.
+4. Durations are added to the metrics a few times a second, because adding each one separately took
+   a fifth of the time.
 """
 
 from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
 
-from docservice.consistency import Quorums
+from docservice.http.api import DocumentApi, LocalAttempt
 from docservice.http.conditions import CONDITIONS
 from docservice.http.headers import SESSION, TIMEOUT_MS, require_json_accepted, take_key, timeout_ms
-from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, ReplyWriter
-from docservice.http.server.messages import Request, RequestRefused
+from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, acks
+from docservice.http.server.messages import Exchange, Outcome, RequestRefused
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
 from kvnode import native
 from kvnode.admin.metrics.requests import HttpMetrics
 from kvnode.errors import StoreError
+from kvnode.store import OwnDisk, ReadOptions
+from kvnode.work import start
+
+#: The read quorum of rule 3: this node and one peer.
+_CONFIRMED: Final = 2
 
 
 class LocalReads:
-    """Needs the native core.
-
-    Args:
-        quorums: Parses a query string.
-    """
+    """The fast path of reads. It needs the native core and a replica in this process."""
 
     def __init__(
         self,
         service: Service,
-        replies: ReplyWriter,
-        quorums: Callable[[str], Quorums],
+        own: OwnDisk,
+        api: DocumentApi,
         traces: RequestTraces,
         metrics: HttpMetrics,
     ) -> None:
-        self._documents = documents = service.documents
-        self._quorums, self._default = quorums, quorums("").read
-        self._cors = replies.cors
+        documents, clock = service.documents, traces.tracer.clock
+        self._own, self._api = own, api
+        self._default = api.quorums("").read
+        self._timeout_ms_max = api.timeout_ms_max
+        self._cors = api.replies.cors
         self._traces, self._metrics = traces, metrics
-        self._now_s = traces.tracer.clock.monotonic_s
-        self._respond = native.core.ReadResponder(
+        self._clock, self._now_s = clock, clock.monotonic_s
+        self._store_reads = None if service.counts is None else service.counts.own_region["read"]
+        self._core = native.core.ReadResponder(
             service.sessions.key,
             documents.region,
             documents.kept_ms,
             documents.partitions,
-            *replies.parts_of_local_read(documents.copies),
-        ).respond
-        #: By route, the durations that rule 3 has yet to count.
+            *api.replies.parts_of_local_read(),
+            acks(1, 1, documents.copies),
+            acks(_CONFIRMED, _CONFIRMED, documents.copies),
+        )
+        #: The durations of reads at R=1 that the metrics don't have yet, by route.
         self._durations_s: dict[str, list[float]] = {DOCUMENT: [], DOCUMENTS: []}
 
-    def respond(
-        self, request: Request, caller: Caller, route: str, path: str, query: str, end: bytes
-    ) -> bytes | None:
-        """Return the complete response to a GET, or None by rule 2.
+    def respond(  # noqa: C901, PLR0912 (every call would add to the cost of a read)
+        self, exchange: Exchange, caller: Caller, route: str, path: str, query: str, end: bytes
+    ) -> Outcome[Reply] | None:
+        """Serve a GET of a document. Returns None if the database was not even consulted.
 
         Args:
+            route: DOCUMENT or DOCUMENTS.
             end: The header lines that the server adds, and the empty line.
         """
-        if route not in self._durations_s:
-            return None
-        started_s = self._now_s()
-        headers, options = request.headers, self._default
+        # Python 3.11 calls a local variable faster than an attribute.
+        now_s = self._now_s
+        started_s = now_s()
+        headers = exchange.request.headers
+        options = self._default
+        within_ms = self._timeout_ms_max
         name: str | bytes = path
         session = None
         try:
             if query:
+                parameters = query
                 if route is DOCUMENTS:
-                    key, query = take_key(query)
+                    key, parameters = take_key(query)
                     name = caller.documents.id_of_key(key)
-                options = self._quorums(query).read
+                options = self._api.quorums(parameters).read
             if headers:
-                if not CONDITIONS.isdisjoint(headers):
+                session = headers.get(SESSION)
+                if not CONDITIONS.isdisjoint(headers) or (session and "," in session):
                     return None
                 require_json_accepted(headers)
                 if TIMEOUT_MS in headers:
-                    timeout_ms(headers, 1)
-                session = headers.get(SESSION)
+                    within_ms = timeout_ms(headers, within_ms)
         except (RequestRefused, StoreError):
             return None
-        if self._cors is not None:
-            end = self._cors.lines(headers).encode() + end
-        found = caller.documents.use_local_replica(options, self._respond, (name, session, end))
-        if found is None:
+        own = self._own
+        database = own.database()
+        if database is None or options.each_region:
             return None
-        _, response, body_bytes = found
-        if caller.account is not None:
-            caller.account.charge(body_bytes)
-        seconds = self._now_s() - started_s
-        self._durations_s[route].append(seconds)
-        if seconds >= self._traces.slow_s:
-            reply = Reply(200, response[:-body_bytes], route=route)
-            self._traces.note_untraced(request, reply, started_s, seconds)
-        return response  # type: ignore[no-any-return]
+        mask, now_ms = caller.documents.mask, self._clock.wall_ms()
+        if options.quorum == 1:
+            if self._cors is not None:
+                end = self._cors.lines(headers).encode() + end
+            found = self._core.respond(database, mask, now_ms, name, session, end)
+            if found is not None and own.may_answer(found[0]):
+                _, response, body_bytes = found
+                if caller.account is not None:
+                    caller.account.charge(body_bytes)
+                seconds = now_s() - started_s
+                self._durations_s[route].append(seconds)
+                if seconds >= self._traces.slow_s:
+                    reply = Reply(200, response[:-body_bytes], route=route)
+                    self._traces.note_untraced(exchange.request, reply, started_s, seconds)
+                return response  # type: ignore[no-any-return]
+        elif options.quorum == _CONFIRMED:
+            found = self._core.prepare(database, mask, now_ms, name, session)
+            if found is not None and own.may_answer(found[0]):
+                read = exchange, route, path, query, caller
+                deadline_s = started_s + within_ms / 1000
+                return partial(self._confirm, read, found, options, started_s, deadline_s)
+        attempt = LocalAttempt(options, started_s + within_ms / 1000)
+        return self._api.respond(exchange, route, path, query, caller, attempt)
+
+    def _confirm(
+        self,
+        read: tuple[Exchange, str, str, str, Caller],
+        prepared: tuple[Any, ...],
+        options: ReadOptions,
+        started_s: float,
+        deadline_s: float,
+        done: Callable[[Reply | None], None],
+    ) -> None:
+        """Pass a prepared response to ``done`` once a peer has confirmed it; see rule 3."""
+        exchange, route, _, _, caller = read
+        partition, stored_id, header, head, body = prepared
+
+        def on_confirmed(retry: ReadOptions | None) -> None:
+            if retry is not None:
+                start(self._api.respond(*read, LocalAttempt(retry, deadline_s)), done)
+                return
+            if self._store_reads is not None:
+                self._store_reads[_CONFIRMED].add(self._now_s() - started_s)
+            reply = Reply(200, head, body, True)
+            done(self._api.complete(reply, route, exchange.request, caller))
+
+        self._own.confirm(partition, stored_id, header, options, deadline_s, on_confirmed)
 
     def count(self) -> None:
-        """Add the reads since the last call to the metrics."""
+        """Add the reads at R=1 since the last call to the metrics."""
         for route, durations_s in self._durations_s.items():
             if durations_s:
                 self._metrics.observe_native("GET", route, 200, durations_s)
-                self._documents.count_local_reads(durations_s)
+                if self._store_reads is not None:
+                    self._store_reads[1].add_all(durations_s)
                 durations_s.clear()

@@ -163,14 +163,14 @@ class ReplyWriter:
         lines = f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED}{self._session(session)}'
         return self.ok(created_json(document_id, create), "application/json", lines)
 
-    def parts_of_local_read(self, copies: int) -> tuple[str, ...]:
+    def parts_of_local_read(self) -> tuple[str, ...]:
         """Return the constant parts of ``document``, for the native core's version of it.
 
-        They are a new prefix for request ids, the head up to that id, the next lines for a read by
-        id and by key, and Stele-Acks.
+        They are a new prefix for request ids, the head up to that id, and the next lines for a read
+        by id and by key.
         """
         by_id, by_key = _JSON + _REVALIDATED, _JSON + _NOT_CACHED
-        return self._new_prefix(), self._starts[200], by_id, by_key, acks(1, 1, copies)
+        return self._new_prefix(), self._starts[200], by_id, by_key
 
     def not_modified(self, found: Found, session: Session, *, by_key: bool) -> Reply:
         fetched = found.fetched
@@ -189,7 +189,7 @@ class ReplyWriter:
         replicas = acks(stored.acked, stored.required, stored.copies, stored.hints)
         if self._created_natively is not None and not (created.replayed or representation):
             parts = self._created_natively(
-                request_id, created.document_id, create, replicas, session.noted, session.brought
+                request_id, created.document_id, create, replicas, session.noted, session.received
             )
             if parts is not None:
                 return Reply(201, parts[0], parts[1], True)
@@ -294,8 +294,9 @@ class ReplyWriter:
 
 def route_of(path: str) -> str:
     """Return the pattern of a path. For documents it is one of the constants above itself."""
-    if path.startswith("/documents/"):
-        if path.endswith(TAKE_SUFFIX):
+    # In Python 3.11, comparing slices is faster than startswith and endswith.
+    if path[:11] == "/documents/":
+        if path[-5:] == TAKE_SUFFIX:
             return TAKE_BY_KEY if path == TAKE_BY_KEY else TAKE
         return BULK if path == BULK else DOCUMENT
     if path == DOCUMENTS:

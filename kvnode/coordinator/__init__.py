@@ -7,6 +7,7 @@
     writes.py          admits writes, and splits them by owners
     write.py           one write in flight: replication, acknowledgements and hints
     read.py            one read in flight: nearest replica first, hedging and read repair
+    confirmation.py    the fast path of a read at R=2: a peer confirms the local record
     quorum.py          decides when enough replicas have responded
     keyed.py           creates with an idempotency key
     idempotency.py     the election between two bodies for one key

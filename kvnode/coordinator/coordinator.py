@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from kvnode.codec import verify, version_of
 from kvnode.coordinator.batching import Batcher
+from kvnode.coordinator.confirmation import Confirmation
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.fast_election import allows_fast_election
 from kvnode.coordinator.keyed import KeyedCreates
@@ -34,6 +35,7 @@ from kvnode.store import (
     Done,
     EncodedRecords,
     Fetched,
+    OnConfirmed,
     ReadOptions,
     Result,
     Stored,
@@ -43,7 +45,7 @@ from kvnode.store import (
     stored_in,
     write_now,
 )
-from kvnode.topology.ids import partition_of
+from kvnode.topology.ids import PartitionId, partition_of
 from kvnode.tracing import CURRENT
 from kvnode.work import await_callback
 
@@ -179,6 +181,18 @@ class Coordinator:
                 return found or fetched
         return fetched
 
+    def confirm(
+        self,
+        partition: PartitionId,
+        document_id: bytes,
+        header: bytes,
+        options: ReadOptions,
+        deadline_s: float,
+        done: OnConfirmed,
+    ) -> None:
+        """Have a peer confirm this node's record, as ``kvnode.store.OwnDisk`` describes."""
+        Confirmation(self.context, partition, document_id, header, options, deadline_s, done)
+
     async def read_here(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> Fetched:
@@ -194,7 +208,10 @@ class Coordinator:
         )
         if is_authoritative:
             read.take_local(targets[0], *(held or (None, None)))
-        read.start()
+        if isinstance(options.started, Confirmation):
+            read.resume(options.started)
+        else:
+            read.start()
         fetched = await read.answer
         if required > 1 and context.placement.ring.extra_acks(partition):
             await self._write_back(document_id, fetched.record, required, deadline_s)

@@ -26,6 +26,7 @@ from math import inf
 from typing import Final
 
 from kvnode.codec import decode, encode, header_of
+from kvnode.coordinator.confirmation import Confirmation
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.quorum import ReadTally, Verdict
 from kvnode.errors import CorruptRecord, ReadTimeout, Unavailable, UnsupportedFormat
@@ -90,6 +91,25 @@ class Read:
     def start(self) -> None:
         """Ask the first replicas."""
         self._progress()
+
+    def resume(self, confirmation: Confirmation) -> None:
+        """Start like ``start``, but use the request that a confirmation has already sent."""
+        is_slow = confirmation.outcome is None
+        # The local record or the plan may have changed since. A request that is still outstanding
+        # must also fail in time for this read, whose deadline may be earlier.
+        if (
+            self._header == confirmation.header
+            and self._targets[1:2] == (confirmation.target,)
+            and (not is_slow or confirmation.request_deadline_s <= self._deadline_s)
+        ):
+            self._asked_count, self._outstanding = 2, 1
+            confirmation.forward(partial(self._on_outcome, confirmation.target, 0.0))
+        else:
+            self._progress()
+        if is_slow and self._asked_count < len(self._targets):
+            # The time for the first hedge has already passed.
+            self._unwatch()
+            self.expire()
 
     def expire(self) -> None:
         """Ask one more replica, or give up the repairs that the answer waits for."""

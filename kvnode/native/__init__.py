@@ -29,7 +29,7 @@ from importlib.util import find_spec
 from typing import Any, Final
 
 #: An older core may be left from before the source was updated.
-_INTERFACE: Final = 11
+_INTERFACE: Final = 12
 
 
 def _load() -> tuple[Any, str]:

@@ -50,11 +50,19 @@ class Fields {
   bool is_whole_ = true;
 };
 
+// Writes a big-endian number to a buffer that has space for it.
+template <typename Number>
+void PutNumber(char* to, Number number) {
+  for (size_t left = sizeof(Number); left > 0; left--) {
+    *to++ = static_cast<char>(static_cast<uint64_t>(number) >> 8 * (left - 1));
+  }
+}
+
 template <typename Number>
 void AppendNumber(std::string* to, Number number) {
-  for (size_t left = sizeof(Number); left > 0; left--) {
-    to->push_back(static_cast<char>(static_cast<uint64_t>(number) >> 8 * (left - 1)));
-  }
+  char bytes[sizeof(Number)];
+  PutNumber(bytes, number);
+  to->append(bytes, sizeof bytes);
 }
 
 inline void Append(std::string* to, const leveldb::Slice& bytes) {

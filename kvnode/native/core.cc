@@ -19,7 +19,7 @@ namespace stele {
 namespace {
 
 // Raise it, here and in __init__.py, when Python has to call the core in another way.
-constexpr int kInterface = 11;
+constexpr int kInterface = 12;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),
                            Method<MergePlain>("merge_plain", METH_VARARGS),

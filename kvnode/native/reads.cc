@@ -19,12 +19,13 @@ using leveldb::Slice;
 struct Lookup {
   std::string record, noted;
   Create create;
+  DocumentId stored_id;
   long partition;
 
   // Returns false unless the record is intact, live and consistent with the session.
   bool Run(Database* database, const Sighting& sighting, const DocumentId& mask,
            uint64_t partitions, const Session& session) {
-    const DocumentId stored_id = Masked(sighting.id, mask);
+    stored_id = Masked(sighting.id, mask);
     partition = PartitionOf(stored_id, static_cast<unsigned>(partitions));
     return database->GetRecord(RecordKey(stored_id), &record).ok() &&
            DecodeExisting(SliceOf(stored_id), record, sighting.now_ms, &create) &&
@@ -55,7 +56,20 @@ bool ToClientText(PyObject* text, Slice* utf8) {
 
 // The constant parts of a response: `ReplyWriter.parts_of_local_read`.
 struct Parts {
-  std::string start, by_id, by_key, acks;
+  std::string start, by_id, by_key;
+  // The line Stele-Acks at R=1 and at R=2.
+  std::string acks, confirmed_acks;
+};
+
+// The arguments that identify a read.
+struct Wanted {
+  Database* database;
+  DocumentId mask;
+  uint64_t now_ms;
+  // The path of the document, or the bytes of its id for a read by key.
+  PyObject* name;
+  // The session token, or None.
+  PyObject* token;
 };
 
 // Formats the response of `ReplyWriter.document`. Its buffers keep their memory between reads.
@@ -69,78 +83,107 @@ class ReadResponder {
         partitions_(partitions),
         parts_(std::move(parts)) {}
 
-  PyObject* Respond(Database* database, const DocumentId& mask, uint64_t now_ms, PyObject* name,
-                    PyObject* token, const Slice& end) {
-    Sighting sighting{{}, region_, kept_ms_, now_ms};
-    const bool by_key = PyBytes_Check(name);
-    Slice text;
-    if (by_key && !ToId(name, &sighting.id)) return nullptr;
-    brought_.clear();
-    body_.clear();
-    if ((!by_key && !(ToClientText(name, &text) && ParsePath(text, &sighting.id))) ||
-        (token != Py_None &&
-         !(ToClientText(token, &text) && writer_.tokens().Read(text, &brought_))) ||
-        !lookup_.Run(database, sighting, mask, partitions_, {Slice(), brought_}) ||
-        !AppendDocument(&body_, sighting.id, lookup_.create)) {
-      Py_RETURN_NONE;
-    }
-    response_.assign(parts_.start);
-    writer_.AppendNextId(&response_);
-    response_.append("\r\n").append(by_key ? parts_.by_key : parts_.by_id);
-    writer_.AppendTail(&response_, lookup_.create, parts_.acks, {lookup_.noted, brought_},
-                       body_.size());
-    if (by_key) {
-      AppendId(&response_.append("Content-Location: /documents/"), sighting.id);
-      response_.append("\r\n");
-    }
+  PyObject* Respond(const Wanted& wanted, const Slice& end) {
+    if (!Format(wanted, parts_.acks)) return NoneUnlessFailed();
     response_.append(end.data(), end.size()).append(body_);
     return TupleOf(Reference(PyLong_FromLong(lookup_.partition)), Reference(ToBytes(response_)),
                    Reference(PyLong_FromSize_t(body_.size())));
   }
 
+  PyObject* Prepare(const Wanted& wanted) {
+    if (!Format(wanted, parts_.confirmed_acks)) return NoneUnlessFailed();
+    return TupleOf(Reference(PyLong_FromLong(lookup_.partition)),
+                   Reference(ToBytes(SliceOf(lookup_.stored_id))),
+                   Reference(ToBytes(Slice(lookup_.record.data(), kHeaderBytes))),
+                   Reference(ToBytes(response_)), Reference(ToBytes(body_)));
+  }
+
  private:
+  static PyObject* NoneUnlessFailed() { return PyErr_Occurred() ? nullptr : Py_NewRef(Py_None); }
+
+  // Looks the document up, and writes the head to `response_` and the body to `body_`. Returns
+  // false if it declines, or after it has set an error.
+  bool Format(const Wanted& wanted, const std::string& acks) {
+    const auto& [database, mask, now_ms, name, token] = wanted;
+    Sighting sighting{{}, region_, kept_ms_, now_ms};
+    const bool by_key = PyBytes_Check(name);
+    Slice text;
+    if (by_key && !ToId(name, &sighting.id)) return false;
+    received_.clear();
+    body_.clear();
+    if ((!by_key && !(ToClientText(name, &text) && ParsePath(text, &sighting.id))) ||
+        (token != Py_None &&
+         !(ToClientText(token, &text) && writer_.tokens().Read(text, &received_))) ||
+        !lookup_.Run(database, sighting, mask, partitions_, {Slice(), received_}) ||
+        !AppendDocument(&body_, sighting.id, lookup_.create)) {
+      return false;
+    }
+    response_.assign(parts_.start);
+    writer_.AppendNextId(&response_);
+    response_.append("\r\n").append(by_key ? parts_.by_key : parts_.by_id);
+    writer_.AppendTail(&response_, lookup_.create, acks, {lookup_.noted, received_}, body_.size());
+    if (by_key) {
+      AppendId(&response_.append("Content-Location: /documents/"), sighting.id);
+      response_.append("\r\n");
+    }
+    return true;
+  }
+
   HeadWriter writer_;
   const std::string region_;
   const uint64_t kept_ms_, partitions_;
   const Parts parts_;
   Lookup lookup_;
-  std::string brought_, body_, response_;
+  std::string received_, body_, response_;
 };
 
-// ReadResponder(key, region, kept_ms, partitions, id_prefix, start, by_id, by_key, acks)
+// ReadResponder(key, region, kept_ms, partitions, id_prefix, start, by_id, by_key, acks,
+//               confirmed_acks)
 PyObject* NewResponder(PyTypeObject* type, PyObject* positional, PyObject*) {
   Slice key, region;
   uint64_t kept_ms, partitions;
-  Text id_prefix, start, by_id, by_key, acks;
+  Text id_prefix, start, by_id, by_key, acks, confirmed_acks;
   if (!UnpackTuple(positional, &key, &region, &kept_ms, &partitions, &id_prefix, &start, &by_id,
-                   &by_key, &acks)) {
+                   &by_key, &acks, &confirmed_acks)) {
     return nullptr;
   }
-  return Object<ReadResponder>::New(type, HeadWriter(key, id_prefix.utf8), region, kept_ms,
-                                    partitions,
-                                    Parts{start.utf8.ToString(), by_id.utf8.ToString(),
-                                          by_key.utf8.ToString(), acks.utf8.ToString()});
+  return Object<ReadResponder>::New(
+      type, HeadWriter(key, id_prefix.utf8), region, kept_ms, partitions,
+      Parts{start.utf8.ToString(), by_id.utf8.ToString(), by_key.utf8.ToString(),
+            acks.utf8.ToString(), confirmed_acks.utf8.ToString()});
 }
 
-// respond(database, mask, now_ms, (name, token, end)) -> (partition, response, body size) | None
+// Converts the arguments of `Wanted`, and any that follow. Returns false after it has set an error.
+template <typename... Values>
+bool UnpackWanted(PyObject* const* arguments, Py_ssize_t count, Wanted* to, Values*... more) {
+  PyObject* opened;
+  return Unpack(arguments, count, &opened, &to->mask, &to->now_ms, &to->name, &to->token,
+                more...) &&
+         (to->database = DatabaseOf(opened)) != nullptr;
+}
+
+// respond(database, mask, now_ms, name, token, end) -> (partition, response, body size) | None
 //
-// `name` is the path of the document, or the bytes of its id for a read by key. `token` is that of
-// the session, or None. `end` is the rest of the head.
+// Builds the complete response at R=1. `end` is the rest of its head.
 PyObject* Respond(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
-  PyObject *opened, *read, *name, *token;
-  DocumentId mask;
-  uint64_t now_ms;
+  Wanted wanted;
   Slice end;
-  if (!Unpack(arguments, count, &opened, &mask, &now_ms, &read) ||
-      !UnpackTuple(read, &name, &token, &end)) {
-    return nullptr;
-  }
-  Database* const database = DatabaseOf(opened);
-  if (database == nullptr) return nullptr;
-  return Object<ReadResponder>::Of(self).Respond(database, mask, now_ms, name, token, end);
+  if (!UnpackWanted(arguments, count, &wanted, &end)) return nullptr;
+  return Object<ReadResponder>::Of(self).Respond(wanted, end);
 }
 
-PyMethodDef kMethods[] = {Method<Respond>("respond", METH_FASTCALL), {}};
+// prepare(database, mask, now_ms, name, token)
+//     -> (partition, stored id, record header, response head, response body) | None
+//
+// Builds the response at R=2, which may be sent once a peer has confirmed the record header.
+PyObject* Prepare(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
+  Wanted wanted;
+  if (!UnpackWanted(arguments, count, &wanted)) return nullptr;
+  return Object<ReadResponder>::Of(self).Prepare(wanted);
+}
+
+PyMethodDef kMethods[] = {
+    Method<Respond>("respond", METH_FASTCALL), Method<Prepare>("prepare", METH_FASTCALL), {}};
 
 }  // namespace
 
@@ -152,7 +195,7 @@ PyObject* ReadLive(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
   DocumentId mask;
   if (!Unpack(arguments, count, &create_type, &sighting.region, &sighting.kept_ms, &partitions,
               &opened, &mask, &sighting.now_ms, &read) ||
-      !UnpackTuple(read, &sighting.id, &session.noted, &session.brought)) {
+      !UnpackTuple(read, &sighting.id, &session.noted, &session.received)) {
     return nullptr;
   }
   Database* const database = DatabaseOf(opened);

@@ -1,5 +1,5 @@
-// Reads a live document from this node's own database. DocumentService.use_local_replica in
-// docservice/documents.py decides whether the result may be used.
+// Reads a live document from this node's own database. The caller then asks `OwnDisk.may_answer` in
+// kvnode/store.py whether the result may be used.
 
 #ifndef STELE_NATIVE_READS_H_
 #define STELE_NATIVE_READS_H_
@@ -8,7 +8,8 @@
 
 namespace stele {
 
-// read_live(create_type, region, kept_ms, partitions, database, mask, now_ms, (id, noted, brought))
+// read_live(create_type, region, kept_ms, partitions, database, mask, now_ms, (id, noted,
+// received))
 //     -> (partition, create, noted) | None
 //
 // The new `noted` is the session's state after the read. Returns None unless the record is intact,

@@ -83,8 +83,7 @@ bool AppendString(std::string* to, const leveldb::Slice& content) {
   return true;
 }
 
-void AppendDigits(std::string* to, unsigned number, size_t count) {
-  char* const digits = Grow(to, count);
+void PutDigits(char* digits, unsigned number, size_t count) {
   for (size_t left = count; left > 0; number /= 10) {
     digits[--left] = static_cast<char>('0' + number % 10);
   }
@@ -103,19 +102,15 @@ bool AppendTime(std::string* to, uint64_t wall_ms) {
   const unsigned of_year = of_cycle - (365 * year + year / 4 - year / 100);
   const unsigned month = (5 * of_year + 2) / 153;  // 0 is March
   const unsigned of_month = of_year - (153 * month + 2) / 5 + 1;
-  to->push_back('"');
-  AppendDigits(to, cycle * 400 + year + (month > 9 ? 1 : 0), 4);
-  for (const auto& [sign, number] : {std::pair('-', month > 9 ? month - 9 : month + 3),
-                                     {'-', of_month},
-                                     {'T', ms / 3'600'000},
-                                     {':', ms / 60'000 % 60},
-                                     {':', ms / 1000 % 60}}) {
-    to->push_back(sign);
-    AppendDigits(to, number, 2);
-  }
-  to->push_back('.');
-  AppendDigits(to, ms % 1000, 3);
-  to->append("Z\"");
+  char text[] = "\"0000-00-00T00:00:00.000Z\"";
+  PutDigits(text + 1, cycle * 400 + year + (month > 9 ? 1 : 0), 4);
+  PutDigits(text + 6, month > 9 ? month - 9 : month + 3, 2);
+  PutDigits(text + 9, of_month, 2);
+  PutDigits(text + 12, ms / 3'600'000, 2);
+  PutDigits(text + 15, ms / 60'000 % 60, 2);
+  PutDigits(text + 18, ms / 1000 % 60, 2);
+  PutDigits(text + 21, ms % 1000, 3);
+  to->append(text, sizeof text - 1);
   return true;
 }
 

@@ -39,14 +39,14 @@ PyObject* NewRequestId(PyObject* self, PyObject*) {
   return PyUnicode_FromStringAndSize(text.data(), static_cast<Py_ssize_t>(text.size()));
 }
 
-// respond(request_id, id, create, acks, noted, brought) -> (head, body) | None
+// respond(request_id, id, create, acks, noted, received) -> (head, body) | None
 PyObject* Respond(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
   Text request_id, acks;
   DocumentId id;
   CreateArgument created;
   Session session;
   if (!Unpack(arguments, count, &request_id, &id, &created, &acks, &session.noted,
-              &session.brought)) {
+              &session.received)) {
     return nullptr;
   }
   auto& [writer, start, head, body] = Object<CreateResponder>::Of(self);
@@ -69,10 +69,10 @@ void HeadWriter::AppendNextId(std::string* to) {
 }
 
 void HeadWriter::AppendTail(std::string* to, const Create& create, const Slice& acks,
-                            const Session& session, size_t body_bytes) const {
+                            const Session& session, size_t body_bytes) {
   AppendHex(&to->append("ETag: \""), create.checksum);
   Append(&to->append("\"\r\n"), acks);
-  to->append("Stele-Session: ").append(tokens_.Write(session));
+  tokens_.Write(session, &to->append("Stele-Session: "));
   AppendInteger(&to->append("\r\nContent-Length: "), body_bytes, 10);
   to->append("\r\n");
 }

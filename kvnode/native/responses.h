@@ -22,17 +22,17 @@ class HeadWriter {
   HeadWriter(const leveldb::Slice& key, const leveldb::Slice& id_prefix)
       : tokens_(key), id_prefix_(id_prefix.ToString()) {}
 
-  const Tokens& tokens() const { return tokens_; }
+  Tokens& tokens() { return tokens_; }
 
   // Appends a new request id.
   void AppendNextId(std::string* to);
 
   // Appends the lines from ETag to Content-Length. `acks` is the line Stele-Acks.
   void AppendTail(std::string* to, const Create& create, const leveldb::Slice& acks,
-                  const Session& session, size_t body_bytes) const;
+                  const Session& session, size_t body_bytes);
 
  private:
-  const Tokens tokens_;
+  Tokens tokens_;
   const std::string id_prefix_;
   uint64_t count_ = 0;
 };

@@ -20,7 +20,8 @@ constexpr string_view kMagic = "\x5e\x01";
 constexpr size_t kTagBytes = 16, kIdBytes = 16, kRowBytes = 42, kRowsBytesMax = 32 * kRowBytes;
 // Offsets in a row, after the id: whether it is deleted, the region, when it was seen, until when
 // it is kept, and what identifies the document.
-constexpr size_t kDeletedAt = 16, kRegionAt = 17, kSeenAt = 19, kUntilAt = 23, kCreatedAt = 31;
+constexpr size_t kDeletedAt = 16, kRegionAt = 17, kSeenAt = 19, kUntilAt = 23, kCreatedAt = 31,
+                 kChecksumAt = 39, kRegionBytes = kSeenAt - kRegionAt;
 // A longer text is not a single token.
 constexpr size_t kTextBytesMax = (kMagic.size() + kRowsBytesMax + kTagBytes) / 3 * 4;
 constexpr char kDigits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
@@ -28,9 +29,8 @@ constexpr char kDigits[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 string_view ViewOf(const Slice& bytes) { return {bytes.data(), bytes.size()}; }
 
 // The size of a token is a multiple of three, so base64 needs no padding.
-std::string EncodeBase64(string_view bytes) {
-  std::string text(bytes.size() / 3 * 4, '\0');
-  char* digits = text.data();
+void AppendBase64(std::string* to, string_view bytes) {
+  char* digits = Grow(to, bytes.size() / 3 * 4);
   for (size_t at = 0; at + 2 < bytes.size(); at += 3, digits += 4) {
     const unsigned three = static_cast<uint8_t>(bytes[at]) << 16 |
                            static_cast<uint8_t>(bytes[at + 1]) << 8 |
@@ -40,7 +40,6 @@ std::string EncodeBase64(string_view bytes) {
     digits[2] = kDigits[three >> 6 & 63];
     digits[3] = kDigits[three & 63];
   }
-  return text;
 }
 
 // Returns false unless the text is base64 without padding.
@@ -74,32 +73,28 @@ string_view FindRow(string_view rows, string_view id) {
   return {};
 }
 
-// Returns `newer`, followed by the rows of `older` for other documents, as far as a token has room.
-std::string Merged(string_view newer, string_view older) {
-  std::string rows;
-  rows.reserve(std::min(newer.size() + older.size(), kRowsBytesMax));
-  rows.append(newer.substr(0, kRowsBytesMax));
-  for (; older.size() >= kRowBytes && rows.size() < kRowsBytesMax; older.remove_prefix(kRowBytes)) {
-    if (FindRow(newer, older.substr(0, kIdBytes)).empty()) rows.append(older.substr(0, kRowBytes));
+// Appends `newer`, and then the rows of `older` for other documents, up to the limit of a token.
+void AppendMerged(std::string* to, string_view newer, string_view older) {
+  const size_t size_max = to->size() + kRowsBytesMax;
+  to->append(newer.substr(0, kRowsBytesMax));
+  for (; older.size() >= kRowBytes && to->size() < size_max; older.remove_prefix(kRowBytes)) {
+    if (FindRow(newer, older.substr(0, kIdBytes)).empty()) to->append(older.substr(0, kRowBytes));
   }
-  return rows;
 }
 
-// `shown` in docservice/session.py.
-std::string RowOf(const Sighting& sighting, const Create& create) {
+// Builds the row of a live document, like `live_entry` in docservice/session.py.
+std::array<char, kRowBytes> RowOf(const Sighting& sighting, const Create& create) {
   const uint64_t kept_until_ms = create.created_at_ms + sighting.kept_ms;
   const auto seen_s = static_cast<uint32_t>(std::min<uint64_t>(sighting.now_ms / 1000, UINT32_MAX));
-  std::string row;
-  row.reserve(kRowBytes);
-  Append(&row, SliceOf(sighting.id));
-  row.push_back('\0');  // not deleted
-  Append(&row, sighting.region);
-  AppendNumber(&row, seen_s);
-  AppendNumber(&row, create.expires_at_ms == kNeverMs
-                         ? kept_until_ms
-                         : std::min(kept_until_ms, create.expires_at_ms));
-  AppendNumber(&row, create.created_at_ms);
-  Append(&row, Slice(create.checksum.data(), 3));
+  const bool expires = create.expires_at_ms != kNeverMs;
+  std::array<char, kRowBytes> row{};
+  std::copy(sighting.id.begin(), sighting.id.end(), row.begin());
+  std::copy_n(sighting.region.data(), kRegionBytes, &row[kRegionAt]);
+  PutNumber(&row[kSeenAt], seen_s);
+  PutNumber(&row[kUntilAt],
+            expires ? std::min(kept_until_ms, create.expires_at_ms) : kept_until_ms);
+  PutNumber(&row[kCreatedAt], create.created_at_ms);
+  std::copy_n(create.checksum.data(), kRowBytes - kChecksumAt, &row[kChecksumAt]);
   return row;
 }
 
@@ -144,11 +139,12 @@ PyObject* Read(PyObject* self, PyObject* token) {
   return ToBytes(rows);
 }
 
-// write(noted, brought) -> token
+// write(noted, received) -> token
 PyObject* Write(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
   Session session;
-  if (!Unpack(arguments, count, &session.noted, &session.brought)) return nullptr;
-  const std::string token = Object<Tokens>::Of(self).Write(session);
+  if (!Unpack(arguments, count, &session.noted, &session.received)) return nullptr;
+  std::string token;
+  Object<Tokens>::Of(self).Write(session, &token);
   return PyUnicode_DecodeASCII(token.data(), static_cast<Py_ssize_t>(token.size()), nullptr);
 }
 
@@ -170,16 +166,13 @@ std::array<char, SHA256_DIGEST_LENGTH> Tokens::Tag(string_view body) const {
   return digest;
 }
 
-std::string Tokens::Write(const Session& session) const {
-  const std::string rows = Merged(ViewOf(session.noted), ViewOf(session.brought));
-  std::string token;
-  token.reserve(kMagic.size() + rows.size() + kTagBytes);
-  token.append(kMagic).append(rows);
-  return EncodeBase64(token.append(Tag(token).data(), kTagBytes));
+void Tokens::Write(const Session& session, std::string* to) {
+  AppendMerged(&token_.assign(kMagic), ViewOf(session.noted), ViewOf(session.received));
+  AppendBase64(to, token_.append(Tag(token_).data(), kTagBytes));
 }
 
-bool Tokens::Read(const Slice& text, std::string* rows) const {
-  std::string token;
+bool Tokens::Read(const Slice& text, std::string* rows) {
+  std::string& token = token_.erase();
   if (text.size() > kTextBytesMax || !DecodeBase64(ViewOf(text), &token) ||
       token.size() < kMagic.size() + kTagBytes) {
     return false;
@@ -193,11 +186,14 @@ bool Tokens::Read(const Slice& text, std::string* rows) const {
 bool NoteShown(const Session& session, const Sighting& sighting, const Create& create,
                std::string* noted) {
   const string_view id = ViewOf(SliceOf(sighting.id));
-  const std::string row = RowOf(sighting, create);
+  if (sighting.region.size() != kRegionBytes) return false;
+  const auto bytes = RowOf(sighting, create);
+  const string_view row(bytes.data(), bytes.size());
   string_view known = FindRow(ViewOf(session.noted), id);
-  if (known.empty()) known = FindRow(ViewOf(session.brought), id);
-  if (row.size() != kRowBytes || (!known.empty() && !IsSameDocument(known, row))) return false;
-  *noted = Merged(known.empty() || IsNewer(row, known) ? row : known, ViewOf(session.noted));
+  if (known.empty()) known = FindRow(ViewOf(session.received), id);
+  if (!known.empty() && !IsSameDocument(known, row)) return false;
+  AppendMerged(&noted->erase(), known.empty() || IsNewer(row, known) ? row : known,
+               ViewOf(session.noted));
   return true;
 }
 
@@ -207,7 +203,7 @@ PyObject* NoteShownInPython(PyObject*, PyObject* const* arguments, Py_ssize_t co
   Session session;
   std::string noted;
   if (!Unpack(arguments, count, &sighting.region, &sighting.kept_ms, &sighting.id, &shown,
-              &session.noted, &session.brought, &sighting.now_ms)) {
+              &session.noted, &session.received, &sighting.now_ms)) {
     return nullptr;
   }
   if (!NoteShown(session, sighting, shown.create, &noted)) Py_RETURN_NONE;

@@ -19,7 +19,7 @@ namespace stele {
 
 // The rows of a docservice.session.Session.
 struct Session {
-  leveldb::Slice noted, brought;
+  leveldb::Slice noted, received;
 };
 
 // Signs and verifies tokens with HMAC-SHA256. The key is hashed in advance.
@@ -27,15 +27,18 @@ class Tokens {
  public:
   explicit Tokens(const leveldb::Slice& key);
 
-  std::string Write(const Session& session) const;
+  // Appends the token of a session.
+  void Write(const Session& session, std::string* to);
 
   // Returns false unless the text is one valid token of this cluster.
-  bool Read(const leveldb::Slice& text, std::string* rows) const;
+  bool Read(const leveldb::Slice& text, std::string* rows);
 
  private:
   std::array<char, SHA256_DIGEST_LENGTH> Tag(std::string_view body) const;
 
   const SHA256_CTX inner_, outer_;
+  // The bytes of the last token. The buffer is kept, so that a request allocates nothing here.
+  std::string token_;
 };
 
 // Which document a client is shown, where and when.
@@ -49,11 +52,12 @@ struct Sighting {
 };
 
 // Computes the noted rows after the client is shown a document. Returns false if the session has a
-// deletion or a different document under this id; Python resolves those cases.
+// deletion or a different document under this id; Python resolves those cases. `noted` must not be
+// a part of `session`.
 bool NoteShown(const Session& session, const Sighting& sighting, const Create& create,
                std::string* noted);
 
-// note_shown(region, kept_ms, id, create, noted, brought, now_ms) -> noted | None
+// note_shown(region, kept_ms, id, create, noted, received, now_ms) -> noted | None
 PyObject* NoteShownInPython(PyObject* module, PyObject* const* arguments, Py_ssize_t count);
 
 // Adds the class Tokens to a module. Returns false after it has set an error.

@@ -2,7 +2,8 @@
 
 Each request of a random sequence, valid or not, goes to three listeners: a long-lived one with the
 native core, a long-lived one without it, and a new one that has the same documents but has never
-seen a request. All three must respond with the same bytes, apart from Date and the request id.
+seen a request. All three must respond with the same bytes, apart from Date and the request id. It
+must not matter either whether a body arrives with its head, or a peer confirms a read at R=2.
 """
 
 import json
@@ -82,7 +83,7 @@ class Clients:
     def _operation(self):
         random = self._random
         name, key = random.choice(self._ids[-4:]), random.choice("ab")
-        query = random.choice(["", "", "", "r=2", "w=all", "r=9", "consistency=each_quorum"])
+        query = random.choice(["", "", "", "r=2", "r=2", "w=all", "r=9", "consistency=each_quorum"])
         fields = {"content": random.choice(["a", "a", 'é\n"', "x" * 2049])}
         fields |= random.choice([{}, {}, {"ttl_seconds": 2}, {"ttl_seconds": None}, {"ttl": 1}])
         binary, typed = {"content": "/w==", "encoding": "base64"}, {"media_type": "a/b"}
@@ -158,18 +159,27 @@ async def start(stack, is_secure, *, has_core):
         return await stack.enter_async_context(listener)
 
 
-async def exchange(served, data, number):
+async def exchange(served, data, number, *, late_body=False):
     """Return all that the listener sends for these bytes, without what always varies."""
     served.listener.app._replies._entropy.random.seed(number)
     served.clock.now_ms = NOW_MS + 100 * number
     async with await served.connect() as wire:
+        head, blank_line, body = data.partition(b"\r\n\r\n")
+        if late_body and body:
+            wire.send(head + blank_line)
+            for _ in range(3):
+                await wire.drain()
+            data = body
         wire.send(data)
         await wire.drain()
         wire.half_close()
         response = await wire.rest()
-    if b"urn:stele:request:" in response or data.startswith(b"HEAD"):
+    if b"urn:stele:request:" in response or head.startswith(b"HEAD"):
         # The length of a problem depends on that of the request id.
         response = _LENGTH.sub(b"", response)
+    if head.startswith(b"POST /documents/_bulk"):
+        # The server may or may not notice the half-close before the tasks have finished.
+        response = response.replace(b"Connection: close\r\n", b"", 1)
     return _VARYING.sub(b"", response).decode("latin-1")
 
 
@@ -186,8 +196,13 @@ async def test_responses_depend_only_on_the_request_and_the_documents(seed, is_s
                 fresh = await start(once, is_secure, has_core=False)
                 fresh.store.records.update(python.store.records)
                 expected = await exchange(fresh, data, number)
+            if native.own is not None:
+                native.own.confirms = number % 3 > 0
+            # An error may be sent before a late body, and then it closes the connection.
+            late_body = expected[9:10] == "2" and data.startswith(b"POST") and number % 2
             for served in (python, native):
-                assert await exchange(served, data, number) == expected, (number, data)
+                response = await exchange(served, data, number, late_body=late_body)
+                assert response == expected, (number, data)
                 assert served.store.records == fresh.store.records
             clients.learn(expected)
             statuses.add(expected[9:12])

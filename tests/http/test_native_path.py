@@ -6,11 +6,13 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from docservice.creation import NewDocument
 from docservice.http.replies import DOCUMENT
 from docservice.session import Session
 from kvnode.coordinator.batching import Batcher
+from kvnode.record import Record, Tombstone
 from kvnode.replica.access import AccessRegistry
 from kvnode.topology.settings import HttpSettings, LogSettings, TraceSettings
 from kvnode.views.nodes import Quota
@@ -77,11 +79,47 @@ async def test_a_revalidation_is_native(served):
 
 async def test_reads_that_need_other_replicas_go_to_the_coordinator(served):
     path = await create(served)
-    assert not await is_read_natively(served, f"{path}?r=2")
+    assert not await is_read_natively(served, f"{path}?r=3")
     assert not await is_read_natively(served, f"{path}?consistency=each_quorum")
     # This node may distrust its copies, or the document may have other owners by now.
     served.own.answers = False
     assert not await is_read_natively(served, path)
+    assert not await is_read_natively(served, f"{path}?r=2")
+
+
+@pytest.mark.parametrize("confirms", [True, False])
+async def test_a_read_at_two_replicas_is_native_only_if_a_peer_confirms_it(served, confirms):
+    path = await create(served, Idempotency_Key="a")
+    served.own.confirms = confirms
+    for target in (f"{path}?r=2", "/documents?key=a&consistency=quorum"):
+        assert await is_read_natively(served, target) == confirms
+        assert (await served.call("GET", target)).headers["stele-acks"] == "2/2; n=3; hints=0"
+    assert served.calls.own_region["read"][2].outcomes == {"ok": 4}
+
+
+async def test_an_unconfirmed_read_keeps_its_deadline_and_reports_a_later_delete(served):
+    path, calls, store_read = await create(served), [], served.store.read
+
+    async def read(document_id, options, deadline_s):
+        calls.append((options, deadline_s))
+        served.store.records[document_id] = Record(tombstone=Tombstone(NOW_MS, NOW_MS + 1000))
+        return await store_read(document_id, options, deadline_s)
+
+    def confirm(_partition, _document_id, _header, options, deadline_s, done):
+        calls.append((replace(options, started="the request"), deadline_s))
+        served.clock.ahead_s += 0.5
+        served.store.read = read
+        asyncio.get_running_loop().call_soon(done, calls[0][0])
+
+    served.own.confirm = confirm
+    assert (await served.call("GET", f"{path}?r=2", Stele_Timeout_Ms="900")).status == 410
+    assert calls == [calls[0]] * 2
+
+
+async def test_a_read_that_misses_locally_consults_the_core_once(served):
+    served.own.database = Mock(wraps=served.own.database)
+    assert (await served.call("GET", "/documents?key=absent")).status == 404
+    assert served.own.database.call_count == 1
 
 
 async def test_a_deleted_document_is_gone_whatever_was_read_before(served):

@@ -65,7 +65,7 @@ def read_anything(random, database):
     """Tokens, sessions and records of strangers, as far as they get past the first checks."""
     tokens, document_id = core.Tokens(b"key"), bytes.fromhex("0123abcd") + bytes(12)
     record = b"\1\1" + bytes(80) + random.randbytes(random.randrange(99))
-    respond = core.ReadResponder(b"key", b"ab", 1, 8, "", "", "", "", "").respond
+    responder = core.ReadResponder(b"key", b"ab", 1, 8, *[""] * 6)
     created = core.CreateResponder(b"key", "", "").respond
     path = b"/documents/0123abcd-0000-0000-0000-000000000000"
     rows = (document_id + bytes(26)) * random.choice([1, 2, 40])
@@ -83,10 +83,13 @@ def read_anything(random, database):
         name = random.choice(
             [document_id, changed(random, path).decode("utf-8", "surrogateescape")]
         )
-        respond(database, bytes(16), 5, (name, random.choice([None, tokens.write(*session)]), b""))
+        wanted = database, bytes(16), 5, name, random.choice([None, tokens.write(*session)])
+        assert (responder.respond(*wanted, b"") is None) == (responder.prepare(*wanted) is None)
         with suppress(ValueError):
             core.document_json(document_id, create._replace(checksum=changed(random, bytes(32))))
-    for call in (respond, core.ReadResponder, core.id_of_key, core.CreateResponder, created):
+    for call in (responder.respond, responder.prepare, core.ReadResponder):
+        called(random, call)
+    for call in (core.id_of_key, core.CreateResponder, created):
         called(random, call)
     encoders = core.document_json, core.create_result_json
     for call in (

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from docservice.http import bodies
-from docservice.session import InvalidToken, Session, Tokens, gone, shown
+from docservice.session import InvalidToken, Session, Tokens, deleted_entry, live_entry
 from kvnode.codec import encode
 from kvnode.native import core
 from kvnode.record import NEVER_MS, Create, Record, Tombstone
@@ -43,13 +43,13 @@ def database():
 
 def read_live(database, document_id, now_ms=5, mask=0, session=None):
     session = session or Session()
-    wanted = document_id, session.noted, session.brought
+    wanted = document_id, session.noted, session.received
     terms = Create, REGION, KEPT_MS, PARTITIONS
     return core.read_live(*terms, database, mask.to_bytes(16, "big"), now_ms, wanted)
 
 
 def entry_of(create, now_ms, region=REGION):
-    return shown(create, region=region, now_ms=now_ms, retention_ms=KEPT_MS, clock_skew_ms=0)
+    return live_entry(create, region=region, now_ms=now_ms, retention_ms=KEPT_MS, clock_skew_ms=0)
 
 
 @given(
@@ -82,7 +82,7 @@ def test_a_read_returns_the_document_and_updates_the_session_like_python(
     create = Create(b"text", created_ms, expires_ms, sha256(b"text").digest(), b"f" * 16)
     write(database, {record_key(stored_id): encode(stored_id, Record(create))})
     other = entry_of(Create(b"", created_ms, 0, bytes(32)), now_ms)
-    deleted = gone(None, region=b"ab", now_ms=now_ms, clock_skew_ms=1)
+    deleted = deleted_entry(None, region=b"ab", now_ms=now_ms, clock_skew_ms=1)
     same = entry_of(create, max(0, now_ms + earlier_ms), earlier_region)
     session = Session()
     for other_id, is_deleted in others:
@@ -94,7 +94,7 @@ def test_a_read_returns_the_document_and_updates_the_session_like_python(
         session = Session(session.rows)
     found = read_live(database, document_id, now_ms, mask, session)
     noted = core.note_shown(
-        REGION, KEPT_MS, document_id, create, session.noted, session.brought, now_ms
+        REGION, KEPT_MS, document_id, create, session.noted, session.received, now_ms
     )
     if earlier in ("other", "deleted"):
         assert (found, noted) == (None, None)
@@ -118,7 +118,7 @@ def test_a_document_expires_at_its_exact_millisecond(database, now_ms, is_live):
 def test_the_core_accepts_exactly_the_tokens_that_python_accepts(ids, random):
     session = Session()
     for document_id in ids:
-        session.note(document_id, gone(None, region=b"ab", now_ms=1, clock_skew_ms=1))
+        session.note(document_id, deleted_entry(None, region=b"ab", now_ms=1, clock_skew_ms=1))
     token, native = TOKENS.write(session), NATIVE_TOKENS._native
     assert native.read(token) == session.rows
     assert native.read(Tokens(b"another secret").write(session)) is None

@@ -23,10 +23,11 @@ from docservice.service import Service
 from kvnode import native
 from kvnode.admin.metrics.requests import CoordinatorMetrics
 from kvnode.capacity.capacity import Capacity
-from kvnode.codec import encode
+from kvnode.codec import encode, header_of
 from kvnode.security.tokens import Grant, Scope, Signer, Verifier
 from kvnode.storage.keys import record_key
 from kvnode.system import SystemEntropy
+from kvnode.topology.ids import partition_of
 from kvnode.topology.settings import (
     ClusterSettings,
     DocumentSettings,
@@ -335,6 +336,8 @@ class OwnDisk:
         self._written = {}
         #: Whether this process may answer without asking others.
         self.answers = True
+        #: Whether a peer confirms this process's records, for reads at R=2.
+        self.confirms = True
 
     def database(self):
         """The database with all records, unless a test has changed how the store reads."""
@@ -350,6 +353,13 @@ class OwnDisk:
     def may_answer(self, partition):
         assert 0 <= partition < self.partitions
         return self.answers
+
+    def confirm(self, partition, document_id, header, options, deadline_s, done):
+        assert (options.quorum, options.each_region) == (2, False)
+        assert partition == partition_of(document_id, self.partitions)
+        assert header == header_of(encode(document_id, self._store.records[document_id]))
+        assert deadline_s > 0
+        asyncio.get_running_loop().call_soon(done, None if self.confirms else options)
 
 
 @asynccontextmanager

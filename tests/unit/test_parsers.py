@@ -20,7 +20,7 @@ from crc32c import crc32c
 
 from docservice.http.headers import consistency_in
 from docservice.http.server.messages import RequestRefused
-from docservice.session import InvalidToken, Session, Tokens, gone, shown
+from docservice.session import InvalidToken, Session, Tokens, deleted_entry, live_entry
 from kvnode.codec import decode, encode
 from kvnode.config.clusterfile import read_cluster_file
 from kvnode.errors import CannotStart, ConfigError, CorruptBlock, CorruptRecord, UnsupportedFormat
@@ -110,16 +110,16 @@ def sessions():
     session = Session()
     tokens = [token_of(session)]
     for number in range(3):
-        known = shown(CREATE, region=b"aa", now_ms=9, retention_ms=5, clock_skew_ms=5)
+        known = live_entry(CREATE, region=b"aa", now_ms=9, retention_ms=5, clock_skew_ms=5)
         session.note(bytes([number]) * 16, known)
-        session.note(ID, gone(RECORDS[2], region=b"aa", now_ms=9, clock_skew_ms=5))
+        session.note(ID, deleted_entry(RECORDS[2], region=b"aa", now_ms=9, clock_skew_ms=5))
         tokens.append(token_of(session))
     return [*tokens, b",".join(tokens)]
 
 
 def read_rows(rows):
     session = TOKENS.read(TOKENS.write(Session(rows)))
-    session.add(session)
+    session.merge(session)
     return session.known(ID), TOKENS.write(session)
 
 

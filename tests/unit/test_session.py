@@ -20,10 +20,10 @@ from docservice.session import (
     Session,
     SessionEntry,
     Tokens,
+    deleted_entry,
     join,
+    live_entry,
 )
-from docservice.session import gone as gone_in
-from docservice.session import shown as shown_in
 from kvnode.record import NEVER_MS, Create, Record, Tombstone, merge, region_tag
 
 SECRET = bytes(range(32))
@@ -77,9 +77,9 @@ def session_of(notes):
 
 #: What a client knows that was shown a document, or its deletion.
 shown = partial(
-    shown_in, region=REGION, now_ms=90, retention_ms=RETENTION_MS, clock_skew_ms=SKEW_MS
+    live_entry, region=REGION, now_ms=90, retention_ms=RETENTION_MS, clock_skew_ms=SKEW_MS
 )
-gone = partial(gone_in, region=REGION, now_ms=90, clock_skew_ms=SKEW_MS)
+gone = partial(deleted_entry, region=REGION, now_ms=90, clock_skew_ms=SKEW_MS)
 
 
 def knowledge(record, now_ms=90):
@@ -103,7 +103,7 @@ def test_what_was_shown_is_no_older_than_any_part_of_it(seen):
         for record in order:
             known = join(known, knowledge(record))
         assert known.deleted == (merged.tombstone is not None)
-        assert not known.is_beyond(merged)
+        assert not known.is_newer_than(merged)
 
 
 @given(records, records)
@@ -113,9 +113,9 @@ def test_a_replica_is_behind_what_it_would_learn_from(seen, held):
     if known.deleted:
         assert held.create is None or known.forbids(held.create)
         return
-    assert known.is_beyond(None)
+    assert known.is_newer_than(None)
     before = (seen.create.created_at_ms, seen.create.checksum)
-    assert known.is_beyond(held) == (
+    assert known.is_newer_than(held) == (
         held.tombstone is None
         and held.create is not None
         and (held.create.created_at_ms, held.create.checksum) > before
@@ -126,7 +126,7 @@ def test_a_replica_is_behind_what_it_would_learn_from(seen, held):
 def test_who_has_seen_two_states_is_shown_nothing_older_than_either(bodies):
     one, other, held = [Record(created(*body)) for body in bodies]
     known = [knowledge(one), knowledge(other)]
-    assert join(*known).is_beyond(held) == any(each.is_beyond(held) for each in known)
+    assert join(*known).is_newer_than(held) == any(each.is_newer_than(held) for each in known)
 
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
@@ -157,7 +157,7 @@ def test_of_two_bodies_of_one_moment_the_one_that_replicas_keep_stays(created_ms
         for record, now_ms in zip(shown_in_turn, seen_ms, strict=True):
             client.note(bytes(16), knowledge(record, now_ms))
         known = client.known(bytes(16))
-        assert [known.is_beyond(each) for each in (one, other)] == [one != kept, other != kept]
+        assert [known.is_newer_than(each) for each in (one, other)] == [one != kept, other != kept]
 
 
 @pytest.mark.parametrize(("created_ms", "is_old"), [(10, True), (120, True), (121, False)])

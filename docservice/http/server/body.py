@@ -56,6 +56,12 @@ class Body:
         self.is_complete = True
         self._flow.release_body()
 
+    def finish_with(self, rest: bytes) -> None:
+        """Add the last part, and pass the body to a waiting reader at once."""
+        self._buffer += rest
+        self.finish()
+        self.hand_over()
+
     def hand_over(self) -> None:
         """Pass a complete body to a waiting reader. To be called once the parser has returned."""
         if self._waiting is not None:

@@ -84,7 +84,6 @@ class Connection(Flow):
         self._shared = shared
         self._messages: deque[Request] = deque()
         self._parser = Parser(shared.grammar, self, self._messages, PIPELINED_MAX)
-        self._parse_head = shared.grammar.parse_head
         self._phase = _IDLE
         self._since_s = shared.now_s
         #: The body that is still arriving, which belongs to the last parsed request.
@@ -126,13 +125,27 @@ class Connection(Flow):
         """Take requests. ``data`` is empty after a pause, when the parser has kept some."""
         if self._closing:
             return
-        parsed = None
-        if self._phase is _IDLE and self._parser.is_between and not self._messages:
-            parsed = self._parse_head(data, 0)
-            if parsed is not None and not parsed[1] and not parsed[2]:
-                # Nearly all input is one complete request on an idle connection. It needs no queue.
-                self._start(parsed[0], False)
-                return
+        # Nearly all input is one complete request on an idle connection, or only its head, or the
+        # rest of its body. These cases need no queue.
+        parser, parsed = self._parser, None
+        if self._phase is _IDLE and parser.is_between and not self._messages:
+            parse_head = parser.parse_head
+            parsed = parse_head(data, 0)
+            if parsed is not None:
+                request, surplus, missing = parsed
+                if not surplus and not missing:
+                    self._start(request, False)
+                    return
+                if missing and not request.body:
+                    self._arriving = parser.expect_body(request, missing)
+                    self._arriving_since_s = self._shared.now_s
+                    self._start(request, True)
+                    return
+        elif self._arriving is not None and 0 < len(data) == parser.missing and not self._messages:
+            body, self._arriving = self._arriving, None
+            parser.end_body()
+            body.finish_with(data)
+            return
         self._enqueue(data, parsed)
 
     def _enqueue(self, data: bytes, first: Parsed | None) -> None:
@@ -267,15 +280,19 @@ class Connection(Flow):
         elif self._closing or shared.draining:
             self._end()
 
-    def _start(self, request: Request, is_queued: bool) -> None:
-        """Pass a request to the application."""
+    def _start(self, request: Request, is_buffered: bool) -> None:
+        """Pass a request to the application.
+
+        Args:
+            is_buffered: Whether the request was queued, or its body is still arriving.
+        """
         self.request = request
         shared = self._shared
         outcome: Outcome[Response]
         if shared.closes_after_response:
             shared.note_lingering(self.address())
             end = b""
-        elif is_queued or request.should_close or request.version != "1.1":
+        elif is_buffered or request.should_close or request.version != "1.1":
             end = b""
         else:
             # The connection simply stays idle afterwards, so the response may come as bytes.

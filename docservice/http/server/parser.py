@@ -95,7 +95,7 @@ class Parser:
     """
 
     def __init__(self, grammar: Grammar, flow: Flow, requests: deque[Request], room: int) -> None:
-        self._header_names, self._parse_head = grammar.header_names, grammar.parse_head
+        self._header_names, self.parse_head = grammar.header_names, grammar.parse_head
         self._flow = flow
         self._requests = requests
         self._room = room
@@ -108,8 +108,8 @@ class Parser:
         self.headers: Headers = {}
         #: Input that is waiting by rule 2.
         self._kept = b""
-        #: How many bytes the body lacks, if the native core has parsed its head.
-        self._missing = 0
+        #: How many bytes the body lacks, if the native core has parsed its head; otherwise 0.
+        self.missing = 0
         self._target = b""
         self._line_count = 0
         self._own_fields: Headers = {}
@@ -133,33 +133,42 @@ class Parser:
             data, self._kept = self._kept + data, b""
         at = 0 if first is None else len(data) - self._take(*first)
         while at < len(data):
-            if self._missing:
+            if self.missing:
                 at = self._feed_body(data, at)
             elif len(self._requests) >= self._room and self.body is None:
                 self._kept = data[at:]
                 return
-            elif self.is_between and (parsed := self._parse_head(data, at)):
+            elif self.is_between and (parsed := self.parse_head(data, at)):
                 at = len(data) - self._take(*parsed)
             else:
                 data, at = self._feed_llhttp(data, at)
+
+    def expect_body(self, request: Request, length: int) -> Body:
+        """Treat the next ``length`` bytes as the body of a request that the core has parsed."""
+        request.body = self.body = body = Body(self._flow, length)
+        self.missing, self.is_between = length, False
+        return body
+
+    def end_body(self) -> None:
+        """Expect the next request, because the caller has received the rest of the body itself."""
+        self.body, self.missing, self.is_between = None, 0, True
 
     def _take(self, request: Request, surplus: int, missing: int) -> int:
         """Queue a request that the core has parsed. Returns ``surplus``."""
         if missing:
             arrived = request.body
             assert isinstance(arrived, bytes)
-            request.body = self.body = body = Body(self._flow, len(arrived) + missing)
-            self._missing, self.is_between = missing, False
-            body.add(arrived)
+            self.expect_body(request, len(arrived) + missing).add(arrived)
+            self.missing = missing
         self._requests.append(request)
         return surplus
 
     def _feed_body(self, data: bytes, at: int) -> int:
         """Add input to the body after a head that the core has parsed. Returns the next offset."""
-        part = data[at : at + self._missing]
-        self._missing -= len(part)
+        part = data[at : at + self.missing]
+        self.missing -= len(part)
         self.on_body(part)
-        if not self._missing:
+        if not self.missing:
             self.on_message_complete()
         return at + len(part)
 

@@ -1,0 +1,108 @@
+"""``Confirmation`` is the first step of a read at R=2 whose caller already has the local record.
+
+Nearly always the nearest peer has the same record. It then only confirms the header, and the caller
+can send the response that it has prepared, without a ``Read``, a coroutine or a decoded record.
+
+Rules
+-----
+1. The request is the FETCH that a ``Read`` would send first, so peers of every release understand
+   it. Equal headers mean equal records (``kvnode.codec``). Two replicas then have the record on
+   disk, and no read repair is needed.
+2. In every other case the caller starts an ordinary read: if the peer has another record, fails,
+   or is slower than usual, or if the partition is moving. That read takes the request over
+   (``Read.resume``), so the attempt costs neither a round trip nor a part of the deadline.
+"""
+
+from contextvars import copy_context
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvnode.coordinator.context import RequestContext
+from kvnode.rpc.connection import OnOutcome, Outcome
+from kvnode.rpc.operations import FetchResult, Op
+from kvnode.store import OnConfirmed, ReadOptions
+from kvnode.topology.ids import PartitionId
+
+#: Looked up once, because that takes Python 3.11 ten times as long as reading a global.
+_FETCH: Final = Op.FETCH
+_SAME: Final = [FetchResult.SAME.value, None]
+
+
+class Confirmation:
+    """Asks the nearest peer whether it has the same record. The request is sent at once.
+
+    ``kvnode.store.OwnDisk.confirm`` describes the arguments.
+    """
+
+    __slots__ = (
+        "_context",
+        "_done",
+        "_hedge_number",
+        "_options",
+        "_partition",
+        "_reader",
+        "_sent_s",
+        "_variables",
+        "deadline_s",
+        "header",
+        "outcome",
+        "request_deadline_s",
+        "target",
+    )
+
+    def __init__(
+        self,
+        context: RequestContext,
+        partition: PartitionId,
+        document_id: bytes,
+        header: bytes,
+        options: ReadOptions,
+        deadline_s: float,
+        done: OnConfirmed,
+    ) -> None:
+        self._context, self._partition = context, partition
+        self._options, self._done = options, done
+        # Connections and timers call back in their own context, which may have a request's span.
+        self._variables = copy_context()
+        #: The callback of the read that has taken the request over.
+        self._reader: OnOutcome | None = None
+        self.header, self.request_deadline_s = header, deadline_s
+        #: The peer's response, or None while it is outstanding.
+        self.outcome: Outcome | None = None
+        # The plan starts with this node, which may be the only one in its region.
+        targets = context.placement.read_plan(partition, sloppy=options.sloppy)
+        if len(targets) == 1:
+            context.loop.call_soon(done, options)
+            return
+        self.target = targets[1]
+        node = self.target.node
+        self._sent_s = context.clock.monotonic_s()
+        context.peers.request(node, _FETCH, deadline_s, [document_id, header], 0, self._on_outcome)
+        #: When to hedge (``kvnode.rpc.timers.Expiring``).
+        self.deadline_s = self._sent_s + context.latencies.usual_s(node)
+        self._hedge_number = context.hedge_sweep.add(self)
+
+    def expire(self) -> None:
+        """Have the caller start an ordinary read, which takes this request over."""
+        self._variables.run(self._done, replace(self._options, started=self))
+
+    def forward(self, reader: OnOutcome) -> None:
+        """Pass the peer's response to ``reader``: now if it has arrived, and otherwise later."""
+        if self.outcome is None:
+            self._reader = reader
+        else:
+            reader(self.outcome)
+
+    def _on_outcome(self, outcome: Outcome) -> None:
+        context, self.outcome = self._context, outcome
+        if isinstance(outcome, list) or outcome.code == "timeout":
+            context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_s)
+        if context.hedge_sweep.pop(self._hedge_number) is None:
+            # The caller has stopped waiting for a confirmation.
+            if self._reader is not None:
+                self._reader(outcome)
+        elif outcome == _SAME and not context.placement.ring.extra_acks(self._partition):
+            self._variables.run(self._done, None)
+        else:
+            self.expire()

@@ -1,0 +1,53 @@
+"""Whole clusters keep their promises when reads at R=2 start with a confirmation.
+
+In a node, the HTTP adapter starts a confirmation after the native core has read the local record.
+Simulated nodes have neither, so these tests take the same steps in front of the coordinator.
+"""
+
+from collections import Counter
+
+import pytest
+
+from kvnode.codec import header_of
+from kvnode.coordinator.coordinator import Coordinator
+from kvnode.store import Fetched
+from kvnode.topology.ids import partition_of
+from kvnode.work import await_callback
+from tests.simulation.histories import random_history, random_layouts, random_sessions
+from tests.simulation.run import each_seed
+
+
+@pytest.fixture
+def outcomes(monkeypatch):
+    """Make coordinators confirm first, and count how that ends."""
+    counts, ordinary_read = Counter(), Coordinator.read
+
+    async def read(self, document_id, options, deadline_s):
+        _, held = self._look_up_locally(document_id)
+        if (
+            held is None
+            or held[0].tombstone is not None
+            or (options.quorum, options.each_region) != (2, False)
+            or not (options.seen is None or options.seen.is_in(held[0]))
+        ):
+            return await ordinary_read(self, document_id, options, deadline_s)
+        partition = partition_of(document_id, self.context.placement.ring.partitions)
+        arguments = partition, document_id, header_of(held[1]), options, deadline_s
+        retry = await await_callback(lambda done: self.confirm(*arguments, done))
+        counts["confirmed" if retry is None else "resumed"] += 1
+        if retry is None:
+            return Fetched(held[0], 2, 2, self.copies)
+        return await ordinary_read(self, document_id, retry, deadline_s)
+
+    monkeypatch.setattr(Coordinator, "read", read)
+    return counts
+
+
+@pytest.mark.parametrize(
+    "history",
+    [random_history, random_sessions, pytest.param(random_layouts, marks=pytest.mark.long)],
+)
+@each_seed(2)
+def test_confirmed_reads_keep_all_invariants(history, seed, outcomes):
+    history(seed)
+    assert outcomes["confirmed"]

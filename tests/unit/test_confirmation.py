@@ -1,0 +1,97 @@
+"""A read at R=2 that starts with a confirmation behaves exactly like an ordinary one."""
+
+from itertools import product
+from unittest.mock import Mock
+
+import pytest
+
+from kvnode.codec import encode, header_of
+from kvnode.errors import Unavailable
+from kvnode.store import Fetched, ReadOptions
+from kvnode.topology.ring import Target
+from kvnode.work import await_callback
+from tests.support.owners import Fate, virtually
+from tests.unit.test_coordinator import A1, A2, A3, DEADLINE_S, DELETED, FIRST, LIVE, Region
+
+OPTIONS = ReadOptions(2, sloppy=False)
+
+
+async def confirm(region, deadline_s):
+    """Return None if the local record, LIVE, is confirmed, and otherwise the options for a read."""
+    arguments = 0, region.id, header_of(encode(region.id, LIVE)), OPTIONS, deadline_s
+    return await await_callback(lambda done: region.coordinator.confirm(*arguments, done))
+
+
+async def observe(held, fates, *, confirms_first):
+    """Return a read's result, its duration, its messages, and what the owners have afterwards."""
+    region = Region(A1)
+    await region.hold(LIVE, *held)
+    region.wire.fates |= dict(zip((A2, A3), fates, strict=True))
+    region.placement.refresh()
+    started_s = region.clock.monotonic_s()
+    deadline_s = started_s + DEADLINE_S
+    try:
+        options = await confirm(region, deadline_s) if confirms_first else OPTIONS
+        if options is None:
+            result = Fetched(LIVE, 2, 2, 3)
+        else:
+            result = await region.coordinator.read(region.id, options, deadline_s)
+    except Unavailable as error:
+        result = type(error), error.acked
+    took_s = region.clock.monotonic_s() - started_s
+    await region.settled()
+    stored = [region.nodes[node].stored(region.id) for node in (A1, A2, A3)]
+    context = region.context
+    return result, round(took_s, 4), region.wire.sent, stored, context.counts
+
+
+@pytest.mark.parametrize("held", [*product([LIVE, None, DELETED, FIRST], [LIVE, None])])
+@virtually
+async def test_result_duration_messages_and_repairs_equal_those_of_an_ordinary_read(held):
+    for fates in product(Fate, repeat=2):
+        expected = await observe(held, fates, confirms_first=False)
+        assert await observe(held, fates, confirms_first=True) == expected, fates
+
+
+@virtually
+async def test_a_response_is_not_reused_after_the_local_record_has_changed():
+    region = Region(A1)
+    await region.hold(LIVE, LIVE, None)
+    region.wire.fates[A2] = Fate.HANGS
+    deadline_s = region.clock.monotonic_s() + DEADLINE_S
+    options = await confirm(region, deadline_s)
+    region.wire.fates[A2] = Fate.ANSWERS
+    await region.hold(DELETED, None, None)
+    # The peer now confirms the header of LIVE, which must not count as a second tombstone.
+    options.started._on_outcome([1, None])
+    assert (await region.coordinator.read(region.id, options, deadline_s)).record == DELETED
+    assert len(region.having(DELETED)) >= 2
+
+
+@virtually
+async def test_a_read_with_an_earlier_deadline_does_not_wait_for_the_confirmation():
+    region = Region(A1)
+    await region.hold(LIVE, LIVE, LIVE)
+    region.wire.fates |= dict.fromkeys((A2, A3), Fate.HANGS)
+    started_s = region.clock.monotonic_s()
+    options = await confirm(region, started_s + DEADLINE_S)
+    with pytest.raises(Unavailable):
+        await region.coordinator.read(region.id, options, started_s + DEADLINE_S / 2)
+    assert region.clock.monotonic_s() - started_s < 0.6 * DEADLINE_S
+
+
+@virtually
+async def test_a_node_without_peers_falls_back_to_an_ordinary_read():
+    region = Region(A1)
+    region.placement.read_plan = lambda *_, **__: (Target(A1),)
+    assert await confirm(region, region.clock.monotonic_s() + DEADLINE_S) == OPTIONS
+
+
+@virtually
+async def test_a_moving_partition_is_never_confirmed():
+    """Such a read must first store its result on the future owners too."""
+    region = Region(A1)
+    await region.hold(LIVE, LIVE, LIVE)
+    assert await confirm(region, region.clock.monotonic_s() + DEADLINE_S) is None
+    region.placement.ring = Mock(wraps=region.placement.ring, extra_acks=lambda _: 1)
+    assert await confirm(region, region.clock.monotonic_s() + DEADLINE_S) is not None

@@ -141,6 +141,8 @@ _SHORT_HELP_CHARS: Final = 1_000
 
 
 class _Sections(TyperGroup):
+    """A command group whose help page has sections."""
+
     def format_commands(self, _: object, formatter: Any) -> None:  # noqa: ANN401 (of click)
         """List the commands by section with their full first sentence, which typer truncates."""
         sections: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)

@@ -46,6 +46,8 @@ _CONTEXTS_ATTRIBUTE: Final = "keys"
 
 
 class _TLSContexts(NamedTuple):
+    """The TLS contexts with which an operator connects to a node."""
+
     #: For the operations listener.
     operations: ssl.SSLContext
     #: For the HTTP API. It is the same context, unless the operator supplied a certificate.

@@ -31,7 +31,7 @@ from kvnode.views.traces import TracesView
 readiness = get("/readyz", Readiness)
 #: The hints that the node holds for other nodes.
 hints = get("/admin/hints", HintsView)
-#: The owners of each partition.
+#: The replicas of each partition.
 ring = get("/admin/ring", RingView)
 #: The node's view of every region's layout.
 layout = get("/admin/layout", LayoutView)

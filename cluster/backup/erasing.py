@@ -77,6 +77,7 @@ class _Erasure:
         self.removed = 0
 
     def plan(self) -> None:
+        """Find the files that hold obsolete content, without changing any."""
         pending = [*dropwhile(lambda layer: layer.erasure_applied, self._layers)]
         changed = {part.index.name for layer in pending for part in layer.parts}
         new = Backup(self._storage, replace(self._manifest, layers=pending))

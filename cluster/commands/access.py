@@ -26,11 +26,7 @@ from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandE
 from docservice.client import Options, Retrying
 from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
-from docservice.client.wire import (
-    Answer,
-    Operation,
-    single_request,
-)
+from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_ROOT
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
@@ -114,7 +110,11 @@ class DocumentInvocation(Invocation):
         tenant: TenantOption = "",
         retry_for_s: Annotated[
             float,
-            typer.Option("--patience", help="Seconds to keep retrying after temporary errors."),
+            typer.Option(
+                "--patience",
+                metavar="SECONDS",
+                help="Seconds to keep retrying after temporary errors.",
+            ),
         ] = 10.0,
     ) -> None:
         super().__init__(var, output)

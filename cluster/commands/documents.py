@@ -162,6 +162,7 @@ def parse_acks(response: Answer) -> dict[str, int]:
 
 
 def describe_acks(response: Answer) -> str:
+    """Return a phrase that states how many replicas acknowledged a write."""
     acks = parse_acks(response)
     text = f"{acks['acknowledged']} of {acks['copies']} replicas had it on disk"
     text += f" ({acks['required']} required)"

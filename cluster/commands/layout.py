@@ -278,6 +278,7 @@ def _common_region(nodes: list[NodeSettings]) -> str:
 
 
 def check_region(settings: ClusterSettings, region: str) -> str:
+    """Return the region's name. Raises UsageError if the cluster has no such region."""
     if region not in settings.region_names:
         known = ", ".join(settings.region_names)
         raise UsageError(f"unknown region {region}. The cluster has these regions: {known}.")

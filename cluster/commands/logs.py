@@ -117,18 +117,18 @@ def _poll_events(
     responses = fanout.map_in_threads(lambda node: fanout.try_request(node, fetch), nodes)
     if not last and all(isinstance(response, NoResponse) for response in responses):
         raise unreachable_error(nodes)
-    for name, told in zip([node.id for node in nodes], responses, strict=True):
-        if isinstance(told, NoResponse):
+    for name, response in zip([node.id for node in nodes], responses, strict=True):
+        if isinstance(response, NoResponse):
             if name not in unreachable:
                 unreachable[name] = None
-                print_stderr(f"{name} does not respond ({told})")
+                print_stderr(f"{name} does not respond ({response})")
             continue
         if name in unreachable:
             del unreachable[name]
             print_stderr(f"{name} is back")
-        if told:
-            last[name] = told[-1].id
-        new_events[name] = [entry.line for entry in told]
+        if response:
+            last[name] = response[-1].id
+        new_events[name] = [entry.line for entry in response]
     return new_events
 
 

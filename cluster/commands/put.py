@@ -24,9 +24,7 @@ from cluster.loading.files import STANDARD_INPUT, SourceError, find_sources, rea
 from cluster.loading.formats import InputFormat, InputOptions
 from cluster.terminal import print_stderr
 from docservice.client.errors import InvalidHeader
-from docservice.client.wire import (
-    creating,
-)
+from docservice.client.wire import creating
 from kvnode.errors import ConfigError
 from kvnode.record import V1_CONTENT_BYTES_MAX
 

@@ -78,7 +78,10 @@ def restore(
         ),
     ] = False,
     retry_for_s: Annotated[
-        float, typer.Option("--patience", help="Seconds without progress before giving up.")
+        float,
+        typer.Option(
+            "--patience", metavar="SECONDS", help="Seconds without progress before giving up."
+        ),
     ] = 60.0,
 ) -> None:
     """Restore a backup into a cluster of any size.

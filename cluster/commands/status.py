@@ -206,18 +206,18 @@ def _node_table(
 
     def status_cell(show: Callable[[list[NodeStatus]], str]) -> Callable[[Sequence[NodeView]], str]:
 
-        def cell(its: Sequence[NodeView]) -> str:
-            answers = [view.status for view in its if view.status]
-            return show(answers) if answers else "-"
+        def cell(group: Sequence[NodeView]) -> str:
+            statuses = [view.status for view in group if view.status]
+            return show(statuses) if statuses else "-"
 
         return cell
 
     def single_node_cell(show: Callable[[NodeView], str]) -> Callable[[Sequence[NodeView]], str]:
         return lambda group: show(group[0]) if len(group) == 1 else ""
 
-    def up(its: Sequence[NodeView]) -> str:
-        ages_s = [view.process.age_s() for view in its if view.process]
-        return duration(min(ages_s)) if ages_s else placeholder * (len(its) == 1)
+    def up(group: Sequence[NodeView]) -> str:
+        ages_s = [view.process.age_s() for view in group if view.process]
+        return duration(min(ages_s)) if ages_s else placeholder * (len(group) == 1)
 
     return node_table(
         views,
@@ -235,7 +235,7 @@ def _node_table(
             "ring": single_node_cell(_ring_cell),
             "hints": status_cell(
                 lambda statuses: (
-                    f"{sum(hints.count for o in statuses for hints in o.hints.values()):,}"
+                    f"{sum(hints.count for node in statuses for hints in node.hints.values()):,}"
                 )
             ),
             "disk free": status_cell(

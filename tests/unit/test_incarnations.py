@@ -109,7 +109,7 @@ class DisksThatAreLost(RuleBasedStateMachine):
     @rule(teller=peers)
     def tell_each_other(self, teller):
         listener = self.peers[PEERS[1 - PEERS.index(teller)]]
-        for node, remembered in Incarnations(self.peers[teller].engine).told():
+        for node, remembered in Incarnations(self.peers[teller].engine).newest_known():
             assert node == NODE
             Incarnations(listener.engine).store_reported(node, remembered)
         listener.loop.run_all()

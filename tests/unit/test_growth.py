@@ -61,7 +61,7 @@ def var(idle, monkeypatch):
 
 def test_a_member_whose_disk_is_missing_gets_no_empty_one(var):
     """It is down because its disk is not mounted; only ``replace`` may give it another."""
-    with pytest.raises(CommandError, match="a2 is a member of region a already"):
+    with pytest.raises(CommandError, match="a2 is already a member of region a"):
         members.add_local_nodes(var, [HostSpec("a2", "")], Console())
 
 

@@ -205,8 +205,8 @@ copies = 3                          | line 1: the top level has an unknown key c
 gossip = 5                          | gossip must be a table, not 5
 [http]/cors_origins = ["*", "x"]    | http.cors_origins[1] must be an origin as browsers send it
 [http]/trusted_proxies = ["x"]      | http.trusted_proxies has "x"; write an address or a network
-[[node]]                            | node cannot be set here, it comes from NODES
-cluster_id = "x"                    | cluster_id cannot be set here, it comes from the cluster fil
+[[node]]                            | node cannot be set here, because it comes from NODES
+cluster_id = "x"                    | cluster_id cannot be set here, because it comes from the clu
 [gossip                             | line 1: is not valid TOML: Expected ']'
 [storage]/fsync = “os”              | line 2: is not valid TOML: Invalid value; replace the left do
 """
@@ -313,7 +313,7 @@ def test_every_loopback_address_is_taken_and_has_ports_of_its_own(tmp_path, host
     ("arguments", "complaint"),
     [
         ({"nodes": 0}, "NODES=0: a region has 1 to 1000 nodes."),
-        ({"nodes": 334, "regions": 3}, "NODES=334: a region has 1 to 333 nodes, for"),
+        ({"nodes": 334, "regions": 3}, "NODES=334: a region has 1 to 333 nodes, because"),
         ({"regions": 0}, "REGIONS=0: a cluster has 1 to 8 regions."),
         ({"regions": 9}, "REGIONS=9: a cluster has 1 to 8 regions."),
         ({"port_base": 63_433}, "PORT_BASE=63433: 1 x 3 nodes need a port base from 1 to 63432."),

@@ -432,7 +432,7 @@ class DocumentService:
         started_s = self._clock.monotonic_s()
         wanted = document_id, session.noted, session.received
         live = self._read_live(database, self.mask, self._wall_ms(), wanted)
-        if live is None or not own.may_answer(live[0]):
+        if live is None or not own.can_read_locally(live[0]):
             return None
         _, create, session.noted = live
         if self._local_reads is not None:

@@ -247,7 +247,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             checks=partial(check, node),
             routes=routes(node, given.settings),
             home=home,
-            drain=node.background.draining.leave,
+            drain=node.background.drain.mark_stopping,
             stop=node.request_stop,
             jobs=node.jobs,
             pages=lambda operators: (
@@ -257,7 +257,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             counts=calls,
             own=node.coordinator,
         ) as data:
-            draining = node.background.draining
+            draining = node.background.drain
             draining.requests = lambda: (int(process.traffic().requests), data.in_flight)
             draining.clients = data.staying
             data.shed_clients_while(lambda: draining.stage is not DrainState.SERVING)

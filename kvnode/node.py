@@ -45,21 +45,21 @@ from kvnode.rpc.timers import Coalescing
 from kvnode.rpc.transport import Transport
 from kvnode.security.certificates import CHECK_INTERVAL_S, Certificates
 from kvnode.security.tokens import Signer
-from kvnode.services.access import AccessNews
-from kvnode.services.background import Background, budget_of
+from kvnode.services.access import AccessSync
+from kvnode.services.background import BackgroundServices, create_budget
 from kvnode.services.context import ServiceContext
 from kvnode.services.jobs import Jobs
 from kvnode.services.layout.changes import LayoutChanges
-from kvnode.services.layout.phases import Layouts
+from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.services.membership.checkin import LEASE_SHARE, CheckIn
 from kvnode.services.membership.clocks import ClockWatch
 from kvnode.services.membership.dismissal import Dismissal
 from kvnode.services.membership.gossip import Gossip
-from kvnode.services.membership.neighbours import MayRest
+from kvnode.services.membership.neighbours import LazyDialPolicy
 from kvnode.services.membership.upgrade import Upgrade
 from kvnode.services.regions.links import RegionLinks
 from kvnode.services.regions.reachability import Reachability
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.services.runner import Periodic, Runner
 from kvnode.services.service import Service
@@ -75,7 +75,7 @@ from kvnode.tracing import Tracer
 #: has just started must be able to serve a request that needs all replicas.
 CONNECT_GRACE_S: Final = 2.0
 #: How long a node that stops goes on delivering hints.
-HAND_ON_S: Final = 2.0
+HINT_FLUSH_S: Final = 2.0
 DISK_INTERVAL_S: Final = 1.0
 DISMISSAL_INTERVAL_S: Final = 0.5
 #: How often the order in which replicas are read is adapted to the measured latencies.
@@ -130,10 +130,10 @@ class Node:
         self.disk = disk
         self._runner = Runner(clock, entropy, coalescing)
         # A conflict loses a body, so some are logged even if no documents are.
-        self._conflicts_told = Sampler(max(1, settings.log.documents_per_s))
+        self._conflict_log_sampler = Sampler(max(1, settings.log.documents_per_s))
         #: Whether all peers were connected at the same time once. After that, a peer without a
         #: connection is down; before, it may only be late.
-        self.met_peers = False
+        self.has_reached_all_peers = False
         self._services: asyncio.Task[None] | None = None
         self._started_s = -inf
 
@@ -158,7 +158,7 @@ class Node:
         return [node for node in self.rings.nodes if node != self.own.node_id]
 
     @property
-    def up_s(self) -> float:
+    def uptime_s(self) -> float:
         return self.clock.monotonic_s() - self._started_s
 
     async def start(self) -> None:
@@ -174,18 +174,18 @@ class Node:
         restore_layouts(self._engine, self.rings)
         # Entries expire later, once the clock has been checked.
         self.access.restore(0)
-        self._compose(identity, incarnation_id)
+        self._build_components(identity, incarnation_id)
         if not self.replica.restore():
             self.log.warning("trees.rebuilt", reason="they don't match their stored total")
             await self.replica.rebuild_trees()
-        self.background.ledger.review()
+        self.background.ledger.layout_changed()
         self.replica.incarnations.detect_copy(
             self.disk.place(), self.clock.wall_ms(), identity.incarnation
         )
         gone = self.replica.region_states.gone
         self.replica.outbox.restore(is_new=identity.incarnation == 1, gone=gone)
-        await self._fence_replacement()
-        self.dismissal.review()
+        await self._fence_if_database_replaced()
+        self.dismissal.check_replaced()
         self._started_s = self.clock.monotonic_s()
         await self.transport.listen(self.listen, self.own.rpc_port)
         self.transport.dial_all()
@@ -197,7 +197,7 @@ class Node:
             self.layout_changes,
             *self.background.services(),
             Periodic("disk", DISK_INTERVAL_S, self._check_disk),
-            Periodic("dismissal", DISMISSAL_INTERVAL_S, self.dismissal.look),
+            Periodic("dismissal", DISMISSAL_INTERVAL_S, self.dismissal.exit_if_dismissed),
             Periodic("placement", PLACEMENT_INTERVAL_S, self.placement.refresh),
         ]
         if self.certificates is not None:
@@ -210,7 +210,7 @@ class Node:
         )
         if self._release:
             # A client's token may have been revoked while this node was down.
-            await self.access_news.caught_up(CONNECT_GRACE_S)
+            await self.access_sync.wait_until_synced(CONNECT_GRACE_S)
         self.log.info("node.started", incarnation=identity.incarnation)
 
     async def run(self) -> None:
@@ -226,7 +226,9 @@ class Node:
         self.request_stop()
         if self._services is not None:
             await asyncio.gather(self._services, return_exceptions=True)
-            await self.background.hand_on(HAND_ON_S, self.peers if self.dismissal.reason else [])
+            await self.background.flush_hints(
+                HINT_FLUSH_S, self.peers if self.dismissal.reason else []
+            )
             await self._requests.close()
             await self.transport.close()
         await self._engine.close()
@@ -243,7 +245,7 @@ class Node:
         await durable
         return identity
 
-    async def _fence_replacement(self) -> None:
+    async def _fence_if_database_replaced(self) -> None:
         replaced = take_replaced(self._engine)
         if replaced is None:
             return
@@ -252,7 +254,7 @@ class Node:
         await self.replica.durable()
         self.log.warning("node.fenced", reason=f"its database is new: {replaced.reason}")
 
-    def _compose(self, identity: Identity, incarnation_id: bytes) -> None:
+    def _build_components(self, identity: Identity, incarnation_id: bytes) -> None:
         settings, ring = self.settings, self.rings.by_region[self.region]
         zones = self.rings.layouts[self.region].zones
         latencies = Latencies()
@@ -285,22 +287,22 @@ class Node:
         )
         other_regions = self.other_regions if self.watermarks.regions else None
         self.coordinator = Coordinator(requests, self.entropy, other_regions)
-        self._compose_services(
+        self._build_services(
             self._service_context(Incarnation(identity.incarnation, incarnation_id)),
             partial(raise_incarnation, self._engine, identity, incarnation_id),
         )
         self._dispatch = self._new_dispatch()
 
-    def _compose_services(
+    def _build_services(
         self, context: ServiceContext, raise_incarnation: Callable[[int], None]
     ) -> None:
         self.clocks = ClockWatch(context, self.watermarks)
         self.access.confirmed_s = lambda: self.replica.clock_guard.confirmed_ms() / 1000
         self.gossip = Gossip(context, self.placement.refresh, self.clocks.observe)
-        self.access_news = AccessNews(context, self.access)
-        self.access.changed.append(self._meet_moved)
+        self.access_sync = AccessSync(context, self.access)
+        self.access.changed.append(self._update_moved_addresses)
         self.upgrade = Upgrade(context)
-        ledger = ComparisonLedger(context)
+        ledger = RepairLedger(context)
         self.region_links = RegionLinks(context, fence_all=ledger.fence_all)
         self.dismissal = Dismissal(
             context, self.access, self.certificates, fence_all=ledger.fence_all
@@ -311,14 +313,14 @@ class Node:
             lease_s=LEASE_SHARE * self.settings.lifecycle.tombstone_retention_s,
             grace_s=CONNECT_GRACE_S,
         )
-        self.layouts = Layouts(
+        self.layouts = LayoutProtocol(
             context,
-            adopted=self._adopt,
+            adopted=self._on_layout_adopted,
             is_done=self._is_transfer_done,
             neighbours=lambda: self.gossip.neighbours.all,
-            accepts_from=self.region_links.hears,
+            accepts_from=self.region_links.accepts_from,
         )
-        self.background = Background(
+        self.background = BackgroundServices(
             context,
             self.watermarks,
             ledger=ledger,
@@ -329,7 +331,7 @@ class Node:
             layouts=self.layouts,
         )
         self.layout_changes = LayoutChanges(
-            context, self.layouts, self.background.transfer, ledger, self._meet_newcomer
+            context, self.layouts, self.background.transfer, ledger, self._connect_to_new_node
         )
 
     def _new_dispatch(self) -> Dispatch:
@@ -337,7 +339,7 @@ class Node:
         coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._requests)
         parts = (
             *(ReplicaHandlers(self.replica), TreeReader(self.replica), coordinated),
-            *(self.gossip, self.checkin, self.region_links, self.access_news, self.layouts),
+            *(self.gossip, self.checkin, self.region_links, self.access_sync, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
             self.upgrade,
             self.background.erase_requests,
@@ -361,11 +363,11 @@ class Node:
             on_refused=lambda peer, why: self.log.warning(
                 "peer.refused", peer=peer or "unknown", reason=why
             ),
-            on_silent=self._on_silent,
+            on_silent=self._on_unresponsive,
             tls=self.certificates.contexts if self.certificates else None,
             release=self._release,
             coalescing=self._coalescing,
-            may_rest=MayRest(self.rings, self.own.node_id),
+            may_rest=LazyDialPolicy(self.rings, self.own.node_id),
             process=incarnation_id,
         )
 
@@ -379,7 +381,7 @@ class Node:
             transport=self.transport,
             merges=self.coordinator.context.merges,
             asker=Requester(self.transport, self.clock),
-            budget=budget_of(self.settings),
+            budget=create_budget(self.settings),
             jobs=self.jobs,
             tracer=self.tracer,
             clock=self.clock,
@@ -393,7 +395,7 @@ class Node:
     def _allow_writes(self, allowed: bool) -> None:
         self.coordinator.writes.is_member = allowed and not self.dismissal.reason
 
-    def _meet_newcomer(self, newcomer: NodeSettings) -> None:
+    def _connect_to_new_node(self, newcomer: NodeSettings) -> None:
         self.rings.region_of.setdefault(newcomer.node_id, newcomer.region)
         at = {newcomer.node_id: (newcomer.host, newcomer.rpc_port)}
         self.transport.add_addresses(at, corrected=True)
@@ -417,39 +419,41 @@ class Node:
     def _on_request(self, connection: Connection, peer: str, message: Message) -> None:
         self._dispatch(connection, peer, message)
 
-    def _on_silent(self, peer: NodeId) -> None:
-        self.gossip.peer_silent(peer)
+    def _on_unresponsive(self, peer: NodeId) -> None:
+        self.gossip.peer_unresponsive(peer)
 
     def _on_linked(self, peer: NodeId, versions: list[Version]) -> None:
-        self.upgrade.linked(peer)
-        self.region_links.linked(peer)
-        self.layouts.linked(peer, versions)
-        self.access_news.linked(peer)
+        self.upgrade.peer_linked(peer)
+        self.region_links.peer_linked(peer)
+        self.layouts.peer_linked(peer, versions)
+        self.access_sync.peer_linked(peer)
 
     def _on_peer_change(self, peer: NodeId, connected: bool, reason: str) -> None:
         if connected:
             if reason:
                 self.log.info("peer.connected", peer=peer)
             if self.transport.linked(peer):
-                self.met_peers = self.met_peers or all(map(self.transport.connected, self.peers))
+                self.has_reached_all_peers = self.has_reached_all_peers or all(
+                    map(self.transport.connected, self.peers)
+                )
                 self.clocks.peer_connected(peer)
                 self.gossip.peer_connected(peer)
                 self.checkin.peer_connected(peer)
                 self.layouts.peer_connected(peer)
-                self.background.handoff.peer_returned(peer)
+                self.background.handoff.peer_connected(peer)
         else:
-            self.gossip.peer_parted(peer)
+            self.gossip.peer_disconnected(peer)
             if not self._runner.is_stopping:
                 self.log.warning("peer.disconnected", peer=peer, reason=reason)
-        region = self.reachability.change(peer, connected, self.clock.wall_ms())
+        region = self.reachability.connection_changed(peer, connected, self.clock.wall_ms())
         if region is not None and connected:
             self.log.info("region.reached", region=region)
         elif region is not None and not self._runner.is_stopping:
             self.log.warning("region.cut_off", region=region)
-        self.placement.note(peer)
+        self.placement.peer_changed(peer)
 
     def _on_conflict(self, conflict: Conflict) -> None:
-        unlogged = self._conflicts_told.admit(self.clock.monotonic_s())
+        unlogged = self._conflict_log_sampler.admit(self.clock.monotonic_s())
         if unlogged is not None:
             left_out = {"unlogged": unlogged} if unlogged else {}
             self.log.warning("document.key_conflict", **conflict_fields(conflict), **left_out)
@@ -470,30 +474,30 @@ class Node:
         """
         layouts = self.rings.layouts.values()
         nodes = [*(member for layout in layouts for member in layout.members), *self.settings.node]
-        return {one.node_id: (one.host, one.rpc_port) for one in nodes} | self._moved()
+        return {one.node_id: (one.host, one.rpc_port) for one in nodes} | self._moved_addresses()
 
-    def _moved(self) -> dict[NodeId, tuple[str, int]]:
+    def _moved_addresses(self) -> dict[NodeId, tuple[str, int]]:
         """Return the same of nodes that were added or have moved, once their region is known."""
         moved = self.access.rpc_addresses.items()
         return {node: at for node, at in moved if node in self.rings.region_of}
 
-    def _meet_moved(self) -> None:
-        self.transport.add_addresses(self._moved(), corrected=True)
+    def _update_moved_addresses(self) -> None:
+        self.transport.add_addresses(self._moved_addresses(), corrected=True)
 
     def _is_transfer_done(self) -> bool:
         # The layout protocol and the transfer wait for each other, and the transfer is built later.
         return self.background.transfer.is_done()
 
-    def _adopt(self, before: Layout, layout: Layout) -> None:
+    def _on_layout_adopted(self, before: Layout, layout: Layout) -> None:
         self.transport.add_addresses(self._addresses())
-        self.gossip.review()
+        self.gossip.layout_changed()
         if layout.region == self.region:
-            self._adopt_own(before, layout)
+            self._on_own_layout_adopted(before, layout)
         self.watermarks.review()
-        self.reachability.review(self.clock.wall_ms())
-        self.background.review()
+        self.reachability.layout_changed(self.clock.wall_ms())
+        self.background.layout_changed()
 
-    def _adopt_own(self, before: Layout, layout: Layout) -> None:
+    def _on_own_layout_adopted(self, before: Layout, layout: Layout) -> None:
         had = before.ring().partitions_of(self.own.node_id)
         has = layout.ring().partitions_of(self.own.node_id)
         taken = [one for one in had if one not in has]
@@ -501,5 +505,5 @@ class Node:
         self.placement.adopt(self.rings.by_region[self.region], layout.zones)
         for partition in unbelieved:
             self.replica.set_fenced(partition, True)
-        self.checkin.review()
+        self.checkin.layout_changed()
         self.background.ledger.fence(one for one in has if one not in had)

@@ -251,7 +251,7 @@ class OwnDisk(Protocol):
     def database(self) -> object | None:
         """Return the native database handle; None if it is currently unavailable."""
 
-    def may_answer(self, partition: int) -> bool:
+    def can_read_locally(self, partition: int) -> bool:
         """Return whether this node may serve reads of a partition without consulting others."""
 
     def confirm(
@@ -265,7 +265,8 @@ class OwnDisk(Protocol):
     ) -> None:
         """Complete a read at R=2 by having a peer confirm the header of this node's record.
 
-        ``may_answer`` must hold for the partition. ``done`` is called once, after this returns.
+        ``can_read_locally`` must hold for the partition. ``done`` is called once, after this
+        returns.
         """
 
 

@@ -112,7 +112,7 @@ class LocalReads:
             if self._cors is not None:
                 end = self._cors.lines(headers).encode() + end
             found = self._core.respond(database, mask, now_ms, name, session, end)
-            if found is not None and own.may_answer(found[0]):
+            if found is not None and own.can_read_locally(found[0]):
                 _, response, body_bytes = found
                 if caller.account is not None:
                     caller.account.charge(body_bytes)
@@ -124,7 +124,7 @@ class LocalReads:
                 return response  # type: ignore[no-any-return]
         elif options.quorum == _CONFIRMED:
             found = self._core.prepare(database, mask, now_ms, name, session)
-            if found is not None and own.may_answer(found[0]):
+            if found is not None and own.can_read_locally(found[0]):
                 read = exchange, route, path, query, caller
                 deadline_s = started_s + within_ms / 1000
                 return partial(self._confirm, read, found, options, started_s, deadline_s)

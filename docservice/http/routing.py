@@ -37,13 +37,15 @@ class RoutingHints:
     def line(self, document_id: bytes, tenant: str) -> bytes:
         """Return the header line for a response about a document; empty if this node serves it."""
         own, partitions = self._own, self._partitions
-        if own is None or own.may_answer(partition_of(document_id, partitions)):
+        if own is None or own.can_read_locally(partition_of(document_id, partitions)):
             return b""
         if self._now_s() >= self._cached_until_s:
             self._cached_until_s = self._now_s() + _CACHED_S
             # Bits are repeated to fill one digit, which leaves each id with the same bit.
             repeat = max(1, _BITS_PER_DIGIT // partitions)
-            bits = "".join("01"[own.may_answer(number)] * repeat for number in range(partitions))
+            bits = "".join(
+                "01"[own.can_read_locally(number)] * repeat for number in range(partitions)
+            )
             # A node that serves nothing is starting or being rebuilt, which may end at any moment.
             digits = len(bits) // _BITS_PER_DIGIT
             self._bitmap = f"{int(bits, 2):0{digits}x}" if "1" in bits else ""

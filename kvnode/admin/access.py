@@ -100,7 +100,7 @@ def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any
 def issue_token(node: Node, request: _TokenRequest) -> Token:
     """Sign a new token, and record that it was issued. Raises Malformed or Refused."""
     _require_secure(node)
-    now_s = node.access_news.now_s
+    now_s = node.access_sync.now_s
     if not 0 < request.days <= _DAYS_MAX:
         raise Malformed(
             f"invalid token lifetime of {request.days:g} days; use a positive number up to "
@@ -119,7 +119,7 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
         token = node.signer.sign(grant)
     except ValueError as error:
         raise Malformed(str(error)) from error
-    node.access_news.note_issued(grant)
+    node.access_sync.note_issued(grant)
     node.log.info(
         "token.issued",
         name=grant.name,
@@ -134,7 +134,7 @@ async def revoke_tokens(node: Node, name: str) -> AccessView:
     """Revoke all tokens with a name, durably. Raises Malformed or Refused."""
     _require_secure(node)
     try:
-        node.access_news.revoke(name)
+        node.access_sync.revoke(name)
     except ValueError as error:
         raise Malformed(str(error)) from error
     return await _commit_change(node, "token.revoked", name=name)
@@ -147,7 +147,7 @@ async def set_quota(node: Node, tenant: str, limits: _QuotaRequest) -> AccessVie
     name = "" if tenant == DEFAULT_TENANT else tenant
     if name and not is_name(name):
         raise Malformed(f"{tenant!r} is not a valid tenant name")
-    node.access_news.set_quota(name, quota)
+    node.access_sync.set_quota(name, quota)
     return await _commit_change(node, "tenant.quota", tenant=name, **msgspec.structs.asdict(quota))
 
 
@@ -159,7 +159,7 @@ async def set_address(node: Node, moved: str, address: Address) -> AccessView:
         raise Refused(
             f"there is no node {moved!r}; the nodes are {', '.join(node.rings.region_of)}"
         )
-    node.access_news.set_address(moved, address)
+    node.access_sync.set_address(moved, address)
     return await _commit_change(node, "node.moved", moved=moved, **msgspec.structs.asdict(address))
 
 
@@ -176,7 +176,7 @@ async def restore_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
     An insecure cluster stores the entries too, because it may be made secure later.
     """
     try:
-        new_count = node.access_news.take_over(entries)
+        new_count = node.access_sync.import_entries(entries)
     except (ValueError, TypeError) as error:
         raise Malformed(str(error)) from error
     await node.replica.durable()

@@ -50,10 +50,10 @@ def routes(node: Node, in_file: ClusterSettings) -> Sequence[Route]:
             "POST", "tenants/{tenant}/recover/{document_id}", partial(recover, node), bytes, True
         ),
         Route("POST", "erase", partial(erase, node), EraseRequest, True),
-        Route("POST", "backup", background.reading.answer, bytes),
-        Route("POST", "restore", background.restoring.answer, Batch),
+        Route("POST", "backup", background.backup_reader.handle, bytes),
+        Route("POST", "restore", background.restorer.handle, Batch),
         Route("POST", "repair", background.antientropy.repair_now),
-        Route("POST", "trust", background.ledger.trust),
+        Route("POST", "trust", background.ledger.unfence_all),
         Route("GET", "upgrade", node.upgrade.view),
         Route("POST", "upgrade/finalize", node.upgrade.finalize),
         Route("GET", "clock", node.clocks.view),
@@ -78,7 +78,7 @@ def drain(node: Node, name: str, *, back: bool = False) -> Job | None:
     Raises Refused if ``name`` is a different node, or if this node is shutting down.
     """
     if name == node.own.id:
-        draining = node.background.draining
+        draining = node.background.drain
         if not back:
             return draining.begin()
         draining.end()
@@ -99,6 +99,6 @@ async def declare_region(node: Node, region: str, *, gone: bool) -> RegionsView:
 
     Raises Refused if this node may not record the change.
     """
-    node.region_links.say(region, gone=gone)
+    node.region_links.declare(region, gone=gone)
     await node.replica.durable()
     return reports.regions(node)

@@ -79,11 +79,14 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def check(node: Node) -> list[Check]:
     """Run all health checks of a node."""
-    joining = sum(node.placement.answers[partition] for partition in node.checkin.joining)
-    fenced = sum(node.placement.answers[partition] for partition in node.background.ledger.fenced())
+    joining = sum(node.placement.serves_reads[partition] for partition in node.checkin.joining)
+    fenced = sum(
+        node.placement.serves_reads[partition]
+        for partition in node.background.ledger.fenced_partitions()
+    )
     is_gone = node.replica.region_states.is_own_gone
     unready = {
-        "draining": _DRAIN_REASONS[node.background.draining.stage],
+        "draining": _DRAIN_REASONS[node.background.drain.stage],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
         MEMBERSHIP: membership(node),
         "time": node.replica.clock_guard.trouble,
@@ -124,7 +127,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     orphans, quarantined = (
         replica.quarantine.counts[state] for state in (State.ORPHAN, State.ASKED)
     )
-    lag_s, contradicted = background.budget.lag_s, background.verify.contradicted_count
+    lag_s, contradicted = background.budget.lag_s, background.verification.contradicted_count
     corrupt, healed = background.scrub.corrupt_count, background.scrub.healed_count
     damage: Code = "damage" if healed >= corrupt else "damage-left"
     why = certificates.provider_warning() if certificates else ""
@@ -187,12 +190,13 @@ def serves(checks: list[Check]) -> bool:
 
 def membership(node: Node) -> str:
     """Return why a node is not an active member of its region, or "" if it is."""
-    if node.layouts.takes_part:
+    if node.layouts.may_coordinate:
         return ""
     if node.own.node_id in node.layouts.own.leaving:
         return "leaving: it has handed over its documents"
     if node.layouts.is_member:
-        return f"joining: waiting for {', '.join(node.layouts.unaware())} to learn the new layout"
+        outdated = ", ".join(node.layouts.outdated_nodes())
+        return f"joining: waiting for {outdated} to learn the new layout"
     return "not a member of its region: `stele layout` shows whether it is staged to join"
 
 
@@ -236,7 +240,7 @@ def _handshake_problem(node: Node) -> str:
 
 def apart_s(node: Node, peer: NodeId) -> float:
     """Return the seconds since this node lost its connection to a peer (0 = connected)."""
-    since_ms = node.reachability.apart_ms.get(peer)
+    since_ms = node.reachability.disconnected_since_ms.get(peer)
     return 0.0 if since_ms is None else (node.clock.wall_ms() - since_ms) / 1000
 
 
@@ -257,7 +261,7 @@ def _link_problem(node: Node) -> str:
 
 
 def _startup_problem(node: Node) -> str:
-    if not node.layouts.is_member or node.met_peers or node.up_s >= CONNECT_GRACE_S:
+    if not node.layouts.is_member or node.has_reached_all_peers or node.uptime_s >= CONNECT_GRACE_S:
         return ""
     absent = [peer for peer in node.peers if not node.transport.connected(peer)]
     return f"waiting for {', '.join(absent)} to connect" if absent else ""
@@ -269,18 +273,20 @@ def _region_problem(node: Node) -> str:
     since_ms = {name: node.reachability.cut_off_since_ms(name) for name in others}
     # A node that has just started is not connected to other regions yet.
     cut_off = [name for name, ms in since_ms.items() if ms is not None]
-    is_past_startup = node.up_s >= CONNECT_GRACE_S
+    is_past_startup = node.uptime_s >= CONNECT_GRACE_S
     return f"cannot reach region {' or '.join(cut_off)}" if cut_off and is_past_startup else ""
 
 
 def _layout_problem(node: Node) -> str:
-    still_s = node.layout_changes.still_s
+    still_s = node.layout_changes.stalled_s
     if still_s < LAYOUT_STUCK_S:
         return ""
     waits_for = node.layouts.waits_for()
     if node.own.node_id in waits_for:
         done, total = node.background.transfer.progress()
-        left = ", ".join([f"{total - done} partitions", *node.background.transfer.held_back()])
+        left = ", ".join(
+            [f"{total - done} partitions", *node.background.transfer.pending_handover()]
+        )
         return f"has blocked a layout change for {still_s:.0f} s: it has {left} left"
     return f"has waited {still_s:.0f} s for {', '.join(waits_for)} to continue a layout change"
 
@@ -317,7 +323,7 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
     intervals_s = {node.region: settings.antientropy.interval_s}
     late: dict[str, float] = {}
     for peer, round_ in node.background.antientropy.rounds.items():
-        since_s = (now_ms - round_.complete_ms) / 1000 if round_.complete_ms else node.up_s
+        since_s = (now_ms - round_.complete_ms) / 1000 if round_.complete_ms else node.uptime_s
         due_s = intervals_s.get(node.rings.region_of[peer], settings.regions.compare_interval_s)
         if since_s > max(
             _REPAIR_LATE_MIN_S, _REPAIR_LATE_ROUNDS * due_s

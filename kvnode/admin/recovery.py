@@ -81,7 +81,7 @@ async def _fetch_deleted_content(
     node: Node, stored_id: DocumentId, id_text: str, now_ms: int
 ) -> Create:
     """Fetch a deleted document's content from any replica. Raises Refused if that fails."""
-    rows = await node.background.reading.ask(AskRecords([stored_id]))
+    rows = await node.background.backup_reader.query(AskRecords([stored_id]))
     assert isinstance(rows, Rows)
     if not rows.rows:
         why = "never existed, or was deleted and purged" if rows.absent else "is unknown"

@@ -53,15 +53,15 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         incarnation=node.gossip.membership.own().incarnation,
         ready=not reasons,
         reasons=reasons,
-        stage=node.background.draining.stage,
+        stage=node.background.drain.stage,
         warnings=health.troubles(checks, health.Weight.WARNING),
         refused={peer: refusal.reason for peer, refusal in refused.items()},
         refused_codes={peer: refusal.code.value for peer, refusal in refused.items()},
-        returned=node.access_news.returned,
+        returned=node.access_sync.returning_hosts,
         late=problems[health.LAG],
         provider=problems["provider"],
         findings=[finding for check in checks for finding in check.findings],
-        fenced=[*node.background.ledger.fenced()],
+        fenced=[*node.background.ledger.fenced_partitions()],
         apart={
             peer: round(health.apart_s(node, peer), 3)
             for peer in node.all_peers()
@@ -114,7 +114,7 @@ def hints(node: Node) -> nodes.HintsView:
                 count=held.count,
                 bytes=held.size_bytes,
                 oldest_s=round((now_ms - (held.oldest_ms or now_ms)) / 1000, 3),
-                left_alone_s=round(node.background.handoff.left_alone_s(target), 3),
+                left_alone_s=round(node.background.handoff.backoff_remaining_s(target), 3),
             )
             for target, held in store.targets()
         },
@@ -140,21 +140,21 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         return round((now_ms - at_ms) / 1000, 3)
 
     return nodes.LifecycleView(
-        up_s=round(node.up_s, 3),
+        up_s=round(node.uptime_s, 3),
         records=node.replica.records.count,
         tombstones=node.replica.records.deleted_count,
         partitions_with_deleted=partitions_with(DELETED),
         partitions_with_expiring=partitions_with(EXPIRING),
         purged=background.sweep.purged_count,
         expired=background.sweep.expired_count,
-        verified=background.verify.verified_count,
-        contradicted=background.verify.contradicted_count,
+        verified=background.verification.verified_count,
+        contradicted=background.verification.contradicted_count,
         vetoes=[
             nodes.VetoView(partition, veto.node, veto.reason, age_s(veto.since_ms))
             for partition, veto in list(vetoes.items())[:_LISTED_MAX]
         ],
         vetoed_partitions=len(vetoes),
-        fenced=[*background.ledger.fenced()],
+        fenced=[*background.ledger.fenced_partitions()],
         comparisons={
             peer: nodes.Comparison(
                 last_complete_s=age_s(round_.complete_ms) if round_.complete_ms else None,
@@ -352,7 +352,7 @@ def regions(node: Node) -> nodes.RegionsView:
         regions={region: _region_view(node, region) for region in others},
         gone=region_states.gone,
         words=dict(sorted(region_states.declared.items())),
-        unaware=[*node.region_links.unaware],
+        unaware=[*node.region_links.outdated_nodes],
     )
 
 
@@ -392,12 +392,12 @@ def layout(node: Node, *, brief: bool = False) -> LayoutView:
         outside=health.membership(node),
         regions=regions,
         moves_total=layout_changes.moves_total,
-        phase_s=round(layouts.phase_s, 3),
+        phase_s=round(layouts.phase_age_s, 3),
         done=done,
         total=total,
         waits_for={} if brief else {str(name): why for name, why in layouts.waits_for().items()},
-        held_back=transfer.held_back(),
-        unaware=[str(name) for name in layouts.unaware()],
-        still_s=round(layout_changes.still_s, 3),
+        held_back=transfer.pending_handover(),
+        unaware=[str(name) for name in layouts.outdated_nodes()],
+        still_s=round(layout_changes.stalled_s, 3),
         staged=layout_changes.staged,
     )

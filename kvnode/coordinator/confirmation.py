@@ -80,7 +80,7 @@ class Confirmation:
         self._sent_s = context.clock.monotonic_s()
         context.peers.request(node, _FETCH, deadline_s, [document_id, header], 0, self._on_outcome)
         #: When to hedge (``kvnode.rpc.timers.Expiring``).
-        self.deadline_s = self._sent_s + context.latencies.usual_s(node)
+        self.deadline_s = self._sent_s + context.latencies.hedge_delay_s(node)
         self._hedge_number = context.hedge_sweep.add(self)
 
     def expire(self) -> None:

@@ -68,7 +68,7 @@ class RequestContext:
         #: Until when elections expect a primary not to vote (``kvnode.coordinator.idempotency``).
         self.abstention_until_s = -inf
 
-    def patience_until_s(self, deadline_s: float) -> float:
+    def straggler_deadline_s(self, deadline_s: float) -> float:
         """Return until when a request that has its quorum still waits for the remaining nodes.
 
         A healthy node has responded by then, and a node that hangs causes no longer delay.

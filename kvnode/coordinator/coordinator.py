@@ -20,7 +20,7 @@ from kvnode.coordinator.keyed import KeyedCreates
 from kvnode.coordinator.read import Read
 from kvnode.coordinator.regions import EachRegion, OtherRegions
 from kvnode.coordinator.take import take
-from kvnode.coordinator.timestamps import timeless, wrong_clock
+from kvnode.coordinator.timestamps import require_clock_independent, wrong_clock
 from kvnode.coordinator.writes import Writes
 from kvnode.errors import (
     CorruptRecord,
@@ -81,15 +81,17 @@ class Coordinator:
 
     def mint_partition(self) -> int | None:
         """Return a random partition of this node, so that the first copy needs no network hop."""
-        here = self.context.placement.read_here
+        here = self.context.placement.readable_partitions
         if not here:
             return None
         return here[int.from_bytes(self._entropy.random_bytes(2), "big") % len(here)]
 
-    def may_answer(self, partition: int) -> bool:
+    def can_read_locally(self, partition: int) -> bool:
         """Return whether this node's replica alone may serve reads of a partition."""
         context = self.context
-        is_valid = context.placement.answers[partition] and context.replica.is_readable(partition)
+        is_valid = context.placement.serves_reads[partition] and context.replica.is_readable(
+            partition
+        )
         return is_valid and not context.clock_guard.is_wrong
 
     def batch(
@@ -165,7 +167,9 @@ class Coordinator:
         """Read a document, as ``kvnode.store.DocumentStore`` describes."""
         seen, guard = options.seen, self.context.clock_guard
         if guard.is_wrong:
-            return timeless(await self.read_here(document_id, options, deadline_s), options, guard)
+            return require_clock_independent(
+                await self.read_here(document_id, options, deadline_s), options, guard
+            )
         if options.each_region:
             fetched = await self.each_region.read(document_id, options, self.read_here, deadline_s)
             if seen is None or seen.is_in(fetched.record):
@@ -175,7 +179,7 @@ class Coordinator:
             return await other_regions.read_seen(document_id, options, self.read_here, deadline_s)
         fetched = await self.read_here(document_id, options, deadline_s)
         if fetched.record is None and other_regions is not None:
-            regions = other_regions.in_question(document_id)
+            regions = other_regions.possible_origins(document_id)
             if regions:
                 found = await other_regions.read(regions, document_id, options.quorum, deadline_s)
                 return found or fetched
@@ -219,7 +223,7 @@ class Coordinator:
 
     def _look_up_locally(self, document_id: bytes) -> tuple[bool, tuple[Record, bytes] | None]:
         """Return whether this node is authoritative for a document, and its record if so."""
-        if self.may_answer(partition_of(document_id, self._partitions)):
+        if self.can_read_locally(partition_of(document_id, self._partitions)):
             try:
                 return True, self.context.replica.get(document_id)
             except (CorruptRecord, UnsupportedFormat):

@@ -62,7 +62,7 @@ class FastElection:
         self._until_s = deadline_s
         self._may_continue = may_continue
         #: A full election does not need this node's disk, so a slow one is not awaited for longer.
-        self.deadline_s = context.patience_until_s(deadline_s)
+        self.deadline_s = context.straggler_deadline_s(deadline_s)
         self._sweep_number = context.sweep.add(self)
         self._is_over = False
         self._write: Write | None = None

@@ -46,11 +46,11 @@ from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT
 
 #: How long after a primary has failed to vote it is expected to fail again.
-_ABSTAINS_FOR_S: Final = 10.0
+_ABSTENTION_S: Final = 10.0
 #: The first pause of a body that waits for the winner. Each further pause is twice as long.
 _PAUSE_S: Final = 0.005
 #: How long it waits in all.
-_WINNER_WITHIN_S: Final = 1.5
+_WINNER_TIMEOUT_S: Final = 1.5
 
 
 def judge(fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False) -> Verdict:
@@ -95,10 +95,10 @@ async def hold_election(
         nonlocal open_count
         open_count -= 1
         if isinstance(outcome, Lost):
-            context.abstention_until_s = context.clock.monotonic_s() + _ABSTAINS_FOR_S
+            context.abstention_until_s = context.clock.monotonic_s() + _ABSTENTION_S
         if answer.done():
             return
-        vote = _vote_in(outcome, document_id)
+        vote = _parse_vote(outcome, document_id)
         if vote is not None:
             voted, held = vote
             votes.append(voted)
@@ -146,13 +146,13 @@ async def _wait_for_turn(
     while left and now_s() < until_s:
         outcome: asyncio.Future[Outcome] = context.loop.create_future()
         _request_vote(context, left[0], document_id, fingerprint, deadline_s, settle(outcome))
-        await asyncio.wait([outcome], timeout=context.patience_until_s(deadline_s) - now_s())
-        vote = _vote_in(outcome.result(), document_id) if outcome.done() else None
+        await asyncio.wait([outcome], timeout=context.straggler_deadline_s(deadline_s) - now_s())
+        vote = _parse_vote(outcome.result(), document_id) if outcome.done() else None
         if vote is None:
             del left[0]
             continue
         voted, held = vote
-        winner_due_s = winner_due_s or min(until_s, now_s() + _WINNER_WITHIN_S)
+        winner_due_s = winner_due_s or min(until_s, now_s() + _WINNER_TIMEOUT_S)
         if voted == fingerprint or held is not None or now_s() + pause_s >= winner_due_s:
             return
         await asyncio.sleep(pause_s)
@@ -177,7 +177,7 @@ def _request_vote(
         context.loop.call_soon(on_outcome, Lost(error.code, str(error), sent=False))
 
 
-def _vote_in(outcome: Outcome, document_id: bytes) -> tuple[bytes, Record | None] | None:
+def _parse_vote(outcome: Outcome, document_id: bytes) -> tuple[bytes, Record | None] | None:
     """The fingerprint that a replica voted for, and what it holds; None if it has no vote."""
     if isinstance(outcome, Lost):
         return None

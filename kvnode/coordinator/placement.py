@@ -26,7 +26,7 @@ HEDGE_QUANTILE: Final = 0.95
 #: The estimate for a peer that was never measured.
 FIRST_S: Final = 0.02
 #: The shortest wait before a hedged request. A shorter delay may be caused by this process itself.
-USUAL_MIN_S: Final = 0.005
+HEDGE_DELAY_MIN_S: Final = 0.005
 #: A step, as a share of the estimate.
 _STEP: Final = 0.05
 _ESTIMATE_MIN_S: Final = 1e-5
@@ -49,9 +49,9 @@ class Latencies:
             estimate_s = max(_ESTIMATE_MIN_S, estimate_s - step_s * (1 - HEDGE_QUANTILE))
         self.estimate_s[node] = estimate_s
 
-    def usual_s(self, node: NodeId) -> float:
-        """Return the 95th percentile of a peer's response times, or USUAL_MIN_S if that is more."""
-        return max(USUAL_MIN_S, self.estimate_s.get(node, FIRST_S))
+    def hedge_delay_s(self, node: NodeId) -> float:
+        """Return the 95th percentile of a peer's response times, at least HEDGE_DELAY_MIN_S."""
+        return max(HEDGE_DELAY_MIN_S, self.estimate_s.get(node, FIRST_S))
 
 
 class WritePlan(msgspec.Struct, frozen=True):
@@ -120,9 +120,9 @@ class Placement:
         self._owned = [partition in owned for partition in range(ring.partitions)]
         every = [PartitionId(partition) for partition in range(ring.partitions)]
         #: By partition, whether reads query this node.
-        self.answers = [self.self_node in ring.readers(partition) for partition in every]
+        self.serves_reads = [self.self_node in ring.readers(partition) for partition in every]
         #: The partitions for which this node serves reads.
-        self.read_here = tuple(compress(every, self.answers))
+        self.readable_partitions = tuple(compress(every, self.serves_reads))
         self._fallbacks: dict[int, tuple[NodeId, ...]] = {}
         self._set_up(self._all_up())
 
@@ -133,7 +133,7 @@ class Placement:
             self._set_up(up)
         self._reads.clear()
 
-    def note(self, node: NodeId) -> None:
+    def peer_changed(self, node: NodeId) -> None:
         """Drop all plans if the given node has gone up or down."""
         if node in self._zones and self._is_up(node) != (node in self._up):
             self._set_up(self._up ^ {node})

@@ -47,7 +47,7 @@ class WriteTally:
         self.open_count = open_count
         self.acked_by: list[NodeId] = []
 
-    def asked(self) -> None:
+    def add_pending(self) -> None:
         """Count one more node that was sent the write."""
         self.open_count += 1
 

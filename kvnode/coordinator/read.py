@@ -4,7 +4,7 @@ Rules
 -----
 1. A read asks as many replicas as R still needs, nearest first. After a miss it asks all the
    others, because absence is never guessed. It waits for each of them that is well
-   (``RequestContext.patience_until_s``): only one may have what was acknowledged a moment ago.
+   (``RequestContext.straggler_deadline_s``): only one may have what was acknowledged a moment ago.
 2. When the replicas that were asked take longer than their usual 95th percentile, one more is
    asked. This holds for repairs, too, that the answer waits for (rule 4).
 3. The answers are merged. Replicas that answered with something older, or with nothing, get the
@@ -334,10 +334,10 @@ class Read:
         until_s = self._deadline_s if self._being_repaired is not None else inf
         if self._asked_count < len(self._targets):
             asked = self._targets[self._asked_count - 1].node
-            hedge_s = context.clock.monotonic_s() + context.latencies.usual_s(asked)
+            hedge_s = context.clock.monotonic_s() + context.latencies.hedge_delay_s(asked)
             until_s = min(until_s, hedge_s)
         elif self._is_missed and not self._tally.had_time:
-            until_s = context.patience_until_s(self._deadline_s)
+            until_s = context.straggler_deadline_s(self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
             self._hedge_number = context.hedge_sweep.add(self)

@@ -74,7 +74,7 @@ _READ_TIMEOUTS: Final = ("timeout", ReadTimeout.code)
 _TIMEOUTS: Final = (*_READ_TIMEOUTS, WriteTimeout.code)
 
 
-class _Share(msgspec.Struct, frozen=True):
+class _RegionResult(msgspec.Struct, frozen=True):
     """What one region has answered."""
 
     region: str
@@ -90,7 +90,7 @@ class _Share(msgspec.Struct, frozen=True):
         return counts if self.lost is None else f"{counts} ({self.lost.detail})"
 
 
-async def _ask_region(
+async def _request_region(
     context: RequestContext,
     region: str,
     op: Op,
@@ -98,7 +98,7 @@ async def _ask_region(
     fields: Fields,
     size_bytes: int,
     deadline_s: float,
-) -> _Share:
+) -> _RegionResult:
     """Send a request about a document to one other region; see rule 1."""
     nodes = _reachable(context, region, document_id)
     answer = await request_in_turn(
@@ -108,10 +108,10 @@ async def _ask_region(
     if isinstance(outcome, Lost):
         acked, required = (*outcome.extra, 0, 0)[:2]
         required = required or _quorum(context.rings, region, document_id)
-        return _Share(region, acked, required, lost=outcome)
+        return _RegionResult(region, acked, required, lost=outcome)
     # The answer to a write begins with the same fields as that to a read.
     found = fetched_from_wire(document_id, outcome[:4])
-    return _Share(region, found.answered, found.required, found.copies, found.record)
+    return _RegionResult(region, found.answered, found.required, found.copies, found.record)
 
 
 def _reachable(context: RequestContext, region: str, document_id: bytes) -> Iterator[NodeId]:
@@ -139,14 +139,14 @@ class OtherRegions:
         self._watermarks = watermarks
         self._slack_ms = slack_ms
         #: How many reads have asked other regions, and how many of these found the document there.
-        self.asked_count = self.found_count = 0
+        self.read_count = self.found_count = 0
 
     @property
     def regions(self) -> list[str]:
         """The other regions, without those that were given up."""
         return self.context.replica.region_states.others
 
-    def in_question(self, document_id: bytes) -> list[str]:
+    def possible_origins(self, document_id: bytes) -> list[str]:
         """The regions that may have created a document which has not arrived here yet."""
         at_ms = minted_ms(document_id)
         if not at_ms:
@@ -163,8 +163,8 @@ class OtherRegions:
             Unavailable, ReadTimeout: a region can't be asked or does not answer, and no other has
                 the document.
         """
-        self.asked_count += 1
-        found, lost = await self._ask(regions, document_id, None, required, deadline_s)
+        self.read_count += 1
+        found, lost = await self._read_regions(regions, document_id, None, required, deadline_s)
         if found is not None:
             self.found_count += 1
         elif lost is not None:
@@ -195,14 +195,16 @@ class OtherRegions:
         else:
             if seen.is_in(merged.record):
                 return merged
-        self.asked_count += 1
+        self.read_count += 1
         named = [region for region in self.regions if self._tags[region] == seen.region]
         others = [region for region in self.regions if region not in named]
         rounds = [regions for regions in (named, others) if regions]
         for regions in rounds:
             last = regions is rounds[-1]
             until_s = deadline_s if last else attempt_deadline_s(now_s(), deadline_s)
-            found, unable = await self._ask(regions, document_id, seen, options.quorum, until_s)
+            found, unable = await self._read_regions(
+                regions, document_id, seen, options.quorum, until_s
+            )
             lost = lost or unable
             if found is None:
                 continue
@@ -215,7 +217,7 @@ class OtherRegions:
         assert merged is not None
         return merged
 
-    async def _ask(
+    async def _read_regions(
         self,
         regions: Sequence[str],
         document_id: bytes,
@@ -231,7 +233,9 @@ class OtherRegions:
         fields = [document_id, required, False, seen.fields if seen is not None else None]
         asked = [
             asyncio.ensure_future(
-                _ask_region(self.context, region, Op.READ_HERE, document_id, fields, 64, deadline_s)
+                _request_region(
+                    self.context, region, Op.READ_HERE, document_id, fields, 64, deadline_s
+                )
             )
             for region in regions
         ]
@@ -240,7 +244,7 @@ class OtherRegions:
         for earliest in asyncio.as_completed(asked):
             share = await earliest
             if share.lost is not None:
-                lost = lost or _unable(share.region, share.lost)
+                lost = lost or _region_error(share.region, share.lost)
             elif share.record is not None:
                 answer = Fetched(share.record, share.acked, share.required, share.copies)
                 found = _merge(found, answer)
@@ -251,7 +255,7 @@ class OtherRegions:
         return found, lost
 
 
-def _unable(region: str, lost: Lost) -> Unavailable:
+def _region_error(region: str, lost: Lost) -> Unavailable:
     kind = ReadTimeout if lost.code in _READ_TIMEOUTS else Unavailable
     return kind(f"region {region} may have it and can't be asked: {lost.detail}")
 
@@ -296,13 +300,13 @@ class EachRegion:
         here = stored_in(await write_here())
         encoded = encode(document_id, here.record)
         fields, size_bytes = [document_id, encoded], len(encoded)
-        own = _Share(self._region, here.acked, here.required, here.copies, here.record)
-        others = await self._ask_all(Op.WRITE_HERE, document_id, fields, size_bytes, deadline_s)
+        own = _RegionResult(self._region, here.acked, here.required, here.copies, here.record)
+        others = await self._request_all(Op.WRITE_HERE, document_id, fields, size_bytes, deadline_s)
         shares = [own, *others]
-        found = _together(shares)
+        found = _combine(shares)
         if any(share.lost for share in others):
             counts = {"acked": found.answered, "required": found.required}
-            raise WriteTimeout(f"on disk: {_told(shares)}", **counts)
+            raise WriteTimeout(f"on disk: {_format_results(shares)}", **counts)
         assert found.record is not None
         return Stored(found.record, found.answered, found.required, found.copies, hints=0)
 
@@ -324,19 +328,19 @@ class EachRegion:
         strict = ReadOptions(options.quorum, sloppy=False)
         fields = [document_id, strict.quorum, False, None]
         others = asyncio.ensure_future(
-            self._ask_all(Op.READ_HERE, document_id, fields, 64, deadline_s)
+            self._request_all(Op.READ_HERE, document_id, fields, 64, deadline_s)
         )
         shares = [
-            await self._own(document_id, read_here(document_id, strict, deadline_s)),
+            await self._local_result(document_id, read_here(document_id, strict, deadline_s)),
             *await others,
         ]
-        found = _together(shares)
+        found = _combine(shares)
         settled = found.record is not None and found.record.tombstone is not None
         lost = [share.lost.code for share in shares if share.lost is not None]
         if lost and not settled:
             kind = ReadTimeout if any(code in _TIMEOUTS for code in lost) else Unavailable
             counts = {"acked": found.answered, "required": found.required}
-            raise kind(f"answered: {_told(shares)}", **counts)
+            raise kind(f"answered: {_format_results(shares)}", **counts)
         return found
 
     async def elect(
@@ -361,30 +365,30 @@ class EachRegion:
 
     # Asking regions -----------------------------------------------------------------------------
 
-    async def _own(self, document_id: bytes, answer: Awaitable[Fetched]) -> _Share:
+    async def _local_result(self, document_id: bytes, answer: Awaitable[Fetched]) -> _RegionResult:
         try:
             here = await answer
         except Unavailable as error:
             required = error.required or _quorum(self._rings, self._region, document_id)
             lost = Lost(error.code, error.detail, sent=False)
-            return _Share(self._region, error.acked, required, lost=lost)
-        return _Share(self._region, here.answered, here.required, here.copies, here.record)
+            return _RegionResult(self._region, error.acked, required, lost=lost)
+        return _RegionResult(self._region, here.answered, here.required, here.copies, here.record)
 
-    async def _ask_all(
+    async def _request_all(
         self, op: Op, document_id: bytes, fields: Fields, size_bytes: int, deadline_s: float
-    ) -> list[_Share]:
+    ) -> list[_RegionResult]:
         asked = [
-            _ask_region(self._context, region, op, document_id, fields, size_bytes, deadline_s)
+            _request_region(self._context, region, op, document_id, fields, size_bytes, deadline_s)
             for region in self._context.replica.region_states.others
         ]
         return await asyncio.gather(*asked)
 
 
-def _told(shares: Sequence[_Share]) -> str:
+def _format_results(shares: Sequence[_RegionResult]) -> str:
     return ", ".join(map(str, shares))
 
 
-def _together(shares: Sequence[_Share]) -> Fetched:
+def _combine(shares: Sequence[_RegionResult]) -> Fetched:
     """What the regions know together, with the sums of their counts."""
     records = [share.record for share in shares if share.record is not None]
     return Fetched(

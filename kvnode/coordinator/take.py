@@ -33,7 +33,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvnode.codec import decode, encode, header_of
 from kvnode.coordinator.context import RequestContext
-from kvnode.coordinator.timestamps import vetted
+from kvnode.coordinator.timestamps import with_safe_timestamps
 from kvnode.errors import CorruptRecord, StoreError, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.ports import Entropy
 from kvnode.record import Create, Record, Status, merge
@@ -155,7 +155,7 @@ class _Attempt:
             if not self._is_consuming:
                 self._release()
         if found is not None and found.tombstone is not None:
-            await self._spread(Record(tombstone=found.tombstone))
+            await self._replicate_tombstone(Record(tombstone=found.tombstone))
         elif self._is_busy:
             return None
         elif not self._is_majority(self._granted):
@@ -168,19 +168,21 @@ class _Attempt:
     # The first phase ----------------------------------------------------------------------------
 
     async def _reserve(self, until_s: float) -> None:
-        patience_s = partial(self._context.patience_until_s, until_s)
+        patience_s = partial(self._context.straggler_deadline_s, until_s)
         owners = iter([(node, one.epoch) for one in self._electorates for node in one.voters])
         for node, epoch in owners:
             self._send_reserve(node, epoch)
-            await self._until(partial(self._has_responded, node), patience_s())
+            await self._wait_until(partial(self._has_responded, node), patience_s())
             if self._is_busy or self._is_deleted():
                 return
             if self._granted:
                 break
         for node, epoch in owners:
             self._send_reserve(node, epoch)
-        await self._until(self._is_decided, patience_s())
-        await self._until(lambda: self._is_decided() or self._is_majority(self._granted), until_s)
+        await self._wait_until(self._is_decided, patience_s())
+        await self._wait_until(
+            lambda: self._is_decided() or self._is_majority(self._granted), until_s
+        )
 
     def _has_responded(self, node: NodeId) -> bool:
         return node not in self._pending
@@ -216,14 +218,14 @@ class _Attempt:
         else:
             state, encoded = outcome
             self._is_busy |= state == Reserved.BUSY
-            is_readable = encoded is None or self._note(encoded)
+            is_readable = encoded is None or self._merge_found(encoded)
             if state != Reserved.GRANTED:
                 self._holders.remove(node)
             elif is_readable:
                 self._granted.append(node)
         self._wake()
 
-    def _note(self, encoded: bytes) -> bool:
+    def _merge_found(self, encoded: bytes) -> bool:
         """Merge an owner's record into what was found. Returns whether it could be decoded."""
         try:
             record = decode(self._document_id, encoded)
@@ -243,9 +245,9 @@ class _Attempt:
                 # If the request is lost, the reservation expires.
                 self._request(node, Op.RELEASE, [], lambda _: None)
 
-    async def _spread(self, tombstone: Record) -> None:
+    async def _replicate_tombstone(self, tombstone: Record) -> None:
         """Write a tombstone that was found to a majority, if one responds soon (rule 4)."""
-        until_s = self._context.patience_until_s(self._deadline_s)
+        until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
         await self._write(records, self._majority(), until_s, shipped=True)
 
@@ -259,19 +261,20 @@ class _Attempt:
         assert found is not None
         records = EncodedRecords([self._document_id, encode(self._document_id, record)])
         if context.clock_guard.is_suspect:
-            records = vetted(records, context.clock_guard, -1)
+            records = with_safe_timestamps(records, context.clock_guard, -1)
         if self._left_s() <= 0:
             raise Unavailable("the request timed out before the document was taken: try again")
         self._is_consuming, self._pending = True, list(self._holders)
         for node in self._holders:
             self._send_consume(node, records.flat[1])
         deleted = self._write(records, self._majority(), self._deadline_s)
-        await self._until(self._is_counted, self._deadline_s)
+        await self._wait_until(self._is_vote_decided, self._deadline_s)
         if not self._is_majority(self._votes) or self._left_s() < 0:
             raise self._error(WriteTimeout, self._votes, "too few owners confirmed the take")
         deleted.add_done_callback(lambda _: self._wake())
-        await self._until(
-            lambda: deleted.done() and not self._pending, context.patience_until_s(self._deadline_s)
+        await self._wait_until(
+            lambda: deleted.done() and not self._pending,
+            context.straggler_deadline_s(self._deadline_s),
         )
         return self._result(records[0][1], self._votes, found.create)
 
@@ -281,7 +284,7 @@ class _Attempt:
         suspended_s = self._started_s + TAKE_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)
 
-    def _is_counted(self) -> bool:
+    def _is_vote_decided(self) -> bool:
         can_win = self._is_majority([*self._votes, *self._pending])
         return self._is_majority(self._votes) or not can_win
 
@@ -319,7 +322,7 @@ class _Attempt:
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)
 
-    async def _until(self, is_met: Callable[[], bool], until_s: float) -> None:
+    async def _wait_until(self, is_met: Callable[[], bool], until_s: float) -> None:
         """Wait until a condition holds, but no longer than a time."""
         loop, now_s = self._context.loop, self._context.clock.monotonic_s
         while not is_met() and (left_s := until_s - now_s()) > 0:

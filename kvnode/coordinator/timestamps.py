@@ -21,7 +21,7 @@ def wrong_clock(guard: ClockGuard) -> ClockWrong:
     return ClockWrong(f"this server is out of service because {why}: use another one")
 
 
-def timeless(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetched:
+def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetched:
     """Return the result of a read in one region if it holds at any time. Raises ClockWrong."""
     record, seen = fetched.record, options.seen
     if record is None or options.each_region or not (seen is None or seen.is_in(record)):
@@ -31,7 +31,9 @@ def timeless(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetch
     return fetched
 
 
-def vetted(records: EncodedRecords, guard: ClockGuard, late_before_ms: int) -> EncodedRecords:
+def with_safe_timestamps(
+    records: EncodedRecords, guard: ClockGuard, late_before_ms: int
+) -> EncodedRecords:
     """Return the records to write in place of a client's. Raises Unavailable.
 
     Args:

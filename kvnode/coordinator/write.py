@@ -22,8 +22,8 @@ Rules
    (``kvnode.replica.outbox``), unless it was shipped from another region. For a shipped write, a
    quarantined copy counts, because it is durable and its owners will be queried about it.
 7. A client's delete that has reached W still waits for all other healthy owners
-   (``RequestContext.patience_until_s``), so that no later read finds the document on one of them. A
-   create need not wait, because a read queries all owners before it returns "absent".
+   (``RequestContext.straggler_deadline_s``), so that no later read finds the document on one of
+   them. A create need not wait, because a read queries all owners before it returns "absent".
 8. A client's write is not acknowledged if this node's clock may have given it a wrong timestamp
    (``kvnode.coordinator.timestamps``). An owner that has quarantined the document or ignored the
    tombstone does not count. It would treat a hint in the same way, so none is kept.
@@ -38,7 +38,7 @@ from kvnode.codec import decode, has_tombstone
 from kvnode.coordinator.context import RequestContext
 from kvnode.coordinator.placement import WritePlan
 from kvnode.coordinator.quorum import Verdict, WriteTally
-from kvnode.coordinator.timestamps import vetted
+from kvnode.coordinator.timestamps import with_safe_timestamps
 from kvnode.errors import CorruptRecord, StaleCopy, Unavailable, UnsupportedFormat, WriteTimeout
 from kvnode.record import merge
 from kvnode.rpc.connection import Lost
@@ -80,12 +80,12 @@ class Write:
         self.shipped = shipped
         self.late_counts = late_counts
         #: Whether the timestamps hold even though the clock is suspect; see rule 8.
-        self._is_vetted = shipped
+        self._timestamps_checked = shipped
         self.span = CURRENT.get()
         #: Whether the response waits for more than W; see rule 7.
         self.awaits_all = not shipped and any(map(has_tombstone, records.flat[1::2]))
         #: When ``expire`` is called (``kvnode.rpc.timers.Expiring``).
-        self.deadline_s = context.patience_until_s(until_s) if self.awaits_all else until_s
+        self.deadline_s = context.straggler_deadline_s(until_s) if self.awaits_all else until_s
         self._sweep_number = context.sweep.add(self)
         #: Whether the outbox has the documents on disk, or need not have them; see rule 6.
         self.is_logged = shipped or not context.replica.outbox.regions
@@ -108,7 +108,7 @@ class Write:
                 peer's response to ``on_sent``.
         """
         context, plan, quorum = self.context, self.plan, self.options.quorum
-        if context.clock_guard.is_suspect and not self._vet():
+        if context.clock_guard.is_suspect and not self._check_timestamps():
             return
         if plan.local is None:
             # Without a local copy, this node's replica has no chance to notice a clock jump.
@@ -137,14 +137,14 @@ class Write:
             context.merges.send(plan.peers, flat, self.until_s, self, awaited=needed, span=span)
         return absent
 
-    def _vet(self) -> bool:
+    def _check_timestamps(self) -> bool:
         """Return whether the write may start. If not, its results are set to the error."""
-        if self._is_vetted:
+        if self._timestamps_checked:
             return True
-        context, self._is_vetted = self.context, True
+        context, self._timestamps_checked = self.context, True
         late_before_ms = context.replica.lifecycle.late_before_ms
         try:
-            self.records = vetted(self.records, context.clock_guard, late_before_ms)
+            self.records = with_safe_timestamps(self.records, context.clock_guard, late_before_ms)
         except Unavailable as error:
             context.sweep.pop(self._sweep_number)
             self._complete([error] * len(self.records))
@@ -238,7 +238,7 @@ class Write:
             self._complete([results[position] for position in range(len(results))])
 
     def _complete(self, results: Sequence[Result]) -> None:
-        if self.context.clock_guard.is_suspect and not self._is_vetted:
+        if self.context.clock_guard.is_suspect and not self._timestamps_checked:
             detail = "this node's clock became unreliable during the write: repeat the request"
             results = [WriteTimeout(detail, required=self.options.quorum)] * len(results)
         # The client may have disconnected.
@@ -347,7 +347,7 @@ class DocumentWrite:
         """Store a hint on another node for a target that has failed; see rule 3."""
         primary = target.hint_for or target.node
         if self.tally.verdict is Verdict.PENDING and (fallback := self._next_fallback()):
-            self.tally.asked()
+            self.tally.add_pending()
             self._send(Target(fallback, hint_for=primary), deferrable=False)
         elif primary != self._context.node:
             self._expect_hint()
@@ -372,7 +372,7 @@ class DocumentWrite:
 
     def _expect_hint(self) -> None:
         if self._write.options.sloppy:
-            self.tally.asked()
+            self.tally.add_pending()
         else:
             self._hints_uncounted += 1
 

@@ -20,5 +20,5 @@ class Backoff(msgspec.Struct):
         self.wait_s = min(self.max_s, max(_BACKOFF_MIN_S, 2 * self.wait_s))
         self.until_s = now_s + self.wait_s
 
-    def end(self) -> None:
+    def reset(self) -> None:
         self.wait_s, self.until_s = 0.0, -inf

@@ -26,7 +26,7 @@ BURST_S: Final = 0.25
 #: The share of the event loop's time for background work while no client waits.
 TIME_SHARE: Final = 0.25
 #: The part of rates and share that is left however late the event loop is.
-FLOOR: Final = 0.1
+PACE_MIN: Final = 0.1
 #: The delay of a few requests. A healthy node stays below it under load.
 LATENESS_TARGET_S: Final = 0.005
 #: How much the pace grows after a wake-up that was not late at all.
@@ -37,7 +37,7 @@ _LAG_GAIN: Final = 0.1
 _UNIT_MAX_S: Final = 0.05
 
 
-class _Bucket(msgspec.Struct):
+class _TokenBucket(msgspec.Struct):
     left_bytes: float
     filled_s: float
 
@@ -47,10 +47,10 @@ class Budget:
 
     def __init__(self, rates_bytes_per_s: Mapping[str, int]) -> None:
         self._rates_bytes_per_s = dict(rates_bytes_per_s)
-        self._buckets: dict[str, _Bucket] = {}
+        self._buckets: dict[str, _TokenBucket] = {}
         #: Kinds of work whose last unit said that there is more to do.
         self._active: dict[str, None] = {}
-        #: Which part of rates and share is granted now, from FLOOR to 1.
+        #: Which part of rates and share is granted now, from PACE_MIN to 1.
         self.pace = 1.0
         #: How late the event loop wakes services: a mean in which the last ten wake-ups count most.
         self.lag_s = 0.0
@@ -61,7 +61,7 @@ class Budget:
         burst_bytes = rate_bytes_per_s * BURST_S
         bucket = self._buckets.get(kind)
         if bucket is None:
-            bucket = self._buckets[kind] = _Bucket(burst_bytes, now_s)
+            bucket = self._buckets[kind] = _TokenBucket(burst_bytes, now_s)
         filled_bytes = (now_s - bucket.filled_s) * rate_bytes_per_s * self.pace
         bucket.left_bytes = min(burst_bytes, bucket.left_bytes + filled_bytes)
         bucket.filled_s = now_s
@@ -84,4 +84,4 @@ class Budget:
         self.lag_s += _LAG_GAIN * (late_s - self.lag_s)
         step = _GAIN * (LATENESS_TARGET_S - late_s) / LATENESS_TARGET_S
         # A single stall takes no more than half of the pace, however long it was.
-        self.pace = min(1.0, max(self.pace + step, self.pace / 2, FLOOR))
+        self.pace = min(1.0, max(self.pace + step, self.pace / 2, PACE_MIN))

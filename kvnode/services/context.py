@@ -64,7 +64,7 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
 BACKGROUND_TIMEOUT_S: Final = 5.0
 
 
-class NodePart:
+class Component:
     """A part of a node that works beside its requests. It keeps what it shares with the others."""
 
     def __init__(self, context: ServiceContext) -> None:
@@ -83,18 +83,18 @@ class NodePart:
         self._log = context.log
         self._is_up = context.is_up
 
-    def _other_owners(self, document_id: bytes) -> list[NodeId]:
+    def _other_replicas(self, document_id: bytes) -> list[NodeId]:
         """Those in all regions that were not given up."""
         owners = self._rings.owners(partition_of(document_id, self._rings.partitions))
         region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
         return [one for one in owners if one != self._node and not is_gone(region_of[one])]
 
-    def _ask_owners(self, document_id: bytes) -> "dict[NodeId, asyncio.Future[Outcome]]":
+    def _fetch_from_replicas(self, document_id: bytes) -> "dict[NodeId, asyncio.Future[Outcome]]":
         """Ask each other owner what it has of a document."""
-        owners, fields = self._other_owners(document_id), [document_id, None]
+        owners, fields = self._other_replicas(document_id), [document_id, None]
         return {one: self._asker.send(one, Op.FETCH, fields) for one in owners}
 
-    def _entrust(self, document_id: DocumentId, encoded: bytes) -> bool:
+    def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
         """Keep a record as a hint for another owner. Returns whether the original may be removed.
 
         That has to happen in the same batch.
@@ -112,7 +112,7 @@ class NodePart:
                     return True
         return False
 
-    def _judged_by(self, document_id: bytes) -> tuple[int, int]:
+    def _purge_epoch(self, document_id: bytes) -> tuple[int, int]:
         """What an answer about a document rests on. If it has changed since, the answer is void.
 
         The answer may come from a region that was given up, or from before a purge.

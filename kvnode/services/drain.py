@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvnode.errors import Refused
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.jobs import Job, JobState
 from kvnode.services.service import Work
 from kvnode.views.nodes import DrainState
@@ -22,7 +22,7 @@ from kvnode.views.nodes import DrainState
 INTERVAL_S: Final = 0.25
 
 
-class Drain(NodePart):
+class Drain(Component):
     name = "draining"
     interval_s = INTERVAL_S
 
@@ -32,34 +32,34 @@ class Drain(NodePart):
         self.requests: Callable[[], tuple[int, int]] = lambda: (0, 0)
         #: The addresses of clients that have sent requests within so many seconds all the same.
         self.clients: Callable[[float], list[str]] = lambda _: []
-        self._leaving = False
+        self._is_stopping = False
         self._job: Job | None = None
         #: How many requests were answered when that was last looked at.
-        self._answered: int | None = None
-        self._asked_s = 0.0
+        self._completed_requests: int | None = None
+        self._last_request_s = 0.0
 
     @property
     def stage(self) -> DrainState:
-        if self._leaving:
+        if self._is_stopping:
             return DrainState.STOPPING
         if self._job is None:
             return DrainState.SERVING
         return DrainState.DRAINED if self._job.state is JobState.DONE else DrainState.DRAINING
 
-    def leave(self) -> None:
+    def mark_stopping(self) -> None:
         """Report that the process is about to stop; see rule 4."""
-        self._leaving = True
+        self._is_stopping = True
         self._log.info("node.draining")
 
     def begin(self) -> Job:
         """Take the node out of service. Returns the job under way, if any. Raises Refused."""
-        if self._leaving:
+        if self._is_stopping:
             raise Refused("its process is about to stop")
         if self._job is None:
-            self._job = self._jobs.begin("drain", self._kept(), self._return)
-            self._answered = None
+            self._job = self._jobs.begin("drain", self._deliverable_writes(), self._resume_service)
+            self._completed_requests = None
             self._log.info("node.draining", job=self._job.id)
-            self._report(self._job)
+            self._update_progress(self._job)
         return self._job
 
     def end(self) -> None:
@@ -68,23 +68,23 @@ class Drain(NodePart):
         if self._job.state is JobState.RUNNING:
             self._jobs.cancel(self._job)
         else:
-            self._return()
+            self._resume_service()
 
     async def run_once(self) -> Work:
         if self._job is not None and self._job.state is JobState.RUNNING:
-            self._report(self._job)
+            self._update_progress(self._job)
         return Work.IDLE
 
-    def _return(self) -> None:
+    def _resume_service(self) -> None:
         self._job = None
         self._log.info("node.drain_ended")
 
-    def _report(self, job: Job) -> None:
+    def _update_progress(self, job: Job) -> None:
         now_s = self._clock.monotonic_s()
         answered, under_way = self.requests()
-        if under_way or answered != self._answered:
-            self._answered, self._asked_s = answered, now_s
-        kept, quiet_s = self._kept(), now_s - self._asked_s
+        if under_way or answered != self._completed_requests:
+            self._completed_requests, self._last_request_s = answered, now_s
+        kept, quiet_s = self._deliverable_writes(), now_s - self._last_request_s
         # The number grows when clients go on writing.
         job.total = max(job.total, kept)
         job.done = job.total - kept
@@ -95,7 +95,7 @@ class Drain(NodePart):
             self._jobs.end(job)
             self._log.info("node.drained", job=job.id)
 
-    def _kept(self) -> int:
+    def _deliverable_writes(self) -> int:
         replica = self._replica
         hints = sum(held.count for target, held in replica.hints.targets() if self._is_up(target))
         regions = [

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvnode.services.context import NodePart
+from kvnode.services.context import Component
 from kvnode.services.service import Work
 
 #: Records that one unit of work reads, which takes a few milliseconds.
@@ -13,7 +13,7 @@ _HORIZON_INTERVAL_S: Final = 10.0
 _UNRELIABLE_INTERVAL_S: Final = 1.0
 
 
-class Indexing(NodePart):
+class Indexing(Component):
     """Shows every stored id to ``kvnode.replica.presence``, and keeps its horizon up to date.
 
     Ids are scanned after a start, and again if ids from the future have raised its floor.

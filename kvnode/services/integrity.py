@@ -6,7 +6,7 @@ from kvnode.codec import verify
 from kvnode.errors import CorruptRecord, UnsupportedFormat
 
 
-def is_sound(document_id: bytes, encoded: bytes) -> bool:
+def is_valid(document_id: bytes, encoded: bytes) -> bool:
     """Whether a record is intact, and of a version that this release reads."""
     try:
         verify(document_id, encoded)
@@ -17,7 +17,7 @@ def is_sound(document_id: bytes, encoded: bytes) -> bool:
 
 def is_unsupported(document_id: bytes, encoded: bytes) -> bool:
     """Whether a record is intact and of a later release. It must never be dropped or replaced."""
-    return not (is_sound(document_id, encoded) or is_corrupt(document_id, encoded))
+    return not (is_valid(document_id, encoded) or is_corrupt(document_id, encoded))
 
 
 def is_corrupt(document_id: bytes, encoded: bytes) -> bool:

@@ -13,7 +13,7 @@ import msgspec
 from kvnode.errors import Refused
 from kvnode.ports import Clock
 
-_REMEMBERED_MAX: Final = 32
+_RETAINED_MAX: Final = 32
 
 
 class JobState(Enum):
@@ -43,14 +43,14 @@ class Jobs:
         self._clock = clock
         #: By id, the oldest first.
         self.known: dict[str, Job] = {}
-        self._begun = 0
+        self._started_count = 0
 
     def begin(self, kind: str, total: int, cancel: Callable[[], None] | str) -> Job:
-        self._begun += 1
-        job = Job(f"{kind}-{self._begun}", kind, total, self._clock.monotonic_s(), cancel)
+        self._started_count += 1
+        job = Job(f"{kind}-{self._started_count}", kind, total, self._clock.monotonic_s(), cancel)
         self.known[job.id] = job
         ended = [one.id for one in self.known.values() if one.state is not JobState.RUNNING]
-        for old in ended[: max(0, len(self.known) - _REMEMBERED_MAX)]:
+        for old in ended[: max(0, len(self.known) - _RETAINED_MAX)]:
             del self.known[old]
         return job
 

@@ -38,7 +38,7 @@ class Periodic(msgspec.Struct):
         return Work.IDLE
 
 
-class _Unit(msgspec.Struct):
+class _TimedUnit(msgspec.Struct):
     """Awaits a unit of work, and measures for how long it held the event loop."""
 
     work: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
@@ -93,11 +93,11 @@ class Runner:
         """Run one service, with jitter so that nodes don't work in step."""
         work: Work | asyncio.Future[None] = Work.IDLE
         rest_s = 0.0
-        while work is not Work.OVER:
+        while work is not Work.FINISHED:
             pause_s = rest_s
             interval_s = service.interval_s
             if isinstance(work, asyncio.Future):
-                await self._until(work)
+                await self._wait_for(work)
                 if self.is_stopping:
                     return
                 # What follows soon is done together.
@@ -115,7 +115,7 @@ class Runner:
             if self.is_stopping:
                 return
             budget.observe(self._clock.monotonic_s() - due_s)
-            unit = _Unit(service.run_once(), self._clock)
+            unit = _TimedUnit(service.run_once(), self._clock)
             work = await unit
             more = work is Work.BUSY or work is Work.THROTTLED
             rest_s = budget.rest_s(service.name, unit.held_s, more=more)
@@ -128,11 +128,11 @@ class Runner:
         pause: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(pause_s, wake, pause)
         try:
-            await self._until(pause)
+            await self._wait_for(pause)
         finally:
             timer.cancel()
 
-    async def _until(self, pause: "asyncio.Future[None]") -> None:
+    async def _wait_for(self, pause: "asyncio.Future[None]") -> None:
         if not self.is_stopping:
             self._pauses[pause] = None
             try:

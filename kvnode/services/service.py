@@ -15,7 +15,7 @@ class Work(Enum):
     #: There is more to do, but the service's bytes are used up. Call again when there may be some.
     THROTTLED = auto()
     #: Nothing is left to do, and nothing ever will be. Do not call again.
-    OVER = auto()
+    FINISHED = auto()
 
 
 class Service(Protocol):

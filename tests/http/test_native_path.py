@@ -144,7 +144,7 @@ async def test_a_slow_native_read_leaves_a_span(served, monkeypatch):
         served.clock.ahead_s += 2 * NEVER_SLOW_MS / 1000
         return True
 
-    monkeypatch.setattr(served.own, "may_answer", answer_late)
+    monkeypatch.setattr(served.own, "can_read_locally", answer_late)
     assert await is_read_natively(served, path)
     ((span,),) = served.traces.traces()
     assert (span.name, span.document) == (f"GET {DOCUMENT}", path.rpartition("/")[2])

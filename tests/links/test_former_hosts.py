@@ -8,7 +8,7 @@ from kvnode.replica.access import AccessRegistry
 from kvnode.rpc import links
 from kvnode.rpc.operations import Op
 from kvnode.security.contexts import NodeContexts
-from kvnode.services.access import AccessNews
+from kvnode.services.access import AccessSync
 from kvnode.system import SystemClock
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
@@ -29,7 +29,7 @@ def at(name, host, age_s=0.0):
 
 def replaced(peer, name):
     """Tell a node that another one is at NEW by now."""
-    news = AccessNews(context_of(transport=peer.transport, clock=SystemClock()), AccessRegistry())
+    news = AccessSync(context_of(transport=peer.transport, clock=SystemClock()), AccessRegistry())
     news.set_address(name, Address(NEW, 1, 2, 3))
     return news
 
@@ -50,7 +50,7 @@ async def test_a_former_host_is_refused_and_told_where_its_node_is(new_peer, mon
     assert former.transport.refused == {"a2": (reason, "host_replaced")}
     (_, _, message), *_ = former.requests
     assert (message[0], message[3]) == (Op.ACCESS, [list(one) for one in news._book.page()])
-    assert news.returned == {name: OLD}
+    assert news.returning_hosts == {name: OLD}
     # It says nothing of the successor.
     assert a2.transport.refused == {}
     assert not a2.transport.connected(NodeId(name))

@@ -96,7 +96,7 @@ def progress(cluster):
     return [
         f"{machine.name}: {_of(machine.serving.layouts)}, "
         f"moved {machine.serving.background.transfer.progress()}, "
-        f"holds back {machine.serving.background.transfer.held_back()}"
+        f"holds back {machine.serving.background.transfer.pending_handover()}"
         for machine in cluster.alive()
         if machine.node is not None
     ]
@@ -106,7 +106,7 @@ def _of(layouts):
     own = layouts.own
     return (
         f"{own.epoch} {own.phase.name}, waits for {layouts.waits_for()}, "
-        f"unaware {layouts.unaware()}"
+        f"unaware {layouts.outdated_nodes()}"
     )
 
 

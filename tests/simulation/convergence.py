@@ -186,7 +186,7 @@ def fenced(cluster):
     found = []
     for machine in cluster.alive():
         if machine.documents is not None:
-            fenced = machine.serving.background.ledger.fenced()
+            fenced = machine.serving.background.ledger.fenced_partitions()
             joining = len(machine.serving.checkin.joining)
             if fenced or joining:
                 found.append(f"{machine.name}: {len(fenced)} untrusted, {joining} joining")

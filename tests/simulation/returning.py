@@ -96,7 +96,7 @@ def tell_replaced(cluster, name, via):
     """Have a node hear that another one is where its machine is, as ``stele replace`` does."""
     own = cluster.nodes[name].own
     at = Address(own.host, own.http_port, own.rpc_port, own.ops_port)
-    cluster.nodes[via].serving.access_news.set_address(name, at)
+    cluster.nodes[via].serving.access_sync.set_address(name, at)
 
 
 class Returns(Trouble):

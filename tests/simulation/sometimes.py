@@ -115,7 +115,7 @@ def met_in_lifetimes(cluster):
         background, quarantined = machine.serving.background, machine.serving.replica.quarantine
         met["purged"] += background.sweep.purged_count
         met["expired"] += background.sweep.expired_count
-        met["purge verified"] += background.verify.verified_count
+        met["purge verified"] += background.verification.verified_count
         met["repaired by comparing"] += background.antientropy.totals.pulled
         met["record healed"] += _logged(machine, "record.healed")
         met["node untrusted"] += _logged(machine, "node.fenced")

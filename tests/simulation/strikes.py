@@ -167,7 +167,7 @@ class Strikes(Trouble):
                 one.process.running and one.documents is not None
                 for one in self._cluster.nodes.values()
             )
-            and not machine.serving.checkin.unanswered
+            and not machine.serving.checkin.unconfirmed_peers
             and all(machine.serving.transport.connected(peer) for peer in machine.serving.peers)
             and not fenced(self._cluster)
         )
@@ -326,7 +326,9 @@ def say(cluster, via, region, *, gone):
     """Do what ``stele region`` does on one node. Raises Refused."""
     machine = cluster.nodes[via]
     # As the node's own work, which ends with its power.
-    machine.process.context.copy().run(partial(machine.serving.region_links.say, region, gone=gone))
+    machine.process.context.copy().run(
+        partial(machine.serving.region_links.declare, region, gone=gone)
+    )
     cluster.note(f"{via} is told that region {region} is {'gone' if gone else 'back'}")
     if gone:
         cluster.watch.spoken.said(region)

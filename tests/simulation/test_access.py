@@ -29,7 +29,7 @@ def revoke(cluster, via, name):
     node = cluster.nodes[via].serving
     issued_s = node.access.next_issue_time_s(name, node.clock.wall_ms() // 1000)
     assert not node.access.is_revoked(name, issued_s)
-    node.access_news.revoke(name)
+    node.access_sync.revoke(name)
     return issued_s
 
 
@@ -58,7 +58,7 @@ async def known(cluster, name, issued_s, *but):
 async def test_a_revoked_token_is_void_everywhere_within_seconds(cluster):
     """In all regions, and in a document service that has no node."""
     issued_s = revoke(cluster, "a2", "shop")
-    cluster.nodes["b1"].serving.access_news.set_quota("shop", Quota(5, 6))
+    cluster.nodes["b1"].serving.access_sync.set_quota("shop", Quota(5, 6))
     await known(cluster, "shop", issued_s)
     await cluster.until(
         lambda: all(book.quota("shop") == Quota(5, 6) for book in books(cluster).values()),
@@ -144,7 +144,7 @@ async def test_a_node_that_has_moved_is_looked_for_at_its_new_address(cluster):
     """Also by nodes that were down when an operator said so, and by those that start later."""
     moved = Address("a3", 1, 9001, 3)
     cluster.kill("a2", "a3")
-    cluster.nodes["a1"].serving.access_news.set_address("a3", moved)
+    cluster.nodes["a1"].serving.access_sync.set_address("a3", moved)
     # The new host is a machine that listens on another port.
     machine = cluster.nodes["a3"]
     machine.own = msgspec.structs.replace(machine.own, rpc_port=moved.rpc_port)
@@ -159,7 +159,7 @@ async def test_a_node_that_has_moved_is_looked_for_at_its_new_address(cluster):
 @simulated()
 async def test_a_node_that_no_layout_names_yet_is_left_to_the_one_that_lets_it_in(cluster):
     """Its address is known before its region is, and who connects must know both."""
-    cluster.nodes["a1"].serving.access_news.set_address("a9", Address("a9", 1, 2, 3))
+    cluster.nodes["a1"].serving.access_sync.set_address("a9", Address("a9", 1, 2, 3))
     await cluster.until(
         lambda: all("a9" in book.addresses for book in books(cluster).values()),
         SOON_S,

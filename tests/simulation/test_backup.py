@@ -23,7 +23,7 @@ from kvnode.errors import StoreError
 from kvnode.record import merge
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_of
-from kvnode.services.backup.reading import Reading
+from kvnode.services.backup.reading import BackupReader
 from kvnode.storage.keys import RECORD_PREFIX, document_id_of
 from kvnode.topology.ids import format_document_id
 from tests.simulation.ablations import instead
@@ -61,7 +61,7 @@ class SimNodes:
         await asyncio.sleep(self._chance.uniform(0.0, LATENCY_S))
         if machine.process.dead or machine.documents is None:
             raise NodeFailed("it does not listen")
-        asked = machine.serving.background.reading.ask(question)
+        asked = machine.serving.background.backup_reader.query(question)
         task = self._cluster.loop.spawn(machine.process, asked)
         await asyncio.wait(
             [task, machine.gone], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED
@@ -363,7 +363,7 @@ async def hints_left_out(self):
 
 
 @instead(
-    Reading,
+    BackupReader,
     "_is_absent",
     r"\[Line\(.* == \[\]",
     partial(test_layers_add_up_to_what_is_on_the_disks, 0),

@@ -14,7 +14,7 @@ from cluster.backup import taking
 from cluster.backup.comparing import Comparison, compare
 from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError
-from kvnode.services.backup.reading import Reading
+from kvnode.services.backup.reading import BackupReader
 from kvnode.services.repair.handoff import Handoff
 from kvnode.topology.ids import format_document_id
 from kvnode.views.nodes import Quota
@@ -130,7 +130,7 @@ async def test_what_has_expired_is_neither_written_nor_counted(cluster):
 async def test_what_nobody_could_tell_at_first_is_asked_again(cluster, monkeypatch):
     """Some owners were away for a moment, and the backup is whole all the same."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
-    is_absent, is_lost = Reading._is_absent, Reading._is_lost
+    is_absent, is_lost = BackupReader._is_absent, BackupReader._is_lost
     knows, misses = iter([False]), iter([True])
     made = [await cluster.create("a1", "purged soon", write=3) for _ in range(2)]
     with TemporaryDirectory() as place:
@@ -138,8 +138,8 @@ async def test_what_nobody_could_tell_at_first_is_asked_again(cluster, monkeypat
         for one in made:
             await cluster.delete("a1", one.document_id, write=3)
         await asyncio.sleep(PURGED_WITHIN_S)
-        monkeypatch.setattr(Reading, "_is_absent", lambda *of: next(knows, is_absent(*of)))
-        monkeypatch.setattr(Reading, "_is_lost", lambda *of: next(misses, is_lost(*of)))
+        monkeypatch.setattr(BackupReader, "_is_absent", lambda *of: next(knows, is_absent(*of)))
+        monkeypatch.setattr(BackupReader, "_is_lost", lambda *of: next(misses, is_lost(*of)))
         layer = (await backed_up(cluster, Path(place))).layer
         assert [*knows, *misses] == []
         assert (layer.doubtful, layer.lost, states(Path(place))) == ([], 0, {})
@@ -166,7 +166,7 @@ def test_what_operators_have_said_comes_along():
         async def another(cluster):
             # Its disks are new, so it knows of nothing, and that takes nothing out of the backup.
             await backed_up(cluster, Path(place))
-            news = cluster.nodes["a3"].serving.access_news
+            news = cluster.nodes["a3"].serving.access_sync
             access = open_backup(Path(place)).manifest.access
             assert news.take_over(access) == 2
             assert news.take_over(access) == 0

@@ -131,7 +131,7 @@ async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_
     node = cluster.nodes["a1"].serving
     await asyncio.sleep(30.0)
     assert layout_view(node).waits_for == {"a3": "to settle"}
-    assert 10.0 < node.layout_changes.still_s < 31.0
+    assert 10.0 < node.layout_changes.stalled_s < 31.0
     assert not [one for one in troubles(check(node), Weight.WARNING) if "layout change" in one]
     await asyncio.sleep(40.0)
     (told,) = [one for one in troubles(check(node), Weight.WARNING) if "layout change" in one]
@@ -140,7 +140,7 @@ async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_
     await cluster.restart("a3")
     await changed(cluster)
     await asyncio.sleep(1.0)
-    assert (job.state, node.layout_changes.still_s) == (JobState.DONE, 0.0)
+    assert (job.state, node.layout_changes.stalled_s) == (JobState.DONE, 0.0)
     assert job.detail["waits_for"] == {}
     left = cluster.nodes["a4"].serving
     assert "not a member" in layout_view(left).outside
@@ -150,7 +150,7 @@ async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_
 async def test_a_node_is_drained_when_an_operator_says_so(cluster):
     """By then it also knows which ids it has, so that reads of others are quick."""
     node = cluster.nodes["a2"].serving
-    draining = node.background.draining
+    draining = node.background.drain
     draining.begin()
     await cluster.until(lambda: draining.stage is DrainState.DRAINED, 5.0, "it goes on")
     assert node.replica.records._presence.complete
@@ -164,14 +164,14 @@ async def test_a_disk_that_is_not_trusted_is_believed_again_only_when_it_was_reb
     cluster.kill("a3")
     await asyncio.sleep(8.0)
     refused(lambda: node.layout_changes.replace("a2"), "too few other owners are up")
-    assert node.background.ledger.fenced() == []
+    assert node.background.ledger.fenced_partitions() == []
     await cluster.restart("a3")
     await asyncio.sleep(8.0)
     job = node.layout_changes.replace("a2")
     assert node.layout_changes.replace("a2") is job
-    assert len(node.background.ledger.fenced()) == job.total
+    assert len(node.background.ledger.fenced_partitions()) == job.total
     refused(lambda: node.jobs.cancel(job), "rebuilt")
     for one in created:
         assert (await cluster.read("a1", one.document_id, read=2)).create is not None
     await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job.done)
-    assert (job.done, node.background.ledger.fenced()) == (job.total, [])
+    assert (job.done, node.background.ledger.fenced_partitions()) == (job.total, [])

@@ -126,7 +126,7 @@ async def test_a_node_with_a_wrong_clock_serves_reads_that_need_no_clock(cluster
     with pytest.raises(DocumentDeleted):
         await cluster.read("a2", gone.document_id)
     # The native core would decide on expiry.
-    assert not cluster.nodes["a2"].serving.coordinator.may_answer(0)
+    assert not cluster.nodes["a2"].serving.coordinator.can_read_locally(0)
     with pytest.raises(Refused, match="correct it first"):
         await cluster.nodes["a2"].serving.clocks.confirm()
 
@@ -290,10 +290,10 @@ async def test_after_all_clocks_jump_back_only_writes_that_will_last_are_accepte
 async def test_a_leap_does_not_expire_revocations(cluster):
     await settled(cluster)
     node = cluster.nodes["a1"].serving
-    node.access.revoke("stolen", node.access_news.now_s, 0)
+    node.access.revoke("stolen", node.access_sync.now_s, 0)
     jump(cluster, 100 * YEAR_S)
     await asyncio.sleep(NOTICED_S)
-    node.access.forget(node.access_news.now_s)
+    node.access.forget(node.access_sync.now_s)
     assert "stolen" in node.access.revoked
 
 
@@ -404,8 +404,8 @@ async def test_peers_of_an_older_release_are_compared_but_vouch_for_no_leap(clus
     def as_before(self, connection, request_id, timeout_s, fields):
         compare(self, connection, request_id, timeout_s, [fields[0].replace(PROBE, b"")])
 
-    compare = Gossip._compare
-    monkeypatch.setattr(Gossip, "_compare", as_before)
+    compare = Gossip._handle_summary
+    monkeypatch.setattr(Gossip, "_handle_summary", as_before)
     cluster.kill("a2", "a3")
     await cluster.restart("a2", "a3")
     jump(cluster, YEAR_S)

@@ -75,15 +75,15 @@ def hint_released_when_it_was_sent(patch):
     hint_dropped_without_acknowledgement(patch)
 
 
-@instead(Purge, "_try", "I22: ", cut_at("purge", "power", "a1", stride=50))
+@instead(Purge, "_run_proposal", "I22: ", cut_at("purge", "power", "a1", stride=50))
 async def purged_before_promises(self, original, proposal):
     """The proposer purges first and asks later. An owner that has not promised seems absent."""
-    self._agreement.conclude(proposal)
+    self._agreement.commit(proposal)
     await self._replica.durable()
     await original(self, proposal)
 
 
-@instead(Purge, "_promise", "I22: ", cut_at("purge", "power", "a3", stride=2))
+@instead(Purge, "_handle_promise", "I22: ", cut_at("purge", "power", "a3", stride=2))
 def promise_before_it_is_durable(self, connection, request_id, _, fields):
     """An owner that promised and lost power does not know of the purge by the others."""
     veto = self._agreement.promise(Proposal(*fields[:-1]))

@@ -93,7 +93,7 @@ def test_the_regions_meet_operators_words():
 def test_the_lifetimes_meet_what_they_are_for(monkeypatch):
     """The histories must meet what makes documents end and what makes nodes doubt their disks."""
     met = Counter({"vetoed": 0, "debt paid by comparing": 0})
-    veto, repay = Purge._veto, Hints.complete_repair
+    veto, repay = Purge._record_veto, Hints.complete_repair
 
     def vetoed(*arguments):
         met["vetoed"] += 1
@@ -104,7 +104,7 @@ def test_the_lifetimes_meet_what_they_are_for(monkeypatch):
         met["debt paid by comparing"] += paid
         return paid
 
-    monkeypatch.setattr(Purge, "_veto", vetoed)
+    monkeypatch.setattr(Purge, "_record_veto", vetoed)
     monkeypatch.setattr(Hints, "complete_repair", complete_repair)
     for seed in (16, 20, 116):
         cluster = random_lifetimes(seed)

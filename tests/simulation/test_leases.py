@@ -145,7 +145,7 @@ async def test_when_all_disks_are_restored_only_an_operator_can_end_the_doubt(cl
     assert in_doubt(cluster) == ["a1", "a2", "a3"]
     for name in ("a1", "a2", "a3"):
         serving = cluster.nodes[name].serving
-        serving.background.ledger.trust()
+        serving.background.ledger.unfence_all()
         assert name not in in_doubt(cluster)
     # It is on their disks by then.
     await asyncio.sleep(1.0)
@@ -188,11 +188,11 @@ async def test_a_node_is_not_rebuilt_from_one_that_is_in_doubt_of_its_own_disk(c
     in_doubt, machine = cluster.nodes["a3"].serving, cluster.nodes["a1"]
     in_doubt.replica.leased_until_s = [-inf] * partitions
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(in_doubt.checkin, "_grant", lambda partition: None)
+        patch.setattr(in_doubt.checkin, "_renew_lease", lambda partition: None)
         machine.start()
         await cluster.until(lambda: bool(machine.events("node.fenced")), 10.0, "not untrusted")
         await asyncio.sleep(5.0)
-        assert len(machine.serving.background.ledger.fenced()) == partitions
+        assert len(machine.serving.background.ledger.fenced_partitions()) == partitions
     await rebuilt(cluster, "a1", (created.document_id,))
     assert machine.stored(created.document_id) is not None
 

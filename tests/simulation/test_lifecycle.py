@@ -399,7 +399,7 @@ def _compare(cluster, name, *peers):
     for peer in peers:
         antientropy.rounds[peer].due_s = 0.0
     # The service remembers when the next round is due, until it reviews who its peers are.
-    antientropy.review()
+    antientropy.layout_changed()
 
 
 def _overtake(cluster, slow, first):

@@ -189,7 +189,7 @@ async def test_a_drained_node_can_be_lost_and_nothing_with_it(cluster):
     cluster.nodes["a3"].start()
     await cluster.until(lambda: cluster.agree("a1", "a3"), 10.0, "a1 does not hold a3 for up")
     serving = cluster.nodes["a1"].serving
-    replica, job = serving.replica, serving.background.draining.begin()
+    replica, job = serving.replica, serving.background.drain.begin()
     assert replica.hints.held > 0
     assert replica.outbox.waiting("b") > 0
     assert job.total == replica.hints.held + replica.outbox.waiting("b")

@@ -267,14 +267,14 @@ async def test_two_regions_that_gave_each_other_up_need_an_operator_to_trust_a_d
     assert all(_unready(cluster, name) for name in (*A, *B))
     trusted = cluster.nodes["a1"].serving
     with pytest.raises(Refused, match="region a is gone"):
-        trusted.background.ledger.trust()
+        trusted.background.ledger.unfence_all()
     say(cluster, "a1", "a", gone=False)
     say(cluster, "a1", "b", gone=False)
     for region in "ab":
         await heard(cluster, (*A, *B), region, 2)
     await asyncio.sleep(8)
     assert all(_unready(cluster, name) for name in (*A, *B))
-    trusted.background.ledger.trust()
+    trusted.background.ledger.unfence_all()
     await returned(cluster, (*A, *B))
     await cluster.read("b2", created.document_id, read=3)
 

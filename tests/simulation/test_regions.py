@@ -390,7 +390,7 @@ async def test_untrusted_owners_elsewhere_neither_vouch_nor_acknowledge(cluster)
     await level(cluster)
     with pytest.MonkeyPatch.context() as patch:
         for name in B[:2]:
-            patch.setattr(cluster.nodes[name].serving.background.ledger, "_trust", len)
+            patch.setattr(cluster.nodes[name].serving.background.ledger, "_unfence", len)
             fence_all(cluster, name)
         with pytest.raises(Unavailable, match=r"a [23] of 2, b [01] of 2"):
             await cluster.read("a1", there.document_id, read=2, sloppy=False, each_region=True)

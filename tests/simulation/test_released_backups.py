@@ -25,7 +25,7 @@ async def test_backup_of_a_released_version_is_restored(cluster, commit):
     assert not any(fault for _, fault in backup.faults())
     for phase in restore_phases(backup):
         for _, batch in batches(phase, [["a1"]]):
-            restored = await cluster.nodes["a1"].serving.background.restoring.answer(batch)
+            restored = await cluster.nodes["a1"].serving.background.restorer.handle(batch)
             assert not restored.missed
     lines = list(backup.newest())
     assert {line.content: line.deleted_at_ms is None for line in lines} == {
@@ -45,4 +45,4 @@ async def test_restoring_version_2_before_finalizing_names_the_command(cluster, 
     monkeypatch.setattr(node.replica.format, "allows_v2", False)
     batch = Batch([Line(format_document_id(bytes(16)), "x" * 2049, 1)])
     with pytest.raises(Refused, match="stele upgrade finalize"):
-        await node.background.restoring.answer(batch)
+        await node.background.restorer.handle(batch)

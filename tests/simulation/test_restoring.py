@@ -294,7 +294,7 @@ async def send(cluster, phase, total):
             machine = cluster.nodes[node]
             answer = Restored(missed=len(batch.lines))
             if not machine.process.dead:
-                restoring = machine.serving.background.restoring
+                restoring = machine.serving.background.restorer
                 answer = await cluster.loop.spawn(machine.process, restoring.answer(batch))
             if not answer.missed:
                 total.add(answer)

@@ -54,7 +54,8 @@ def phases(cluster):
             found.append(
                 f"{machine.name}: {own.epoch} {own.phase.name}, {layouts._stages}, "
                 f"{machine.serving.background.transfer.progress()}, "
-                f"{machine.serving.background.transfer.held_back()}, unaware {layouts.unaware()}"
+                f"{machine.serving.background.transfer.pending_handover()}, "
+                f"unaware {layouts.outdated_nodes()}"
             )
     return found
 
@@ -139,9 +140,9 @@ async def test_a_newcomer_takes_writes_once_the_other_region_knows_of_it_and_fro
     refused = []
     begin(cluster, add=("a4",))
     layouts = cluster.nodes["a4"].serving.layouts
-    await cluster.until(lambda: layouts.takes_part, 5.0, lambda: phases(cluster))
+    await cluster.until(lambda: layouts.may_coordinate, 5.0, lambda: phases(cluster))
     while not cluster.rings.layouts[REGION].is_stable:
-        if not layouts.takes_part:
+        if not layouts.may_coordinate:
             refused.append(cluster.loop.time())
         await asyncio.sleep(0.001)
     assert refused == []

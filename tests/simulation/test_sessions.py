@@ -188,7 +188,7 @@ async def must_read(cluster, via, created, session):
 def asked_elsewhere(cluster, region):
     """Reads for which the nodes of a region have asked other regions."""
     return sum(
-        cluster.nodes[name].serving.other_regions.asked_count for name in cluster.region(region)
+        cluster.nodes[name].serving.other_regions.read_count for name in cluster.region(region)
     )
 
 

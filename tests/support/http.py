@@ -350,7 +350,7 @@ class OwnDisk:
                 self._written[document_id] = record
         return self._database
 
-    def may_answer(self, partition):
+    def can_read_locally(self, partition):
         assert 0 <= partition < self.partitions
         return self.answers
 

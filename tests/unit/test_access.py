@@ -19,7 +19,7 @@ from kvnode.rpc.operations import Op
 from kvnode.security.identity import Place
 from kvnode.security.tokens import TOKEN_LIFETIME_MAX_S, Grant, Scope
 from kvnode.services import access as access_news
-from kvnode.services.access import AccessNews
+from kvnode.services.access import AccessSync
 from kvnode.storage.keys import ACCESS_PREFIX
 from kvnode.topology.ids import NodeId
 from kvnode.views.backup import backup_entry
@@ -316,7 +316,7 @@ class Nodes:
         self.under_way = deque()
         self.books = {node: AccessRegistry() for node in names}
         self.news = {
-            node: AccessNews(
+            node: AccessSync(
                 context_of(
                     node,
                     rings=rings_with({"a": [tuple(names)]}),
@@ -344,8 +344,8 @@ class Nodes:
 
     def link(self, one, other):
         self.links.append((one, other))
-        self.news[one].linked(other)
-        self.news[other].linked(one)
+        self.news[one].peer_linked(other)
+        self.news[other].peer_linked(one)
 
     def deliver(self):
         """Until nobody has anything to say. Returns how many messages that took."""
@@ -375,7 +375,7 @@ def test_what_is_said_to_one_node_reaches_all(shape, monkeypatch):
         assert len({book.digest for book in nodes.books.values()}) == 1
         assert f"token of {node}" in nodes.books[NODES[0]].revoked
     restored = AccessRegistry()
-    nodes.news[NODES[0]].take_over(restored.revoke("of a backup", 5, 1))
+    nodes.news[NODES[0]].import_entries(restored.revoke("of a backup", 5, 1))
     nodes.deliver()
     assert "of a backup" in nodes.books[NODES[-1]].revoked
     assert nodes.reviewed == {*NODES}
@@ -416,11 +416,11 @@ async def test_a_node_that_starts_waits_for_what_it_has_missed(count, linked, is
 
     async def waited_s(node):
         began_s = loop.time()
-        await nodes.news[node].caught_up(9.0)
+        await nodes.news[node].wait_until_synced(9.0)
         return loop.time() - began_s
 
     if is_known:
-        await nodes.news[others[0]].caught_up(0.0)
+        await nodes.news[others[0]].wait_until_synced(0.0)
     for other in others[:1]:
         # What is new is not all that this peer knows, even if it has caught up.
         nodes.links = [(here, other)]
@@ -441,17 +441,17 @@ def test_a_host_that_was_replaced_is_told_where_its_node_is_now(monkeypatch):
     monkeypatch.setattr(access_news, "place_of", lambda certificate: certificate)
     news, sent = Nodes().news[NODES[0]], []
     connection = SimpleNamespace(certificate=None, request=lambda *asked: sent.append(asked))
-    assert news.outdated(NODES[1], connection) == ""
+    assert news.reject_replaced_host(NODES[1], connection) == ""
     connection.certificate = Place(("10.0.0.2", "a2.example"), 0)
-    assert news.outdated(NODES[1], connection) == ""
+    assert news.reject_replaced_host(NODES[1], connection) == ""
     news._clock.now_s = 100.0
     news.set_address(NODES[1], Address("10.0.0.7", 1, 2, 3))
-    assert news.outdated(NODES[1], connection).startswith("a2 is at 10.0.0.7")
+    assert news.reject_replaced_host(NODES[1], connection).startswith("a2 is at 10.0.0.7")
     ((op, _, fields, _, _),) = sent
     assert (op, fields) == (Op.ACCESS, [news._book.page(), False])
     for now_s, returned in ((160.0, {"a2": "10.0.0.2"}), (161.0, {})):
         news._clock.now_s = now_s
-        assert news.returned == returned
+        assert news.returning_hosts == returned
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from kvnode.admin.events import EventRing
 from kvnode.admin.listener import AdminListener, Operations
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.tokens import Scope, Signer, Verifier
-from kvnode.services.access import AccessNews
+from kvnode.services.access import AccessSync
 from kvnode.services.jobs import Jobs
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import NodeSettings
@@ -42,7 +42,7 @@ class StubNode:
         self.rings = SimpleNamespace(region_of={NodeId("a1"): "a", NodeId("a2"): "a"})
         self.layout_changes = SimpleNamespace(staged=Staged(add=(member("a9"),)))
         self.access = AccessRegistry()
-        self.access_news = AccessNews(
+        self.access_sync = AccessSync(
             context_of(transport=TRANSPORT, clock=self.clock), self.access
         )
         self.signer = Signer(SECRET, CLUSTER)
@@ -83,7 +83,7 @@ async def said(client, method, path, **body):
 async def test_a_token_is_what_was_asked_for_and_listed_until_it_is_revoked():
     """A new one of the same name counts at once, though clocks may differ. None is kept."""
     node = StubNode()
-    now_s, verifier = node.access_news.now_s, Verifier(SECRET, CLUSTER)
+    now_s, verifier = node.access_sync.now_s, Verifier(SECRET, CLUSTER)
     wanted = {"name": "shop", "tenant": "eu", "allow": ["read", "create"], "days": 30}
     with capture_logs() as log:
         async with listening(node) as client:
@@ -133,7 +133,7 @@ async def test_exactly_the_name_that_was_typed_is_revoked(name):
 async def test_a_token_that_cannot_be_is_refused_with_a_sentence():
     node = StubNode()
     # Otherwise the operator would get a token that counts for nobody yet.
-    node.access.revoke("late", node.access_news.now_s + DAY_S, 5)
+    node.access.revoke("late", node.access_sync.now_s + DAY_S, 5)
     with capture_logs() as log:
         async with listening(node) as client:
             for changed, expected, complaint in [
@@ -200,9 +200,9 @@ async def test_a_cluster_without_tokens_says_how_to_get_them():
 async def test_what_a_backup_says_is_taken_over_once(secure):
     """Also by an insecure cluster, which may become a secure one. Addresses are not in a backup."""
     told, node = StubNode(), StubNode(secure=secure)
-    told.access_news.revoke("ann#2")
-    told.access_news.set_quota("shop", Quota(5, 6))
-    told.access_news.set_address("a1", Address(**ADDRESS))
+    told.access_sync.revoke("ann#2")
+    told.access_sync.set_quota("shop", Quota(5, 6))
+    told.access_sync.set_address("a1", Address(**ADDRESS))
     entries = [[b64encode(part).decode() for part in one] for one in told.access.portable()]
     async with listening(node) as client:
         for news in (2, 0):
@@ -211,6 +211,6 @@ async def test_what_a_backup_says_is_taken_over_once(secure):
         for wrong in ("x", [["dA==", "eA=="]], [["eA==", "eA=="]] * 1001):
             async with client.post("/admin/access", json=wrong) as answer:
                 assert answer.status == 400
-    assert node.access.is_revoked("ann#2", node.access_news.now_s)
+    assert node.access.is_revoked("ann#2", node.access_sync.now_s)
     assert (node.access.quota("shop"), node.access.addresses) == (Quota(5, 6), {})
     assert node.waits == 2

@@ -21,7 +21,7 @@ from kvnode.replica.hashtree import digest_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_of, record_of
-from kvnode.services.backup.reading import Reading
+from kvnode.services.backup.reading import BackupReader
 from kvnode.services.budget import Budget
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import HttpSettings
@@ -65,7 +65,7 @@ class Cluster:
         self.asked = self.owners[A1]
         replica = self.asked.replica
         self.wire = Wire(self.owners)
-        self.reading = Reading(
+        self.reading = BackupReader(
             context_of(
                 A1,
                 replica=replica,
@@ -88,7 +88,7 @@ class Cluster:
         """All that the node says it keeps for others in the first partition."""
         question, rows = AskHinted(0), []
         for _ in range(100):
-            answer = await self.reading.ask(question)
+            answer = await self.reading.query(question)
             assert len(answer.rows) <= reading.PAGE_RECORDS
             rows += answer.rows
             if not answer.after:
@@ -112,12 +112,12 @@ async def test_each_hint_is_told_once_however_small_the_pages_are(page, monkeypa
     await cluster.asked.replica.durable()
     found, left = [], AskPage([Place(0, LASTING, 0, 1 << 14), Place(0, LASTING, 1 << 14, 1 << 14)])
     while left.places:
-        answer = await cluster.reading.answer(msgspec.msgpack.encode(left))
+        answer = await cluster.reading.handle(msgspec.msgpack.encode(left))
         rows = msgspec.msgpack.decode(answer, type=Rows)
         found, left = found + [row.id for row in rows.rows], AskPage(rows.places, rows.after)
     assert found == DOCUMENTS[:-1]
     # To look into an empty place costs something as well.
-    answer = await cluster.reading.ask(AskPage([Place(0, LASTING, 9 + n) for n in range(300)]))
+    answer = await cluster.reading.query(AskPage([Place(0, LASTING, 9 + n) for n in range(300)]))
     assert len(answer.places) == 300 - page
 
 
@@ -151,11 +151,11 @@ async def test_hints_for_others_are_told_though_the_first_target_got_its_own_mea
     for one in DOCUMENTS[1:3]:
         await cluster.hint(A2, one, ALIVE)
     await cluster.hint(A3, DOCUMENTS[0], ALIVE)
-    answer = await cluster.reading.ask(AskHinted(0))
+    answer = await cluster.reading.query(AskHinted(0))
     for one, value in store.page_after(A2, b"", 9):
         assert store.release(A2, one, value, "delivered")
     await cluster.asked.replica.durable()
-    then = await cluster.reading.ask(AskHinted(0, answer.target, answer.after))
+    then = await cluster.reading.query(AskHinted(0, answer.target, answer.after))
     assert [row.id for row in then.rows] == [DOCUMENTS[0]]
 
 
@@ -167,7 +167,7 @@ async def test_what_nobody_has_is_lost_if_the_backup_would_know_of_its_deletion(
     for owner in cluster.owners.values():
         owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=5_000))
     sure_ms = 5_000 + cluster.asked.replica.lifecycle.skew_ms + REQUEST_MS
-    answer = await cluster.reading.ask(AskRecords(DOCUMENTS[:1], sure_ms + spare_ms))
+    answer = await cluster.reading.query(AskRecords(DOCUMENTS[:1], sure_ms + spare_ms))
     purged, lost = ([], DOCUMENTS[:1]) if spare_ms else (DOCUMENTS[:1], [])
     assert (answer.absent, answer.lost) == (purged, lost)
 
@@ -186,7 +186,7 @@ async def test_a_document_is_absent_if_most_owners_say_so(silent, is_sure, absen
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     cluster.asked.replica.fenced[0] = not is_sure
     asked = [DOCUMENTS[0], DOCUMENTS[-1]]
-    answer = await cluster.reading.ask(AskRecords(asked))
+    answer = await cluster.reading.query(AskRecords(asked))
     assert (answer.rows, answer.absent, answer.lost) == ([], asked[:absent], [])
 
 
@@ -200,13 +200,13 @@ async def test_what_a_node_has_counts_for_as_much_as_it_can_vouch_for(believes, 
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
     replica.fenced[0], replica._owned = not believes, lambda _: owns
-    (tree,) = (await cluster.reading.ask(AskTrees([0], leaves=False))).trees
+    (tree,) = (await cluster.reading.query(AskTrees([0], leaves=False))).trees
     has_some = owns or hinted
     assert (tree.serves, tree.doubted) == (believes and owns, has_some and not believes)
     assert tree.hinted == (hinted and believes)
     if not tree.serves:
         with pytest.raises(ValueError, match="does not serve partition 0"):
-            await cluster.reading.ask(AskPage([Place(0, LASTING, 0)]))
+            await cluster.reading.query(AskPage([Place(0, LASTING, 0)]))
 
 
 @pytest.mark.parametrize("leaves", [False, True])
@@ -221,7 +221,7 @@ async def test_an_owner_tells_digests_and_where_those_of_its_buckets_begin(leave
     digest = digest_of(DOCUMENTS[0], encode(DOCUMENTS[0], GONE))
     buckets = [(DELETED, 10**9 // replica.lifecycle.bucket_ms, digest)]
     tree = Tree(0, True, False, False, bytes(leaves << 18), buckets, 9, 3)
-    assert await cluster.reading.ask(AskTrees([0], leaves)) == Trees([tree])
+    assert await cluster.reading.query(AskTrees([0], leaves)) == Trees([tree])
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
@@ -232,7 +232,7 @@ async def test_a_region_that_was_given_up_need_not_say_that_it_has_nothing(is_go
     cluster.wire.fates[b1] = Fate.DOWN
     if is_gone:
         cluster.asked.replica.region_states.take({"b": 1})
-    answer = await cluster.reading.ask(AskRecords(DOCUMENTS[:1]))
+    answer = await cluster.reading.query(AskRecords(DOCUMENTS[:1]))
     assert answer.absent == DOCUMENTS[:is_gone]
 
 
@@ -255,7 +255,7 @@ async def test_a_region_that_was_given_up_need_not_say_that_it_has_nothing(is_go
 @virtually
 async def test_a_question_that_asks_for_too_much_or_what_can_not_exist_is_refused(question):
     with pytest.raises(Malformed, match="no question for a backup"):
-        await Cluster().reading.answer(msgspec.msgpack.encode(question))
+        await Cluster().reading.handle(msgspec.msgpack.encode(question))
 
 
 ID = bytes(range(16))

@@ -95,7 +95,7 @@ async def test_node_limits_records_in_bytes_and_rejects_an_old_command(monkeypat
     monkeypatch.setattr(reading, "PAGE_BYTES", 1)
 
     async def ask(*fields):
-        response = await cluster.reading.answer(msgspec.msgpack.encode(AskRecords(*fields)))
+        response = await cluster.reading.handle(msgspec.msgpack.encode(AskRecords(*fields)))
         return msgspec.msgpack.decode(response, type=Rows)
 
     page = await ask(DOCUMENTS[:2], 0, 2)

@@ -162,7 +162,7 @@ async def test_a_partition_is_believed_while_enough_owners_have_answered(seed):
         joining = [one for one, end_s in model.until_s.items() if end_s <= node.clock.now_s]
         assert node.checkin.joining == joining
         waiting = [one for one in model.unanswered if one in node.up]
-        assert node.checkin.unanswered == waiting
+        assert node.checkin.unconfirmed_peers == waiting
         for one in NODES[1:]:
             assert node.checkin.is_confirmed(one) == (one in node.up and one not in waiting)
     assert node.events == []
@@ -180,7 +180,7 @@ def test_a_partition_that_is_new_to_this_node_gets_a_lease_of_its_own():
     layout = node.rings.layouts["a"]
     owners = ((A2, A3), (A1, A2), (A2,), (A1, A3))
     node.rings.adopt(msgspec.structs.replace(layout, old=owners, new=owners, target=owners))
-    node.checkin.review()
+    node.checkin.layout_changed()
     assert node.checkin.joining == []
     assert node.replica.leased_until_s[1] == before[1]
     assert node.replica.leased_until_s[3] == lease_end_s([50.0], LEASE_S)
@@ -216,7 +216,7 @@ def test_an_incarnation_that_this_disk_does_not_know_makes_it_doubt_all_it_has(i
     assert fields[0] == (OWN if is_known else Incarnation(10, OWN.incarnation_id))
     assert node.counts == ([] if is_known else [10])
     assert node.incarnations.knows(OTHER)
-    assert node.checkin.unanswered == [A2]
+    assert node.checkin.unconfirmed_peers == [A2]
 
 
 def test_a_purge_that_this_node_never_promised_makes_it_distrust_what_it_owns():
@@ -229,7 +229,7 @@ def test_a_purge_that_this_node_never_promised_makes_it_distrust_what_it_owns():
         node.checkin.peer_connected(A2)
         node.sent.pop()[2](wrong)
         assert node.events.pop()[0] == "checkin.refused"
-        assert node.checkin.unanswered == [A2]
+        assert node.checkin.unconfirmed_peers == [A2]
     node.checkin.peer_connected(A2)
     node.sent.pop()[2]([[], [[1, 5, 100], [3, 5, 100]], []])
     assert node.replica.fenced == [False, True, False, False]
@@ -264,7 +264,7 @@ def test_in_a_large_cluster_few_peers_tell_of_all_others(monkeypatch):
     layout = node.rings.layouts["a"]
     owners = ((A1, A2), (A1, A2), (A1, A2), (A3,))
     node.rings.adopt(msgspec.structs.replace(layout, old=owners, new=owners, target=owners))
-    node.checkin.review()
+    node.checkin.layout_changed()
     for one in (A2, A3, B1, stranger):
         node.replica.incarnations.store_reported(one, OTHER)
     node.clock.run_all()

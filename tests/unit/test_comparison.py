@@ -12,7 +12,7 @@ from kvnode.replica.hashtree import Span, digests_from_bytes, tail_of
 from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.repair import tree_reader
-from kvnode.services.repair.tree_reader import TreeReader, place_to_wire, span_from_wire
+from kvnode.services.repair.tree_reader import TreeReader, segment_to_wire, span_from_wire
 from kvnode.storage.keys import LEAVES, Bucket, record_key
 from kvnode.topology.ids import DocumentId
 from tests.support.owners import LoopClock, Owner
@@ -54,7 +54,7 @@ async def test_a_place_lists_its_sound_records_in_the_order_of_their_keys(seed, 
     found = {}
     for place in [Span(0, 1), Span(1, 1), Span(LEAVES - 1, 1), *forest.all_buckets()]:
         entries, after = {}, b""
-        while some := reader.within(place, after, None)[0]:
+        while some := reader.list_page(place, after, None)[0]:
             assert len(some) <= page
             entries |= some
             after = list(some)[-1]
@@ -73,7 +73,7 @@ async def test_a_place_lists_its_sound_records_in_the_order_of_their_keys(seed, 
                 if (not first or record_key(one) > record_key(first))
                 and (upto is None or record_key(one) <= record_key(upto))
             ]
-            within, stopped_at = reader.within(place, first, upto)
+            within, stopped_at = reader.list_page(place, first, upto)
             assert list(within.items()) == [(one, sound[one]) for one in expected[:page]]
             assert stopped_at == (expected[page - 1] if len(expected) >= page else None)
     assert found.keys() == sound.keys()
@@ -173,11 +173,11 @@ async def test_exactly_the_nodes_of_the_tree_are_spans():
     for raw in [*map(list, product(parts, repeat=2)), [], [1], [0, 1, 1], "12"]:
         is_one = isinstance(raw, list) and len(raw) == 2 and all(type(part) is int for part in raw)
         if is_one and raw[1] in widths and raw[0] in range(0, LEAVES, raw[1]):
-            assert place_to_wire(span_from_wire(raw)) == [0, *raw]
+            assert segment_to_wire(span_from_wire(raw)) == [0, *raw]
         else:
             with pytest.raises(ValueError, match=r"."):
                 span_from_wire(raw)
     reader = TreeReader(Owner(LoopClock(), PARTITIONS).replica)
     last = Bucket(Family.DELETED, PARTITIONS - 1, (1 << 48) - 1)
     for bucket in (last, Bucket(Family.EXPIRING, 0, 0)):
-        assert reader.place_from_wire(place_to_wire(bucket)) == bucket
+        assert reader.segment_from_wire(segment_to_wire(bucket)) == bucket

@@ -774,14 +774,14 @@ async def test_a_slow_replica_is_not_waited_for():
             region.context.latencies.add(node, 1.0)
     region.begin(a1=Fate.HANGS)
     await region.hold(LIVE, LIVE, LIVE)
-    usual_s = region.context.latencies.usual_s(A1)
+    hedge_delay_s = region.context.latencies.hedge_delay_s(A1)
     found, _, took_s = await region.read(1, sloppy=True)
     assert found.record == LIVE
-    assert usual_s <= took_s < 2 * usual_s
+    assert hedge_delay_s <= took_s < 2 * hedge_delay_s
     await region.settled()
     assert region.wire.sent == [(A1, Op.FETCH), (A2, Op.FETCH)]
     assert region.context.counts == Counts(hedged_reads=1)
-    assert region.context.latencies.usual_s(A1) > usual_s
+    assert region.context.latencies.hedge_delay_s(A1) > hedge_delay_s
 
     region.begin(a1=Fate.HANGS, a2=Fate.HANGS, a3=Fate.HANGS)
     await region.read(1, sloppy=True)
@@ -975,9 +975,9 @@ async def test_every_partition_of_a_node_gets_new_documents():
     region.coordinator._entropy = SimpleNamespace(
         random_bytes=lambda count: next(numbers).to_bytes(2, "big")[-count:]
     )
-    region.placement.read_here = tuple(range(5, 1005))
+    region.placement.readable_partitions = tuple(range(5, 1005))
     assert {region.coordinator.mint_partition() for _ in range(1000)} == {*range(5, 1005)}
-    region.placement.read_here = ()
+    region.placement.readable_partitions = ()
     assert region.coordinator.mint_partition() is None
 
 
@@ -1005,18 +1005,18 @@ async def test_a_node_answers_alone_for_what_it_owns_and_believes(here):
     replica = region.nodes[here].replica
     for sure in (True, False):
         for partition, owners in enumerate(PARTITIONS):
-            assert region.coordinator.may_answer(partition) == (here in owners and sure)
+            assert region.coordinator.can_read_locally(partition) == (here in owners and sure)
         replica.leased_until_s[:] = [-inf] * len(PARTITIONS)
 
 
 @pytest.mark.parametrize("here", [None, LIVE])
 @pytest.mark.parametrize("there", [None, LIVE])
-@pytest.mark.parametrize("in_question", [[], ["b"]])
+@pytest.mark.parametrize("possible_origins", [[], ["b"]])
 @pytest.mark.parametrize("seen", [None, SeenCreate(5, b"ccc")])
 @pytest.mark.parametrize("regions", [[], ["b"]])
 @virtually
 async def test_other_regions_are_asked_for_what_may_be_missing_here(
-    here, there, in_question, seen, regions
+    here, there, possible_origins, seen, regions
 ):
     """None, if all of them were given up."""
     region = Region(A4)
@@ -1037,7 +1037,7 @@ async def test_other_regions_are_asked_for_what_may_be_missing_here(
 
     region.coordinator.other_regions = SimpleNamespace(
         regions=regions,
-        in_question=lambda _: in_question if regions else [],
+        possible_origins=lambda _: possible_origins if regions else [],
         read=read,
         read_seen=read_seen,
     )
@@ -1049,7 +1049,7 @@ async def test_other_regions_are_asked_for_what_may_be_missing_here(
     if seen is not None and regions:
         assert found is answer
         assert [request[0] for request in asked] == [region.id]
-    elif here is None and in_question and regions:
+    elif here is None and possible_origins and regions:
         assert found.record == there
         assert [request[:3] for request in asked] == [(["b"], region.id, 2)]
     else:

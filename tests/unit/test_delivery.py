@@ -72,7 +72,7 @@ class Region:
         layout, held = self.rings.layouts["a"], tuple(self.owners)
         changes = {"old": held, "new": held, "target": held, "epoch": layout.epoch + 1}
         self.rings.adopt(replace(layout, **changes))
-        self.handoff.review()
+        self.handoff.layout_changed()
 
     async def miss(self, target, count, tail=FIRST):
         ids = []
@@ -105,13 +105,13 @@ async def test_a_target_that_hangs_is_left_alone_for_longer_each_time():
     waits = [fields["wait_s"] for event, fields in region.events if event == "handoff.postponed"]
     assert waits[:8] == [0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0]
     assert set(waits[8:]) == {60.0}
-    assert 0 < region.handoff.left_alone_s(A2) <= 60.0
-    assert region.handoff.left_alone_s(A3) == 0.0
+    assert 0 < region.handoff.backoff_remaining_s(A2) <= 60.0
+    assert region.handoff.backoff_remaining_s(A3) == 0.0
     assert region.book.held == 5
 
     region.wire.fates = {}
-    region.handoff.peer_returned(A2)
-    assert region.handoff.left_alone_s(A2) == 0.0
+    region.handoff.peer_connected(A2)
+    assert region.handoff.backoff_remaining_s(A2) == 0.0
     await region.run(1.0)
     assert region.having(A2, lost) == 5
 
@@ -172,7 +172,7 @@ async def test_a_hint_whose_target_owns_the_document_no_more_goes_to_one_who_doe
         region.nodes[A1].join(one, MISSED)
     await region.replica.durable()
     region.wire.fates = {A4: Fate.DOWN}
-    await region.handoff.hand_on(3.0)
+    await region.handoff.flush(3.0)
     assert region.having(A2, moved) + region.having(A3, moved) == 3
     assert (region.book.held, region.book.delivered) == (0, 11)
     assert (region.having(A3, here), region.having(A3, lost)) == (0, 3)
@@ -247,18 +247,18 @@ async def test_a_node_that_stops_hands_on_what_it_can_in_time():
     stuck, others = await region.miss(A2, 3), await region.miss(A3, 3)
     region.wire.fates = {A2: Fate.HANGS}
     began_s = region.clock.monotonic_s()
-    await region.handoff.hand_on(2.0)
+    await region.handoff.flush(2.0)
     assert region.clock.monotonic_s() - began_s <= 3.1
     assert (region.having(A3, others), region.having(A2, stuck)) == (3, 0)
     assert region.book.held == 3
     region.wire.fates = {A2: Fate.DOWN}
     began_s = region.clock.monotonic_s()
-    await region.handoff.hand_on(100.0)
+    await region.handoff.flush(100.0)
     assert region.clock.monotonic_s() - began_s < 10.0, "there is nothing to wait for"
     region.wire.fates, region.nodes[A1].commit_s = {}, 9.0
-    region.handoff.peer_returned(A2)
-    await region.handoff.hand_on(1.0)
-    assert region.handoff._lanes[A2].under_way.cancelled()
+    region.handoff.peer_connected(A2)
+    await region.handoff.flush(1.0)
+    assert region.handoff._states[A2].under_way.cancelled()
 
 
 @pytest.mark.parametrize("batch", [1, 2, 7])
@@ -304,7 +304,7 @@ async def test_no_hint_goes_before_its_document_is_safe_and_all_go_in_the_end(
             del ids[one]
     region.wire.fates = {}
     for node in NODES:
-        region.handoff.peer_returned(node)
+        region.handoff.peer_connected(node)
     await region.run(300.0)
     assert left() == set()
     assert all(map(is_safe, ids))
@@ -339,7 +339,7 @@ async def test_every_hint_is_delivered_to_its_target(count):
     """In batches of a bounded size; and a round ends with the last hint."""
     region = Region()
     to_a2, to_a3 = await region.miss(A2, count), await region.miss(A3, 5)
-    await region.handoff.hand_on(60.0)
+    await region.handoff.flush(60.0)
     assert region.clock.monotonic_s() < 1.0
     assert (region.having(A2, to_a2), region.having(A3, to_a3)) == (count, 5)
     assert (region.having(A3, to_a2), region.having(A2, to_a3)) == (0, 0)
@@ -355,12 +355,12 @@ async def test_a_node_that_stops_keeps_to_its_budget():
     """It waits for it, within the time that it has."""
     region = Region(rate_bytes_per_s=2000)
     ids = await region.miss(A2, 100)
-    await region.handoff.hand_on(2.0)
+    await region.handoff.flush(2.0)
     assert 10 < region.having(A2, ids) < 60
     for node in (A3, A4):
         await region.miss(node, 1, SHARES[node])
     region.handoff._budget = SimpleNamespace(allowed_bytes=lambda *_: 1, spend=lambda *_: None)
-    await region.handoff.hand_on(9.0)
+    await region.handoff.flush(9.0)
     assert region.book.held == 0, "each target gets one at a time at least"
 
 
@@ -384,13 +384,13 @@ async def test_a_hint_is_here_if_this_owner_knows_all_that_it_says(held, hinted,
     if held is not None:
         region.nodes[A1].join(document_id, held)
     await region.replica.durable()
-    assert region.handoff._is_here(document_id, hint) is is_here
+    assert region.handoff._is_stored_locally(document_id, hint) is is_here
     region.replica.set_fenced(1, True)
-    assert not region.handoff._is_here(document_id, hint)
+    assert not region.handoff._is_stored_locally(document_id, hint)
     region.replica.set_fenced(1, False)
     region.nodes[A1].disk.values[record_key(document_id)] = b"damaged"
-    assert not region.handoff._is_here(document_id, hint)
-    assert not region.handoff._is_here(DocumentId(bytes(16)), hint)
+    assert not region.handoff._is_stored_locally(document_id, hint)
+    assert not region.handoff._is_stored_locally(DocumentId(bytes(16)), hint)
 
 
 @virtually
@@ -433,7 +433,7 @@ async def test_a_target_whose_hints_have_moved_is_left_alone_while_no_owner_can_
     await region.run(20.0)
     kept = [fields for event, fields in region.events if event == "hint.kept"]
     assert 4 <= len(kept) <= 8, "with pauses that grow"
-    assert region.handoff.left_alone_s(A4) > 1.0
+    assert region.handoff.backoff_remaining_s(A4) > 1.0
     region.wire.fates = {A4: Fate.DOWN}
     await asyncio.sleep(HintSettings().window_s)
     await region.run(70.0)

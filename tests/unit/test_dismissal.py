@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
 from kvnode.rpc.rejections import LOG_AGAIN_S, REJECTION_TTL_S, RecentRejections, Refusal
-from kvnode.services.membership.dismissal import ALONE_S, TOLD_S, Dismissal
+from kvnode.services.membership.dismissal import EXIT_DELAY_S, ISOLATION_TIMEOUT_S, Dismissal
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address
 from kvnode.views.rejections import TAKEN, UNKNOWN, classify
@@ -85,12 +85,16 @@ class Node:
 
     def look_at(self, now_s):
         self.now_s = now_s
-        self.dismissal.look()
+        self.dismissal.exit_if_dismissed()
 
 
 @pytest.mark.parametrize(
     ("reason", "linked", "after_s"),
-    [("", [], ALONE_S), ("", ["a2"], TOLD_S), (f"a1 {UNKNOWN}", [], TOLD_S)],
+    [
+        ("", [], ISOLATION_TIMEOUT_S),
+        ("", ["a2"], EXIT_DELAY_S),
+        (f"a1 {UNKNOWN}", [], EXIT_DELAY_S),
+    ],
 )
 def test_a_node_that_was_replaced_ends_soon_after_it_could_say_so(reason, linked, after_s):
     """What it hears meanwhile puts that off no further, unless it is back."""
@@ -112,10 +116,10 @@ def test_a_node_that_all_refuse_for_its_name_ends_after_a_while(reason):
     """It was forgotten, or runs twice. It acknowledged what nobody could find."""
     node = Node(reason)
     node.look_at(0.0)
-    node.look_at(ALONE_S - 0.1)
+    node.look_at(ISOLATION_TIMEOUT_S - 0.1)
     assert node.allowed
     with pytest.raises(CannotStart, match=f"no other node takes this one: {reason}; keep it off"):
-        node.look_at(ALONE_S)
+        node.look_at(ISOLATION_TIMEOUT_S)
     assert (node.allowed, node.distrusted) == (False, 1)
 
 
@@ -129,7 +133,7 @@ def test_a_node_goes_on_that_somebody_takes_or_that_is_refused_for_something_els
     ):
         node.book.revoke("shop", 10, 0)
         node.look_at(0.0)
-        node.look_at(10 * ALONE_S)
+        node.look_at(10 * ISOLATION_TIMEOUT_S)
         assert (node.allowed, node.distrusted) == (True, 0)
 
 
@@ -138,8 +142,8 @@ def test_a_link_in_between_begins_the_time_anew():
     node = Node(f"a1 {TAKEN}")
     node.look_at(0.0)
     node.linked = ["a2"]
-    node.look_at(ALONE_S - 1)
+    node.look_at(ISOLATION_TIMEOUT_S - 1)
     node.linked = []
-    node.look_at(ALONE_S + 1)
-    node.look_at(2 * ALONE_S)
+    node.look_at(ISOLATION_TIMEOUT_S + 1)
+    node.look_at(2 * ISOLATION_TIMEOUT_S)
     assert node.allowed

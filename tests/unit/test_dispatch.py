@@ -30,8 +30,8 @@ from kvnode.rpc.operations import (
     stored_from_wire,
     validate_response,
 )
-from kvnode.services.access import AccessNews
-from kvnode.services.layout.phases import Layouts
+from kvnode.services.access import AccessSync
+from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.services.membership.checkin import CheckIn
 from kvnode.services.membership.gossip import Gossip
 from kvnode.services.membership.upgrade import Upgrade
@@ -40,7 +40,7 @@ from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.erasure import Erasure
 from kvnode.services.removal.purge import Purge
 from kvnode.services.removal.receipts import EraseRequests
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.commit import PENDING_BYTES_MAX
 from kvnode.store import Fetched, ReadOptions, Stored, Taken, WriteOptions
@@ -150,12 +150,12 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
         gossip.membership.review([A1, A2], clock.monotonic_s())
         region_links = RegionLinks(context, fence_all=lambda: None)
         checkin = CheckIn(context, raise_incarnation=lambda _: None, lease_s=1.0, grace_s=1.0)
-        layouts = Layouts(
+        layouts = LayoutProtocol(
             context,
             adopted=lambda *_: None,
             is_done=lambda: True,
             neighbours=list,
-            accepts_from=region_links.hears,
+            accepts_from=region_links.accepts_from,
         )
         tracer = Tracer("a1", TraceSettings(), clock, SystemEntropy())
         requests = OpenRequests()
@@ -166,7 +166,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
             **checkin.handlers(),
             **Upgrade(context).handlers(),
             **region_links.handlers(),
-            **AccessNews(context, AccessRegistry(engine)).handlers(),
+            **AccessSync(context, AccessRegistry(engine)).handlers(),
             **layouts.handlers(),
             **WatermarkTree(
                 context,
@@ -176,7 +176,7 @@ def serve(*messages, error=None, hint_bytes_max=10_000):
                 observe_clock=lambda *_: None,
             ).handlers(),
             **TreeReader(replica).handlers(),
-            **ComparisonLedger(context_of(replica=replica, rings=RINGS)).handlers(),
+            **RepairLedger(context_of(replica=replica, rings=RINGS)).handlers(),
             **Purge(context, knows_region_states=lambda _: True).handlers(),
             **EraseRequests(context, Erasure(context)).handlers(),
         }

@@ -167,7 +167,7 @@ async def test_writes_that_come_meanwhile_count_as_well():
 async def test_a_process_that_stops_does_not_go_back_into_service():
     """Load balancers must not send anything to it."""
     node = Node()
-    node.drain.leave()
+    node.drain.mark_stopping()
     assert await node.after(1.0) is DrainState.STOPPING
     node.drain.end()
     with pytest.raises(Refused, match="about to stop"):

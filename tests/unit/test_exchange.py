@@ -14,7 +14,7 @@ from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
 from kvnode.services.repair import exchange, tree_reader
-from kvnode.services.repair.exchange import Exchange, PeerLost
+from kvnode.services.repair.exchange import PeerLost, RepairSession
 from kvnode.storage.keys import Bucket, ending_key
 from kvnode.topology.ids import DocumentId, NodeId
 from tests.support.context import context_of
@@ -69,7 +69,7 @@ class Two:
 
     async def compare(self, allowance=lambda: 1, spend=lambda _: None, first_expiring=0):
         await asyncio.gather(self.here.replica.durable(), self.there.replica.durable())
-        found = Exchange(
+        found = RepairSession(
             context_of(
                 HERE,
                 replica=self.here.replica,
@@ -158,7 +158,7 @@ async def test_a_purge_that_one_side_lacks_is_taken_over_without_more_questions(
     assert two.here.replica.lifecycle.purge_state(0) == PurgeState(5, 5, 99)
     assert found.complete == [0, 1]
     assert two.wire.sent == [(THERE, Op.COMPARE)]
-    assert found._meet([0, 4, 99, 0, False], 0) == (0, False), "both must be purged alike"
+    assert found._compare_root([0, 4, 99, 0, False], 0) == (0, False), "both must be purged alike"
 
 
 async def test_a_former_owner_gives_what_it_has_and_takes_nothing():
@@ -215,7 +215,7 @@ async def test_what_ends_counts_until_it_is_over():
     found = await two.compare(first_expiring=over - 1)
     assert [op for _, op in two.wire.sent].count(Op.PAGE) == found.outcomes.pushed == 1
     with pytest.raises(ValueError, match="partition"):
-        found._meet([-1, 9, 9, 0, False], 0)
+        found._compare_root([-1, 9, 9, 0, False], 0)
 
 
 async def test_what_an_untrusted_side_alone_has_is_off_its_disk_before_it_is_trusted():

@@ -11,7 +11,7 @@ from kvnode.codec import encode
 from kvnode.record import Create, Record
 from kvnode.services.layout import transfer
 from kvnode.services.layout.transfer import Transfer
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.storage.keys import hint_key, record_key
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
@@ -45,7 +45,7 @@ class Leaver:
         self.owner = self.nodes[A1]
         self.replica = self.owner.replica
         self.wire = Wire({node: self.nodes[node] for node in A[1:]})
-        self.ledger = ComparisonLedger(context_of(replica=self.replica, rings=self.rings))
+        self.ledger = RepairLedger(context_of(replica=self.replica, rings=self.rings))
         self.settled = False
         self.events = []
         self.removed = Counter()
@@ -82,7 +82,7 @@ class Leaver:
 @pytest.mark.parametrize("seed", range(3))
 @virtually
 async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
-    monkeypatch.setattr(transfer, "_UNIT", unit)
+    monkeypatch.setattr(transfer, "_UNIT_SIZE", unit)
     random = Random(seed)
     leaver = Leaver()
     replica, ledger = leaver.replica, leaver.ledger
@@ -117,11 +117,11 @@ async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
         assert total == len(LOST)
         assert done <= len(dropped)
         peer = random.choice(A[1:])
-        comparison, wanted = ledger.begins(peer), ledger.wanted(peer)
+        comparison, wanted = ledger.start_attempt(peer), ledger.requested(peer)
         assert leaver.settled or not wanted
         assert all(peer in NEW[one] and one not in fenced for one in wanted)
         ended = wanted[: random.randrange(3)]
-        ledger.ended(comparison, ended)
+        ledger.finish_attempt(comparison, ended)
         compared |= {(one, peer) for one in ended}
     assert leaver.transfer.is_done()
     assert leaver.transfer.progress() == (len(LOST), len(LOST))
@@ -136,7 +136,7 @@ async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
 @pytest.mark.parametrize("unit", [1, 2, 3, 500])
 @virtually
 async def test_stale_copies_go_to_those_who_decide_about_them(unit, monkeypatch):
-    monkeypatch.setattr(transfer, "_UNIT", unit)
+    monkeypatch.setattr(transfer, "_UNIT_SIZE", unit)
     leaver = Leaver(Phase.SWITCH)
     quarantine, held = leaver.replica.quarantine, []
     for number in range(12):
@@ -150,7 +150,7 @@ async def test_stale_copies_go_to_those_who_decide_about_them(unit, monkeypatch)
     await leaver.replica.durable()
     orphans = [one.document_id for one in decided]
     others = [one for n, one in enumerate(held) if n % 4 in {1, 2} and one not in orphans]
-    (told,) = leaver.transfer.held_back()
+    (told,) = leaver.transfer.pending_handover()
     late = int(told.removesuffix(" late copies"))
     assert min(unit, len(others)) <= late <= min(2 * unit - 1, len(others))
     assert leaver.transfer.is_done(), "nothing is given away in this phase"
@@ -159,7 +159,7 @@ async def test_stale_copies_go_to_those_who_decide_about_them(unit, monkeypatch)
     assert all(map(leaver.is_elsewhere, others))
     left = {one.document_id for one in quarantine.copies(b"", 99)}
     assert left == {*held} - {*others}
-    assert leaver.transfer.held_back() == []
+    assert leaver.transfer.pending_handover() == []
     quarantine.copies = None
     assert await leaver.transfer.run_once() is Work.IDLE, "it does not look again"
 
@@ -185,7 +185,7 @@ async def test_a_record_stays_until_some_owner_has_a_hint():
     leaver.owner.disk.damaged.clear()
     await leaver.transfer.run_once()
     assert leaver.left(ids) == []
-    leaver.transfer.review()
+    leaver.transfer.layout_changed()
     assert await leaver.transfer.run_once() is Work.IDLE, "nothing is left to give away"
 
 
@@ -200,10 +200,10 @@ async def test_a_node_that_leaves_the_region_first_hands_on_what_it_keeps_for_ot
     outbox.regions = tuple(outbox.cursors | {"b": outbox.cursors.get("b")})
     outbox.waiting = {"b": 3}.__getitem__
     outbox.pending_repairs = {"b": [1, 2]}.__getitem__
-    assert leaver.transfer.held_back() == []
+    assert leaver.transfer.pending_handover() == []
     leaver.rings.adopt(layout)
-    leaver.transfer.review()
-    assert leaver.transfer.held_back() == [
+    leaver.transfer.layout_changed()
+    assert leaver.transfer.pending_handover() == [
         "1 hints",
         "3 writes for other regions",
         "2 comparisons for other regions",
@@ -223,28 +223,28 @@ async def test_a_new_owner_is_done_once_it_was_rebuilt_and_then_compared():
     gained = [PartitionId(one) for one in LOST]
     for one in gained:
         leaver.replica.set_fenced(one, True)
-    leaver.transfer.review()
+    leaver.transfer.layout_changed()
     for number, one in enumerate(gained):
         assert (leaver.transfer.progress(), leaver.transfer.is_done()) == ((number, 4), False)
         leaver.replica.set_fenced(one, False)
     assert leaver.transfer.is_done()
     leaver.rings.adopt(msgspec.structs.replace(layout, phase=Phase.LEVEL))
-    leaver.transfer.review()
+    leaver.transfer.layout_changed()
     assert leaver.transfer.progress() == (0, 4)
-    early = [leaver.ledger.begins(peer) for peer in A]
+    early = [leaver.ledger.start_attempt(peer) for peer in A]
     leaver.settled = True
     await leaver.transfer.run_once()
     for comparison in early:
         # A write to an old owner may have ended meanwhile.
-        leaver.ledger.ended(comparison, gained)
+        leaver.ledger.finish_attempt(comparison, gained)
     await leaver.transfer.run_once()
     for number, one in enumerate(gained):
         assert (leaver.transfer.progress(), leaver.transfer.is_done()) == ((number, 4), False)
         leaver.replica.set_fenced(one, True)
         for peer in NEW[one]:
-            assert one in leaver.ledger.wanted(peer) or leaver.replica.fenced[one]
+            assert one in leaver.ledger.requested(peer) or leaver.replica.fenced[one]
             leaver.replica.set_fenced(one, False)
-            leaver.ledger.ended(leaver.ledger.begins(peer), [one])
+            leaver.ledger.finish_attempt(leaver.ledger.start_attempt(peer), [one])
     assert leaver.transfer.is_done()
     document_id = leaver.put(gained[0], 1)
     await leaver.replica.durable()
@@ -262,12 +262,12 @@ async def test_a_partition_that_was_removed_as_owners_changed_is_not_counted_for
     leaver.settled = True
     await leaver.transfer.run_once()
     for node in A[1:]:
-        leaver.ledger.ended(leaver.ledger.begins(node), LOST)
+        leaver.ledger.finish_attempt(leaver.ledger.start_attempt(node), LOST)
     durable, layout = leaver.replica.durable, leaver.rings.layouts["a"]
 
     async def overtaken():
         leaver.rings.adopt(msgspec.structs.replace(layout, epoch=layout.epoch + 1))
-        leaver.transfer.review()
+        leaver.transfer.layout_changed()
         await durable()
 
     leaver.replica.durable = overtaken

@@ -154,7 +154,7 @@ class Node:
         if node not in self.watched or node not in self.linked or self.name in self.world.hung:
             return
         if not self.world.reaches(self.name, node):
-            self.gossip.peer_silent(node)
+            self.gossip.peer_unresponsive(node)
             self.doubt([node])
         self.world.clock.call_later(1.0, self._look, node)
 
@@ -170,7 +170,7 @@ class Node:
 
     def part(self, node):
         if self.linked.pop(node, None) is not None:
-            self.gossip.peer_parted(node)
+            self.gossip.peer_disconnected(node)
 
     def request(self, node, op, _, fields, *rest):
         self.sent.append((node, op, fields))
@@ -211,7 +211,7 @@ async def test_at_rest_a_node_compares_a_hash_with_one_peer_a_second(size):
     # The peer that is asked hears what it lacks; what all must know each of them passes on.
     for epoch, knowing in ((1, 2), (2, size)):
         node.gossip.membership.beat(epoch)
-        await node.gossip.run_once() if epoch == 1 else node.gossip._pass_on()
+        await node.gossip.run_once() if epoch == 1 else node.gossip._spread_urgent_updates()
         world.clock.run_until(world.clock.now_s + 0.1)
         known = [one.gossip.membership.members() for one in world.nodes.values()]
         assert known.count(node.gossip.membership.members()) == knowing
@@ -280,7 +280,7 @@ async def test_a_doubt_is_refuted_before_all_neighbours():
     doubts = to_wire(node.gossip.membership.doubts_of([A1]))
     node.gossip.handlers()[Op.DOUBT](SimpleNamespace(reply=lambda *_: None), 1, 1.0, [doubts])
     assert [op for _, op, _ in node.sent] == [Op.NEWS] * 2
-    node.gossip.peer_silent(A2)
+    node.gossip.peer_unresponsive(A2)
     assert node.doubted >= {A2, A3}, "it may be this node that was cut off"
 
 
@@ -300,7 +300,7 @@ async def test_two_halves_find_each_other_after_a_long_cut():
     await world.run(ROUNDS_S)
     for node in world.nodes.values():
         assert len(node.gossip.membership.up) == 6
-        assert node.gossip.neighbours.near == neighbours(node.name, node.linked)
+        assert node.gossip.neighbours.local == neighbours(node.name, node.linked)
 
 
 async def test_a_clock_that_is_far_away_is_told_once_and_again_when_it_is_near():
@@ -319,17 +319,17 @@ async def test_a_clock_that_is_far_away_is_told_once_and_again_when_it_is_near()
 
 async def test_times_are_told_to_the_millisecond():
     node = World(3).nodes[A1]
-    node.gossip._report([MemberChanged(A2, Status.ALIVE, Status.SUSPECT, 1.2345678)])
+    node.gossip._log_changes([MemberChanged(A2, Status.ALIVE, Status.SUSPECT, 1.2345678)])
     assert (node.fields["silent_s"], node.changes) == (1.235, 1)
-    node.gossip.neighbours.changed = False
+    node.gossip.neighbours.needs_refresh = False
     layout = node.world.rings.layouts["a"]
     node.world.rings.adopt(replace(layout, members=(*layout.members, member("a4"))))
-    node.gossip.review()
-    assert node.gossip.neighbours.changed
+    node.gossip.layout_changed()
+    assert node.gossip.neighbours.needs_refresh
     assert len(node.gossip.membership.up) == 4
     assert [(peer, op) for peer, op, _ in node.sent] == [(A2, Op.NEWS), (A3, Op.NEWS)]
     node.clocks.observe(A3, node.wall_ms() + 1, 0)  # Its own clock was set back meanwhile.
-    node.gossip._exchanged(A2, node.wall_ms() - 1, [], [], node.wall_ms() + 934)
+    node.gossip._on_gossip_response(A2, node.wall_ms() - 1, [], [], node.wall_ms() + 934)
     assert (node.fields["ahead_s"], node.fields["error_s"]) == (0.934, 0.002)
 
 
@@ -339,9 +339,9 @@ async def test_an_answer_that_makes_no_sense_changes_nothing(answer):
     before = node.gossip.membership.members()
     node.sent.clear()
     gossip = node.gossip
-    gossip._on_answer(A2, partial(gossip._exchanged, A2, 0), answer)
-    gossip._on_answer(A2, partial(gossip._compared, A2, 0), [*answer, 1, 2, 3])
-    gossip._on_answer(A2, gossip.receive, [*answer, 1, 2, 3])
+    gossip._on_response(A2, partial(gossip._on_gossip_response, A2, 0), answer)
+    gossip._on_response(A2, partial(gossip._on_summary_response, A2, 0), [*answer, 1, 2, 3])
+    gossip._on_response(A2, gossip.receive, [*answer, 1, 2, 3])
     with pytest.raises(TypeError):
         gossip.handlers()[Op.SUMMARY](None, 1, 1.0, [answer])
     assert node.events == [("gossip.refused", A2)] * 3

@@ -148,11 +148,11 @@ async def test_repair_reads_and_sends_large_records_in_small_batches(expires_at_
     scans = watch_scans(two.here.replica), watch_scans(two.there.replica)
     for name in ("_push", "_pull"):
 
-        def counted(self, batch, *, send=getattr(exchange.Exchange, name), **named):  # noqa: B008
+        def counted(self, batch, *, send=getattr(exchange.RepairSession, name), **named):  # noqa: B008
             batches.append(len(batch))
             return send(self, batch, **named)
 
-        monkeypatch.setattr(exchange.Exchange, name, counted)
+        monkeypatch.setattr(exchange.RepairSession, name, counted)
     found = await two.compare()
     assert (two.wrong(), found.complete) == ([], [0, 1])
     assert (found.outcomes.pushed, found.outcomes.pulled) == (7, 14)

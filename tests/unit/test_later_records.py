@@ -97,12 +97,12 @@ async def test_in_the_outbox_it_is_set_aside_and_the_others_are_shipped():
 
 @virtually
 async def test_a_partition_is_handed_over_without_it(monkeypatch):
-    monkeypatch.setattr(test_giving_away.transfer, "_UNIT", 1)
+    monkeypatch.setattr(test_giving_away.transfer, "_UNIT_SIZE", 1)
     leaver, partition = test_giving_away.Leaver(), test_giving_away.LOST[0]
     leaver.transfer._log.warning = leaver.transfer._log.info
     ids = [leaver.put(partition, number) for number in range(3)]
     is_kept = await plant(leaver.owner, ids[0])
-    works = [await leaver.transfer._give_some(partition) for _ in range(4)]
-    assert works[-1] is Work.OVER
+    works = [await leaver.transfer._hand_over_batch(partition) for _ in range(4)]
+    assert works[-1] is Work.FINISHED
     assert is_kept()
     assert leaver.left(ids) == ids[:1]

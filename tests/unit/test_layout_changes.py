@@ -11,7 +11,7 @@ from kvnode.replica.cluster_state import restore_layouts
 from kvnode.services.context import BACKGROUND_TIMEOUT_S
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.layout.changes import LayoutChanges
-from kvnode.services.layout.phases import Layouts
+from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Phase, advanced, changed
@@ -60,15 +60,15 @@ class Changes:
                 log=SimpleNamespace(warning=lambda *_, **__: None),
             ),
             self,
-            SimpleNamespace(progress=lambda: (0, 1), held_back=list),
-            SimpleNamespace(fence_all=self._fence, fenced=self._fenced),
+            SimpleNamespace(progress=lambda: (0, 1), pending_handover=list),
+            SimpleNamespace(fence_all=self._fence, fenced_partitions=self._fenced),
             lambda node: self.met.append(node.id),
         )
 
-        self.first_of = self.changes._first_of
-        self.changes._first_of = self.planned
+        self.first_of = self.changes._first_layout
+        self.changes._first_layout = self.planned
 
-    # What the changes ask of ``Layouts``.
+    # What the changes ask of ``LayoutProtocol``.
 
     @property
     def own(self):
@@ -220,7 +220,7 @@ def test_a_node_is_not_rebuilt_while_owners_change_nor_if_it_owns_nothing():
 def test_a_node_that_leaves_coordinates_writes_until_its_last_step_is_retired():
     """It must have handed on all that it keeps for others when the change ends."""
     rings = rings_with({"a": [(A1, A2), (A3, A4)], "b": [(B1,), (B1,)]})
-    layouts = Layouts(
+    layouts = LayoutProtocol(
         context_of(
             A1,
             replica=SimpleNamespace(region_states=SimpleNamespace(others=[])),
@@ -233,13 +233,13 @@ def test_a_node_that_leaves_coordinates_writes_until_its_last_step_is_retired():
         neighbours=list,
         accepts_from=lambda _: True,
     )
-    assert layouts.takes_part
+    assert layouts.may_coordinate
     assert layouts._settle_s > BACKGROUND_TIMEOUT_S, "what a node sends on its own ends as well"
     layout = changed(layouts.own, remove=(A1, A2))
     takes_part = []
     while layout is not None and not layout.is_stable:
         rings.adopt(layout)
-        takes_part.append(layouts.takes_part)
+        takes_part.append(layouts.may_coordinate)
         layout = advanced(layout, layout.ids)
     assert takes_part == [True] * 7 + [False], "two steps have four phases each"
 
@@ -285,19 +285,19 @@ async def test_a_change_stands_still_since_its_progress_was_last_another():
         changes.now_s = float(now_s)
         changes.changes._transfer.progress = lambda progress=progress: (progress, 2)
         await changes.changes.run_once()
-        assert changes.changes.still_s == still_s
-    changes.changes._transfer.held_back = lambda: ["1 hints"]
+        assert changes.changes.stalled_s == still_s
+    changes.changes._transfer.pending_handover = lambda: ["1 hints"]
     await changes.changes.run_once()
-    assert changes.changes.still_s == 0
+    assert changes.changes.stalled_s == 0
     changes.layout, changes.now_s = replace(first, epoch=9), 60.0
     await changes.changes.run_once()
-    assert changes.changes.still_s == 0
+    assert changes.changes.stalled_s == 0
     # Others will say so themselves, unless they are down.
     changes.now_s += 9.0
     changes.up.discard(A3)
     for waiting, still_s in (([], 0), ([A2], 0), ([A1, A2], 9), ([A2, A3], 9)):
         changes.waiting = waiting
-        assert changes.changes.still_s == still_s
+        assert changes.changes.stalled_s == still_s
 
 
 async def test_a_start_keeps_the_newer_of_two_layouts():
@@ -347,4 +347,4 @@ def test_so_many_others_must_be_up_to_rebuild_a_node(copies, enough):
     for others in range(copies):
         changes.up.clear()
         changes.up |= {A1, B1, *owners[1 : 1 + others]}
-        assert changes.changes._can_be_given_back(0) == (others >= enough)
+        assert changes.changes._can_rebuild(0) == (others >= enough)

@@ -7,7 +7,7 @@ import pytest
 
 from kvnode.errors import Refused
 from kvnode.services.jobs import Jobs, JobState
-from kvnode.services.repair.ledger import Comparison, ComparisonLedger
+from kvnode.services.repair.ledger import RepairAttempt, RepairLedger
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.settings import HintSettings
 from tests.support.context import context_of
@@ -29,62 +29,62 @@ def replica():
 
 def test_another_region_is_level_once_each_owner_there_was_compared_since(replica):
     """What began before it asked may have missed what it asks for."""
-    ledger = ComparisonLedger(context_of(replica=replica, rings=TWO))
-    early = ledger.begins(B1)
-    now, done = ledger.answer("b", [[P, None]])
+    ledger = RepairLedger(context_of(replica=replica, rings=TWO))
+    early = ledger.start_attempt(B1)
+    now, done = ledger.repair_status("b", [[P, None]])
     assert done == [False]
-    assert ledger.wanted(B1) == ledger.wanted(B2) == [P]
-    ledger.ended(early, [P])
-    ledger.ended(ledger.begins(B2), [P])
-    assert ledger.answer("b", [[P, now]])[1] == [False]
-    assert (ledger.wanted(B1), ledger.wanted(B2)) == ([P], [])
-    ledger.ended(ledger.begins(B1), [P])
-    assert ledger.answer("b", [[P, now]])[1] == [True]
+    assert ledger.requested(B1) == ledger.requested(B2) == [P]
+    ledger.finish_attempt(early, [P])
+    ledger.finish_attempt(ledger.start_attempt(B2), [P])
+    assert ledger.repair_status("b", [[P, now]])[1] == [False]
+    assert (ledger.requested(B1), ledger.requested(B2)) == ([P], [])
+    ledger.finish_attempt(ledger.start_attempt(B1), [P])
+    assert ledger.repair_status("b", [[P, now]])[1] == [True]
 
 
 def test_what_is_untrusted_here_is_neither_compared_early_nor_complete(replica):
     """It has nothing that the peer may lack."""
-    ledger = ComparisonLedger(context_of(replica=replica, rings=TWO))
-    ledger.want(P, A2)
+    ledger = RepairLedger(context_of(replica=replica, rings=TWO))
+    ledger.request(P, A2)
     replica.set_fenced(P, True)
-    assert ledger.wanted(A2) == []
-    ledger.ended(ledger.begins(A2), [P])
+    assert ledger.requested(A2) == []
+    ledger.finish_attempt(ledger.start_attempt(A2), [P])
     assert not ledger.is_complete(P, A2, 0)
     for peer in (B1, B2):
-        ledger.ended(ledger.begins(peer), [P])
+        ledger.finish_attempt(ledger.start_attempt(peer), [P])
     assert not replica.fenced[P], "it was doubted before the first comparison"
-    assert ledger.wanted(A2) == [P]
+    assert ledger.requested(A2) == [P]
 
 
 def test_a_lost_hint_is_made_up_for_by_any_comparison_that_began_later(replica):
-    ledger = ComparisonLedger(context_of(replica=replica, rings=TWO))
-    early = ledger.begins(A2)
+    ledger = RepairLedger(context_of(replica=replica, rings=TWO))
+    early = ledger.start_attempt(A2)
     replica.hints.hold(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
-    assert (ledger.wanted(A2), ledger.wanted(B1), ledger.wants_any) == ([P], [], True)
-    ledger.ended(early, [P])
-    ledger.ended(ledger.begins(B1), [P])
-    assert ledger.wanted(A2) == [P]
-    ledger.ended(ledger.begins(A2), [P])
-    assert ledger.wanted(A2) == []
-    assert not ledger.wants_any
+    assert (ledger.requested(A2), ledger.requested(B1), ledger.has_priority_work) == ([P], [], True)
+    ledger.finish_attempt(early, [P])
+    ledger.finish_attempt(ledger.start_attempt(B1), [P])
+    assert ledger.requested(A2) == [P]
+    ledger.finish_attempt(ledger.start_attempt(A2), [P])
+    assert ledger.requested(A2) == []
+    assert not ledger.has_priority_work
 
 
 def test_nothing_is_compared_for_the_lost_hints_of_a_former_owner(replica):
     """It would refuse what it lacks, again and again."""
-    ledger, former = ComparisonLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
+    ledger, former = RepairLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
     replica.hints.hold(former, DocumentId(bytes(16)), b"too large", lambda _: None)
     assert [debt.target for debt in replica.hints.pending_repairs()] == [former]
-    assert ledger.wanted(former) == []
+    assert ledger.requested(former) == []
     replica.hints.hold(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
-    assert ledger.wanted(A2) == [P]
-    ledger.review()
+    assert ledger.requested(A2) == [P]
+    ledger.layout_changed()
     assert [debt.target for debt in replica.hints.pending_repairs()] == [A2], (
         "it would be owed for ever"
     )
     replica._owned = lambda _: False
-    assert ledger.wanted(A2) == [], "nor if it is this node that has nothing to do with it now"
-    ledger.review()
-    assert not ledger.wants_any
+    assert ledger.requested(A2) == [], "nor if it is this node that has nothing to do with it now"
+    ledger.layout_changed()
+    assert not ledger.has_priority_work
 
 
 @pytest.mark.parametrize(
@@ -102,27 +102,27 @@ def test_nothing_is_compared_for_the_lost_hints_of_a_former_owner(replica):
     ],
 )
 def test_a_question_that_no_node_can_have_asked_is_refused(replica, region, row):
-    ledger = ComparisonLedger(context_of(replica=replica, rings=TWO))
+    ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     with pytest.raises((TypeError, ValueError), match=r"."):
-        ledger.answer(region, [row])
-    assert not any(ledger.wanted(peer) for peer in (A1, A2, B1, B2))
+        ledger.repair_status(region, [row])
+    assert not any(ledger.requested(peer) for peer in (A1, A2, B1, B2))
 
 
 def test_a_comparison_counts_from_the_next_number_on(replica):
-    ledger = ComparisonLedger(context_of(replica=replica, rings=TWO))
+    ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
-        comparison = ledger.begins(A2)
-        assert (comparison.number, ledger.now, ledger.answer("b", [])) == (
+        comparison = ledger.start_attempt(A2)
+        assert (comparison.number, ledger.sequence, ledger.repair_status("b", [])) == (
             number,
             number,
             [number, []],
         )
-    ledger.ended(comparison, [P])
+    ledger.finish_attempt(comparison, [P])
     assert [ledger.is_complete(P, A2, since) for since in (0, 2, 3)] == [True, True, False]
-    ledger.want(P, B1)
-    ledger.review()
+    ledger.request(P, B1)
+    ledger.layout_changed()
     assert not ledger.is_complete(P, A2, 0)
-    assert ledger.wanted(B1) == []
+    assert ledger.requested(B1) == []
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -141,7 +141,7 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
     context = context_of(
         A1, replica=replica, rings=rings, is_up=lambda node: node in {A1, *up}, log=log
     )
-    ledger = ComparisonLedger(context)
+    ledger = RepairLedger(context)
     asked = {one: {} for one in range(8)}
     fenced = set()
     tried = {A2: {}, A3: {}}
@@ -163,7 +163,7 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
         if deed < 0.01:
             raised = random.sample(owned, random.randint(1, 5))
             ledger.fence(raised)
-            raised_at = ledger.now
+            raised_at = ledger.sequence
             fenced |= {*raised}
             asked |= {one: {} for one in raised}
         elif deed < 0.1:
@@ -176,7 +176,7 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
                 if asked[one]:
                     conclude(one)
             limit = random.choice([1, 2, 9])
-            unit[peer] = ledger.next_from(peer, shared, limit, now_s / 4)
+            unit[peer] = ledger.next_priority_batch(peer, shared, limit, now_s / 4)
             missing = [one for one in sorted(fenced) if peer in owners[one]]
             missing = [one for one in missing if not asked[one].get(peer)]
             ready = [one for one in missing if tried[peer].get(one, -9) + 1.0 <= now_s / 4]
@@ -185,37 +185,35 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
             assert unit[peer] == following
         elif deed < 0.6:
             back = unit[peer][random.randrange(3) :]
-            ledger.put_back(peer, back[::-1])
+            ledger.clear_retry_delay(peer, back[::-1])
             for one in back:
                 del tried[peer][one]
             unit[peer] = []
         else:
-            number = ledger.begins(peer).number - random.choice([0, 0, 0, 1, 5])
+            number = ledger.start_attempt(peer).number - random.choice([0, 0, 0, 1, 5])
             for one in unit[peer]:
                 compared = random.random() < 0.7
-                comparison = Comparison(peer, number, {})
-                ledger.ended(comparison, [one] * compared, [one] * (not compared))
+                comparison = RepairAttempt(peer, number, {})
+                ledger.finish_attempt(comparison, [one] * compared, [one] * (not compared))
                 if one in fenced and number > raised_at:
                     asked[one][peer] = compared
                     conclude(one)
         assert {one for one in range(8) if replica.fenced[one]} == fenced
-        assert ledger.fenced() == sorted(fenced)
+        assert ledger.fenced_partitions() == sorted(fenced)
         assert events == ["node.rebuilt"] * rebuilt
     assert rebuilt > 3
 
 
 def test_an_operator_may_trust_a_node_unless_its_region_is_gone(replica):
-    ledger = ComparisonLedger(
-        context_of(A1, replica=replica, rings=TWO, jobs=Jobs(HandCrankedLoop()))
-    )
+    ledger = RepairLedger(context_of(A1, replica=replica, rings=TWO, jobs=Jobs(HandCrankedLoop())))
     ledger.fence_all()
     states, trusted = replica.region_states, []
     replica.incarnations.trust = lambda: trusted.append(1)
     states.take({states.own: 1})
     with pytest.raises(Refused, match="is gone; say first that it is back"):
-        ledger.trust()
-    assert ledger.fenced() == [P]
+        ledger.unfence_all()
+    assert ledger.fenced_partitions() == [P]
     states.take({states.own: 2})
-    job = ledger.trust()
+    job = ledger.unfence_all()
     assert (job.state, job.done, job.total) == (JobState.DONE, 1, 1)
-    assert (ledger.fenced(), trusted) == ([], [1])
+    assert (ledger.fenced_partitions(), trusted) == ([], [1])

@@ -226,7 +226,7 @@ class Lives(RuleBasedStateMachine):
         self.loop.run_all()
         leader = self.owners[proposer]
         proposal = leader.agreement.propose(0)
-        if proposal is None or leader.agreement.own_veto(proposal) is not None:
+        if proposal is None or leader.agreement.replica_veto(proposal) is not None:
             return
         for one in asked:
             self.heard_s[one] = self.loop.now_s
@@ -243,7 +243,7 @@ class Lives(RuleBasedStateMachine):
             held = self.owners[one].durable()
             assert all(id_ in held and held[id_].tombstone for id_ in going), "purged without proof"
         self.purged.update(dict.fromkeys(going))
-        leader.agreement.conclude(proposal)
+        leader.agreement.commit(proposal)
         for one in told:
             if one in asked:
                 self.owners[one].learn_purge_of(leader)
@@ -387,7 +387,7 @@ def _exchange(here, there):
     buckets = ours.buckets(0, first_expiring) | theirs.buckets(0, first_expiring)
     found = Difference()
     for place in [*leaves, *buckets]:
-        here_page, there_page = (side.within(place, b"", None)[0] for side in (ours, theirs))
+        here_page, there_page = (side.list_page(place, b"", None)[0] for side in (ours, theirs))
         digests = {one: digest_of(one, encoded) for one, encoded in there_page.items()}
         found.add(here_page, digests, push=push, pull=pull)
     for document_id, encoded in found.push.items():
@@ -435,7 +435,7 @@ ABLATIONS = {
     "stale copies merged": {(Lifecycle, "admit"): lambda *one, vouched: _ADMIT(*one, vouched=True)},
     "promised whatever is held": {(Agreement, "_digest"): lambda *_: 0},
     "purged without promises": {
-        (Agreement, "own_veto"): lambda *_: None,
+        (Agreement, "replica_veto"): lambda *_: None,
         (Agreement, "promise"): lambda *_: None,
     },
     "promises forgotten": {(PurgeState, "promise"): lambda self, _: self},

@@ -132,7 +132,7 @@ async def result_of(request):
 async def test_a_miss_is_answered_by_any_region_that_has_the_document(world, case):
     """Rule 5. Without one, each region has to say that it lacks it."""
     _, *others = case
-    before = world.others.asked_count, world.others.found_count
+    before = world.others.read_count, world.others.found_count
     request = world.others.read(["b", "c"], ID, 2, world.deadline_s)
     found, failed = await result_of(request)
     having = [says for says in others if isinstance(says, Record)]
@@ -149,7 +149,7 @@ async def test_a_miss_is_answered_by_any_region_that_has_the_document(world, cas
         assert type(failed) is (ReadTimeout if timed_out else Unavailable)
     else:
         assert (found, failed) == (None, None)
-    counts = world.others.asked_count - before[0], world.others.found_count - before[1]
+    counts = world.others.read_count - before[0], world.others.found_count - before[1]
     assert counts == (1, bool(having))
     assert all(fields == [ID, 2, False, None] for _, _, fields in world.asked)
 
@@ -159,7 +159,7 @@ async def test_a_miss_is_answered_by_any_region_that_has_the_document(world, cas
 )
 async def test_what_a_client_has_seen_is_looked_for_where_it_has_seen_it(world, case):
     """Rule 7: here, there, and everywhere; less is shown only if all regions have answered."""
-    before = world.others.asked_count, world.others.found_count
+    before = world.others.read_count, world.others.found_count
     options = ReadOptions(2, sloppy=False, seen=SEEN)
     found, failed = await result_of(
         world.others.read_seen(ID, options, world.read_here, world.deadline_s)
@@ -179,7 +179,7 @@ async def test_what_a_client_has_seen_is_looked_for_where_it_has_seen_it(world, 
             assert found.record == (reduce(merge, known) if known else None)
     assert asked == [region for region in connected if "abc".index(region) <= last]
     assert all(fields == [ID, 2, False, SEEN.fields] for _, _, fields in world.asked)
-    counts = world.others.asked_count - before[0], world.others.found_count - before[1]
+    counts = world.others.read_count - before[0], world.others.found_count - before[1]
     assert counts == (last > 0, True in has_it[1:] and not has_it[0])
     left_s = world.deadline_s - world.clock.monotonic_s()
     assert left_s >= (DEADLINE_S / 3 if True in has_it else -0.1), "one that hangs takes it all"
@@ -250,8 +250,8 @@ async def test_a_region_is_in_question_until_its_watermark_has_passed_the_id(bef
     world = World()
     for node in ("b1", "b2", "b3"):
         world.watermarks.take(NodeId(node), 1000 + 10 + 1 - before_ms)
-    assert world.others.in_question(ID) == (["b", "c"] if before_ms else ["c"])
-    assert world.others.in_question(uuid8_of_key(bytes(16), "", "key")) == []
+    assert world.others.possible_origins(ID) == (["b", "c"] if before_ms else ["c"])
+    assert world.others.possible_origins(uuid8_of_key(bytes(16), "", "key")) == []
 
 
 @virtually

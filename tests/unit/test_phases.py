@@ -14,7 +14,7 @@ from kvnode.errors import Refused
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.services.layout import phases
-from kvnode.services.layout.phases import INTERVAL_S, Layouts
+from kvnode.services.layout.phases import INTERVAL_S, LayoutProtocol
 from kvnode.storage.keys import layout_key
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Phase, advanced, changed, decode_layout, first_layout
@@ -80,7 +80,7 @@ class Node:
         self.asked = set()
         #: How many one message had at most.
         self.told_at_once = 0
-        self.layouts = Layouts(
+        self.layouts = LayoutProtocol(
             context_of(
                 name,
                 replica=replica,
@@ -168,7 +168,7 @@ class Node:
 
     def review(self):
         self.reviewed += 1
-        assert self.takes_part == self.layouts.takes_part
+        assert self.takes_part == self.layouts.may_coordinate
 
 
 @cache
@@ -226,11 +226,11 @@ async def test_a_phase_lasts_no_longer_than_it_must():
     for node in (A1, A2, A3):
         waits_for = net.nodes[node].layouts.waits_for()
         assert waits_for == {A2: "to finish what it is working on"}
-    assert 5.5 < first.phase_s < 6.5
+    assert 5.5 < first.phase_age_s < 6.5
     net.nodes[A2].can_do = True
     await net.run(3 * INTERVAL_S)
     assert (first.own.epoch, first.own.phase) == (3, Phase.LEVEL)
-    assert first.phase_s < 1.0
+    assert first.phase_age_s < 1.0
 
 
 @virtually
@@ -243,7 +243,7 @@ async def test_a_region_that_is_cut_off_holds_up_only_the_end():
     first = net.nodes[A1].layouts
     first.begin(changed(first.own, weights={A1: 0.1}))
     await net.run(60)
-    assert (first.own.phase, first.unaware()) == (Phase.RETIRE, [B1, B2])
+    assert (first.own.phase, first.outdated_nodes()) == (Phase.RETIRE, [B1, B2])
     net.nodes[B1].cut.clear()
     net.nodes[B2].cut.clear()
     await net.run(2)
@@ -282,13 +282,13 @@ async def test_a_node_does_not_talk_with_a_peer_that_knows_more_of_their_region(
     net.nodes[A1].rings.adopt(changed(first.own, weights={A1: 0.5}))
     versions = net.nodes[A1].rings.versions
     assert third.may_talk(A1)
-    third.linked(A1, versions)
-    first.linked(A3, third.versions)
-    net.nodes[B1].layouts.linked(A1, versions)
+    third.peer_linked(A1, versions)
+    first.peer_linked(A3, third.versions)
+    net.nodes[B1].layouts.peer_linked(A1, versions)
     assert (third.may_talk(A1), first.may_talk(A3)) == (False, True)
     assert net.nodes[B1].layouts.may_talk(A1)
     net.nodes[A3].cut.clear()
-    third.linked(B1, versions)
+    third.peer_linked(B1, versions)
     assert third.may_talk(B1), "it is of another region"
     net.nodes[teller].layouts.peer_connected(listener)
     await net.run(2 * INTERVAL_S)
@@ -300,30 +300,30 @@ async def test_a_node_does_not_talk_with_a_peer_that_knows_more_of_their_region(
 async def test_who_is_unaware_of_a_layout_is_told_now_and_then():
     net = Net()
     first = net.nodes[A1].layouts
-    assert first.unaware() == [B1, B2]
-    first.linked(B1, first.versions)
+    assert first.outdated_nodes() == [B1, B2]
+    first.peer_linked(B1, first.versions)
     first.peer_connected(B1)
-    assert (first.unaware(), net.nodes[A1].asked) == ([B2], {B1})
+    assert (first.outdated_nodes(), net.nodes[A1].asked) == ([B2], {B1})
     await net.run(1)
-    assert first.unaware() == []
+    assert first.outdated_nodes() == []
     net.nodes[B2].cut |= {*net.nodes}
     first._adopt(changed(first.own, add=[member(A4, zone="z1", weight=0.01)]))
-    assert first.unaware() == [B1, B2]
+    assert first.outdated_nodes() == [B1, B2]
     await net.run(6)
-    assert first.unaware() == [B2]
+    assert first.outdated_nodes() == [B2]
     net.nodes[B2].cut.clear()
     await net.run(3)
-    assert first.unaware() == [B2]
+    assert first.outdated_nodes() == [B2]
     await net.run(3)
-    assert first.unaware() == []
+    assert first.outdated_nodes() == []
     told = [node.told for node in net.nodes.values()]
     await net.run(7)
     assert [node.told for node in net.nodes.values()] == told, "nobody lacks any"
-    first._known.clear()
+    first._peer_epochs.clear()
     first._region_states.take({"b": 1})
-    assert first.unaware() == []
+    assert first.outdated_nodes() == []
     first._rings.adopt(msgspec.structs.replace(first._rings.layouts["b"], epoch=9))
-    assert first._lacking({}) == [first.own]
+    assert first._newer_layouts({}) == [first.own]
 
 
 @virtually
@@ -375,7 +375,7 @@ async def test_a_node_at_rest_does_the_same_work_however_many_others_there_are()
         counts.append((len(calls), node.sent))
         forgetful = min(node.asked)
         node.asked.clear()
-        layouts._known.pop(forgetful)
+        layouts._peer_epochs.pop(forgetful)
         await work(5 + INTERVAL_S)
         assert forgetful in node.asked, "the others can wait"
     assert counts[0] == counts[1]
@@ -394,7 +394,7 @@ async def test_layouts_that_are_too_large_for_one_message_go_in_several(
         msgspec.structs.replace(layout, epoch=9).encoded
         for layout in knowing.rings.layouts.values()
     ]
-    monkeypatch.setattr(phases, "_TOLD_BYTES_MAX", sum(map(len, newest)) - bytes_less)
+    monkeypatch.setattr(phases, "_MESSAGE_BYTES_MAX", sum(map(len, newest)) - bytes_less)
     told = SimpleNamespace(reply=lambda *_: None)
     knowing.handlers[Op.LAYOUT](told, 0, 1.0, [A2, [], newest, "a", 9, []])
     await net.run(1.0)

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from kvnode.coordinator.placement import (
     FIRST_S,
+    HEDGE_DELAY_MIN_S,
     HEDGE_QUANTILE,
-    USUAL_MIN_S,
     Latencies,
     Placement,
     WritePlan,
@@ -124,7 +124,7 @@ def test_a_node_owns_what_the_ring_says(region):
     is_fully_replicated = region.placement.is_fully_replicated(region.ring.copies)
     assert not is_fully_replicated or every == [set(region.nodes)] * PARTITIONS
     owned = [PartitionId(p) for p in range(PARTITIONS) if region.placement.owns(p)]
-    assert tuple(owned) == region.placement.read_here
+    assert tuple(owned) == region.placement.readable_partitions
     assert owned == [
         p for p in range(PARTITIONS) if region.self_node in region.ring.primaries(PartitionId(p))
     ]
@@ -138,7 +138,7 @@ def test_plans_change_when_it_is_told_that_nodes_have_come_or_gone(region, chang
         region.up ^= {node} & set(region.nodes)
         assert plans_of(region.placement) == before
         for one in (node, node, NodeId("z9")):
-            region.placement.note(one)
+            region.placement.peer_changed(one)
         assert plans_of(region.placement) == plans_of(region.new_placement())
     region.up ^= set(region.nodes)
     region.placement.refresh()
@@ -185,7 +185,7 @@ def test_reads_ask_a_node_only_once_it_has_taken_over():
     moving = Ring(2, 2, 1, ((old, new), (other,)), {0: Move((old,), (new,))})
     for node, answered in ((old, {0}), (new, set()), (other, {1})):
         placement = Placement(moving, node, zones, lambda _: True, {})
-        assert {one for one in range(2) if placement.answers[one]} == answered
+        assert {one for one in range(2) if placement.serves_reads[one]} == answered
     # Its readers are still others than its owners, so W owners are too few.
     moving = Ring(2, 2, 1, ((old, new), (other,)), {0: Move((old, other), ())})
     placement = Placement(moving, old, zones, lambda _: True, {})
@@ -235,8 +235,8 @@ def test_a_peer_that_became_slow_is_believed_to_be_slow_soon():
         latencies.add(PEER, 0.001)
     for _ in range(100):
         latencies.add(PEER, 0.1)
-    assert latencies.usual_s(PEER) > 0.09
-    assert latencies.usual_s(OTHER) == FIRST_S, "no other one looks slow"
+    assert latencies.hedge_delay_s(PEER) > 0.09
+    assert latencies.hedge_delay_s(OTHER) == FIRST_S, "no other one looks slow"
 
 
 def test_a_hedge_is_never_sent_for_a_pause_of_this_process():
@@ -244,4 +244,4 @@ def test_a_hedge_is_never_sent_for_a_pause_of_this_process():
     latencies = Latencies()
     for _ in range(10_000):
         latencies.add(PEER, 0.0)
-    assert latencies.usual_s(PEER) == USUAL_MIN_S
+    assert latencies.hedge_delay_s(PEER) == HEDGE_DELAY_MIN_S

@@ -370,7 +370,7 @@ async def test_a_purge_is_due_when_its_last_deletion_is_over_on_every_clock():
     assert agreement.propose(1) is None
     assert agreement.promise(proposal) is None
     assert node.replica.lifecycle.purge_state(0) == PurgeState(0, 1006, 0)
-    agreement.conclude(proposal)
+    agreement.commit(proposal)
     assert node.replica.lifecycle.purge_state(0) == PurgeState(1006, 1006, DELETED_MS + 1)
     assert agreement.propose(0) is None
     node.replica.set_purge_state(0, PurgeState(1005, 1005))

@@ -70,7 +70,7 @@ def test_words_decide_who_talks_with_whom(seed):
     for _ in range(150):
         peer, deed = random.choice([A2, B1, B2, C1]), random.random()
         if deed < 0.2:
-            at.links.linked(peer)
+            at.links.peer_linked(peer)
             told.pop(peer, None)
             known = [[region, word] for region, word in sorted(words.items())]
             assert at.what_was_done() == ([(Op.STANDING, [known], peer)] if words else [])
@@ -92,9 +92,9 @@ def test_words_decide_who_talks_with_whom(seed):
             region, gone = random.choice("bc"), random.random() < 0.5
             if gone and words.get("a", 0) % 2:
                 with pytest.raises(Refused, match="which is gone itself"):
-                    at.links.say(region, gone=gone)
+                    at.links.declare(region, gone=gone)
                 continue
-            at.links.say(region, gone=gone)
+            at.links.declare(region, gone=gone)
             changes = gone != bool(words.get(region, 0) % 2)
             expected = _expected(words, {region: words.get(region, 0) + 1}) if changes else []
             assert at.what_was_done() == expected + [("review",)] * changes
@@ -103,23 +103,23 @@ def test_words_decide_who_talks_with_whom(seed):
             regions = {"a", REGION_OF[one]}
             same = all(told.get(one, {}).get(it, 0) == words.get(it, 0) for it in regions)
             may_talk = same and not any(words.get(it, 0) % 2 for it in regions)
-            assert at.links.may_talk(one) == at.links.hears(one) == may_talk
-            assert at.links.agrees(one) == (told.get(one, {}) == words)
+            assert at.links.may_talk(one) == at.links.accepts_from(one) == may_talk
+            assert at.links.knows_region_states(one) == (told.get(one, {}) == words)
         taking_part = [one for one in (A2, B1, B2, C1) if not words.get(REGION_OF[one], 0) % 2]
         if words.get("a", 0) % 2:
             taking_part.insert(0, A2)
         unaware = [one for one in taking_part if told.get(one, {}) != words]
-        assert at.links.unaware == unaware
-        assert at.links.hears("a client")
+        assert at.links.outdated_nodes == unaware
+        assert at.links.accepts_from("a client")
 
 
 def test_an_operator_gives_up_other_regions_only():
     at = Links()
     with pytest.raises(Refused, match="there is no region x; there are a, b, c"):
-        at.links.say("x", gone=True)
+        at.links.declare("x", gone=True)
     with pytest.raises(Refused, match="a1 is in region a itself"):
-        at.links.say("a", gone=True)
-    at.links.say("a", gone=False)
+        at.links.declare("a", gone=True)
+    at.links.declare("a", gone=False)
     assert at.what_was_done() == []
 
 
@@ -147,7 +147,7 @@ def test_the_word_of_a_region_that_is_not_in_the_file_is_kept_for_the_others():
     lost = "lost" * 8
     hear(at, A2, [lost, 1], ["c", 1])
     assert at.states.declared == {lost: 1, "c": 1}
-    assert at.links.agrees(A2)
+    assert at.links.knows_region_states(A2)
     assert at.links.may_talk(A2)
     assert at.states.gone == ["c"]
     assert [one for one in at.what_was_done() if one[0] == "gone"] == [("gone", "c")]

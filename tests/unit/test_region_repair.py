@@ -13,7 +13,7 @@ from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.services.regions import repair as region_repair
 from kvnode.services.regions.repair import RegionRepair
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.storage.keys import OUTBOX_PREFIX, outbox_key
 from kvnode.topology.ids import DocumentId, NodeId
@@ -73,7 +73,7 @@ class Regions:
         return replica
 
     def _ledger(self, node):
-        return ComparisonLedger(
+        return RepairLedger(
             context_of(node, replica=self._replica(MemoryDisk(), 0), rings=self.rings)
         )
 
@@ -89,7 +89,7 @@ class Regions:
         assert outbox_key(self.outbox.last) not in {**engine._pending, **engine.batch_in_flight}
         region, rows = fields
         answer = asyncio.get_running_loop().create_future()
-        said = [self.incarnations[node], *self.ledgers[node].answer(region, rows)]
+        said = [self.incarnations[node], *self.ledgers[node].repair_status(region, rows)]
         answer.set_result(LOST if node in self.down else said)
         return answer
 
@@ -110,7 +110,7 @@ class Regions:
 async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_were_asked(
     seed, asked_at_once, monkeypatch
 ):
-    monkeypatch.setattr(region_repair, "_ASKED_MAX", asked_at_once)
+    monkeypatch.setattr(region_repair, "_REQUEST_PARTITIONS_MAX", asked_at_once)
     random = Random(seed)
     regions = Regions()
     under_way = []
@@ -130,14 +130,14 @@ async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_
             regions.down = {A2, A3} & {random.choice([A1, A1, A2, A3])}
         elif deed < 0.5:
             peer = random.choice([B1, B2, C1, C2])
-            began = regions.ledgers[node].begins(peer)
+            began = regions.ledgers[node].start_attempt(peer)
             under_way.append((step, node, regions.incarnations[node], began))
         elif deed < 0.85 and under_way:
             began_at, node, incarnation, comparison = under_way.pop(
                 random.randrange(len(under_way))
             )
             if incarnation == regions.incarnations[node]:
-                regions.ledgers[node].ended(comparison, range(PARTITIONS))
+                regions.ledgers[node].finish_attempt(comparison, range(PARTITIONS))
                 for partition in range(PARTITIONS):
                     ended[incarnation, node, comparison.peer, partition] = began_at
         else:
@@ -167,7 +167,7 @@ async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_
                 *regions.outbox.pending_repairs("c"),
             ] == left
             paid += len(due["b"]) + len(due["c"]) - len(left)
-            assert len(regions.service._since) <= 3 * len(left), "what is over is forgotten"
+            assert len(regions.service._baselines) <= 3 * len(left), "what is over is forgotten"
     assert paid == regions.outbox.completed_repair_count > 3
 
 
@@ -195,7 +195,7 @@ async def test_owners_may_change_while_they_are_asked():
     regions.outbox.schedule_repair("c", 1, 5)
     await regions.service.run_once()
     for node in (A2, A3):
-        regions.ledgers[node].ended(regions.ledgers[node].begins(C1), [1])
+        regions.ledgers[node].finish_attempt(regions.ledgers[node].start_attempt(C1), [1])
     layout, ask = regions.rings.layouts["a"], regions.service._asker.send
     owners = (*layout.new[:1], (A2, A1), *layout.new[2:])
 

@@ -12,7 +12,7 @@ from kvnode.replica.lifecycle import PurgeState
 from kvnode.rpc.operations import Op
 from kvnode.services.backup import restoring
 from kvnode.services.backup.lines import line_of
-from kvnode.services.backup.restoring import Restoring
+from kvnode.services.backup.restoring import Restorer
 from kvnode.storage import commit
 from kvnode.storage.keys import RECORD_PREFIX, record_key
 from kvnode.topology.ids import NodeId, format_document_id
@@ -45,7 +45,7 @@ class Cluster:
         self.owners = {node: Owner(clock, 1, regions=("a", "b")) for node in NODES}
         self.wire = Wire(self.owners)
         self.replica = self.owners[A1].replica
-        self.restoring = Restoring(
+        self.restoring = Restorer(
             context_of(
                 A1,
                 replica=self.replica,
@@ -62,7 +62,7 @@ class Cluster:
             for number, record in enumerate(documents)
         ]
         lines = [line_of(*one) for one in records]
-        found = await self.restoring.answer(Batch(lines, complete_to_ms))
+        found = await self.restoring.handle(Batch(lines, complete_to_ms))
         assert self.replica._engine.settled() or not self.wire.sent, "what it has is on its disk"
         return found
 
@@ -139,7 +139,7 @@ async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing
     why = "a1 is no owner of them, or not sure of its disk yet"
     assert await cluster.take(ALIVE, GONE) == Restored(missed=2, reason=why)
     cluster.replica.serves = [True, False].__getitem__
-    assert cluster.restoring._reluctance({0, 1}) == why, "it must be sure of all"
+    assert cluster.restoring._unavailable_reason({0, 1}) == why, "it must be sure of all"
     cluster.replica.disk_low = True  # others would send it the same documents
     full = Restored(missed=1, reason="a1 is low on disk", is_full=True)
     assert await cluster.take(ALIVE) == full
@@ -167,12 +167,12 @@ async def test_an_owner_that_stays_busy_is_given_up():
     cluster = Cluster()
     for node in (A2, A3):
         cluster.owners[node].replica._engine.full = lambda: True
-    async with asyncio.timeout(2 * restoring.DELIVERED_WITHIN_S):
+    async with asyncio.timeout(2 * restoring.DELIVERY_TIMEOUT_S):
         found = await cluster.take(ALIVE)
     assert found.missed == 1
     assert "the disk does not keep up" in found.reason
     tries = cluster.wire.sent.count((A2, Op.MERGE))
-    assert tries == pytest.approx(restoring.DELIVERED_WITHIN_S / restoring._AGAIN_AFTER_S, rel=0.1)
+    assert tries == pytest.approx(restoring.DELIVERY_TIMEOUT_S / restoring._RETRY_DELAY_S, rel=0.1)
 
 
 @pytest.mark.parametrize(
@@ -232,7 +232,7 @@ async def test_disks_keep_up_with_a_restore(monkeypatch):
     disk.apply = count
     assert await cluster.take(*[ALIVE] * 200) == Restored(restored=200)
     assert sum(written) == 200
-    assert max(written) <= restoring._AT_ONCE
+    assert max(written) <= restoring._UNIT_RECORDS
 
 
 @pytest.mark.parametrize("how", ["block", "bytes"])
@@ -266,7 +266,7 @@ async def test_a_batch_that_is_too_long_or_no_part_of_a_backup_is_refused_whole(
     line = Line(format_document_id(DOCUMENT), "text", EARLY_MS)
     for lines, why in (([line] * (LINES_MAX + 1), "too many"), ([line, Line("x")], "no id")):
         with pytest.raises(Malformed, match=why):
-            await cluster.restoring.answer(Batch(lines))
+            await cluster.restoring.handle(Batch(lines))
     assert cluster.replica.records.count == 0
     # Clients need not wait for all of it.
     merge_verified, loop, at_once = cluster.replica.merge_verified, asyncio.get_running_loop(), [0]
@@ -279,6 +279,6 @@ async def test_a_batch_that_is_too_long_or_no_part_of_a_backup_is_refused_whole(
 
     cluster.replica.merge_verified = counted
     longest = Batch([line] * LINES_MAX)
-    assert await cluster.restoring.answer(longest) == Restored(restored=1, known=LINES_MAX - 1)
-    assert max(at_once) <= 2 * restoring._AT_ONCE
+    assert await cluster.restoring.handle(longest) == Restored(restored=1, known=LINES_MAX - 1)
+    assert max(at_once) <= 2 * restoring._UNIT_RECORDS
     assert loop.time() < 1.0

@@ -13,8 +13,8 @@ from kvnode.rpc.operations import Op
 from kvnode.services.budget import BURST_S, Budget
 from kvnode.services.jobs import Jobs, JobState
 from kvnode.services.repair.antientropy import AntiEntropy
-from kvnode.services.repair.exchange import Outcomes
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.exchange import RepairStats
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId
 from kvnode.topology.layout import Layout, Phase
@@ -55,7 +55,7 @@ class Region:
             entropy=SimpleNamespace(uniform=lambda low, high: 0.5 * (low < high)),
             log=log,
         )
-        self.ledger = ComparisonLedger(context)
+        self.ledger = RepairLedger(context)
         #: Peers that a change of owners needs.
         self.needed = []
         self.service = AntiEntropy(context, self.ledger, lambda: self.needed)
@@ -83,7 +83,7 @@ async def test_all_partitions_are_compared_with_each_peer_once_an_interval():
     region = Region()
     ids = await region.fill(200)
     # Nobody waits for anything, and that need not be looked up for each peer.
-    with patch.object(region.ledger, "next_from", None):
+    with patch.object(region.ledger, "next_priority_batch", None):
         await region.run(0.4 * INTERVAL_S)
     assert region.wire.sent == []
     await region.run(0.3 * INTERVAL_S)
@@ -137,7 +137,7 @@ async def test_a_repair_that_begins_within_a_comparison_covers_all_partitions():
 async def test_a_peer_that_does_not_answer_is_left_alone_for_longer_each_time():
     region = Region()
     region.wire.fates = {A2: Fate.GONE}
-    region.ledger.want(0, A2)
+    region.ledger.request(0, A2)
     region.service.repair_now()
     await region.run(260.0)
     lost_s = [at_s for event, at_s in region.events if event == "antientropy.postponed"]
@@ -220,9 +220,9 @@ async def test_what_somebody_waits_for_comes_before_its_turn():
     region = Region()
     region.nodes[A2].replica.set_fenced(5, True)
     for peer in (A2, A3):
-        region.ledger.want(5, peer)
+        region.ledger.request(5, peer)
     await region.run(5.0)
-    assert (region.ledger.wanted(A2), region.ledger.wanted(A3)) == ([5], [])
+    assert (region.ledger.requested(A2), region.ledger.requested(A3)) == ([5], [])
     asked = [node for node, op in region.wire.sent if op is Op.COMPARE]
     assert 5 <= asked.count(A2) <= 10
     assert asked.count(A3) == 1
@@ -236,9 +236,9 @@ async def test_what_somebody_waits_for_goes_on_as_soon_as_the_budget_allows():
     region = Region(rate_bytes_per_s=40_000)
     await region.fill(200)
     for partition in range(PARTITIONS):
-        region.ledger.want(partition, A3)
+        region.ledger.request(partition, A3)
     await region.run(3.5)
-    assert region.ledger.wanted(A3) == []
+    assert region.ledger.requested(A3) == []
 
 
 @virtually
@@ -248,12 +248,12 @@ async def test_an_untrusted_partition_is_rebuilt_first_from_all_peers():
     await region.fill(3)
     region.ledger.fence([PartitionId(one) for one in (7, 30)])
     await region.run(2.0)
-    assert region.ledger.fenced() == []
+    assert region.ledger.fenced_partitions() == []
     assert region.service.totals.compared == 4
     region.nodes[A2].replica.set_fenced(7, True)
     region.ledger.fence([PartitionId(7)])
     await region.run(3.0)
-    assert region.ledger.fenced() == []
+    assert region.ledger.fenced_partitions() == []
 
 
 @virtually
@@ -269,7 +269,7 @@ async def test_rounds_follow_the_owners():
     owners = ((A1, A2),) * 3 + ((A1, a4),) * 5 + ((a4, A2),) * (PARTITIONS - 8)
     region.rings.adopt(Layout("a", 2, Phase.STABLE, 2, members, owners, owners, owners))
     region.needed = [A3]
-    region.service.review()
+    region.service.layout_changed()
     rounds = region.service.rounds
     assert {one: of.shared for one, of in rounds.items()} == {
         A2: (0, 1, 2),
@@ -287,7 +287,7 @@ async def test_rounds_follow_the_owners():
     region.needed = []
     region.service.repair_now()
     region.rings.adopt(Layout("a", 3, Phase.STABLE, 1, members, *[((A1,),) * PARTITIONS] * 3))
-    region.service.review()
+    region.service.layout_changed()
     assert region.service.rounds == {}
     await region.run(1.0)
     assert region.service.repair_now().state is JobState.DONE
@@ -334,7 +334,7 @@ async def test_a_round_in_which_a_partition_still_differs_is_not_complete():
     assert region.service.rounds[A2].complete_ms > began_ms
     assert len(region.events) == 2
     for what in ("pushed", "pulled", "quarantined"):
-        region.service._add(A2, Outcomes(**{what: 1}))
+        region.service._record_stats(A2, RepairStats(**{what: 1}))
     assert len(region.events) == 5, "whatever was repaired is told"
 
 
@@ -352,7 +352,7 @@ async def test_a_round_that_was_cut_short_begins_anew(again):
         region.wire.fates = {A2: Fate.GONE}
         await region.run(0.4)
         region.wire.fates = {}
-    before = region.ledger.now
+    before = region.ledger.sequence
     await region.run(20.0)
     assert region.service.rounds[A2].complete_ms > 0
     assert all(region.ledger.is_complete(one, A2, before) for one in range(PARTITIONS))

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from kvnode.rpc.timers import Coalescing
 from kvnode.services import background
-from kvnode.services.background import Background, budget_of
+from kvnode.services.background import BackgroundServices, create_budget
 from kvnode.services.budget import (
     _UNIT_MAX_S,
     BURST_S,
-    FLOOR,
     LATENESS_TARGET_S,
+    PACE_MIN,
     TIME_SHARE,
     Budget,
 )
@@ -65,7 +65,7 @@ def test_each_wake_up_changes_the_pace_by_how_late_it_was():
     for late in (0.0, 1.5, 1.0, 99.0, 0.0, 0.5, 2.0, 99.0, 99.0, 99.0, 99.0):
         budget.observe(late * LATENESS_TARGET_S)
         paces.append(budget.pace)
-    expected = [1.0, 0.95, 0.95, 0.475, 0.575, 0.625, 0.525, 0.2625, 0.13125, FLOOR, FLOOR]
+    expected = [1.0, 0.95, 0.95, 0.475, 0.575, 0.625, 0.525, 0.2625, 0.13125, PACE_MIN, PACE_MIN]
     assert paces == pytest.approx(expected)
     budget = Budget({})
     budget.observe(1.0)
@@ -101,7 +101,7 @@ def test_bytes_are_never_refused_for_ever(item_bytes, late_s):
     for tick in range(int(for_s * 10)):
         budget.observe(late_s[tick % len(late_s)])
         sent_bytes += spend_all(budget, KIND, tick / 10, item_bytes)
-    assert sent_bytes >= 0.99 * FLOOR * RATE * for_s
+    assert sent_bytes >= 0.99 * PACE_MIN * RATE * for_s
 
 
 def test_one_kind_does_not_take_the_bytes_of_another():
@@ -324,7 +324,7 @@ def test_a_service_that_has_more_to_do_keeps_its_share_also_while_it_has_no_byte
     budget = SimpleNamespace(
         observe=lambda _: None, rest_s=lambda *_, more: told.append(more) or 0.0
     )
-    finds = [Work.BUSY, Work.THROTTLED, Work.IDLE, Work.OVER]
+    finds = [Work.BUSY, Work.THROTTLED, Work.IDLE, Work.FINISHED]
     (service,) = run_for(99.0, lambda clock: [Scripted(clock, finds)], budget)
     assert told == [True, True, False, False]
     assert len(service.began_s) == 4, "it is never called again"
@@ -434,7 +434,7 @@ def test_work_has_the_rates_of_the_settings_and_reading_all_records_a_small_part
     """A node reads them again and again, and at the full rate clients would feel that."""
     hints, repair = HintSettings(rate_bytes_per_s=4000), AntiEntropySettings(rate_bytes_per_s=8000)
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)
-    budget = budget_of(settings)
+    budget = create_budget(settings)
     kinds = ("handoff", "anti-entropy", "reclaim", "scrub")
     *allowed, reading = [budget.allowed_bytes(kind, 0.0) / BURST_S for kind in kinds]
     assert allowed == [4000, 8000, 8000]
@@ -446,8 +446,8 @@ def test_work_has_the_rates_of_the_settings_and_reading_all_records_a_small_part
     [
         ([], ["a2"], [], ("itself", 1.5, 0.0)),
         (["a2", "a3"], [], [0.5, 1.0], ("itself", 1.5, 0.0)),
-        (["a2", "a3"], ["a2"], [0.5, 1.0], ("a client", background.HAND_OVER_S, 1.0)),
-        (["a2", "a3"], ["a2"], [0.5, 9.0], ("a client", background.HAND_OVER_S, 2.0)),
+        (["a2", "a3"], ["a2"], [0.5, 1.0], ("a client", background.DISMISSED_FLUSH_S, 1.0)),
+        (["a2", "a3"], ["a2"], [0.5, 9.0], ("a client", background.DISMISSED_FLUSH_S, 2.0)),
     ],
 )
 @virtually
@@ -456,10 +456,10 @@ async def test_a_node_that_stops_hands_hints_on(monkeypatch, refuse, hints, link
     loop, done, linked = asyncio.get_running_loop(), [], set()
 
     def handing(name):
-        async def hand_on(within_s):
+        async def flush(within_s):
             done.append((name, within_s, loop.time() - began_s))
 
-        return SimpleNamespace(hand_on=hand_on)
+        return SimpleNamespace(flush=flush)
 
     def as_client(look):
         def dial_all():
@@ -479,7 +479,7 @@ async def test_a_node_that_stops_hands_hints_on(monkeypatch, refuse, hints, link
         _context=context_of(),
     )
     began_s = loop.time()
-    await Background.hand_on(node, 1.5, refuse)
+    await BackgroundServices.flush_hints(node, 1.5, refuse)
     assert done == [handed, "closed"][: 1 + (handed[0] == "a client")]
 
 

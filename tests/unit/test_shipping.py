@@ -357,4 +357,4 @@ async def test_a_node_that_stops_leaves_its_spans_alone():
     """Nobody waits for the answer any more."""
     answer = asyncio.get_running_loop().create_future()
     answer.cancel()
-    shipping._end([None], answer)
+    shipping._end_spans([None], answer)

@@ -16,10 +16,10 @@ from kvnode.replica.lifecycle import Admission, Lifecycle, PurgeState
 from kvnode.replica.quarantine import State
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.context import NodePart
+from kvnode.services.context import Component
 from kvnode.services.delivery import deliver, is_absent, record_in
 from kvnode.services.removal import stale_copies
-from kvnode.services.removal.stale_copies import StaleCopies
+from kvnode.services.removal.stale_copies import StaleCopyResolver
 from kvnode.services.repair.scrub import Scrub
 from kvnode.services.service import Work
 from kvnode.storage.keys import record_key
@@ -51,7 +51,7 @@ class Owners:
         self.asked = []
 
     def asked_by(self, service):
-        service._ask_owners = self._fetch
+        service._fetch_from_replicas = self._fetch
         return service
 
     def _fetch(self, document_id):
@@ -78,7 +78,7 @@ async def test_an_answer_from_before_a_purge_decides_nothing():
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
     owners = Owners({ID: ["live"]}, lambda: replica.set_purge_state(0, PURGED))
-    await owners.asked_by(StaleCopies(context_of(replica=replica))).run_once()
+    await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
     assert replica.records.durable(ID) is None
     assert replica.quarantine.counts[State.ASKED]
 
@@ -105,7 +105,7 @@ async def test_a_stale_copy_of_what_an_owner_is_about_to_purge_is_not_stored():
     """That owner's tombstone is over here already; without it the copy would be a live document."""
     replica = _with_a_stale_copy(PURGED)
     await replica.durable()
-    await Owners({ID: ["over"]}).asked_by(StaleCopies(context_of(replica=replica))).run_once()
+    await Owners({ID: ["over"]}).asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
     assert replica.records.durable(ID) is None
     assert not replica.quarantine.counts[State.ASKED], "it is decided"
 
@@ -124,7 +124,7 @@ async def test_a_stale_copy_is_decided_by_what_all_others_say(unit, monkeypatch)
     await replica.durable()
     owners, events = Owners(said), []
     log = SimpleNamespace(warning=lambda _, orphans: events.append(orphans))
-    service = owners.asked_by(StaleCopies(context_of(replica=replica, log=log)))
+    service = owners.asked_by(StaleCopyResolver(context_of(replica=replica, log=log)))
     units = 1
     while await service.run_once() is Work.BUSY:
         assert replica._engine.settled()
@@ -157,7 +157,7 @@ async def test_what_was_said_before_an_operator_spoke_decides_nothing():
         replica.region_states.take({"b": replica.region_states.declared_of("b") + 1})
 
     for owners in (Owners({ID: ("absent", "absent")}, speak), Owners({ID: ()})):
-        await owners.asked_by(StaleCopies(context_of(replica=replica))).run_once()
+        await owners.asked_by(StaleCopyResolver(context_of(replica=replica))).run_once()
         assert replica.quarantine.counts == {State.ASKED: 1, State.ORPHAN: 0}
 
 
@@ -331,6 +331,6 @@ def test_all_other_owners_are_asked_except_those_of_regions_that_are_gone():
     asker = SimpleNamespace(send=lambda *question: asked.append(question))
     states = SimpleNamespace(is_gone=lambda region: region == "b")
     replica = SimpleNamespace(region_states=states)
-    part = NodePart(context_of(a1, rings=rings, asker=asker, replica=replica))
-    assert list(part._ask_owners(bytes(16))) == [a2, c1]
+    part = Component(context_of(a1, rings=rings, asker=asker, replica=replica))
+    assert list(part._fetch_from_replicas(bytes(16))) == [a2, c1]
     assert asked == [(a2, Op.FETCH, [bytes(16), None]), (c1, Op.FETCH, [bytes(16), None])]

@@ -13,7 +13,7 @@ from kvnode.rpc.operations import FetchResult
 from kvnode.services.removal import compaction, sweep
 from kvnode.services.removal.compaction import Compaction
 from kvnode.services.removal.sweep import Sweep
-from kvnode.services.removal.verification import Verify
+from kvnode.services.removal.verification import RemovalVerifier
 from kvnode.services.service import Work
 from kvnode.storage.keys import record_key
 from kvnode.topology.ids import DocumentId, NodeId
@@ -204,7 +204,7 @@ class Compacted:
 async def test_one_for_three_that_are_left_is_enough_to_compact_a_partition(
     monkeypatch, removed, owned, is_due
 ):
-    monkeypatch.setattr(compaction, "_TOGETHER_RECORDS", 1)
+    monkeypatch.setattr(compaction, "_GROUP_RECORDS", 1)
     disk = Compacted(60, owned, {3: removed})
     assert await disk.service.run_once() is (Work.BUSY if is_due else Work.IDLE)
     assert disk.ranges == [(3, 3)] * is_due
@@ -220,7 +220,7 @@ async def test_one_for_three_that_are_left_is_enough_to_compact_a_partition(
 )
 async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch, together, ranges):
     """LevelDB rewrites the tables that they share once, not once for each."""
-    monkeypatch.setattr(compaction, "_TOGETHER_RECORDS", together)
+    monkeypatch.setattr(compaction, "_GROUP_RECORDS", together)
     disk = Compacted(300, [1, 4, 9], {1: 90, 9: 40})
     while await disk.service.run_once() is Work.BUSY:
         pass
@@ -229,7 +229,7 @@ async def test_small_partitions_are_compacted_with_their_neighbours(monkeypatch,
     assert await Compacted(0, [], {}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 0}).service.run_once() is Work.IDLE
     assert await Compacted(0, [1], {1: 9}).service.run_once() is Work.BUSY
-    monkeypatch.setattr(compaction, "_TOGETHER_RECORDS", 300)
+    monkeypatch.setattr(compaction, "_GROUP_RECORDS", 300)
     assert await Compacted(300, [1, 4, 9], {1: 60, 9: 39}).service.run_once() is Work.IDLE
     disk = Compacted(300, [1, 4, 9], {1: 99, 9: 99})
     disk.sweep.is_due = (4).__eq__
@@ -283,12 +283,12 @@ class Removed:
         self.replica = Owner(LoopClock(NOW_MS), 1).replica
         context = context_of(replica=self.replica)
         self.sweep, self.answer, self.is_busy = Sweep(context), answer, busy
-        self.verify = Verify(context, self.sweep)
-        self.verify._ask_owners = self._ask
+        self.verify = RemovalVerifier(context, self.sweep)
+        self.verify._fetch_from_replicas = self._ask
 
     def remove(self, family, ids):
         for one in ids:
-            self.sweep.remember(family, one, BEFORE_MS)
+            self.sweep.add_sample(family, one, BEFORE_MS)
 
     def _ask(self, document_id):
         outcome = asyncio.get_running_loop().create_future()

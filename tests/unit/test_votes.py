@@ -72,7 +72,7 @@ def test_a_write_is_judged_as_by_recounting(required, replies):
     """W distinct nodes, whatever their role and however often they answer."""
     tally, roles = WriteTally(required), {}
     for _ in replies:
-        tally.asked()
+        tally.add_pending()
     for count, (node, reply) in enumerate(replies, start=1):
         feed(tally, node, reply)
         if reply != "lost":

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
-from kvnode.services.membership.neighbours import MayRest, Neighbours
+from kvnode.services.membership.neighbours import LazyDialPolicy, Neighbours
 from kvnode.topology import watching
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import CIRCLES, LOOKOUTS, counterparts, lookouts, neighbours
@@ -163,11 +163,11 @@ def test_a_few_watch_another_region_and_tell_the_others():
     """So a silent region costs few questions, however many nodes there are."""
     nodes = [Node(name) for name in HERE]
     for node in nodes:
-        node.neighbours.review()
+        node.neighbours.refresh()
     looking = [node for node in nodes if node.watched & {*THERE}]
     assert len(looking) == watching.LOOKOUTS
     nodes[0].watched.clear()
-    nodes[0].neighbours.review()
+    nodes[0].neighbours.refresh()
     assert not nodes[0].watched, "no connection has changed"
 
 
@@ -190,7 +190,7 @@ async def test_who_asks_after_a_region_hears_who_is_linked_there():
 
 def test_a_node_believes_whom_it_follows_in_another_region():
     node = Node(HERE[0])
-    node.neighbours.review()
+    node.neighbours.refresh()
     ((followed, _, _),) = node.sent
     other = next(one for one in THERE if one != followed)
     assert len(node.kept) == 3, "one of them may die"
@@ -203,10 +203,10 @@ def test_a_node_believes_whom_it_follows_in_another_region():
         node.hear(Op.SEEN, "z9", THERE)
     node.lose(followed)
     node.gone.clear()
-    node.neighbours.review()
+    node.neighbours.refresh()
     assert len(node.sent) == 2, "it may have missed something meanwhile"
     node.lose(followed)
-    node.neighbours.review()
+    node.neighbours.refresh()
     assert node.sent[-1][0] != followed, "it follows the next one"
     assert node.seen == {*THERE[:5]}
     node.lose(*THERE)
@@ -217,7 +217,7 @@ def test_a_node_dials_at_once_whom_it_needs(monkeypatch):
     """Its own region, those with which it owns something, and a few more."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
-    may_rest = MayRest(rings, HERE[0])
+    may_rest = LazyDialPolicy(rings, HERE[0])
     assert [one for one in HERE + THERE if may_rest(one)] == THERE[3:]
     needed = may_rest._needed
     assert may_rest(THERE[3])
@@ -233,7 +233,7 @@ def test_a_node_dials_at_once_whom_it_needs(monkeypatch):
 def test_a_node_that_did_not_say_who_is_in_its_region_is_asked_again():
     node = Node(HERE[0])
     for _ in range(2):
-        node.neighbours.review()
+        node.neighbours.refresh()
         node.answer(Lost("timeout", "", sent=True))
     assert [op for _, op, _ in node.sent] == [Op.FOLLOW] * 2
 
@@ -241,14 +241,14 @@ def test_a_node_that_did_not_say_who_is_in_its_region_is_asked_again():
 def test_a_region_in_which_one_node_is_silent_is_doubted_by_all():
     nodes = {name: Node(name) for name in HERE}
     for node in nodes.values():
-        node.neighbours.review()
+        node.neighbours.refresh()
         node.sent.clear()
-    nodes[HERE[0]].neighbours.doubt("a")
+    nodes[HERE[0]].neighbours.suspect_region("a")
     assert not nodes[HERE[0]].sent, "its own region is heard by everybody"
     for wrong in (("z", b"token"), ("b", "token")):
         with pytest.raises(ValueError, match="not a region"):
             nodes[HERE[0]].hear(Op.SILENT, *wrong)
-    nodes[HERE[0]].neighbours.doubt("b")
+    nodes[HERE[0]].neighbours.suspect_region("b")
     told = []
     while news := [one for node in nodes.values() for one in node.sent]:
         for node in nodes.values():
@@ -258,4 +258,4 @@ def test_a_region_in_which_one_node_is_silent_is_doubted_by_all():
             assert len(told) < 1000, "they tell one another the same for ever"
             assert nodes[name].hear(op, *fields) == [(1, [], 0)]
     assert all(node.doubted >= {*THERE} for node in nodes.values())
-    assert len(told) == sum(len(node.neighbours.near) for node in nodes.values())
+    assert len(told) == sum(len(node.neighbours.local) for node in nodes.values())

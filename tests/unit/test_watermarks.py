@@ -14,7 +14,13 @@ from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost
 from kvnode.rpc.operations import Op
 from kvnode.services.regions.reachability import Reachability
-from kvnode.services.regions.watermark_tree import BELOW_MAX, Least, Report, WatermarkTree, above
+from kvnode.services.regions.watermark_tree import (
+    CHILDREN_MAX,
+    MinWatermark,
+    Report,
+    WatermarkTree,
+    parent_of,
+)
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import RegionSettings
 from kvnode.topology.watching import SMALL_NODES
@@ -32,9 +38,9 @@ def named(count, region="a"):
 def test_few_report_to_the_same_node_and_all_reach_the_top(count):
     """With three steps for hundreds of nodes."""
     nodes = named(count)
-    upwards = {node: above(node, [one for one in nodes if one != node]) for node in nodes}
+    upwards = {node: parent_of(node, [one for one in nodes if one != node]) for node in nodes}
     assert [node for node, one in upwards.items() if one is None] == [nodes[0]]
-    assert max(Counter(upwards.values()).values()) <= BELOW_MAX
+    assert max(Counter(upwards.values()).values()) <= CHILDREN_MAX
     for node in nodes:
         steps, at = 0, upwards[node]
         while at is not None:
@@ -162,7 +168,7 @@ async def test_all_hear_the_least_watermark_and_nobody_has_more_to_do_in_a_large
     first = {NodeId(f"{region}000") for region in "abc"}
     assert {cluster.sent[node] for node in cluster.nodes if node not in first} == {10}
     assert {cluster.sent[node] for node in first} == {20}
-    assert max(cluster.heard.values()) <= 10 * (BELOW_MAX + 2)
+    assert max(cluster.heard.values()) <= 10 * (CHILDREN_MAX + 2)
     assert {theirs - sent for peer, sent, theirs in cluster.clocks if peer[0] == "b"} == {0, 50}
     assert {tree.interval_s for tree in cluster.watermark_tree.values()} == {INTERVAL_S}
     cluster.until_ms = dict.fromkeys(cluster.nodes, 9000)
@@ -232,7 +238,7 @@ async def test_a_node_that_is_no_member_speaks_for_none():
     cluster = Cluster(a=20, b=4)
     outside = cluster.watermark_tree[NodeId("a019")]
     outside._node = NodeId("a999")
-    assert outside._joined((Least("b", 5, outside._node),)).members == bytes(3)
+    assert outside._combine_reports((MinWatermark("b", 5, outside._node),)).members == bytes(3)
 
 
 async def test_a_node_that_nobody_has_confirmed_claims_nothing():
@@ -261,7 +267,7 @@ async def test_nodes_that_know_later_members_ignore_what_is_said_without_them():
     }
     for epoch, until_ms in ((layout.epoch, 200), (layout.epoch + 1, 0)):
         unheard = Report(epoch, bytes(3), ())
-        told = cluster.watermark_tree[cluster.nodes[0]]._told_to("b", unheard)
+        told = cluster.watermark_tree[cluster.nodes[0]]._watermark_for("b", unheard)
         assert (told.until_ms, told.slowest) == (until_ms, "a000")
     for node in cluster.nodes:
         if cluster.rings[node].layouts["a"].epoch == layout.epoch:
@@ -356,7 +362,7 @@ def test_a_region_is_cut_off_from_the_end_of_its_last_connection(changes):
             (connected.add if is_connected else connected.discard)(peer)
             since_ms = None if connected else now_ms if before is None else before
 
-        told = reachability.change(peer, is_connected, now_ms)
+        told = reachability.connection_changed(peer, is_connected, now_ms)
 
         assert reachability.cut_off_since_ms("b") == since_ms
         assert told == ("b" if (since_ms is None) != (before is None) else None)

@@ -68,7 +68,7 @@ def _request_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_reads_elsewhere",
         "Reads that queried other regions because this region lacked a document or its deletion.",
-        node.other_regions.asked_count,
+        node.other_regions.read_count,
     )
     yield counter(
         "stele_reads_found_elsewhere",
@@ -108,7 +108,7 @@ def _storage_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_fenced_partitions",
         "Partitions that this node does not serve until they are rebuilt.",
-        len(node.background.ledger.fenced()),
+        len(node.background.ledger.fenced_partitions()),
     )
     yield gauge("stele_disk_free_bytes", "Free space on the data disk.", node.disk.free_bytes)
     yield gauge(
@@ -182,12 +182,12 @@ def _removal_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_purge_verified",
         "Purged documents that were confirmed to be gone from all replicas.",
-        background.verify.verified_count,
+        background.verification.verified_count,
     )
     yield counter(
         "stele_purge_contradicted",
         "Purged documents that a replica still serves. Any increase is a bug.",
-        background.verify.contradicted_count,
+        background.verification.contradicted_count,
     )
     blocked_s: dict[str, float] = {}
     for veto in background.purge.vetoes.values():
@@ -202,7 +202,7 @@ def _removal_metrics(node: Node) -> Iterator[Metric]:
     yield counter(
         "stele_partitions_compacted",
         "Partitions compacted to free the space of removed records.",
-        background.reclaim.compacted_count,
+        background.compaction.compacted_count,
     )
     yield gauge(
         "stele_erasure_pending_seconds",
@@ -316,7 +316,7 @@ def _layout_metrics(node: Node) -> Iterator[Metric]:
     yield gauge(
         "stele_layout_still_seconds",
         "Time for which this node, or a node that is down, has blocked a layout change.",
-        node.layout_changes.still_s,
+        node.layout_changes.stalled_s,
     )
 
 

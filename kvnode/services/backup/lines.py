@@ -65,8 +65,8 @@ def record_of(line: Line) -> tuple[DocumentId, bytes]:
             content,
             line.created_at_ms,
             line.expires_at_ms,
-            _digits(line.checksum, CHECKSUM_BYTES) or hashlib.sha256(content).digest(),
-            _digits(line.fingerprint, FINGERPRINT_BYTES) or _NO_FINGERPRINT,
+            _parse_hex(line.checksum, CHECKSUM_BYTES) or hashlib.sha256(content).digest(),
+            _parse_hex(line.fingerprint, FINGERPRINT_BYTES) or _NO_FINGERPRINT,
             line.attributes,
         )
     if line.deleted_at_ms is not None:
@@ -92,7 +92,7 @@ def _checked_content(line: Line) -> bytes:
     return content
 
 
-def _digits(text: str, size: int) -> bytes:
+def _parse_hex(text: str, size: int) -> bytes:
     """Return bytes from hexadecimal digits; none if there are no digits."""
     found = bytes.fromhex(text)
     if text and len(found) != size:

@@ -1,4 +1,4 @@
-"""``Reading`` serves the requests of ``stele backup`` from this node's records and hints.
+"""``BackupReader`` serves the requests of ``stele backup`` from this node's records and hints.
 
 Rules
 -----
@@ -25,7 +25,7 @@ from kvnode.replica.hashtree import Span, digest_of, tail_of
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Outcome
 from kvnode.services.backup.lines import line_of
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import is_absent, record_in
 from kvnode.services.repair.tree_reader import TreeReader
 from kvnode.storage.keys import Bucket
@@ -49,30 +49,30 @@ from kvnode.views.backup import (
 PAGE_RECORDS: Final = 256
 #: A page ends once its records add up to this size.
 PAGE_BYTES: Final = 2 * 1024 * 1024
-_Answer = TypeVar("_Answer")
+_Response = TypeVar("_Response")
 
 
-class Reading(NodePart):
+class BackupReader(Component):
     name = "backup"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._reader = TreeReader(context.replica)
         #: One page is read at a time, however many commands ask.
-        self._turn = asyncio.Lock()
+        self._page_lock = asyncio.Lock()
 
-    async def answer(self, body: bytes) -> bytes:
+    async def handle(self, body: bytes) -> bytes:
         """Answer a question. Both are msgpack. Raises Malformed, Refused."""
         try:
             question = msgspec.msgpack.decode(body, type=Question)
-            response = await self.ask(question)
+            response = await self.query(question)
             if isinstance(question, AskPage | AskRecords) and isinstance(response, Rows):
-                _check_understood(response, question.record_version)
+                _check_record_version(response, question.record_version)
             return msgspec.msgpack.encode(response)
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
             raise Malformed(f"this is no question for a backup: {error}") from error
 
-    async def ask(self, question: Question) -> Trees | Rows:
+    async def query(self, question: Question) -> Trees | Rows:
         """Answer a question. Raises ValueError if it asks for what can't exist."""
         match question:
             case AskTrees(partitions, leaves):
@@ -82,16 +82,16 @@ class Reading(NodePart):
             case AskPage():
                 return await self._paced(lambda: self._page(question))
             case AskHinted():
-                return await self._paced(lambda: self._hinted(question))
+                return await self._paced(lambda: self._hinted_page(question))
             case AskRecords(raw_ids, alive_ms, record_version):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
                 count = self._count_fitting(ids) if record_version > 1 else len(ids)
-                rows = await self._all_know(ids[:count], alive_ms)
+                rows = await self._merge_from_replicas(ids[:count], alive_ms)
                 return replace(rows, skipped=len(ids) - count)
 
-    async def _paced(self, read: Callable[[], _Answer]) -> _Answer:
+    async def _paced(self, read: Callable[[], _Response]) -> _Response:
         """Read a page in its turn, and rest; see rule 1."""
-        async with self._turn:
+        async with self._page_lock:
             began_s = self._clock.monotonic_s()
             answer = read()
             held_s = self._clock.monotonic_s() - began_s
@@ -128,7 +128,7 @@ class Reading(NodePart):
         places, left = deque(question.places), PAGE_RECORDS
         size = 0
         while places and left > 0 and size < PAGE_BYTES:
-            found, read, behind = self._reader.some(self._searched(places[0]), after, left)
+            found, read, behind = self._reader.read_batch(self._segment_of(places[0]), after, left)
             size += sum(len(encoded) for _, encoded in found)
             rows += [self._row(one, encoded, lines=question.lines) for one, encoded in found]
             # To search a place costs something even if it is empty.
@@ -138,7 +138,7 @@ class Reading(NodePart):
                 places.popleft()
         return Rows(rows, places=list(places), after=after)
 
-    def _searched(self, place: Place) -> Span | Bucket:
+    def _segment_of(self, place: Place) -> Span | Bucket:
         partition = place.partition
         check_partition(partition, self._reader.partitions)
         if not self._replica.serves(partition):
@@ -151,7 +151,7 @@ class Reading(NodePart):
             raise ValueError(f"partition {partition} has no such leaves")
         return Span(place.number, place.count)
 
-    def _hinted(self, question: AskHinted) -> Rows:
+    def _hinted_page(self, question: AskHinted) -> Rows:
         partition, after, left = question.partition, question.after, PAGE_RECORDS
         check_partition(partition, self._reader.partitions)
         if after:
@@ -162,22 +162,22 @@ class Reading(NodePart):
             # The hints that were told last may have been delivered since.
             behind = after if target == question.target else b""
             ids = store.ids_in(target, partition, behind, left)
-            rows += [row for one in ids if (row := self._added_by_hints(partition, one))]
+            rows += [row for one in ids if (row := self._hint_row(partition, one))]
             left -= len(ids)
             if left <= 0:
                 return Rows(rows, target=target, after=ids[-1])
         return Rows(rows)
 
-    def _added_by_hints(self, partition: int, document_id: DocumentId) -> Row | None:
+    def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
         """What the hints for a document say, unless this node is an owner and has all that."""
-        held = self._held(partition, document_id)
+        held = self._local_copies(partition, document_id)
         if len(held) == 2:
             own, hint = (decode(document_id, encoded) for encoded in held)
             if merge(own, hint) is own:
                 return None
         return self._row(document_id, held[-1], lines=False) if held else None
 
-    def _held(self, partition: int, document_id: DocumentId) -> list[bytes]:
+    def _local_copies(self, partition: int, document_id: DocumentId) -> list[bytes]:
         """The sound records that this node has of a document: as an owner, and for others."""
         replica, held = self._replica, []
         # What can't be read here is on other nodes.
@@ -205,8 +205,8 @@ class Reading(NodePart):
                 return count
         return len(ids)
 
-    async def _all_know(self, ids: Sequence[DocumentId], alive_ms: int) -> Rows:
-        sent = [(one, self._ask_owners(one)) for one in ids]
+    async def _merge_from_replicas(self, ids: Sequence[DocumentId], alive_ms: int) -> Rows:
+        sent = [(one, self._fetch_from_replicas(one)) for one in ids]
         asked = [(one, {node: await answer for node, answer in each.items()}) for one, each in sent]
 
         def merged_rows() -> Rows:
@@ -215,7 +215,7 @@ class Reading(NodePart):
             lost: list[bytes] = []
             for document_id, answers in asked:
                 partition = partition_of(document_id, self._reader.partitions)
-                held = self._held(partition, document_id)
+                held = self._local_copies(partition, document_id)
                 held += [found for one in answers.values() if (found := record_in(one))]
                 if held:
                     records = (decode(document_id, encoded) for encoded in held)
@@ -260,7 +260,7 @@ class Reading(NodePart):
         return Row(document_id, digest_of(document_id, encoded), lifetime.family, number, line)
 
 
-def _check_understood(response: Rows, record_version: int) -> None:
+def _check_record_version(response: Rows, record_version: int) -> None:
     """Raise Refused if a response has lines that its receiver would misread.
 
     An older ``stele backup`` would copy them into a backup of version 1, and a restore would then

@@ -1,4 +1,4 @@
-"""``Restoring``: takes in documents of a backup, as an owner, and brings them to the other owners.
+"""``Restorer``: takes in documents of a backup, as an owner, and brings them to the other owners.
 
 Rules
 -----
@@ -37,20 +37,20 @@ from kvnode.errors import (
 from kvnode.replica.lifecycle import Admission
 from kvnode.rpc.connection import Lost
 from kvnode.services.backup.lines import record_of
-from kvnode.services.context import NodePart
+from kvnode.services.context import Component
 from kvnode.services.delivery import deliver
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 from kvnode.views.backup import LINES_MAX, Batch, Restored
 
 #: How long the other owners have to take a batch.
-DELIVERED_WITHIN_S: Final = 5.0
+DELIVERY_TIMEOUT_S: Final = 5.0
 #: When an owner has too much to do, the rest is sent to it again after this time.
-_AGAIN_AFTER_S: Final = 0.05
+_RETRY_DELAY_S: Final = 0.05
 #: Records that are merged without a pause, in a few milliseconds.
-_AT_ONCE: Final = 32
+_UNIT_RECORDS: Final = 32
 
 
-class _Taken(msgspec.Struct):
+class _StoredRecord(msgspec.Struct):
     """A document that this node has now, and that its other owners must get."""
 
     document_id: DocumentId
@@ -64,36 +64,38 @@ class _Taken(msgspec.Struct):
     missing: dict[NodeId, Lost]
 
 
-class Restoring(NodePart):
-    async def answer(self, batch: Batch) -> Restored:
+class Restorer(Component):
+    async def handle(self, batch: Batch) -> Restored:
         """Take in a batch that an operator sends. Raises Malformed, Refused."""
         records = self._records_of(batch)
         partitions = {partition_of(one, self._rings.partitions) for one, _ in records}
         if self._replica.disk_low:
             reason = f"{self._node} is low on disk"
             return Restored(missed=len(records), reason=reason, is_full=True)
-        if reason := self._reluctance(partitions):
+        if reason := self._unavailable_reason(partitions):
             return Restored(missed=len(records), reason=reason)
         alive_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
-        taken: list[_Taken] = []
+        taken: list[_StoredRecord] = []
         counts: Counter[str] = Counter()
-        for start in range(0, len(records), _AT_ONCE):
-            while self._is_behind():
+        for start in range(0, len(records), _UNIT_RECORDS):
+            while self._is_overloaded():
                 await self._replica.durable()
-            for document_id, encoded in records[start : start + _AT_ONCE]:
+            for document_id, encoded in records[start : start + _UNIT_RECORDS]:
                 try:
-                    found = self._join(document_id, encoded, alive_ms)
+                    found = self._merge_locally(document_id, encoded, alive_ms)
                 except StoreError:
                     # Owners have changed meanwhile, or this one was untrusted.
                     found = "missed"
-                if isinstance(found, _Taken):
+                if isinstance(found, _StoredRecord):
                     taken.append(found)
                 else:
                     counts[found] += 1
             await asyncio.sleep(0)
-        reason = await self._spread(taken, counts)
+        reason = await self._replicate(taken, counts)
         if counts["missed"] and not reason:
-            reason = self._reluctance(partitions) or f"{self._node} could not take all of them"
+            reason = (
+                self._unavailable_reason(partitions) or f"{self._node} could not take all of them"
+            )
         return replace(Restored(reason=reason), **counts)
 
     def _records_of(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
@@ -110,19 +112,21 @@ class Restoring(NodePart):
             raise Malformed(f"this is no part of a backup: {error}") from error
         return records
 
-    def _reluctance(self, partitions: set[PartitionId]) -> str:
+    def _unavailable_reason(self, partitions: set[PartitionId]) -> str:
         """Why this node can't take in documents of some partitions; empty if it can."""
         serves = all(map(self._replica.serves, partitions))
         return "" if serves else f"{self._node} is no owner of them, or not sure of its disk yet"
 
-    def _is_behind(self) -> bool:
+    def _is_overloaded(self) -> bool:
         try:
             self._replica.admit()
         except Overloaded:
             return True
         return False
 
-    def _join(self, document_id: DocumentId, encoded: bytes, alive_ms: int) -> _Taken | str:
+    def _merge_locally(
+        self, document_id: DocumentId, encoded: bytes, alive_ms: int
+    ) -> _StoredRecord | str:
         """Merge a record into what is stored. Returns its count if there is nothing to spread."""
         replica, lifecycle = self._replica, self._replica.lifecycle
         partition = partition_of(document_id, self._rings.partitions)
@@ -149,14 +153,14 @@ class Restoring(NodePart):
         else:
             outcome = "restored" if before is None else "known"
         purged_up_to = lifecycle.purge_state(partition).purged_up_to
-        return _Taken(document_id, partition, held, purged_up_to, outcome, {})
+        return _StoredRecord(document_id, partition, held, purged_up_to, outcome, {})
 
-    async def _spread(self, taken: Sequence[_Taken], counts: Counter[str]) -> str:
+    async def _replicate(self, taken: Sequence[_StoredRecord], counts: Counter[str]) -> str:
         """Bring records to all other owners, and count each. Returns why some were missed."""
-        by_purge: dict[int, list[tuple[NodeId, _Taken]]] = {}
+        by_purge: dict[int, list[tuple[NodeId, _StoredRecord]]] = {}
         for one in taken:
             rows = by_purge.setdefault(one.purged_up_to, [])
-            rows += [(owner, one) for owner in self._other_owners(one.document_id)]
+            rows += [(owner, one) for owner in self._other_replicas(one.document_id)]
         await asyncio.gather(
             *(self._deliver(rows, purged_up_to) for purged_up_to, rows in by_purge.items())
         )
@@ -164,7 +168,7 @@ class Restoring(NodePart):
         for one in taken:
             for owner in one.missing:
                 self._replica.hints.schedule_repair(owner, one.partition)
-            region = self._short_of_owners(one)
+            region = self._region_without_majority(one)
             counts["missed" if region else one.outcome] += 1
             if region and not reason:
                 missing, region_of = one.missing.items(), self._rings.region_of
@@ -173,16 +177,18 @@ class Restoring(NodePart):
         await self._replica.durable()
         return reason
 
-    async def _deliver(self, rows: Sequence[tuple[NodeId, _Taken]], purged_up_to: int) -> None:
-        deadline_s = self._clock.monotonic_s() + DELIVERED_WITHIN_S
+    async def _deliver(
+        self, rows: Sequence[tuple[NodeId, _StoredRecord]], purged_up_to: int
+    ) -> None:
+        deadline_s = self._clock.monotonic_s() + DELIVERY_TIMEOUT_S
         while rows:
             sent = [(owner, one.document_id, one.encoded) for owner, one in rows]
             outcomes = await deliver(self._merges, sent, deadline_s, sender_purged=purged_up_to)
-            is_last = self._clock.monotonic_s() + _AGAIN_AFTER_S >= deadline_s
+            is_last = self._clock.monotonic_s() + _RETRY_DELAY_S >= deadline_s
             again = []
             for (owner, one), held in zip(rows, outcomes, strict=True):
                 if isinstance(held, bytes):
-                    self._learn(one, held)
+                    self._merge_response(one, held)
                 elif held is None or held.code == StaleCopy.code:
                     # An owner that has purged more meanwhile has it in quarantine, and asks.
                     continue
@@ -192,9 +198,9 @@ class Restoring(NodePart):
                     one.missing[owner] = held
             rows = again
             if rows:
-                await asyncio.sleep(_AGAIN_AFTER_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
 
-    def _learn(self, one: _Taken, held: bytes) -> None:
+    def _merge_response(self, one: _StoredRecord, held: bytes) -> None:
         """Take over what another owner knows in addition, such as a deletion."""
         # If this fails, the next comparison brings it.
         with suppress(StoreError):
@@ -204,7 +210,7 @@ class Restoring(NodePart):
             if is_deleted and one.outcome in {"restored", "known"}:
                 one.outcome = "still_deleted"
 
-    def _short_of_owners(self, one: _Taken) -> str:
+    def _region_without_majority(self, one: _StoredRecord) -> str:
         """A region in which no majority of the owners has a record; empty if there is none."""
         for region, ring in self._rings.by_region.items():
             voters = ring.voters(PartitionId(one.partition))

@@ -1,4 +1,4 @@
-"""``Layouts``: spreads layouts among nodes, and agrees with them on the next phase of a change.
+"""``LayoutProtocol``: spreads layouts, and agrees with peers on the next phase of a change.
 
 Rules
 -----
@@ -33,7 +33,7 @@ import msgspec
 from kvnode.errors import Refused
 from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import BACKGROUND_TIMEOUT_S, NodePart, ServiceContext
+from kvnode.services.context import BACKGROUND_TIMEOUT_S, Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, Phase, advanced
@@ -43,12 +43,12 @@ from kvnode.topology.watching import may_rest
 #: How often the progress of a change is checked and told to peers.
 INTERVAL_S: Final = 0.25
 #: How often some peers are told what this node knows while nothing changes, and how many.
-_REST_S: Final = 5.0
-_TOLD_AT_ONCE: Final = 8
+_IDLE_INTERVAL_S: Final = 5.0
+_FANOUT: Final = 8
 #: Bound on the layouts in one message, unless it has only one. A frame holds twice as much.
-_TOLD_BYTES_MAX: Final = 512 * 1024
+_MESSAGE_BYTES_MAX: Final = 512 * 1024
 #: The size of a message's versions, and of the progress of one member.
-_BESIDE_BYTES, _STAGE_BYTES = 256, 16
+_VERSIONS_BYTES, _STAGE_BYTES = 256, 16
 #: By how much requests may exceed their deadlines.
 _SETTLE_MARGIN_S: Final = 1.0
 
@@ -60,11 +60,11 @@ class PhaseProgress(IntEnum):
     DONE = 2
 
 
-class _Told(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The fields of LAYOUT, in both directions."""
 
     versions: tuple[Version, ...]
-    #: Layouts that the receiver seems to lack.
+    #: LayoutProtocol that the receiver seems to lack.
     layouts: tuple[bytes, ...]
     #: The region and epoch of the layout that ``stages`` refers to.
     region: str
@@ -72,7 +72,7 @@ class _Told(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     stages: tuple[tuple[NodeId, PhaseProgress], ...]
 
 
-class Layouts(NodePart):
+class LayoutProtocol(Component):
     """Spreads layouts. ``adopted`` stores what follows from a new one, in one batch with it."""
 
     name = "layouts"
@@ -89,7 +89,7 @@ class Layouts(NodePart):
     ) -> None:
         super().__init__(context)
         self._region_states = context.replica.region_states
-        self._adopted = adopted
+        self._on_adopted = adopted
         self._is_done = is_done
         self._neighbours = neighbours
         self._accepts_from = accepts_from
@@ -97,19 +97,19 @@ class Layouts(NodePart):
         self._settle_s = longest_s + _SETTLE_MARGIN_S
         #: The versions that peers may be told, because they are on the disk.
         self.versions = context.rings.versions
-        self._since_s = self._clock.monotonic_s()
-        self._told_s = -inf
+        self._phase_started_s = self._clock.monotonic_s()
+        self._announced_s = -inf
         #: How many peers have had their turn (rule 6).
-        self._turns = 0
+        self._announce_offset = 0
         #: A peer that knows a layout which this node lacks.
-        self._ahead: NodeId | None = None
+        self._peer_with_newer_layout: NodeId | None = None
         self._stages: dict[NodeId, PhaseProgress] = {}
         #: By peer and region, the epoch that the peer knew when it connected.
-        self._linked: dict[NodeId, dict[str, int]] = {}
+        self._handshake_epochs: dict[NodeId, dict[str, int]] = {}
         #: The epoch with which this node became a member, or the one at its start.
-        self._member_since = self.own.epoch
+        self._member_since_epoch = self.own.epoch
         #: By peer and region, the epoch that the peer was last heard to know.
-        self._known: dict[NodeId, dict[str, int]] = {}
+        self._peer_epochs: dict[NodeId, dict[str, int]] = {}
 
     @property
     def own(self) -> Layout:
@@ -120,18 +120,18 @@ class Layouts(NodePart):
         return self._node in self.own.ids
 
     @property
-    def takes_part(self) -> bool:
+    def may_coordinate(self) -> bool:
         """Whether this node may coordinate writes; see rule 5."""
         layout = self.own
         if self._node in layout.leaving:
             return layout.phase is not Phase.RETIRE or not layout.is_last_step
         if self._node in layout.joining:
-            return not self.unaware(self._member_since)
+            return not self.outdated_nodes(self._member_since_epoch)
         return self.is_member
 
     @property
-    def phase_s(self) -> float:
-        return self._clock.monotonic_s() - self._since_s
+    def phase_age_s(self) -> float:
+        return self._clock.monotonic_s() - self._phase_started_s
 
     def all_settled(self) -> bool:
         return all(node in self._stages for node in self.own.ids)
@@ -149,14 +149,14 @@ class Layouts(NodePart):
             < (PhaseProgress.DONE if settled else PhaseProgress.SETTLED)
         }
 
-    def unaware(self, epoch: int | None = None) -> list[NodeId]:
+    def outdated_nodes(self, epoch: int | None = None) -> list[NodeId]:
         """Nodes of other regions that may not know this region's layout, or one before it."""
         epoch = self.own.epoch if epoch is None else epoch
         return [
             node
             for region in self._region_states.others
             for node in self._rings.nodes_of(region)
-            if self._known.get(node, {}).get(self._region, 0) < epoch
+            if self._peer_epochs.get(node, {}).get(self._region, 0) < epoch
         ]
 
     def begin(self, layout: Layout) -> None:
@@ -170,7 +170,7 @@ class Layouts(NodePart):
             if node != self._node
             and (
                 not self._transport.connected(node)
-                or self._known.get(node, {}).get(self._region) != own.epoch
+                or self._peer_epochs.get(node, {}).get(self._region) != own.epoch
             )
         ]
         if behind:
@@ -186,43 +186,43 @@ class Layouts(NodePart):
         now_s = self._clock.monotonic_s()
         layout = self.own
         if not layout.is_stable and self._node in layout.ids:
-            self._look(now_s)
-        self._context.allow_writes(self.takes_part)
-        if self._ahead is not None:
-            ahead, self._ahead = self._ahead, None
+            self._advance(now_s)
+        self._context.allow_writes(self.may_coordinate)
+        if self._peer_with_newer_layout is not None:
+            ahead, self._peer_with_newer_layout = self._peer_with_newer_layout, None
             self._send(ahead, [])
-        if not self.own.is_stable or now_s - self._told_s >= _REST_S:
-            self._told_s = now_s
-            self._tell_some()
+        if not self.own.is_stable or now_s - self._announced_s >= _IDLE_INTERVAL_S:
+            self._announced_s = now_s
+            self._announce_to_some()
         return Work.IDLE
 
-    def _tell_some(self) -> None:
+    def _announce_to_some(self) -> None:
         """Tell neighbours and some others what this node knows; see rule 6."""
         transport, own = self._transport, self.own
         peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
         # These may be hundreds, and a node at rest does little else, so there is no call for each.
-        known, region, nothing = self._known, self._region, dict[str, int]()
+        known, region, nothing = self._peer_epochs, self._region, dict[str, int]()
         unaware = [one for one in peers if known.get(one, nothing).get(region, 0) < own.epoch]
         waiting = unaware or peers
-        first = self._turns % max(1, len(waiting))
+        first = self._announce_offset % max(1, len(waiting))
         # In a large cluster, all together still tell each other often when each tells one.
         is_enough = not unaware and may_rest(len(self._rings.region_of))
-        told = (waiting[first:] + waiting[:first])[: 1 if is_enough else _TOLD_AT_ONCE]
-        self._turns += len(told)
+        told = (waiting[first:] + waiting[:first])[: 1 if is_enough else _FANOUT]
+        self._announce_offset += len(told)
         if not own.is_stable:
             told += self._neighbours()
         for peer in dict.fromkeys(told):
-            self._tell(peer)
+            self._announce(peer)
 
-    def _look(self, now_s: float) -> None:
+    def _advance(self, now_s: float) -> None:
         before = self._stages.get(self._node)
-        if before is None and now_s - self._since_s >= self._settle_s:
+        if before is None and now_s - self._phase_started_s >= self._settle_s:
             self._stages[self._node] = PhaseProgress.SETTLED
         elif (
             before is PhaseProgress.SETTLED
             and self.all_settled()
             and self._is_done()
-            and (self.own.phase is not Phase.RETIRE or not self.unaware())
+            and (self.own.phase is not Phase.RETIRE or not self.outdated_nodes())
         ):
             self._stages[self._node] = PhaseProgress.DONE
         done = [node for node, stage in self._stages.items() if stage is PhaseProgress.DONE]
@@ -230,41 +230,43 @@ class Layouts(NodePart):
         if layout is not None:
             self._adopt(layout)
 
-    def linked(self, peer: NodeId, versions: Sequence[Version]) -> None:
-        self._linked[peer] = {region: epoch for region, epoch, _ in versions}
-        self._look_ahead(peer, self._linked[peer])
+    def peer_linked(self, peer: NodeId, versions: Sequence[Version]) -> None:
+        self._handshake_epochs[peer] = {region: epoch for region, epoch, _ in versions}
+        self._note_newer_layout(peer, self._handshake_epochs[peer])
 
     def may_talk(self, peer: NodeId) -> bool:
         """Whether this node knows what a peer of its region knew when it connected; see rule 1."""
         if self._rings.region_of[peer] != self._region:
             return True
-        return self._linked.get(peer, {}).get(self._region, 0) <= self.own.epoch
+        return self._handshake_epochs.get(peer, {}).get(self._region, 0) <= self.own.epoch
 
     def peer_connected(self, peer: NodeId) -> None:
-        self._known[peer] = self._linked[peer]
-        if self._ahead is None:
-            self._tell(peer)
+        self._peer_epochs[peer] = self._handshake_epochs[peer]
+        if self._peer_with_newer_layout is None:
+            self._announce(peer)
 
-    def _tell(self, peer: NodeId) -> None:
+    def _announce(self, peer: NodeId) -> None:
         """Tell a peer what this node knows, with the layouts that it lacks if it must not ask."""
         is_sent = peer in self._neighbours()
-        self._send(peer, self._lacking(self._known.get(peer, {})) if is_sent else [])
+        self._send(peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_sent else [])
 
-    def _look_ahead(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
+    def _note_newer_layout(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
         layouts = self._rings.layouts
         if any(region in layouts and layouts[region].epoch < epochs[region] for region in epochs):
-            self._ahead = peer
+            self._peer_with_newer_layout = peer
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.LAYOUT: self._answer}
+        return {Op.LAYOUT: self._handle_layout}
 
-    def _answer(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_layout(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         peer, *told = fields
         if not self._accepts_from(peer):
             connection.fail(request_id, "parted", "an operator's word keeps regions apart")
             return
-        versions = self._take(NodeId(peer), told).versions
-        now, _later = _split(self._lacking({region: epoch for region, epoch, _ in versions}))
+        versions = self._apply(NodeId(peer), told).versions
+        now, _later = _split(self._newer_layouts({region: epoch for region, epoch, _ in versions}))
         # The answer says what this node knows, so that must be on its disk first.
         heard = partial(connection.reply, request_id, *self._fields(now))
         self._replica.require_space()
@@ -272,29 +274,29 @@ class Layouts(NodePart):
 
     def _send(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
         now, later = _split(layouts)
-        on_answer = partial(self._on_answer, peer, later)
+        on_answer = partial(self._on_response, peer, later)
         self._transport.request(peer, Op.LAYOUT, self._deadline_s(), *self._fields(now), on_answer)
 
-    def _on_answer(self, peer: NodeId, later: Sequence[Layout], outcome: Outcome) -> None:
+    def _on_response(self, peer: NodeId, later: Sequence[Layout], outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
             # The peer is told again later.
             return
         try:
-            self._take(peer, outcome)
+            self._apply(peer, outcome)
         except ValueError as error:
             self._log.warning("layout.refused", peer=peer, reason=str(error))
         if later:
             self._send(peer, later)
 
-    def _take(self, peer: NodeId, fields: Fields) -> _Told:
-        told = msgspec.convert(fields, _Told)
+    def _apply(self, peer: NodeId, fields: Fields) -> _LayoutMessage:
+        told = msgspec.convert(fields, _LayoutMessage)
         for encoded in told.layouts:
             if layout := self._rings.newer(encoded):
                 self._adopt(layout)
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
-            self._known[peer] = {region: epoch for region, epoch, _ in told.versions}
-            self._look_ahead(peer, self._known[peer])
+            self._peer_epochs[peer] = {region: epoch for region, epoch, _ in told.versions}
+            self._note_newer_layout(peer, self._peer_epochs[peer])
         own = self.own
         if (told.region, told.epoch) == (self._region, own.epoch):
             for node, stage in told.stages:
@@ -302,7 +304,7 @@ class Layouts(NodePart):
                     self._stages[node] = max(stage, self._stages.get(node, stage))
         return told
 
-    def _lacking(self, epochs: dict[str, int]) -> list[Layout]:
+    def _newer_layouts(self, epochs: dict[str, int]) -> list[Layout]:
         return [
             layout
             for region, layout in self._rings.layouts.items()
@@ -313,7 +315,7 @@ class Layouts(NodePart):
         stages = [[node, int(stage)] for node, stage in sorted(self._stages.items())]
         versions = [list(version) for version in self.versions]
         encoded = [layout.encoded for layout in layouts]
-        size_bytes = _BESIDE_BYTES + _STAGE_BYTES * len(stages) + sum(map(len, encoded))
+        size_bytes = _VERSIONS_BYTES + _STAGE_BYTES * len(stages) + sum(map(len, encoded))
         return [versions, encoded, self._region, self.own.epoch, stages], size_bytes
 
     def _adopt(self, layout: Layout) -> None:
@@ -322,9 +324,9 @@ class Layouts(NodePart):
         self._replica.put_layout(layout)
         if layout.region == self._region:
             self._stages.clear()
-            self._since_s = self._clock.monotonic_s()
+            self._phase_started_s = self._clock.monotonic_s()
             if self._node not in before.ids:
-                self._member_since = layout.epoch
+                self._member_since_epoch = layout.epoch
         self._log.info(
             "layout.changed",
             region=layout.region,
@@ -332,20 +334,20 @@ class Layouts(NodePart):
             phase=layout.phase.name.lower(),
             moves_left=layout.moves_left(),
         )
-        self._adopted(before, layout)
-        self._context.allow_writes(self.takes_part)
+        self._on_adopted(before, layout)
+        self._context.allow_writes(self.may_coordinate)
         self._transport.review()
-        self._replica.when_durable(self._now_durable, deferrable=False)
+        self._replica.when_durable(self._on_layout_durable, deferrable=False)
 
-    def _now_durable(self) -> None:
+    def _on_layout_durable(self) -> None:
         self.versions = self._rings.versions
         # Those without a link hear it from the others.
         for peer in self._transport.linked_peers():
-            self._tell(peer)
+            self._announce(peer)
 
 
 def _split(layouts: Sequence[Layout]) -> tuple[Sequence[Layout], Sequence[Layout]]:
     """Those that fit into one message, and those that must wait for the next."""
     upto = accumulate(len(layout.encoded) for layout in layouts)
-    fitting = max(1, sum(size_bytes <= _TOLD_BYTES_MAX for size_bytes in upto))
+    fitting = max(1, sum(size_bytes <= _MESSAGE_BYTES_MAX for size_bytes in upto))
     return layouts[:fitting], layouts[fitting:]

@@ -23,25 +23,25 @@ from typing import Final
 
 from kvnode.ports import PAGE_BYTES
 from kvnode.replica.quarantine import HeldCopy, State
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.integrity import is_unsupported
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, Phase
 
 #: Records that one unit of work removes.
-_UNIT: Final = 500
+_UNIT_SIZE: Final = 500
 
 
-class Transfer(NodePart):
+class Transfer(Component):
     name = "moving"
     interval_s = 0.25
 
     def __init__(
         self,
         context: ServiceContext,
-        ledger: ComparisonLedger,
+        ledger: RepairLedger,
         note_removed: Callable[[int, int], None],
         *,
         all_settled: Callable[[], bool],
@@ -54,14 +54,14 @@ class Transfer(NodePart):
         self._moved: dict[PartitionId, tuple[NodeId, ...]] = {}
         #: The number of the latest comparison when all had settled. Only later ones count.
         self._settled_at: int | None = None
-        self._dropped: dict[PartitionId, None] = {}
+        self._handed_over: dict[PartitionId, None] = {}
         #: Partitions whose records are given away by rule 5; None before they were looked for.
         self._leftovers: list[PartitionId] | None = None
         #: Whether the quarantine may hold undecided copies that other owners must decide about.
         self._copies_left = True
         #: By partition, the id up to which only records of rule 7 are left.
-        self._kept_up_to: dict[PartitionId, bytes] = {}
-        self.review()
+        self._skipped_up_to: dict[PartitionId, bytes] = {}
+        self.layout_changed()
 
     @property
     def _layout(self) -> Layout:
@@ -71,14 +71,14 @@ class Transfer(NodePart):
     def peers(self) -> list[NodeId]:
         return list(dict.fromkeys(peer for peers in self._moved.values() for peer in peers))
 
-    def review(self) -> None:
+    def layout_changed(self) -> None:
         layout = self._layout
-        self._moved, self._dropped, self._settled_at = {}, {}, None
+        self._moved, self._handed_over, self._settled_at = {}, {}, None
         if layout.phase is Phase.LEVEL:
             self._moved = {one: layout.old[one] for one in layout.gained_by(self._node)}
         elif layout.phase is Phase.RETIRE:
             self._moved = {one: layout.new[one] for one in layout.lost_by(self._node)}
-        self._leftovers, self._copies_left, self._kept_up_to = None, True, {}
+        self._leftovers, self._copies_left, self._skipped_up_to = None, True, {}
 
     def progress(self) -> tuple[int, int]:
         """How many of this node's partitions the phase has finished, and how many there are."""
@@ -87,19 +87,21 @@ class Transfer(NodePart):
         if layout.phase is Phase.FILL:
             return sum(not fenced[one] for one in gained), len(gained)
         if layout.phase is Phase.LEVEL:
-            compared = [one for one in gained if not fenced[one] and not self._missing(one)]
+            compared = [
+                one for one in gained if not fenced[one] and not self._unrepaired_peers(one)
+            ]
             return len(compared), len(gained)
-        return len(self._dropped), len(self._moved)
+        return len(self._handed_over), len(self._moved)
 
     def is_done(self) -> bool:
         done, total = self.progress()
         is_last = self._layout.phase is Phase.RETIRE
-        return done == total and not (is_last and self.held_back())
+        return done == total and not (is_last and self.pending_handover())
 
-    def held_back(self) -> list[str]:
+    def pending_handover(self) -> list[str]:
         """What this node must still hand on besides its records, in words; see rule 4."""
         outbox = self._replica.outbox
-        waiting = {"late copies": len(self._copies_of_others())}
+        waiting = {"late copies": len(self._foreign_stale_copies())}
         if self._node in self._layout.leaving:
             waiting |= {
                 "hints": self._replica.hints.held,
@@ -110,13 +112,15 @@ class Transfer(NodePart):
             }
         return [f"{count} {what}" for what, count in waiting.items() if count]
 
-    def _copies_of_others(self) -> list[HeldCopy]:
+    def _foreign_stale_copies(self) -> list[HeldCopy]:
         """Some undecided copies in quarantine that other owners must decide about."""
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
         found: list[HeldCopy] = []
         after, size_bytes = b"", 0
-        while quarantine.counts[State.ASKED] and len(found) < _UNIT and size_bytes < PAGE_BYTES:
-            copies = quarantine.copies(after, _UNIT)
+        while (
+            quarantine.counts[State.ASKED] and len(found) < _UNIT_SIZE and size_bytes < PAGE_BYTES
+        ):
+            copies = quarantine.copies(after, _UNIT_SIZE)
             if not copies:
                 break
             after = copies[-1].document_id
@@ -129,44 +133,46 @@ class Transfer(NodePart):
             size_bytes = sum(len(one.encoded) for one in found)
         return found
 
-    def _missing(self, partition: PartitionId) -> list[NodeId]:
+    def _unrepaired_peers(self, partition: PartitionId) -> list[NodeId]:
         peers, since = self._moved[partition], self._settled_at
         if since is None:
             return list(peers)
         return [peer for peer in peers if not self._ledger.is_complete(partition, peer, since)]
 
-    def _compare(self) -> None:
+    def _request_repairs(self) -> None:
         if self._settled_at is None and self._all_settled():
-            self._settled_at = self._ledger.now
+            self._settled_at = self._ledger.sequence
         if self._settled_at is not None:
             for partition in self._moved:
-                for peer in self._missing(partition):
-                    self._ledger.want(partition, peer)
+                for peer in self._unrepaired_peers(partition):
+                    self._ledger.request(partition, peer)
 
     async def run_once(self) -> Work:
-        self._compare()
+        self._request_repairs()
         if self._leftovers is None:
             self._leftovers = self._find_leftovers()
         if self._leftovers:
-            if await self._give_some(self._leftovers[-1]) is Work.OVER:
+            if await self._hand_over_batch(self._leftovers[-1]) is Work.FINISHED:
                 self._leftovers.pop()
             return Work.BUSY
         if self._copies_left:
-            copies = self._copies_of_others()
+            copies = self._foreign_stale_copies()
             self._copies_left = bool(copies)
             for copy in copies:
-                if self._entrust(copy.document_id, copy.encoded):
+                if self._store_as_hint(copy.document_id, copy.encoded):
                     self._replica.quarantine.release(copy)
             await self._replica.durable()
         if self._layout.phase is not Phase.RETIRE or self._settled_at is None:
             return Work.IDLE
         for partition in self._moved:
             fenced = self._replica.fenced[partition]
-            if partition not in self._dropped and (fenced or not self._missing(partition)):
+            if partition not in self._handed_over and (
+                fenced or not self._unrepaired_peers(partition)
+            ):
                 epoch = self._layout.epoch
-                work = await self._give_some(partition, entrusted=fenced)
-                if work is Work.OVER and epoch == self._layout.epoch:
-                    self._dropped[partition] = None
+                work = await self._hand_over_batch(partition, entrusted=fenced)
+                if work is Work.FINISHED and epoch == self._layout.epoch:
+                    self._handed_over[partition] = None
                     self._log.info("partition.handed_over", partition=partition)
                 return Work.BUSY
         return Work.IDLE
@@ -182,20 +188,20 @@ class Transfer(NodePart):
             and replica.records.first_page_of(partition, 1)
         ]
 
-    async def _give_some(self, partition: PartitionId, *, entrusted: bool = True) -> Work:
+    async def _hand_over_batch(self, partition: PartitionId, *, entrusted: bool = True) -> Work:
         """Remove some records, if entrusted only once an owner has them. OVER: none was left."""
-        records, after = self._replica.records, self._kept_up_to.get(partition, b"")
-        found = records.in_span(records.forest.span_of(partition), after, _UNIT)
+        records, after = self._replica.records, self._skipped_up_to.get(partition, b"")
+        found = records.in_span(records.forest.span_of(partition), after, _UNIT_SIZE)
         later = [one for one, encoded in found if is_unsupported(one, encoded)]
         rest = [pair for pair in found if pair[0] not in later]
-        gone = [one for one, encoded in rest if not entrusted or self._entrust(one, encoded)]
+        gone = [one for one, encoded in rest if not entrusted or self._store_as_hint(one, encoded)]
         if later and not rest:
-            self._kept_up_to[partition] = later[-1]
+            self._skipped_up_to[partition] = later[-1]
             self._log.warning("record.unsupported", partition=partition, records=len(later))
         records.forget(gone)
         self._note_removed(partition, len(gone))
         await self._replica.durable()
         if found:
             return Work.BUSY
-        self._kept_up_to.pop(partition, None)
-        return Work.OVER
+        self._skipped_up_to.pop(partition, None)
+        return Work.FINISHED

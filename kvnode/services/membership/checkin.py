@@ -47,7 +47,7 @@ from typing import Final
 from kvnode.replica.cluster_state import Incarnation, incarnation_from_wire
 from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.watching import may_rest
@@ -61,7 +61,7 @@ RENEW_SHARE: Final = 0.1
 RENEW_S: Final = 60.0
 
 
-class CheckIn(NodePart):
+class CheckIn(Component):
     name = "check-in"
     interval_s = 0.5
 
@@ -78,69 +78,75 @@ class CheckIn(NodePart):
         self._raise_incarnation = raise_incarnation
         self._lease_s = lease_s
         self._renew_s = min(RENEW_SHARE * lease_s, RENEW_S)
-        self._graced_until_s = self._clock.elapsed_s() + grace_s
+        self._grace_until_s = self._clock.elapsed_s() + grace_s
         #: Peers that have not answered a check-in on their present connection.
-        self._unanswered: dict[NodeId, None] = {}
+        self._unconfirmed: dict[NodeId, None] = {}
         #: By peer, when the latest check-in was sent that it has confirmed.
-        self._answered_s: dict[NodeId, float] = {}
+        self._confirmed_s: dict[NodeId, float] = {}
         #: The other owners of each partition in this region. Leases come from them.
-        self._others: dict[PartitionId, list[NodeId]] = {}
+        self._local_replicas: dict[PartitionId, list[NodeId]] = {}
         #: The other owners in all regions. Joining waits for their answers.
-        self._witnesses: dict[PartitionId, list[NodeId]] = {}
-        self._lenders: dict[NodeId, None] = {}
-        self.review()
+        self._all_replicas: dict[PartitionId, list[NodeId]] = {}
+        self._lease_grantors: dict[NodeId, None] = {}
+        self.layout_changed()
 
-    def review(self) -> None:
+    def layout_changed(self) -> None:
         """Take over new owners. A partition that is new to this node needs a lease."""
-        rings, node, before = self._rings, self._node, self._others
-        self._others = {
+        rings, node, before = self._rings, self._node, self._local_replicas
+        self._local_replicas = {
             partition: [one for one in rings.owners_in(self._region, partition) if one != node]
             for partition in rings.partitions_of(node)
         }
-        self._witnesses = {
+        self._all_replicas = {
             partition: [one for one in rings.owners(partition) if one != node]
-            for partition in self._others
+            for partition in self._local_replicas
         }
-        self._lenders = dict.fromkeys(one for others in self._others.values() for one in others)
-        for partition, others in self._others.items():
+        self._lease_grantors = dict.fromkeys(
+            one for others in self._local_replicas.values() for one in others
+        )
+        for partition, others in self._local_replicas.items():
             if partition not in before:
                 self._replica.leased_until_s[partition] = -inf if others else inf
-                if self._answered_s:
-                    self._grant(partition)
+                if self._confirmed_s:
+                    self._renew_lease(partition)
 
     @property
-    def unanswered(self) -> list[NodeId]:
+    def unconfirmed_peers(self) -> list[NodeId]:
         """Connected peers that have not confirmed this incarnation yet."""
-        return [peer for peer in self._unanswered if self._transport.connected(peer)]
+        return [peer for peer in self._unconfirmed if self._transport.connected(peer)]
 
     @property
     def joining(self) -> list[PartitionId]:
         now_s, leased_until_s = self._clock.elapsed_s(), self._replica.leased_until_s
-        return [partition for partition in self._others if leased_until_s[partition] <= now_s]
+        return [
+            partition for partition in self._local_replicas if leased_until_s[partition] <= now_s
+        ]
 
     def peer_connected(self, peer: NodeId) -> None:
-        self._unanswered[peer] = None
+        self._unconfirmed[peer] = None
         self._send(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.CHECKIN: self._meet}
+        return {Op.CHECKIN: self._handle_checkin}
 
-    def _meet(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_checkin(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         peer, incarnation, known = fields
         remembered = self._replica.incarnations.check_in(
             NodeId(peer),
             incarnation_from_wire(incarnation),
             list(map(incarnation_from_wire, known)),
         )
-        purges, told = self._replica.purges(), self._told(NodeId(peer))
+        purges, told = self._replica.purges(), self._incarnations_for(NodeId(peer))
         size_bytes = 32 * (len(purges) + len(told))
         met = partial(connection.reply, request_id, [remembered, purges, told], size_bytes)
         self._replica.incarnations.when_stored(NodeId(peer), met)
 
-    def _told(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
+    def _incarnations_for(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
         """The incarnations that a peer hears of; see rule 6."""
         incarnations, rings = self._replica.incarnations, self._rings
-        if not may_rest(len(rings.region_of)) or peer in self._lenders:
+        if not may_rest(len(rings.region_of)) or peer in self._lease_grantors:
             return incarnations.newest_known(peer)
         shared = rings.partitions_of(peer)
         owners = (owner for partition in shared for owner in rings.owners(partition))
@@ -152,10 +158,10 @@ class CheckIn(NodePart):
 
     def is_confirmed(self, peer: NodeId) -> bool:
         """Whether a peer has confirmed this incarnation, and can be told something unwoken."""
-        return self._transport.is_persistent(peer) and self._has_answered(peer)
+        return self._transport.is_persistent(peer) and self._has_confirmed(peer)
 
-    def _has_answered(self, peer: NodeId) -> bool:
-        return peer in self._answered_s and peer not in self._unanswered
+    def _has_confirmed(self, peer: NodeId) -> bool:
+        return peer in self._confirmed_s and peer not in self._unconfirmed
 
     async def run_once(self) -> Work:
         """Check in again with peers that did not answer, or whose answer is getting old."""
@@ -165,24 +171,26 @@ class CheckIn(NodePart):
         unasked = [
             peer
             for partition in joining
-            for peer in self._witnesses[partition]
-            if peer not in self._answered_s
+            for peer in self._all_replicas[partition]
+            if peer not in self._confirmed_s
         ]
-        answered = [peer for peer in self._lenders if self._answered_s.get(peer, inf) <= due_s]
-        for peer in dict.fromkeys([*self.unanswered, *unasked, *answered]):
+        answered = [
+            peer for peer in self._lease_grantors if self._confirmed_s.get(peer, inf) <= due_s
+        ]
+        for peer in dict.fromkeys([*self.unconfirmed_peers, *unasked, *answered]):
             if self._transport.connected(peer):
                 self._send(peer)
         for partition in joining:
-            self._grant(partition)
+            self._renew_lease(partition)
         return Work.IDLE
 
     def _send(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
         fields = [self._incarnation, known]
-        answered = partial(self._on_answer, peer, self._clock.elapsed_s())
+        answered = partial(self._on_response, peer, self._clock.elapsed_s())
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
         self._transport.request(peer, Op.CHECKIN, deadline_s, fields, 64, answered)
 
-    def _on_answer(self, peer: NodeId, sent_s: float, outcome: Outcome) -> None:
+    def _on_response(self, peer: NodeId, sent_s: float, outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
             return
         try:
@@ -208,29 +216,31 @@ class CheckIn(NodePart):
                 if not self._replica.incarnations.knows(incarnation)
             ]
             if unknown:
-                self._disown(peer, unknown)
+                self._fence_stale_disk(peer, unknown)
             self._send(peer, remembered)
             return
-        self._unanswered.pop(peer, None)
-        self._answered_s[peer] = sent_s
-        for partition in self._others:
-            if peer in self._witnesses[partition]:
-                self._grant(partition)
+        self._unconfirmed.pop(peer, None)
+        self._confirmed_s[peer] = sent_s
+        for partition in self._local_replicas:
+            if peer in self._all_replicas[partition]:
+                self._renew_lease(partition)
 
-    def _grant(self, partition: PartitionId) -> None:
+    def _renew_lease(self, partition: PartitionId) -> None:
         """Renew a partition's lease. The first one must wait as rule 4 says."""
-        now_s, others = self._clock.elapsed_s(), self._others[partition]
+        now_s, others = self._clock.elapsed_s(), self._local_replicas[partition]
         joining = self._replica.leased_until_s[partition] <= now_s
-        if joining and any(self._may_answer(peer, now_s) for peer in self._witnesses[partition]):
+        if joining and any(
+            self._may_still_confirm(peer, now_s) for peer in self._all_replicas[partition]
+        ):
             return
         self._replica.leased_until_s[partition] = lease_end_s(
-            map(self._answered_s.get, others), self._lease_s
+            map(self._confirmed_s.get, others), self._lease_s
         )
 
-    def _may_answer(self, peer: NodeId, now_s: float) -> bool:
+    def _may_still_confirm(self, peer: NodeId, now_s: float) -> bool:
         if self._transport.connected(peer):
-            return not self._has_answered(peer)
-        return peer not in self._answered_s and now_s < self._graced_until_s
+            return not self._has_confirmed(peer)
+        return peer not in self._confirmed_s and now_s < self._grace_until_s
 
     def _learn_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
         """Take in how far a peer is purged; see rule 3."""
@@ -246,7 +256,7 @@ class CheckIn(NodePart):
                 partitions=fenced,
             )
 
-    def _disown(self, peer: NodeId, unknown: Sequence[Incarnation]) -> None:
+    def _fence_stale_disk(self, peer: NodeId, unknown: Sequence[Incarnation]) -> None:
         """Distrust everything, because this disk is not the one that the node left; see rule 2."""
         number = max(incarnation.number for incarnation in unknown)
         reason = "a peer remembers an incarnation that is not known here"
@@ -257,7 +267,7 @@ class CheckIn(NodePart):
             max(self._incarnation.number, number) + 1, self._incarnation.incarnation_id
         )
         self._raise_incarnation(self._incarnation.number)
-        for partition in self._others:
+        for partition in self._local_replicas:
             self._replica.set_fenced(partition, True)
         self._replica.outbox.schedule_full_repair()
 

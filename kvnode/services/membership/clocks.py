@@ -24,7 +24,7 @@ from kvnode.errors import Refused
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import ClockView
@@ -35,7 +35,7 @@ _CHECKPOINT_MIN_S: Final = 5.0
 _CHECKPOINT_MAX_S: Final = 60.0
 
 
-class ClockWatch(NodePart):
+class ClockWatch(Component):
     name = "clocks"
     interval_s = 0.5
 
@@ -46,7 +46,7 @@ class ClockWatch(NodePart):
         self._watermarks = watermarks
         sweep_s = self._settings.lifecycle.sweep_interval_s
         self._checkpoint_s = min(max(sweep_s, _CHECKPOINT_MIN_S), _CHECKPOINT_MAX_S)
-        self._stored_s = -inf
+        self._checkpoint_stored_s = -inf
         #: The peers and the jump that the log last reported.
         self._diverged: dict[NodeId, None] = {}
         self._logged_jump = False
@@ -61,10 +61,10 @@ class ClockWatch(NodePart):
         elif guard.needs_confirmation:
             self._probe(islice(self._linked(guard.by_age()), 1))
         self._log_jump()
-        if self._clock.monotonic_s() >= self._stored_s + self._checkpoint_s:
+        if self._clock.monotonic_s() >= self._checkpoint_stored_s + self._checkpoint_s:
             self._store_checkpoint()
         if guard.is_reliable:
-            self._repair()
+            self._rewind_future_marks()
         return Work.IDLE
 
     def peer_connected(self, peer: NodeId) -> None:
@@ -143,9 +143,9 @@ class ClockWatch(NodePart):
 
     def _store_checkpoint(self) -> None:
         if self._replica.store_clock_checkpoint():
-            self._stored_s = self._clock.monotonic_s()
+            self._checkpoint_stored_s = self._clock.monotonic_s()
 
-    def _repair(self) -> None:
+    def _rewind_future_marks(self) -> None:
         """Move back what a clock that was ahead has left in the future; see rule 4."""
         if partitions := self._replica.repair_purge_marks():
             self._log.warning("purge.rewound", partitions=partitions)

@@ -8,7 +8,8 @@ Rules
 2. It then coordinates no writes and believes none of its records, and soon it ends. Before that it
    lets its peers refuse it: they may know a newer word, by which it is the right host after all.
 3. A node is also dismissed if peers refuse it for its name, and it has been without any link for
-   ALONE_S. Then a second process runs with its file, or its region has forgotten it. That may
+   ISOLATION_TIMEOUT_S.
+   Then a second process runs with its file, or its region has forgotten it. That may
    change, so it is not kept.
 4. Before it ends it gives others the writes that it has acknowledged and they lack.
 
@@ -23,14 +24,14 @@ from kvnode.errors import CannotStart
 from kvnode.replica.access import AccessRegistry
 from kvnode.security.certificates import Certificates
 from kvnode.security.identity import Place
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 
 #: How long a node that was replaced goes on once it has reached a peer, and without one.
-TOLD_S: Final = 1.0
-ALONE_S: Final = 10.0
+EXIT_DELAY_S: Final = 1.0
+ISOLATION_TIMEOUT_S: Final = 10.0
 
 
-class Dismissal(NodePart):
+class Dismissal(Component):
     """Finds out whether this node's name is still its own; only certificates can say that."""
 
     def __init__(
@@ -47,17 +48,17 @@ class Dismissal(NodePart):
         self._certificates = certificates
         #: Why this node may not serve, and what to do; empty if it may.
         self.reason = ""
-        self._since_s = inf
-        book.changed.append(self.review)
-        self._refused_since_s = inf
+        self._dismissed_s = inf
+        book.changed.append(self.check_replaced)
+        self._rejected_since_s = inf
 
-    def review(self) -> None:
+    def check_replaced(self) -> None:
         """Look up whether this node was replaced: at its start, and when the book has changed."""
         own = self._context.own
         if self._certificates is None:
             return
         at = self._book.successor(own.id, Place((own.host,), self._certificates.issued_at_s))
-        self._set(
+        self._set_reason(
             f"{own.id} was replaced and is at {at.host} now, not here: keep it off on this host "
             f"(`systemctl disable --now stele`), or bring it back here by "
             f"`stele replace {own.id}={own.host}`"
@@ -65,25 +66,25 @@ class Dismissal(NodePart):
             else ""
         )
 
-    def look(self) -> None:
+    def exit_if_dismissed(self) -> None:
         """End this node if it is time. To be called all the time. Raises CannotStart."""
         now_s = self._clock.monotonic_s()
         if self.reason:
             reached = self._transport.linked_peers() or self._transport.refused
-            if now_s - self._since_s >= (TOLD_S if reached else ALONE_S):
+            if now_s - self._dismissed_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
                 raise CannotStart(self.reason)
-        elif not (refusal := self._refusal()):
-            self._refused_since_s = inf
+        elif not (refusal := self._name_rejection()):
+            self._rejected_since_s = inf
         else:
-            self._refused_since_s = min(self._refused_since_s, now_s)
-            if now_s - self._refused_since_s >= ALONE_S:
-                self._set(
+            self._rejected_since_s = min(self._rejected_since_s, now_s)
+            if now_s - self._rejected_since_s >= ISOLATION_TIMEOUT_S:
+                self._set_reason(
                     f"no other node takes this one: {refusal}; keep it off on this host, unless "
                     f"`stele status` misses {self._node}"
                 )
                 raise CannotStart(self.reason)
 
-    def _refusal(self) -> str:
+    def _name_rejection(self) -> str:
         """Why all peers that answer refuse this node for its name; empty if they don't."""
         # Peers need not know a node that is no member of its region.
         is_member = self._node in self._rings.layouts[self._region].ids
@@ -92,10 +93,10 @@ class Dismissal(NodePart):
         refusals = self._transport.refused.values()
         return next((refusal.reason for refusal in refusals if refusal.is_about_name), "")
 
-    def _set(self, reason: str) -> None:
+    def _set_reason(self, reason: str) -> None:
         before, self.reason = self.reason, reason
         if reason and not before:
-            self._since_s = self._clock.monotonic_s()
+            self._dismissed_s = self._clock.monotonic_s()
             self._context.allow_writes(False)
             self._fence_all()
             self._log.warning("node.dismissed", reason=reason)

@@ -31,7 +31,7 @@ import msgspec
 from kvnode.clocks.skew import PROBE
 from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ObserveClock, ServiceContext
+from kvnode.services.context import Component, ObserveClock, ServiceContext
 from kvnode.services.membership.neighbours import Neighbours, ignore
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
@@ -55,7 +55,7 @@ _EVENTS = {
 }
 
 
-class Gossip(NodePart):
+class Gossip(Component):
     name = "gossip"
 
     def __init__(
@@ -76,50 +76,52 @@ class Gossip(NodePart):
 
     async def run_once(self) -> Work:
         membership, now_s = self.membership, self._clock.monotonic_s()
-        self.neighbours.review()
+        self.neighbours.refresh()
         epoch = self._rings.by_region[self._region].epoch
         if membership.own().ring_epoch != epoch:
             membership.beat(epoch)
-        self._report(membership.check_timeouts(now_s))
-        self._ask_about(membership.due_doubts(now_s))
+        self._log_changes(membership.check_timeouts(now_s))
+        self._spread_suspicions(membership.due_doubts(now_s))
         peers = [member for member in membership.members() if member.node != membership.node]
         for node in choose_peers(peers, self._context.entropy.uniform(0.0, 1.0)):
-            self._ask(node, Op.SUMMARY, [membership.summary()], 16, self._compared)
-        self._pass_on()
+            self._request(node, Op.SUMMARY, [membership.summary()], 16, self._on_summary_response)
+        self._spread_urgent_updates()
         return Work.IDLE
 
-    def review(self) -> None:
+    def layout_changed(self) -> None:
         members = self._rings.nodes_of(self._region)
         self.membership.review(members, self._clock.monotonic_s())
-        self.neighbours.changed = True
+        self.neighbours.needs_refresh = True
 
     def peer_connected(self, peer: NodeId) -> None:
         """Greet a peer, so that neither is suspected for its silence until now."""
         self.membership.connected(peer)
         self.neighbours.peer_changed(peer)
         if self._rings.region_of[peer] == self._region:
-            self._tell(peer, self.membership.greeting(peer))
+            self._send_updates(peer, self.membership.greeting(peer))
 
-    def peer_parted(self, peer: NodeId) -> None:
+    def peer_disconnected(self, peer: NodeId) -> None:
         self.membership.disconnected(peer, self._clock.monotonic_s())
         self.neighbours.peer_changed(peer)
 
-    def peer_silent(self, peer: NodeId) -> None:
+    def peer_unresponsive(self, peer: NodeId) -> None:
         """Ask others about a neighbour that says nothing; see rules 3 and 4."""
         region = self._rings.region_of[peer]
         if region == self._region:
-            self._ask_about(self.membership.doubts_of([peer]))
-        self.neighbours.doubt(region)
+            self._spread_suspicions(self.membership.doubts_of([peer]))
+        self.neighbours.suspect_region(region)
 
-    def _ask_about(self, doubts: Iterable[Doubt]) -> None:
+    def _spread_suspicions(self, doubts: Iterable[Doubt]) -> None:
         now_s = self._clock.monotonic_s()
         fresh = [doubt for doubt in doubts if self.membership.doubt(doubt, now_s)]
         if fresh:
             fields, size_bytes = [to_wire(fresh)], 32 * len(fresh)
-            answered = partial(self._on_answer, "a neighbour", self.receive)
-            self.neighbours.spread(Op.DOUBT, fields, size_bytes, answered, far=True)
+            answered = partial(self._on_response, "a neighbour", self.receive)
+            self.neighbours.broadcast(Op.DOUBT, fields, size_bytes, answered, far=True)
 
-    def _doubt(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_doubt(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         """Answer doubts with what is known better, and heed the others; see rule 3."""
         (raw,) = fields
         membership = self.membership
@@ -131,46 +133,52 @@ class Gossip(NodePart):
         better_known = {row.node for row in news}
         doubted = [one for one in doubts if one.node not in better_known]
         self._transport.doubt([one.node for one in doubted])
-        self._ask_about(doubted)
-        self._pass_on()
+        self._spread_suspicions(doubted)
+        self._spread_urgent_updates()
         connection.reply(request_id, [to_wire(news)], 64 * len(news))
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.GOSSIP: self._gossip,
-            Op.NEWS: self._news,
-            Op.SUMMARY: self._compare,
-            Op.DOUBT: self._doubt,
+            Op.GOSSIP: self._handle_gossip,
+            Op.NEWS: self._handle_news,
+            Op.SUMMARY: self._handle_summary,
+            Op.DOUBT: self._handle_doubt,
             **self.neighbours.handlers(),
         }
 
-    def _gossip(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_gossip(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         (digest,) = fields
         news = self.membership.news_for(msgspec.convert(digest, Digest))
         own = self.membership.digest()
         answer = [to_wire(news), to_wire(own), self._clock.wall_ms()]
         connection.reply(request_id, answer, 64 * (len(news) + len(own)))
 
-    def _news(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_news(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         (news,) = fields
         self.receive(news)
         connection.reply(request_id, [], 0)
 
     def receive(self, news: object) -> None:
-        self._report(
+        self._log_changes(
             self.membership.receive(msgspec.convert(news, News), self._clock.monotonic_s())
         )
-        self._pass_on()
+        self._spread_urgent_updates()
 
-    def _pass_on(self) -> None:
+    def _spread_urgent_updates(self) -> None:
         """Tell the neighbours what they must know soon; see rule 2."""
         if urgent := self.membership.urgent():
-            self.neighbours.spread(Op.NEWS, [to_wire(urgent)], 64 * len(urgent), ignore)
+            self.neighbours.broadcast(Op.NEWS, [to_wire(urgent)], 64 * len(urgent), ignore)
 
-    def _tell(self, node: NodeId, news: Sequence[Member]) -> None:
-        self._ask(node, Op.NEWS, [to_wire(news)], 64 * len(news), lambda *_: None)
+    def _send_updates(self, node: NodeId, news: Sequence[Member]) -> None:
+        self._request(node, Op.NEWS, [to_wire(news)], 64 * len(news), lambda *_: None)
 
-    def _compare(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_summary(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         (summary,) = fields
         if not isinstance(summary, bytes):
             raise TypeError("a summary is bytes")
@@ -179,15 +187,15 @@ class Gossip(NodePart):
             answer.append(self._replica.clock_guard.vouched_jump_ms())
         connection.reply(request_id, answer, 16)
 
-    def _ask(
+    def _request(
         self, node: NodeId, op: Op, fields: Fields, size_bytes: int, take: Callable[..., None]
     ) -> None:
         """Ask a peer. ``take`` gets its name, when it was asked, and the fields of its answer."""
         deadline_s = self._clock.monotonic_s() + self.interval_s
-        answered = partial(self._on_answer, node, partial(take, node, self._clock.wall_ms()))
+        answered = partial(self._on_response, node, partial(take, node, self._clock.wall_ms()))
         self._transport.request(node, op, deadline_s, fields, size_bytes, answered)
 
-    def _on_answer(self, peer: str, take: Callable[..., None], outcome: Outcome) -> None:
+    def _on_response(self, peer: str, take: Callable[..., None], outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
             # If the peer is gone, its connection will end.
             return
@@ -196,22 +204,24 @@ class Gossip(NodePart):
         except (TypeError, ValueError) as error:
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
 
-    def _compared(self, node: NodeId, sent_ms: int, summary: bytes, wall_ms: int) -> None:
+    def _on_summary_response(
+        self, node: NodeId, sent_ms: int, summary: bytes, wall_ms: int
+    ) -> None:
         self._observe_clock(node, sent_ms, wall_ms)
         if summary != self.membership.summary():
             digest = to_wire(self.membership.digest())
-            self._ask(node, Op.GOSSIP, [digest], 64 * len(digest), self._exchanged)
+            self._request(node, Op.GOSSIP, [digest], 64 * len(digest), self._on_gossip_response)
 
-    def _exchanged(
+    def _on_gossip_response(
         self, node: NodeId, sent_ms: int, news: object, digest: object, wall_ms: int
     ) -> None:
         self.receive(news)
         theirs = msgspec.convert(digest, Digest)
         self._observe_clock(node, sent_ms, wall_ms)
         if missing := self.membership.news_for(theirs):
-            self._tell(node, missing)
+            self._send_updates(node, missing)
 
-    def _report(self, changes: Sequence[MemberChanged]) -> None:
+    def _log_changes(self, changes: Sequence[MemberChanged]) -> None:
         for change in changes:
             level = self._log.info if change.after is Status.ALIVE else self._log.warning
             level(

@@ -18,25 +18,25 @@ from typing import Final
 from kvnode.errors import Refused
 from kvnode.rpc.connection import Handler, Lost, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
 from kvnode.topology.ids import NodeId
 
 #: How long to wait for links that rest. A thousand are opened in 10 s.
-LINK_WITHIN_S: Final = 15.0
+LINK_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.1
 
 
-class Upgrade(NodePart):
+class Upgrade(Component):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._format = context.replica.format
         self._transport.require_format(self._format.number)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.FORMAT: self._hear}
+        return {Op.FORMAT: self._handle_format}
 
-    def linked(self, peer: NodeId) -> None:
+    def peer_linked(self, peer: NodeId) -> None:
         """Send the number to a peer on a new connection; see rule 2."""
         # At the oldest format, the peer may be of a release without this operation.
         if self._format.number > OLDEST_FORMAT:
@@ -44,7 +44,9 @@ class Upgrade(NodePart):
                 Op.FORMAT, [self._format.number], self._deadline_s(), only=peer
             )
 
-    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_format(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         peer, number = fields
         if not (isinstance(number, int) and OLDEST_FORMAT <= number <= NEWEST_FORMAT):
             raise ValueError("not a format that this release supports")
@@ -72,7 +74,7 @@ class Upgrade(NodePart):
         """Find out which members support the newest format, and which format each one uses."""
         is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
         members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
-        await self._link(members)
+        await self._link_all(members)
         supported = self._transport.formats()
         able = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
         replies = await self._asker.send_all(able, Op.FORMAT, [self._format.number])
@@ -93,11 +95,11 @@ class Upgrade(NodePart):
         number, nodes = self._format.number, [*map(participant, [*members, *others])]
         return UpgradeView(number, NEWEST_FORMAT, number == NEWEST_FORMAT, nodes)
 
-    async def _link(self, members: list[NodeId]) -> None:
+    async def _link_all(self, members: list[NodeId]) -> None:
         """Open the links that rest, because only a handshake shows a peer's release."""
         resting = self._transport.resting
         resting.link_all()
-        for _ in range(round(LINK_WITHIN_S / _POLL_S)):
+        for _ in range(round(LINK_TIMEOUT_S / _POLL_S)):
             if not any(node in resting for node in members):
                 return
             await asyncio.sleep(_POLL_S)

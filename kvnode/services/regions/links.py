@@ -31,31 +31,33 @@ from kvnode.errors import Refused
 from kvnode.replica.cluster_state import REVISION_MAX, is_gone
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.ids import NodeId
 
 _NAME_LENGTH_MAX: Final = 32
 
 
-class RegionLinks(NodePart):
+class RegionLinks(Component):
     def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
         super().__init__(context)
         self._fence_all = fence_all
         self._region_states = context.replica.region_states
         self._outbox = context.replica.outbox
         #: What each peer has told on its present connection.
-        self._told: dict[NodeId, Mapping[str, int]] = {}
+        self._peer_states: dict[NodeId, Mapping[str, int]] = {}
 
-    def linked(self, peer: NodeId) -> None:
+    def peer_linked(self, peer: NodeId) -> None:
         """Tell a peer with a new connection what operators declared; see rule 2."""
-        self._told.pop(peer, None)
+        self._peer_states.pop(peer, None)
         if self._region_states.declared:
-            self._tell(peer)
+            self._send_states(peer)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.STANDING: self._hear}
+        return {Op.STANDING: self._handle_standing}
 
-    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_standing(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         peer, rows = fields
         told: dict[str, int] = {}
         for region, declared in rows:
@@ -64,14 +66,14 @@ class RegionLinks(NodePart):
             if not (isinstance(declared, int) and 0 < declared <= REVISION_MAX):
                 raise ValueError("not a region's declared state")
             told[region] = declared
-        self._told[NodeId(peer)] = told
-        self._take(told, source=NodeId(peer))
+        self._peer_states[NodeId(peer)] = told
+        self._merge_states(told, source=NodeId(peer))
         self._transport.review()
         connection.reply(request_id, [], 0)
 
     def may_talk(self, peer: NodeId) -> bool:
         """Whether this node and a peer may talk with each other; see rule 1."""
-        told = self._told.get(peer, {})
+        told = self._peer_states.get(peer, {})
         regions = (self._region_states.own, self._rings.region_of[peer])
         return all(
             told.get(region, 0) == self._region_states.declared_of(region)
@@ -79,25 +81,25 @@ class RegionLinks(NodePart):
             for region in regions
         )
 
-    def hears(self, asker: str) -> bool:
+    def accepts_from(self, asker: str) -> bool:
         peer = NodeId(asker)
         return peer not in self._rings.region_of or self.may_talk(peer)
 
-    def agrees(self, peer: NodeId) -> bool:
+    def knows_region_states(self, peer: NodeId) -> bool:
         """Whether a peer knows the same state of every region as this node."""
-        return self._told.get(peer, {}) == self._region_states.declared
+        return self._peer_states.get(peer, {}) == self._region_states.declared
 
     @property
-    def unaware(self) -> list[NodeId]:
+    def outdated_nodes(self) -> list[NodeId]:
         """The nodes, of regions that take part, that may not know the same states as this node."""
         return [
             peer
             for region in (self._region_states.own, *self._region_states.others)
             for peer in self._rings.nodes_of(region)
-            if peer != self._node and not self.agrees(peer)
+            if peer != self._node and not self.knows_region_states(peer)
         ]
 
-    def say(self, region: str, *, gone: bool) -> None:
+    def declare(self, region: str, *, gone: bool) -> None:
         """Give up a region or take it back, because an operator says so. Raises Refused."""
         region_states = self._region_states
         if region not in self._rings.by_region:
@@ -108,10 +110,10 @@ class RegionLinks(NodePart):
         if gone and region_states.is_own_gone:
             raise Refused(f"{self._node} is in region {region_states.own}, which is gone itself")
         if region_states.is_gone(region) != gone:
-            self._take({region: region_states.declared_of(region) + 1}, source=None)
+            self._merge_states({region: region_states.declared_of(region) + 1}, source=None)
             self._transport.review()
 
-    def _take(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
+    def _merge_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
         risen = self._region_states.take(declared)
         for region in risen:
             if region == self._region_states.own:
@@ -126,9 +128,9 @@ class RegionLinks(NodePart):
             event = "region.gone" if is_gone(state) else "region.back"
             self._log.warning(event, region=region, word=state, source=source or "an operator")
         if risen:
-            self._tell()
+            self._send_states()
             self._transport.resting.link_all()
 
-    def _tell(self, only: NodeId | None = None) -> None:
+    def _send_states(self, only: NodeId | None = None) -> None:
         rows = [list(row) for row in sorted(self._region_states.declared.items())]
         self._transport.broadcast(Op.STANDING, [rows], self._deadline_s(), only=only)

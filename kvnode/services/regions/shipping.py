@@ -40,17 +40,17 @@ from kvnode.rpc.batches import RECORDS_MAX, Packer
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import Op, traced
 from kvnode.services.backoff import Backoff
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work, wake
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id, partition_of
 from kvnode.tracing import CONTEXTS_MAX, TRACE_ID_BYTES, OpenSpan
 
 #: Batches that are under way at once.
-_AHEAD: Final = 4
+_IN_FLIGHT_MAX: Final = 4
 #: Batches that one unit of work sends.
 _UNIT_BATCHES: Final = 32
 #: Ids of traces in one line of the log.
-_TRACES_TOLD: Final = 10
+_LOGGED_TRACES_MAX: Final = 10
 
 
 class _Batch(msgspec.Struct):
@@ -61,10 +61,10 @@ class _Batch(msgspec.Struct):
     last: OutboxEntry | None = None
 
 
-class OutboxReader(NodePart):
-    def _set_aside(self, document_id: DocumentId, record: bytes) -> None:
+class OutboxReader(Component):
+    def _keep_unsupported(self, document_id: DocumentId, record: bytes) -> None:
         """Keep a record of a later release that only the outbox has, so that its entry can go."""
-        if not self._entrust(document_id, record):
+        if not self._store_as_hint(document_id, record):
             self._replica.quarantine.hold(document_id, record)
         self._log.warning("record.unsupported", document=format_document_id(document_id))
 
@@ -79,18 +79,18 @@ class Shipping(OutboxReader):
         self._failures = 0
         self._packer = Packer()
         self._backoff = Backoff(max_s=10.0)
-        self._lines = Sampler(per_s=1)
+        self._log_sampler = Sampler(per_s=1)
         #: The number and the traces of the records that the next line of the log will report.
-        self._untold_count = 0
-        self._untold_traces: dict[str, None] = {}
+        self._unlogged_count = 0
+        self._unlogged_traces: dict[str, None] = {}
         self.shipped_count = 0
         self.shipped_bytes = 0
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
         work = await self._ship()
-        self._tell()
+        self._log_progress()
         is_logged = self._target_region in self._outbox.regions
-        if self._untold_count or (is_logged and self._outbox.waiting(self._target_region)):
+        if self._unlogged_count or (is_logged and self._outbox.waiting(self._target_region)):
             return work
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._outbox.at_next_entry(partial(wake, written))
@@ -104,7 +104,7 @@ class Shipping(OutboxReader):
         under_way: deque[tuple[_Batch, asyncio.Future[Outcome] | None]] = deque()
         count = 0
         while True:
-            while len(under_way) < _AHEAD and (batch := next(batches, None)) is not None:
+            while len(under_way) < _IN_FLIGHT_MAX and (batch := next(batches, None)) is not None:
                 under_way.append((batch, self._send(target, batch)))
                 count += 1
             if not under_way:
@@ -112,15 +112,15 @@ class Shipping(OutboxReader):
             batch, asked = under_way.popleft()
             answer = await asked if asked is not None else []
             if isinstance(answer, Lost):
-                self._fail(target, answer)
+                self._back_off(target, answer)
                 return Work.IDLE
-            self._backoff.end()
+            self._backoff.reset()
             assert batch.last is not None
             self._outbox.acknowledge(self._target_region, batch.last)
             self.shipped_count += len(batch.records)
-            self._untold_count += len(batch.records)
+            self._unlogged_count += len(batch.records)
             for context in batch.contexts:
-                self._untold_traces[context[:TRACE_ID_BYTES].hex()] = None
+                self._unlogged_traces[context[:TRACE_ID_BYTES].hex()] = None
 
     def _target(self) -> NodeId | None:
         """Each node of this region begins with another one there, and goes on after a failure."""
@@ -169,7 +169,7 @@ class Shipping(OutboxReader):
         except UnsupportedFormat:
             has_expired = False
             if entry.record is not None:
-                self._set_aside(entry.document_id, entry.record)
+                self._keep_unsupported(entry.document_id, entry.record)
         if not has_expired:
             self._outbox.schedule_repair(self._target_region, partition, entry.coordinated_ms)
         return None
@@ -190,21 +190,24 @@ class Shipping(OutboxReader):
         contexts = b"".join(span.context for span in spans)
         op, fields = traced(contexts, Op.SHIP, [codec, packed])
         answer = self._asker.send(target, op, fields, len(packed))
-        answer.add_done_callback(partial(_end, spans))
+        answer.add_done_callback(partial(_end_spans, spans))
         return answer
 
-    def _tell(self) -> None:
+    def _log_progress(self) -> None:
         """Log how many records have arrived since the last line, at most once a second."""
-        if not self._untold_count or self._lines.admit(self._clock.monotonic_s()) is None:
+        if not self._unlogged_count or self._log_sampler.admit(self._clock.monotonic_s()) is None:
             return
-        traces = list(self._untold_traces)[:_TRACES_TOLD]
+        traces = list(self._unlogged_traces)[:_LOGGED_TRACES_MAX]
         said = {"trace_ids": traces} if traces else {}
         self._log.info(
-            "document.replicated", region=self._target_region, documents=self._untold_count, **said
+            "document.replicated",
+            region=self._target_region,
+            documents=self._unlogged_count,
+            **said,
         )
-        self._untold_count, self._untold_traces = 0, {}
+        self._unlogged_count, self._unlogged_traces = 0, {}
 
-    def _fail(self, target: NodeId, lost: Lost) -> None:
+    def _back_off(self, target: NodeId, lost: Lost) -> None:
         self._backoff.fail(self._clock.monotonic_s())
         self._failures += 1
         self._log.info(
@@ -216,7 +219,7 @@ class Shipping(OutboxReader):
         )
 
 
-def _end(spans: Sequence[OpenSpan], answered: "asyncio.Future[Outcome]") -> None:
+def _end_spans(spans: Sequence[OpenSpan], answered: "asyncio.Future[Outcome]") -> None:
     if answered.cancelled():
         return
     answer = answered.result()

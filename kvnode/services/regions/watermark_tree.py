@@ -29,24 +29,26 @@ from kvnode.replica.outbox import RegionWatermark
 from kvnode.replica.watermarks import Watermarks
 from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ObserveClock, ServiceContext
+from kvnode.services.context import Component, ObserveClock, ServiceContext
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import is_large
 
 #: How many intervals of ``kvnode.services.regions.shipping`` pass between two watermarks, and
 #: between two reports.
-_TELLING_INTERVALS: Final = 5
-_REPORTING_INTERVALS: Final = 10
+_WATERMARK_INTERVALS: Final = 5
+_REPORT_INTERVALS: Final = 10
 #: How many nodes report to the same one.
-BELOW_MAX: Final = 8
+CHILDREN_MAX: Final = 8
 #: After so many intervals a report counts no more: the node may report to another one.
 _FRESH_INTERVALS: Final = 3.0
 #: The approximate size of a report and of its answer.
 _REPORT_BYTES: Final = 512
 
 
-class Least(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
+class MinWatermark(
+    msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True
+):
     """The least watermark of some nodes for one other region, and whose it is."""
 
     region: str
@@ -60,18 +62,18 @@ class Report(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     #: Whom it covers: a bit for each member.
     members: bytes
     #: One for each other region.
-    least: tuple[Least, ...]
+    least: tuple[MinWatermark, ...]
 
-    def of(self, region: str) -> Least | None:
+    def for_region(self, region: str) -> MinWatermark | None:
         return next((one for one in self.least if one.region == region), None)
 
 
 #: The fields of REPORT, and those of its answer, which begins with the time there.
-_Told = tuple[Report | None, tuple[RegionWatermark, ...]]
-_Answer = tuple[int, tuple[RegionWatermark, ...]]
+_ReportRequest = tuple[Report | None, tuple[RegionWatermark, ...]]
+_ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 
-class WatermarkTree(NodePart):
+class WatermarkTree(Component):
     name = "reports"
 
     def __init__(
@@ -87,46 +89,47 @@ class WatermarkTree(NodePart):
         self._neighbours = neighbours
         self._confirmed_by = confirmed_by
         self._observe_clock = observe_clock
-        self.interval_s = _TELLING_INTERVALS * context.settings.regions.ship_interval_s
+        self.interval_s = _WATERMARK_INTERVALS * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._watermarks = watermarks
         #: What the node above has said of other regions.
-        self._heard_above: tuple[RegionWatermark, ...] = ()
+        self._known_to_parent: tuple[RegionWatermark, ...] = ()
         #: By node below this one, its latest report and when that came.
-        self._below: dict[NodeId, tuple[float, Report]] = {}
+        self._child_reports: dict[NodeId, tuple[float, Report]] = {}
         #: The latest watermark of all members, by other region. Only the node at the top has some.
-        self._of_all: dict[str, RegionWatermark] = {}
+        self._region_watermarks: dict[str, RegionWatermark] = {}
 
     async def run_once(self) -> Work:
         if not self._outbox.regions:
             return Work.IDLE
         if not is_large(len(self._rings.region_of)):
-            await self._tell_each()
+            await self._send_directly()
             return Work.IDLE
-        self.interval_s = _REPORTING_INTERVALS * self._settings.regions.ship_interval_s
-        own: tuple[Least, ...] = ()
+        self.interval_s = _REPORT_INTERVALS * self._settings.regions.ship_interval_s
+        own: tuple[MinWatermark, ...] = ()
         neighbours = self._neighbours()
         # See rule 1. Without neighbours nobody has confirmed anything.
         if 0 < len(neighbours) == len(self._confirmed_by(neighbours)):
             regions, node = self._outbox.regions, self._node
             own = tuple(
-                Least(region, self._outbox.publish_watermark(region), node) for region in regions
+                MinWatermark(region, self._outbox.publish_watermark(region), node)
+                for region in regions
             )
             await self._replica.durable()
-        report = self._joined(own)
+        report = self._combine_reports(own)
         region_of, peers = self._rings.region_of, self._transport.connected_peers()
-        top = above(self._node, [one for one in peers if region_of[one] == self._region])
+        top = parent_of(self._node, [one for one in peers if region_of[one] == self._region])
         if top is not None:
             known = self._watermarks.region_watermarks()
-            self._send(top, report, [one for one in known if one not in self._heard_above])
+            self._send(top, report, [one for one in known if one not in self._known_to_parent])
             return Work.IDLE
         for peer in self._neighbours():
             region = region_of[peer]
             if region in self._outbox.regions:
-                self._send(peer, None, [self._told_to(region, report)])
+                self._send(peer, None, [self._watermark_for(region, report)])
         return Work.IDLE
 
-    async def _tell_each(self) -> None:
+    async def _send_directly(self) -> None:
         watermarks = {
             peer: self._outbox.publish_watermark(region)
             for region in self._outbox.regions
@@ -135,20 +138,22 @@ class WatermarkTree(NodePart):
         await self._replica.durable()
         for peer, watermark_ms in watermarks.items():
             # A peer that misses this message gets a later watermark the next time.
-            told = partial(self._on_told, peer, self._clock.wall_ms())
+            told = partial(self._on_watermark_response, peer, self._clock.wall_ms())
             fields = [watermark_ms]
             self._transport.request(peer, Op.WATERMARK, self._deadline_s(), fields, 64, told)
 
-    def _on_told(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
+    def _on_watermark_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
         if not isinstance(outcome, Lost):
             (theirs_ms,) = outcome
             self._observe_clock(peer, sent_ms, theirs_ms)
 
-    def _joined(self, own: tuple[Least, ...]) -> Report:
+    def _combine_reports(self, own: tuple[MinWatermark, ...]) -> Report:
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
         oldest_s = now_s - _FRESH_INTERVALS * self.interval_s
-        self._below = {node: one for node, one in self._below.items() if one[0] >= oldest_s}
-        reports = [one for _, one in self._below.values() if one.epoch == layout.epoch]
+        self._child_reports = {
+            node: one for node, one in self._child_reports.items() if one[0] >= oldest_s
+        }
+        reports = [one for _, one in self._child_reports.values() if one.epoch == layout.epoch]
         size_bytes = len(layout.ids) // 8 + 1
         if own:
             bit = 1 << layout.ids.index(self._node) if self._node in layout.ids else 0
@@ -157,68 +162,70 @@ class WatermarkTree(NodePart):
         for report in reports:
             members |= int.from_bytes(report.members, "little")
         for region in self._outbox.regions:
-            found = [one for report in reports if (one := report.of(region)) is not None]
+            found = [one for report in reports if (one := report.for_region(region)) is not None]
             # If somebody says nothing of a region, the others can't speak for all.
             if found and len(found) == len(reports):
                 least.append(min(found))
         return Report(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(least))
 
-    def _told_to(self, region: str, report: Report) -> RegionWatermark:
+    def _watermark_for(self, region: str, report: Report) -> RegionWatermark:
         """What another region is told of this one; see rules 3 and 5."""
         members = int.from_bytes(report.members, "little")
         ids = self._rings.layouts[self._region].ids
         missing = [one for place, one in enumerate(ids) if not members >> place & 1]
-        least = report.of(region)
+        least = report.for_region(region)
         if missing or least is None:
-            known = self._of_all.get(region)
+            known = self._region_watermarks.get(region)
             until_ms = known.until_ms if known is not None and known.epoch == report.epoch else 0
             slowest = missing[0] if missing else self._node
         else:
             until_ms, slowest = least.until_ms, least.node
         said_ms = self._clock.wall_ms()
         told = RegionWatermark(self._region, report.epoch, said_ms, until_ms, slowest)
-        self._of_all[region] = told
+        self._region_watermarks[region] = told
         return told
 
     def _send(
         self, peer: NodeId, report: Report | None, regions: Sequence[RegionWatermark]
     ) -> None:
         fields = msgspec.to_builtins([report, regions], builtin_types=(bytes,))
-        answered = partial(self._on_answer, peer, self._clock.wall_ms())
+        answered = partial(self._on_report_response, peer, self._clock.wall_ms())
         self._transport.request(
             peer, Op.REPORT, self._deadline_s(), fields, _REPORT_BYTES, answered
         )
 
-    def _on_answer(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
+    def _on_report_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
             # The next report has later watermarks anyway.
             return
-        wall_ms, self._heard_above = msgspec.convert(outcome, _Answer)
+        wall_ms, self._known_to_parent = msgspec.convert(outcome, _ReportResponse)
         self._observe_clock(peer, sent_ms, wall_ms)
-        self._take(self._heard_above)
+        self._record_watermarks(self._known_to_parent)
 
-    def _take(self, regions: Sequence[RegionWatermark]) -> None:
+    def _record_watermarks(self, regions: Sequence[RegionWatermark]) -> None:
         for told in regions:
             self._watermarks.update_region(told)
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.REPORT: self._hear}
+        return {Op.REPORT: self._handle_report}
 
-    def _hear(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_report(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         peer, *rest = fields
-        report, regions = msgspec.convert(rest, _Told)
-        self._take(regions)
+        report, regions = msgspec.convert(rest, _ReportRequest)
+        self._record_watermarks(regions)
         is_near = self._rings.region_of.get(NodeId(peer)) == self._region
         # A report from another region numbers other members, and would cover for missing ones here.
         if is_near and report is not None:
-            self._below[NodeId(peer)] = (self._clock.monotonic_s(), report)
+            self._child_reports[NodeId(peer)] = (self._clock.monotonic_s(), report)
         known = self._watermarks.region_watermarks() if is_near else ()
         answer = msgspec.to_builtins([self._clock.wall_ms(), known])
         connection.reply(request_id, answer, _REPORT_BYTES)
 
 
-def above(node: NodeId, others: Sequence[NodeId]) -> NodeId | None:
+def parent_of(node: NodeId, others: Sequence[NodeId]) -> NodeId | None:
     """Return to whom a node reports that can reach the others; None if it is at the top."""
     ordered = sorted([node, *others])
     place = ordered.index(node)
-    return ordered[(place - 1) // BELOW_MAX] if place else None
+    return ordered[(place - 1) // CHILDREN_MAX] if place else None

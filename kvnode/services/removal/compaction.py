@@ -4,17 +4,17 @@ from collections.abc import Sequence
 from math import ceil
 from typing import Final
 
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
 
 #: Partitions are compacted when this many records are left for each one removed, or fewer.
 _LEFT_PER_REMOVED: Final = 3
 #: Partitions are compacted together until they have so many records: a few tables of LevelDB.
-_TOGETHER_RECORDS: Final = 32_000
+_GROUP_RECORDS: Final = 32_000
 
 
-class Compaction(NodePart):
+class Compaction(Component):
     name = "reclaim"
 
     def __init__(self, context: ServiceContext, sweep: Sweep) -> None:
@@ -24,7 +24,7 @@ class Compaction(NodePart):
         self.compacted_count = 0
 
     async def run_once(self) -> Work:
-        due = self._due()
+        due = self._due_group()
         if not due:
             return Work.IDLE
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
@@ -38,7 +38,7 @@ class Compaction(NodePart):
         )
         return Work.BUSY
 
-    def _due(self) -> Sequence[int]:
+    def _due_group(self) -> Sequence[int]:
         """Neighbours of which enough was removed, in order; empty if there are none."""
         removed = self._sweep.removed
         # What was removed from a partition that this node has handed over counts as well.
@@ -46,7 +46,7 @@ class Compaction(NodePart):
         if not removed:
             return ()
         left = self._replica.records.count / len(partitions)
-        together = ceil(_TOGETHER_RECORDS / max(1, left))
+        together = ceil(_GROUP_RECORDS / max(1, left))
         for start in range(0, len(partitions), together):
             group = partitions[start : start + together]
             gone = sum(removed.get(partition, 0) for partition in group)

@@ -23,7 +23,7 @@ from math import inf
 from typing import Final
 
 from kvnode.replica.residue import ROW_SLOTS
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.storage.commit import NotExpunged
 from kvnode.storage.keys import record_key
@@ -62,18 +62,18 @@ def step_length(ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], in
     return length
 
 
-class Erasure(NodePart):
+class Erasure(Component):
     name = "erasure"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         lifecycle = context.settings.lifecycle
         self._residue = context.replica.residue
-        self._within_s = lifecycle.erasure_deadline_s
+        self._erasure_deadline_s = lifecycle.erasure_deadline_s
         self._check_s = check_interval_s(lifecycle)
         self.interval_s = self._check_s
         #: Held from the claim of a step's slots until they are cleared.
-        self._stepping = asyncio.Lock()
+        self._step_lock = asyncio.Lock()
         #: The ranges that the current pass has yet to rewrite.
         self._ranges: list[Range] = []
         self._started_s = -inf
@@ -107,7 +107,7 @@ class Erasure(NodePart):
             self._log.info("erasure.completed", rewritten_bytes=size_bytes, duration_s=took_s)
             return Work.IDLE
         paced_s = size_bytes / self._settings.antientropy.rate_bytes_per_s
-        left_s = _END_SHARE * self._within_s - self.pending_s
+        left_s = _END_SHARE * self._erasure_deadline_s - self.pending_s
         allowed_s = left_s * (before - len(self._ranges)) / before
         self.interval_s = min(paced_s, allowed_s) - (self._clock.monotonic_s() - now_s)
         return Work.IDLE if self.interval_s > 0 else Work.BUSY
@@ -126,19 +126,19 @@ class Erasure(NodePart):
         return size_bytes
 
     def _is_due(self, now_s: float) -> bool:
-        if now_s - self._started_s < CHECK_SHARE * self._within_s:
+        if now_s - self._started_s < CHECK_SHARE * self._erasure_deadline_s:
             return False
         nodes = self._rings.nodes_of(self._region)
         turn = nodes.index(self._node) if self._node in nodes else 0
         share = _START_SHARE - CHECK_SHARE * (turn % self._settings.replication.copies % 3)
-        return self.pending_s >= share * self._within_s
+        return self.pending_s >= share * self._erasure_deadline_s
 
     def _ranges_of(self, slots: Sequence[bytes]) -> list[Range]:
         return [(slot, self._residue.stop_of(slot)) for slot in slots]
 
     async def _step(self, ranges: list[Range]) -> int:
         """Rewrite the first ranges and remove them from the list. Returns the bytes written."""
-        async with self._stepping:
+        async with self._step_lock:
             length = step_length(ranges, self._replica.size_bytes)
             slots = [start for start, _ in ranges[:length]]
             size_bytes = await self._replica.expunge(slots, ranges[length - 1][1])

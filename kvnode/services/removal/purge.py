@@ -41,7 +41,7 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_bucket, check_partition, check_time
 from kvnode.rpc.connection import Handler, Lost, Outcome, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import NodeId, PartitionId
@@ -76,9 +76,9 @@ class Agreement:
         region_states = self._replica.region_states
         taking_part = (region_states.own, *region_states.others)
         layouts = [list(one) for one in self._rings.versions if one[0] in taking_part]
-        return layouts if self.knows(layouts) else None
+        return layouts if self.has_stable_layouts(layouts) else None
 
-    def knows(self, layouts: Sequence[Sequence[object]]) -> bool:
+    def has_stable_layouts(self, layouts: Sequence[Sequence[object]]) -> bool:
         """Whether this node knows the same layouts, and none of them is changing owners."""
         versions = list(map(list, self._rings.versions))
         return all(
@@ -99,7 +99,7 @@ class Agreement:
             self._newest_deleted_ms(partition, due),
         )
 
-    def own_veto(self, proposal: Proposal) -> str | None:
+    def replica_veto(self, proposal: Proposal) -> str | None:
         """Why this node, an owner, can't agree; None if it can and must then promise at once."""
         partition = proposal.partition
         state = self._lifecycle.purge_state(partition)
@@ -109,9 +109,9 @@ class Agreement:
             return "floor"
         if proposal.digest != self._digest(partition, state.purged_up_to, proposal.bucket):
             return "differs"
-        return self.holder_veto(proposal)
+        return self.pending_writes_veto(proposal)
 
-    def holder_veto(self, proposal: Proposal) -> str | None:
+    def pending_writes_veto(self, proposal: Proposal) -> str | None:
         """Why a node that is no owner can't agree: it may still hold copies for other nodes."""
         if self._replica.hints.holds_in(proposal.partition):
             return "hints"
@@ -125,13 +125,13 @@ class Agreement:
         if proposal.bucket > self._lifecycle.first_compared_expiring():
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
-        veto = self.own_veto(proposal)
+        veto = self.replica_veto(proposal)
         if veto is None:
             state = self._lifecycle.purge_state(proposal.partition)
             self._replica.set_purge_state(proposal.partition, state.promise(proposal.bucket))
         return veto
 
-    def conclude(self, proposal: Proposal) -> None:
+    def commit(self, proposal: Proposal) -> None:
         state = self._lifecycle.purge_state(proposal.partition)
         self._replica.set_purge_state(
             proposal.partition, state.advance(proposal.bucket, proposal.newest_deleted_ms)
@@ -158,7 +158,7 @@ class Veto(msgspec.Struct):
     since_ms: int
 
 
-class Purge(NodePart):
+class Purge(Component):
     name = "purge"
 
     def __init__(
@@ -171,39 +171,39 @@ class Purge(NodePart):
         self._region_states = context.replica.region_states
         self._agreement = Agreement(context.replica, context.rings)
         self._owned: tuple[PartitionId, ...] = ()
-        self._next = 0
-        self._agreed = 0
+        self._next_index = 0
+        self._purged_partitions = 0
         #: The refusal by partition, for those in which a purge is due.
         self.vetoes: dict[int, Veto] = {}
 
     async def run_once(self) -> Work:
-        if not self._next:
+        if not self._next_index:
             self._owned = self._rings.partitions_of(self._node)
             self.vetoes = {one: self.vetoes[one] for one in self._owned if one in self.vetoes}
-        while self._next < len(self._owned):
-            partition = self._owned[self._next]
-            self._next += 1
+        while self._next_index < len(self._owned):
+            partition = self._owned[self._next_index]
+            self._next_index += 1
             leader = next(filter(self._is_up, self._rings.owners(partition)), None)
             proposal = self._agreement.propose(partition) if leader == self._node else None
             if proposal is not None:
-                await self._try(proposal)
+                await self._run_proposal(proposal)
                 return Work.BUSY
             self.vetoes.pop(partition, None)
-        self._next = 0
-        if self._agreed:
-            self._log.info("purge.agreed", partitions=self._agreed)
-            self._agreed = 0
+        self._next_index = 0
+        if self._purged_partitions:
+            self._log.info("purge.agreed", partitions=self._purged_partitions)
+            self._purged_partitions = 0
         return Work.IDLE
 
-    async def _try(self, proposal: Proposal) -> None:
+    async def _run_proposal(self, proposal: Proposal) -> None:
         await self._replica.durable()
         layouts = self._agreement.layouts()
-        veto = "layout" if layouts is None else self._agreement.own_veto(proposal)
+        veto = "layout" if layouts is None else self._agreement.replica_veto(proposal)
         absent = self.absent()
         if veto is None and not self._has_majority(self._region, proposal.partition, absent):
             veto = "minority"
         if veto is not None:
-            self._veto(proposal, self._node, veto)
+            self._record_veto(proposal, self._node, veto)
             return
         region_of, is_gone = self._rings.region_of, self._region_states.is_gone
         others = [
@@ -215,26 +215,26 @@ class Purge(NodePart):
         aware = dict.fromkeys(filter(self._knows_region_states, others))
         fields = [*msgspec.structs.astuple(proposal), layouts]
         answers = await self._asker.send_all(others, Op.PROMISE, fields)
-        refused = self._refusal(proposal.partition, answers, aware)
+        refused = self._find_veto(proposal.partition, answers, aware)
         if refused is not None:
-            self._veto(proposal, *refused)
+            self._record_veto(proposal, *refused)
             return
         if returned := [node for node in absent if not self._is_absent(node)]:
-            self._veto(proposal, returned[0], "returned")
+            self._record_veto(proposal, returned[0], "returned")
             return
         if self._region_states.changes != spoken or self._agreement.layouts() != layouts:
             reason = "unaware" if self._region_states.changes != spoken else "layout"
-            self._veto(proposal, self._node, reason)
+            self._record_veto(proposal, self._node, reason)
             return
         self.vetoes.pop(proposal.partition, None)
-        self._agreement.conclude(proposal)
+        self._agreement.commit(proposal)
         await self._replica.durable()
         fields = [proposal.partition, proposal.bucket, proposal.newest_deleted_ms]
         # A node that misses this message learns of the purge from a comparison.
         await self._asker.send_all(others, Op.PURGED, fields)
-        self._agreed += 1
+        self._purged_partitions += 1
 
-    def _refusal(
+    def _find_veto(
         self, partition: int, answers: Sequence[tuple[NodeId, Outcome]], aware: Container[NodeId]
     ) -> tuple[NodeId, str] | None:
         """The node that did not promise, or may not, and the reason; see rules 2 and 4 to 6."""
@@ -268,7 +268,7 @@ class Purge(NodePart):
         owners = self._rings.owners_in(region, partition)
         return 2 * sum(owner not in missing for owner in owners) > len(owners)
 
-    def _veto(self, proposal: Proposal, node: NodeId, reason: str) -> None:
+    def _record_veto(self, proposal: Proposal, node: NodeId, reason: str) -> None:
         before = self.vetoes.get(proposal.partition)
         since_ms = before.since_ms if before is not None else self._clock.wall_ms()
         self.vetoes[proposal.partition] = Veto(node, reason, since_ms)
@@ -276,26 +276,30 @@ class Purge(NodePart):
     # What other nodes propose
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.PROMISE: self._promise, Op.PURGED: self._purged}
+        return {Op.PROMISE: self._handle_promise, Op.PURGED: self._handle_purged}
 
-    def _promise(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_promise(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         *proposed, layouts = fields
         proposal = Proposal(*proposed)
         check_partition(proposal.partition, self._rings.partitions)
         check_bucket(proposal.bucket)
         check_time(proposal.newest_deleted_ms)
         veto: str | None
-        if not self._agreement.knows(layouts):
+        if not self._agreement.has_stable_layouts(layouts):
             veto = "layout"
         elif self._replica.owns(proposal.partition):
             veto = self._agreement.promise(proposal)
         else:
-            veto = self._agreement.holder_veto(proposal)
+            veto = self._agreement.pending_writes_veto(proposal)
         promised = partial(connection.reply, request_id, [veto, self.absent()], 0)
         self._replica.require_space()
         self._replica.when_durable(promised, deferrable=False)
 
-    def _purged(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_purged(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         partition, bucket, newest_deleted_ms = fields
         check_partition(partition, self._rings.partitions)
         if self._replica.owns(partition):

@@ -24,15 +24,15 @@ from kvnode.replica.copies import pages_of_copies
 from kvnode.rpc.batches import check_id
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext
-from kvnode.services.integrity import is_sound
+from kvnode.services.context import Component, ServiceContext
+from kvnode.services.integrity import is_valid
 from kvnode.services.removal.erasure import Erasure
 from kvnode.services.service import Work, wake
 from kvnode.storage.commit import NotExpunged
 
 #: How many requests are retained, finished or not.
 REQUESTS_MAX: Final = 256
-_TRIES: Final = 3
+_ATTEMPTS_MAX: Final = 3
 
 
 class Progress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -52,7 +52,7 @@ class Progress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 _Request = tuple[bytes, Tombstone]
 
 
-class EraseRequests(NodePart):
+class EraseRequests(Component):
     name = "erase"
     interval_s = 0.1
 
@@ -63,9 +63,11 @@ class EraseRequests(NodePart):
         self._arrival: asyncio.Future[None] | None = None
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.ERASE: self._erase}
+        return {Op.ERASE: self._handle_erase}
 
-    def _erase(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_erase(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         document_id, encoded = fields
         check_id(document_id)
         if not isinstance(encoded, bytes):
@@ -109,7 +111,7 @@ class EraseRequests(NodePart):
 
     async def _erase_all(self, batch: Mapping[_Request, Progress]) -> None:
         await self._drop_rows(batch)
-        for _ in range(_TRIES):
+        for _ in range(_ATTEMPTS_MAX):
             size_bytes = await self._erasure.erase_now([document_id for document_id, _ in batch])
             for progress in batch.values():
                 progress.rewritten_bytes += size_bytes
@@ -143,4 +145,4 @@ class EraseRequests(NodePart):
 
 
 def _is_erased(document_id: bytes, encoded: bytes) -> bool:
-    return is_sound(document_id, encoded) and is_erased(encoded)
+    return is_valid(document_id, encoded) and is_erased(encoded)

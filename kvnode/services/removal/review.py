@@ -24,7 +24,7 @@ from kvnode.record import Record, Tombstone
 from kvnode.replica.copies import SLOTS, Copy, pages_of_copies
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import FetchResult, Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import record_in
 from kvnode.services.removal.erasure import CHECK_SHARE, check_interval_s
 from kvnode.services.removal.window import ROUND_SHARE
@@ -32,12 +32,12 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import partition_of
 
 
-class CopyReview(NodePart):
+class CopyReview(Component):
     name = "review"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        self._within_s = context.settings.lifecycle.erasure_deadline_s
+        self._erasure_deadline_s = context.settings.lifecycle.erasure_deadline_s
         self._lifecycle = context.replica.lifecycle
         self.interval_s = check_interval_s(context.settings.lifecycle)
         self._due_s = -inf
@@ -55,7 +55,7 @@ class CopyReview(NodePart):
             self._pages = pages_of_copies(self._replica)
         page = next(self._pages, None)
         if page is not None:
-            await self._review(page)
+            await self._review_page(page)
         elif not self._drop_moved_votes():
             self._end_round()
             return Work.IDLE
@@ -67,13 +67,13 @@ class CopyReview(NodePart):
         self._started_ms = self._lifecycle.safe_past_ms()
         self._is_complete = self._started_ms > 0
         # Operators get some time to look at a new conflict.
-        met_before_ms = self._started_ms - 2 * CHECK_SHARE * self._within_s * 1000
+        met_before_ms = self._started_ms - 2 * CHECK_SHARE * self._erasure_deadline_s * 1000
         self._replica.conflicts.erase_fingerprints(lambda one: one.met_at_ms < met_before_ms)
 
     def _end_round(self) -> None:
         self._pages = None
         share = ROUND_SHARE if self._is_complete else CHECK_SHARE
-        self._due_s = self._started_s + share * self._within_s
+        self._due_s = self._started_s + share * self._erasure_deadline_s
         if self._is_complete:
             self.done_until_ms = max(self.done_until_ms, self._started_ms)
 
@@ -82,15 +82,15 @@ class CopyReview(NodePart):
         is_stable = self._rings.layouts[self._region].is_stable
         return is_stable and self._replica.drop_moved_votes()
 
-    async def _review(self, page: list[Copy]) -> None:
+    async def _review_page(self, page: list[Copy]) -> None:
         asked = []
         for copy in page:
             record = _decoded(copy.document_id, copy.encoded)
             if record.create is not None and not self._drop_if_ended(copy, record):
-                asked.append((copy, record, self._ask_replicas(copy)))
+                asked.append((copy, record, self._fetch_from_region(copy)))
         for copy, record, outcomes in asked:
             responses = [await outcome for outcome in outcomes]
-            self._is_complete &= any(map(_is_informed, responses))
+            self._is_complete &= any(map(_is_conclusive, responses))
             for encoded in filter(None, map(record_in, responses)):
                 tombstone = _decoded(copy.document_id, encoded).tombstone
                 if tombstone is not None and self._drop_if_erased(copy, record, tombstone):
@@ -122,7 +122,7 @@ class CopyReview(NodePart):
         copy.drop(tombstone)
         self._replica.residue.mark(SLOTS[copy.place], ended_ms)
 
-    def _ask_replicas(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
+    def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
         """Return the responses to a FETCH of the document; see rule 2."""
         partition = partition_of(copy.document_id, self._rings.partitions)
         header = header_of(copy.encoded)
@@ -136,7 +136,7 @@ class CopyReview(NodePart):
         return [self._asker.send(one, Op.FETCH, [copy.document_id, header]) for one in owners]
 
 
-def _is_informed(response: Outcome) -> bool:
+def _is_conclusive(response: Outcome) -> bool:
     return not isinstance(response, Lost) and response[0] != FetchResult.UNKNOWN
 
 

@@ -9,7 +9,7 @@ from kvnode.errors import StoreError
 from kvnode.record import merge
 from kvnode.replica.quarantine import HeldCopy, State
 from kvnode.rpc.connection import Outcome
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import is_absent, record_in
 from kvnode.services.service import Work
 
@@ -17,7 +17,7 @@ from kvnode.services.service import Work
 _UNIT_COPIES: Final = 64
 
 
-class StaleCopies(NodePart):
+class StaleCopyResolver(Component):
     name = "inquiry"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -31,19 +31,19 @@ class StaleCopies(NodePart):
         copies = self._replica.quarantine.copies(self._after, _UNIT_COPIES)
         self._after = copies[-1].document_id if copies else b""
         asked = [copy for copy in copies if copy.state is State.ASKED]
-        answers = [self._ask_owners(copy.document_id) for copy in asked]
+        answers = [self._fetch_from_replicas(copy.document_id) for copy in asked]
         orphans_before = self._replica.quarantine.counts[State.ORPHAN]
-        judged_by = [self._judged_by(copy.document_id) for copy in asked]
+        judged_by = [self._purge_epoch(copy.document_id) for copy in asked]
         for copy, outcomes, before in zip(asked, answers, judged_by, strict=True):
             told = [await outcome for outcome in outcomes.values()]
-            if self._judged_by(copy.document_id) == before:
-                self._decide(copy, told)
+            if self._purge_epoch(copy.document_id) == before:
+                self._resolve(copy, told)
         await self._replica.durable()
         if orphans := self._replica.quarantine.counts[State.ORPHAN] - orphans_before:
             self._log.warning("orphan.quarantined", orphans=orphans)
         return Work.BUSY if self._after else Work.IDLE
 
-    def _decide(self, copy: HeldCopy, outcomes: Sequence[Outcome]) -> None:
+    def _resolve(self, copy: HeldCopy, outcomes: Sequence[Outcome]) -> None:
         known = [one for one in map(record_in, outcomes) if one is not None]
         try:
             if known:

@@ -2,7 +2,7 @@
 
 ``Sweep`` removes records, ``Compaction`` has LevelDB rewrite the tables that held them, which may
 never happen otherwise, and ``Verify`` asks other owners of a sample whether it is gone.
-``StaleCopies`` asks them about copies that come after that (``kvnode.replica.quarantine``).
+``StaleCopyResolver`` asks them about copies that come after that (``kvnode.replica.quarantine``).
 
 Rules
 -----
@@ -32,7 +32,7 @@ Rules
 from typing import Final
 
 from kvnode.codec import DELETED, EXPIRING, Family
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.removal.erasure import check_interval_s
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
@@ -41,10 +41,10 @@ from kvnode.topology.ids import DocumentId
 #: Records that one unit of work removes: less than 1 ms, for which clients wait.
 _UNIT_RECORDS: Final = 16
 #: Removed ids of each family that are kept to be verified.
-_SAMPLE: Final = 256
+_SAMPLE_SIZE: Final = 256
 
 
-class Sweep(NodePart):
+class Sweep(Component):
     name = "sweep"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -52,7 +52,7 @@ class Sweep(NodePart):
         self.interval_s = check_interval_s(context.settings.lifecycle)
         self.expired_count = 0
         self.purged_count = 0
-        self._told = (0, 0)
+        self._logged_counts = (0, 0)
         #: For each family the ids that were removed last, oldest first. Each comes with a time that
         #: had surely passed when it was removed: a document created later is another one under the
         #: same key.
@@ -62,23 +62,23 @@ class Sweep(NodePart):
         }
         #: By partition, how many records were removed since it was compacted.
         self.removed: dict[int, int] = {}
-        self._next = 0
+        self._next_partition = 0
 
     async def run_once(self) -> Work:
         left = _UNIT_RECORDS
         first_kept = self._replica.lifecycle.first_kept()
         for _ in range(self._rings.partitions):
-            firsts = self._firsts(self._next, first_kept)
-            for bucket in self._due(self._next, firsts):
+            firsts = self._first_kept_buckets(self._next_partition, first_kept)
+            for bucket in self._due_buckets(self._next_partition, firsts):
                 if left <= 0:
                     await self._replica.durable()
                     return Work.BUSY
                 left -= self._remove(bucket, firsts, left)
-            self._next = (self._next + 1) % self._rings.partitions
+            self._next_partition = (self._next_partition + 1) % self._rings.partitions
         if left < _UNIT_RECORDS:
             await self._replica.durable()
             return Work.BUSY
-        self._tell()
+        self._log_progress()
         return Work.IDLE
 
     @property
@@ -91,16 +91,20 @@ class Sweep(NodePart):
 
     def is_due(self, partition: int) -> bool:
         lifecycle = self._replica.lifecycle
-        return bool(self._due(partition, self._firsts(partition, lifecycle.first_kept())))
+        return bool(
+            self._due_buckets(
+                partition, self._first_kept_buckets(partition, lifecycle.first_kept())
+            )
+        )
 
-    def _firsts(self, partition: int, first_kept: int) -> dict[Family, int]:
+    def _first_kept_buckets(self, partition: int, first_kept: int) -> dict[Family, int]:
         """For each family, the first bucket whose records are kept."""
         lifecycle = self._replica.lifecycle
         state = lifecycle.purge_state(partition)
         first_deleted = min(state.purged_up_to, lifecycle.first_compared_expiring())
         return {EXPIRING: first_kept, DELETED: 0 if state.fenced else first_deleted}
 
-    def _due(self, partition: int, firsts: dict[Family, int]) -> list[Bucket]:
+    def _due_buckets(self, partition: int, firsts: dict[Family, int]) -> list[Bucket]:
         forest = self._replica.records.forest
         return [
             Bucket(family, partition, number)
@@ -120,7 +124,7 @@ class Sweep(NodePart):
                 expiring=firsts[EXPIRING],
                 deleted=firsts[DELETED],
             )
-            self.remember(bucket.family, document_id, self._replica.lifecycle.safe_past_ms())
+            self.add_sample(bucket.family, document_id, self._replica.lifecycle.safe_past_ms())
         corrected = not found and records.correct_bucket(bucket, 0)
         # Its digest counted records that are damaged or not there.
         if corrected:
@@ -135,17 +139,20 @@ class Sweep(NodePart):
     def note_removed(self, partition: int, count: int) -> None:
         self.removed[partition] = self.removed.get(partition, 0) + count
 
-    def _tell(self) -> None:
-        purged, expired = self.purged_count - self._told[0], self.expired_count - self._told[1]
+    def _log_progress(self) -> None:
+        purged, expired = (
+            self.purged_count - self._logged_counts[0],
+            self.expired_count - self._logged_counts[1],
+        )
         if purged:
             self._log.info("document.purged", documents=purged)
         if expired:
             self._log.info("document.expired", documents=expired)
-        self._told = (self.purged_count, self.expired_count)
+        self._logged_counts = (self.purged_count, self.expired_count)
 
-    def remember(self, family: Family, document_id: DocumentId, before_ms: int) -> None:
+    def add_sample(self, family: Family, document_id: DocumentId, before_ms: int) -> None:
         """Keep an id to be verified. When there are too many, the oldest is forgotten."""
         sampled = self.sampled[family]
         sampled[document_id] = before_ms
-        if len(sampled) > _SAMPLE:
+        if len(sampled) > _SAMPLE_SIZE:
             del sampled[next(iter(sampled))]

@@ -4,18 +4,18 @@ from typing import Final
 
 from kvnode.codec import DELETED, LASTING, lifetime_of
 from kvnode.rpc.connection import Outcome
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import is_absent, record_in
-from kvnode.services.integrity import is_sound
+from kvnode.services.integrity import is_valid
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, format_document_id, partition_of
 
 #: Ids of each family that one unit of work verifies.
-_ASKED: Final = 16
+_UNIT_IDS: Final = 16
 
 
-class Verify(NodePart):
+class RemovalVerifier(Component):
     name = "verify"
 
     def __init__(self, context: ServiceContext, sweep: Sweep) -> None:
@@ -30,11 +30,11 @@ class Verify(NodePart):
         taken = [
             (family, document_id, before_ms)
             for family, sampled in self._sweep.sampled.items()
-            for document_id, before_ms in list(sampled.items())[:_ASKED]
+            for document_id, before_ms in list(sampled.items())[:_UNIT_IDS]
         ]
         for family, document_id, _ in taken:
             del self._sweep.sampled[family][document_id]
-        asked = [self._ask_owners(document_id) for _, document_id, _ in taken]
+        asked = [self._fetch_from_replicas(document_id) for _, document_id, _ in taken]
         for (family, document_id, before_ms), outcomes in zip(taken, asked, strict=True):
             answers = {node: await answer for node, answer in outcomes.items()}
             if self._replica.owns(partition_of(document_id, self._rings.partitions)):
@@ -51,13 +51,13 @@ class Verify(NodePart):
             elif all(map(is_absent, answers.values())):
                 self.verified_count += 1
             else:
-                self._sweep.remember(family, document_id, before_ms)
+                self._sweep.add_sample(family, document_id, before_ms)
         return Work.IDLE
 
     def _is_live(self, document_id: DocumentId, answer: Outcome, before_ms: int) -> bool:
         """Whether an owner still serves a document that was removed here."""
         encoded = record_in(answer)
-        if encoded is None or not is_sound(document_id, encoded):
+        if encoded is None or not is_valid(document_id, encoded):
             # A damaged copy says nothing of the document, so the owner is asked again.
             return False
         lifetime = lifetime_of(encoded)

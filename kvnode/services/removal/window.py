@@ -20,7 +20,7 @@ from kvnode.codec import DELETED, decode
 from kvnode.errors import StoreError
 from kvnode.ports import PAGE_BYTES
 from kvnode.record import Record, Tombstone
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.removal.erasure import check_interval_s
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
@@ -33,7 +33,7 @@ _UNIT_RECORDS: Final = 32
 _UNIT_BUCKETS: Final = 1000
 
 
-class RecoveryWindow(NodePart):
+class RecoveryWindow(Component):
     name = "window"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -46,7 +46,7 @@ class RecoveryWindow(NodePart):
         self._round: Iterator[None] | None = None
         #: By partition and bucket number: the bucket's digest when it was read, and when the next
         #: content in it ends.
-        self._read: dict[int, dict[int, tuple[int, float]]] = {}
+        self._scanned: dict[int, dict[int, tuple[int, float]]] = {}
         #: No content that ended before this time is left, or this process started then.
         self.done_until_ms = self._clock.wall_ms()
         self.erased_count = 0
@@ -58,14 +58,14 @@ class RecoveryWindow(NodePart):
         if self._round is None:
             if self._clock.monotonic_s() < self._due_s:
                 return Work.IDLE
-            self._round = self._one_round()
+            self._round = self._run_round()
         for _ in self._round:
             await self._replica.durable()
             return Work.BUSY
         self._round = None
         return Work.IDLE
 
-    def _one_round(self) -> Iterator[None]:
+    def _run_round(self) -> Iterator[None]:
         """Do a round, and yield after each unit of work."""
         started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.safe_past_ms()
         erased_before, seen = self.erased_count, 0
@@ -73,7 +73,7 @@ class RecoveryWindow(NodePart):
             digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
             read = {
                 number: known
-                for number, known in self._read.pop(partition, {}).items()
+                for number, known in self._scanned.pop(partition, {}).items()
                 if digests.get(number) == known[0] and known[1] > past_ms
             }
             seen += len(digests)
@@ -88,7 +88,7 @@ class RecoveryWindow(NodePart):
                     yield
                 read[number] = digests[number], ends_ms
             if read:
-                self._read[partition] = read
+                self._scanned[partition] = read
         self.done_until_ms = max(self.done_until_ms, past_ms)
         if erased := self.erased_count - erased_before:
             self._log.info("recovery_window.ended", documents=erased)

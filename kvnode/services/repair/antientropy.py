@@ -19,19 +19,19 @@ from typing import Final
 import msgspec
 
 from kvnode.services.backoff import Backoff
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.jobs import Job, JobState
-from kvnode.services.repair.exchange import Exchange, Outcomes, PeerLost
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.exchange import PeerLost, RepairSession, RepairStats
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 
 #: Partitions that one unit of work compares.
 _UNIT_PARTITIONS: Final = 16
 #: How often a partition may be compared within a round. Records written meanwhile make it differ.
-_TRIES: Final = 3
+_ATTEMPTS_MAX: Final = 3
 #: How often the service looks for what is due.
-_LOOK_S: Final = 0.25
+_POLL_S: Final = 0.25
 
 
 class Round(msgspec.Struct):
@@ -52,34 +52,34 @@ class Round(msgspec.Struct):
         return bool(self.shared) and self.due_s <= now_s
 
 
-class AntiEntropy(NodePart):
+class AntiEntropy(Component):
     """Compares partitions with co-owners, and with the peers that a change of owners needs."""
 
     name = "anti-entropy"
-    interval_s = _LOOK_S
+    interval_s = _POLL_S
 
     def __init__(
         self,
         context: ServiceContext,
-        ledger: ComparisonLedger,
+        ledger: RepairLedger,
         peers_of_change: Callable[[], Sequence[NodeId]],
     ) -> None:
         super().__init__(context)
         self._ledger = ledger
-        self._peers_of_change = peers_of_change
+        self._transfer_peers = peers_of_change
         # The nodes begin at different times after a restart of the whole cluster.
-        self._first_share = context.entropy.uniform(0.0, 1.0)
+        self._initial_delay_share = context.entropy.uniform(0.0, 1.0)
         self.rounds: dict[NodeId, Round] = {}
-        self.totals = Outcomes()
-        self._repair: Job | None = None
+        self.totals = RepairStats()
+        self._repair_job: Job | None = None
         #: The peers with which that repair is not finished.
-        self._repairing: dict[NodeId, None] = {}
-        self._before_repair = Outcomes()
-        self.review()
+        self._pending_peers: dict[NodeId, None] = {}
+        self._totals_before_job = RepairStats()
+        self.layout_changed()
 
-    def review(self) -> None:
+    def layout_changed(self) -> None:
         """Take over new owners. Rounds under way go on with what is still shared."""
-        shared: dict[NodeId, list[int]] = {peer: [] for peer in self._peers_of_change()}
+        shared: dict[NodeId, list[int]] = {peer: [] for peer in self._transfer_peers()}
         for partition in self._rings.partitions_of(self._node):
             for peer in self._rings.owners(partition):
                 if peer != self._node:
@@ -89,7 +89,7 @@ class AntiEntropy(NodePart):
         rounds = {}
         for peer, partitions in sorted(shared.items()):
             interval_s = near_s if self._rings.region_of[peer] == self._region else far_s
-            first_s = now_s + self._first_share * interval_s
+            first_s = now_s + self._initial_delay_share * interval_s
             round_ = self.rounds.get(peer) or Round((), interval_s, first_s, deque(), {})
             round_.shared = tuple(partitions)
             kept = frozenset(partitions)
@@ -100,21 +100,21 @@ class AntiEntropy(NodePart):
     def repair_now(self) -> Job:
         """Begin a round with every peer, anew if one is under way, to cover what came since."""
         now_s = self._clock.monotonic_s()
-        for peer in self._counted():
+        for peer in self._active_peers():
             round_ = self.rounds[peer]
             round_.left.clear()
             round_.started_ms = 0
             round_.due_s = now_s
-            round_.backoff.end()
-            self._repairing[peer] = None
-        if self._repair is None or self._repair.state is not JobState.RUNNING:
-            total = sum(len(self.rounds[peer].shared) for peer in self._repairing)
-            self._repair = self._jobs.begin("repair", total, self._repairing.clear)
-            self._before_repair = msgspec.structs.replace(self.totals)
-        self._report_repair(self._repair)
-        return self._repair
+            round_.backoff.reset()
+            self._pending_peers[peer] = None
+        if self._repair_job is None or self._repair_job.state is not JobState.RUNNING:
+            total = sum(len(self.rounds[peer].shared) for peer in self._pending_peers)
+            self._repair_job = self._jobs.begin("repair", total, self._pending_peers.clear)
+            self._totals_before_job = msgspec.structs.replace(self.totals)
+        self._update_job(self._repair_job)
+        return self._repair_job
 
-    def _counted(self) -> list[NodeId]:
+    def _active_peers(self) -> list[NodeId]:
         """The peers that share partitions with this node and whose region was not given up."""
         region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
         return [
@@ -123,55 +123,56 @@ class AntiEntropy(NodePart):
             if round_.shared and not is_gone(region_of[peer])
         ]
 
-    def _report_repair(self, job: Job) -> None:
-        counted = self._counted()
-        for peer in [one for one in self._repairing if one not in counted]:
-            del self._repairing[peer]
+    def _update_job(self, job: Job) -> None:
+        counted = self._active_peers()
+        for peer in [one for one in self._pending_peers if one not in counted]:
+            del self._pending_peers[peer]
         left = sum(
-            len(self.rounds[peer].left) or len(self.rounds[peer].shared) for peer in self._repairing
+            len(self.rounds[peer].left) or len(self.rounds[peer].shared)
+            for peer in self._pending_peers
         )
         job.done = job.total - left
         job.detail = {
-            "peers": list(self._repairing),
-            "pushed": self.totals.pushed - self._before_repair.pushed,
-            "pulled": self.totals.pulled - self._before_repair.pulled,
+            "peers": list(self._pending_peers),
+            "pushed": self.totals.pushed - self._totals_before_job.pushed,
+            "pulled": self.totals.pulled - self._totals_before_job.pulled,
         }
-        if not self._repairing:
+        if not self._pending_peers:
             self._jobs.end(job)
 
     async def run_once(self) -> Work:
         now_s = self._clock.monotonic_s()
         if not self._budget.allowed_bytes(self.name, now_s):
             return Work.THROTTLED
-        out_of_turn = self._ledger.wants_any
+        out_of_turn = self._ledger.has_priority_work
         for peer, round_ in list(self.rounds.items()):
             if not (out_of_turn or round_.is_due(now_s)):
                 continue
             if not self._is_up(peer) or now_s < round_.backoff.until_s:
                 continue
-            early = self._ledger.next_from(peer, round_.shared, _UNIT_PARTITIONS, now_s)
+            early = self._ledger.next_priority_batch(peer, round_.shared, _UNIT_PARTITIONS, now_s)
             if early:
-                exchange = await self._compare(peer, round_, early)
-                self._ledger.put_back(peer, exchange.unfinished)
+                exchange = await self._run_session(peer, round_, early)
+                self._ledger.clear_retry_delay(peer, exchange.unfinished)
             elif round_.is_due(now_s):
-                await self._go_on(peer, round_)
+                await self._continue_round(peer, round_)
             else:
                 continue
-            if self._repair is not None and self._repair.state is JobState.RUNNING:
-                self._report_repair(self._repair)
+            if self._repair_job is not None and self._repair_job.state is JobState.RUNNING:
+                self._update_job(self._repair_job)
             # The peer goes to the end, so that the others have their turn first.
             if peer in self.rounds:
                 self.rounds[peer] = self.rounds.pop(peer)
                 return Work.BUSY
         return Work.IDLE
 
-    async def _go_on(self, peer: NodeId, round_: Round) -> None:
+    async def _continue_round(self, peer: NodeId, round_: Round) -> None:
         if not round_.left:
             round_.left.extend(round_.shared)
             round_.tries.clear()
             round_.started_ms = self._clock.wall_ms()
         unit = [round_.left.popleft() for _ in range(min(_UNIT_PARTITIONS, len(round_.left)))]
-        exchange = await self._compare(peer, round_, unit)
+        exchange = await self._run_session(peer, round_, unit)
         if round_.backoff.wait_s or not round_.started_ms:
             # The peer stopped answering, or an operator has had the round begin anew.
             return
@@ -179,31 +180,33 @@ class AntiEntropy(NodePart):
         for partition in unit:
             if partition not in exchange.complete and partition not in exchange.unfinished:
                 round_.tries[partition] = tries = round_.tries.get(partition, 0) + 1
-                if tries < _TRIES:
+                if tries < _ATTEMPTS_MAX:
                     round_.left.append(partition)
         if not round_.left:
-            self._repairing.pop(peer, None)
+            self._pending_peers.pop(peer, None)
             round_.due_s = self._clock.monotonic_s() + round_.interval_s
-            if all(tries < _TRIES for tries in round_.tries.values()):
+            if all(tries < _ATTEMPTS_MAX for tries in round_.tries.values()):
                 round_.complete_ms = round_.started_ms
 
-    async def _compare(self, peer: NodeId, round_: Round, partitions: Sequence[int]) -> Exchange:
-        exchange = Exchange(self._context, peer, self.name)
-        comparison = self._ledger.begins(peer)
+    async def _run_session(
+        self, peer: NodeId, round_: Round, partitions: Sequence[int]
+    ) -> RepairSession:
+        exchange = RepairSession(self._context, peer, self.name)
+        comparison = self._ledger.start_attempt(peer)
         try:
             first_expiring = self._replica.lifecycle.first_compared_expiring()
             await exchange.run(partitions, first_expiring)
-            round_.backoff.end()
+            round_.backoff.reset()
         except PeerLost as lost:
             round_.left.clear()
             round_.backoff.fail(self._clock.monotonic_s())
             self._log.info("antientropy.postponed", peer=peer, reason=str(lost))
-        self._add(peer, exchange.outcomes)
-        self._ledger.ended(comparison, exchange.complete, exchange.fenced_on_peer)
+        self._record_stats(peer, exchange.outcomes)
+        self._ledger.finish_attempt(comparison, exchange.complete, exchange.fenced_on_peer)
         return exchange
 
-    def _add(self, peer: NodeId, outcomes: Outcomes) -> None:
-        for field in Outcomes.__struct_fields__:
+    def _record_stats(self, peer: NodeId, outcomes: RepairStats) -> None:
+        for field in RepairStats.__struct_fields__:
             setattr(self.totals, field, getattr(self.totals, field) + getattr(outcomes, field))
         if outcomes.pushed or outcomes.pulled or outcomes.quarantined:
             self._log.info(

@@ -1,4 +1,4 @@
-"""``Exchange``: one comparison with one co-owner, which brings both replicas to the merged record.
+"""``RepairSession``: one comparison with one co-owner, which merges both replicas.
 
 ``TreeReader`` reads what this replica holds, to compare it, and answers others that compare.
 
@@ -47,14 +47,14 @@ from kvnode.replica.hashtree import digest_of, digests_from_bytes
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Lost, Outcome
 from kvnode.rpc.operations import FetchResult, Fields, Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import deliver
 from kvnode.services.repair.tree_reader import (
     LISTED_BYTES,
     PAGE_ENTRIES,
-    Place,
+    Segment,
     TreeReader,
-    place_to_wire,
+    segment_to_wire,
 )
 from kvnode.storage.keys import Bucket, record_key
 from kvnode.topology.ids import DocumentId, NodeId
@@ -118,7 +118,7 @@ class PeerLost(Exception):
     """The peer did not answer, or refused. What was repaired before stays repaired."""
 
 
-class Outcomes(msgspec.Struct):
+class RepairStats(msgspec.Struct):
     pushed: int = 0
     pulled: int = 0
     quarantined: int = 0
@@ -127,13 +127,13 @@ class Outcomes(msgspec.Struct):
     compared: int = 0
 
 
-class Exchange(NodePart):
+class RepairSession(Component):
     def __init__(self, context: ServiceContext, peer: NodeId, kind: str) -> None:
         super().__init__(context)
         self._reader = TreeReader(context.replica)
         self._peer = peer
         self._kind = kind
-        self.outcomes = Outcomes()
+        self.outcomes = RepairStats()
         self.complete: list[int] = []
         self.fenced_on_peer: list[int] = []
         #: What both sides were purged up to when the last repair began; None before the first one.
@@ -141,7 +141,9 @@ class Exchange(NodePart):
         #: Partitions that were not compared to the end because the allowance was used up.
         self.unfinished: list[int] = []
         #: How many records the next batch fetches.
-        self._fetches = _FIRST_FETCHES if self._replica.format.allows_v2 else _BATCH_RECORDS
+        self._fetch_batch_size = (
+            _FIRST_FETCHES if self._replica.format.allows_v2 else _BATCH_RECORDS
+        )
 
     async def run(self, partitions: Sequence[int], first_expiring: int) -> None:
         """Compare and repair partitions. The attributes say which were done. Raises PeerLost."""
@@ -151,11 +153,13 @@ class Exchange(NodePart):
                 state = self._replica.lifecycle.purge_state(partition)
                 root = self._reader.root(partition, first_expiring)
                 rows.append([partition, state.purged_up_to, state.newest_deleted_ms, root])
-            (answer,) = await self._ask(Op.COMPARE, [first_expiring, rows], _ROW_BYTES * len(rows))
-            self._count(_ROW_BYTES * len(answer))
+            (answer,) = await self._request(
+                Op.COMPARE, [first_expiring, rows], _ROW_BYTES * len(rows)
+            )
+            self._charge(_ROW_BYTES * len(answer))
             complete = dict.fromkeys(partitions)
             for row in answer:
-                partition, equal = self._meet(row, first_expiring)
+                partition, equal = self._compare_root(row, first_expiring)
                 whole = equal or await self._repair(partition, first_expiring)
                 if not whole or partition in self.fenced_on_peer:
                     del complete[partition]
@@ -164,7 +168,7 @@ class Exchange(NodePart):
         except (TypeError, ValueError, IndexError) as error:
             raise PeerLost(f"its answer is malformed: {error}") from error
 
-    def _meet(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
+    def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
         """Take in a partition that the peer reported. Returns whether both sides are equal now."""
         partition, bucket, newest_deleted_ms, root, peer_fenced = row
         check_partition(partition, self._reader.partitions)
@@ -182,11 +186,11 @@ class Exchange(NodePart):
         pull = partition not in self.fenced_on_peer and self._replica.owns(partition)
         if not (push or pull):
             return False
-        if self._purged_up_to is not None and self._is_used_up():
+        if self._purged_up_to is not None and self._is_budget_exhausted():
             self.unfinished.append(partition)
             return False
         self._purged_up_to = self._replica.lifecycle.purge_state(partition).purged_up_to
-        places = deque(await self._differing_places(partition, first_expiring))
+        places = deque(await self._differing_segments(partition, first_expiring))
         found, whole = Difference(), True
         async with aclosing(self._pages(places)) as pages:
             async for ours, theirs in pages:
@@ -194,7 +198,7 @@ class Exchange(NodePart):
                 if not found.is_full:
                     continue
                 whole &= await self._reconcile(partition, found, pull=pull)
-                if found.pull or self._is_used_up():
+                if found.pull or self._is_budget_exhausted():
                     self.unfinished.append(partition)
                     return False
                 found = Difference()
@@ -204,40 +208,40 @@ class Exchange(NodePart):
         return whole
 
     async def _pages(
-        self, places: deque[Place]
+        self, places: deque[Segment]
     ) -> AsyncGenerator[tuple[dict[DocumentId, bytes], dict[DocumentId, int]], None]:
         """What both sides have of each place, page by page. Some are requested in advance."""
-        ahead: deque[tuple[Place, bytes, asyncio.Future[Outcome]]] = deque()
+        ahead: deque[tuple[Segment, bytes, asyncio.Future[Outcome]]] = deque()
         while places or ahead:
             while places and len(ahead) < _PAGES_AHEAD:
                 place = places.popleft()
-                ahead.append((place, b"", self._send(Op.PAGE, [place_to_wire(place), b""])))
+                ahead.append((place, b"", self._send(Op.PAGE, [segment_to_wire(place), b""])))
             place, after, asked = ahead.popleft()
-            rows, *is_cut = _answer(await asked)
+            rows, *is_cut = _require_response(await asked)
             theirs = {DocumentId(check_id(one)): digest for one, digest in rows}
-            self._count(_ENTRY_BYTES * len(theirs))
+            self._charge(_ENTRY_BYTES * len(theirs))
             upto = list(theirs)[-1] if is_cut or len(theirs) == PAGE_ENTRIES else None
-            ours, stopped_at = self._reader.within(place, after, upto)
+            ours, stopped_at = self._reader.list_page(place, after, upto)
             # This side may have more than a page where the peer has little.
             while stopped_at is not None:
                 last = record_key(stopped_at)
                 yield ours, {one: theirs.pop(one) for one in [*theirs] if record_key(one) <= last}
                 await asyncio.sleep(0)
-                ours, stopped_at = self._reader.within(place, stopped_at, upto)
+                ours, stopped_at = self._reader.list_page(place, stopped_at, upto)
             yield ours, theirs
             if upto is not None:
-                asked = self._send(Op.PAGE, [place_to_wire(place), upto])
+                asked = self._send(Op.PAGE, [segment_to_wire(place), upto])
                 ahead.appendleft((place, upto, asked))
 
-    async def _differing_places(self, partition: int, first_expiring: int) -> list[Place]:
+    async def _differing_segments(self, partition: int, first_expiring: int) -> list[Segment]:
         reader = self._reader
         mine = reader.buckets(partition, first_expiring)
-        (rows,) = await self._ask(Op.BUCKETS, [partition, first_expiring], _ROW_BYTES)
+        (rows,) = await self._request(Op.BUCKETS, [partition, first_expiring], _ROW_BYTES)
         for _, number, _ in rows:
             check_bucket(number)
         theirs = {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
-        self._count(_ROW_BYTES * len(rows))
-        places: list[Place] = [
+        self._charge(_ROW_BYTES * len(rows))
+        places: list[Segment] = [
             bucket
             for bucket in sorted({*mine, *theirs})
             if mine.get(bucket, 0) != theirs.get(bucket, 0)
@@ -246,8 +250,8 @@ class Exchange(NodePart):
         while spans:
             asked, spans = spans[:_SPANS], spans[_SPANS:]
             wire = [[span.first, span.width] for span in asked]
-            (packed,) = await self._ask(Op.TREE, [wire], _ROW_BYTES * len(wire))
-            self._count(sum(map(len, packed)))
+            (packed,) = await self._request(Op.TREE, [wire], _ROW_BYTES * len(wire))
+            self._charge(sum(map(len, packed)))
             for span, ours, digests in zip(asked, reader.children(asked), packed, strict=True):
                 our_digests, their_digests = digests_from_bytes(ours), digests_from_bytes(digests)
                 for child, our, their in zip(
@@ -274,15 +278,18 @@ class Exchange(NodePart):
             await self._replica.durable()
         stop_bytes = self.outcomes.size_bytes + LISTED_BYTES
         while found.pull:
-            if self.outcomes.size_bytes > stop_bytes and self._is_used_up():
+            if self.outcomes.size_bytes > stop_bytes and self._is_budget_exhausted():
                 return False
-            ids, found.pull = found.pull[: self._fetches], found.pull[self._fetches :]
+            ids, found.pull = (
+                found.pull[: self._fetch_batch_size],
+                found.pull[self._fetch_batch_size :],
+            )
             whole &= await self._pull(ids)
         return whole
 
     async def _push(self, records: dict[DocumentId, bytes], *, pull: bool) -> bool:
         whole = True
-        self._count(sum(map(len, records.values())))
+        self._charge(sum(map(len, records.values())))
         rows = [(self._peer, document_id, encoded) for document_id, encoded in records.items()]
         outcomes = await deliver(
             self._merges, rows, self._deadline_s(), sender_purged=self._purged_up_to
@@ -293,7 +300,7 @@ class Exchange(NodePart):
                 continue
             self.outcomes.pushed += 1
             if held is not None and pull:
-                whole &= self._take(document_id, held)
+                whole &= self._merge_from_peer(document_id, held)
         await self._replica.durable()
         return whole
 
@@ -308,15 +315,15 @@ class Exchange(NodePart):
             if isinstance(found, Lost):
                 whole = False
             elif found[0] == FetchResult.FOUND:
-                whole &= self._take(document_id, found[1])
+                whole &= self._merge_from_peer(document_id, found[1])
         fitting = len(ids) * PAGE_BYTES // max(1, self.outcomes.size_bytes - before_bytes)
-        self._fetches = max(1, min(fitting, 2 * self._fetches, _BATCH_RECORDS))
+        self._fetch_batch_size = max(1, min(fitting, 2 * self._fetch_batch_size, _BATCH_RECORDS))
         await self._replica.durable()
         return whole
 
-    def _take(self, document_id: DocumentId, encoded: bytes) -> bool:
+    def _merge_from_peer(self, document_id: DocumentId, encoded: bytes) -> bool:
         """Merge a record from the peer. Returns whether that could be done."""
-        self._count(len(encoded))
+        self._charge(len(encoded))
         if self._replica.purged_up_to(document_id) != self._purged_up_to:
             return False
         try:
@@ -331,20 +338,20 @@ class Exchange(NodePart):
         self.outcomes.pulled += 1
         return True
 
-    def _is_used_up(self) -> bool:
+    def _is_budget_exhausted(self) -> bool:
         return self._budget.allowed_bytes(self._kind, self._clock.monotonic_s()) <= 0
 
-    def _count(self, size_bytes: int) -> None:
+    def _charge(self, size_bytes: int) -> None:
         self.outcomes.size_bytes += size_bytes
         self._budget.spend(self._kind, size_bytes)
 
-    async def _ask(self, op: Op, fields: Fields, size_bytes: int) -> Fields:
-        return _answer(await self._send(op, fields, size_bytes))
+    async def _request(self, op: Op, fields: Fields, size_bytes: int) -> Fields:
+        return _require_response(await self._send(op, fields, size_bytes))
 
     def _send(
         self, op: Op, fields: Fields, size_bytes: int = _ROW_BYTES
     ) -> "asyncio.Future[Outcome]":
-        self._count(size_bytes)
+        self._charge(size_bytes)
         return self._asker.send(self._peer, op, fields, size_bytes)
 
 
@@ -361,7 +368,7 @@ def _batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[DocumentId, b
         yield batch
 
 
-def _answer(found: Outcome) -> Fields:
+def _require_response(found: Outcome) -> Fields:
     if isinstance(found, Lost):
         raise PeerLost(f"{found.code}: {found.detail}")
     return found

@@ -32,7 +32,7 @@ from kvnode.record import merge
 from kvnode.replica.hints import Fate, decode_hint
 from kvnode.rpc.connection import Lost
 from kvnode.services.backoff import Backoff
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import deliver
 from kvnode.services.integrity import is_corrupt
 from kvnode.services.service import Work
@@ -42,7 +42,7 @@ from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 BATCH_HINTS: Final = 128
 
 
-class _Sent(NamedTuple):
+class _Delivery(NamedTuple):
     """A hint on its way to its target, or to another owner by rules 5 and 6."""
 
     receiver: NodeId
@@ -52,7 +52,7 @@ class _Sent(NamedTuple):
     fate: Fate
 
 
-class _Lane(msgspec.Struct):
+class _TargetState(msgspec.Struct):
     #: The next batch begins behind this id; empty between two rounds.
     after: bytes = b""
     backoff: Backoff = msgspec.field(default_factory=Backoff)
@@ -62,37 +62,37 @@ class _Lane(msgspec.Struct):
     review: bool = True
 
 
-class Handoff(NodePart):
+class Handoff(Component):
     name = "handoff"
     interval_s = 0.5
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._hints = self._replica.hints
-        self._lanes: dict[NodeId, _Lane] = {}
+        self._states: dict[NodeId, _TargetState] = {}
         #: The target that was served last. The one behind it is served first.
-        self._served: NodeId | None = None
+        self._last_served: NodeId | None = None
         #: When to stop, because this node is about to leave.
-        self._give_up_s = inf
+        self._flush_deadline_s = inf
 
-    def peer_returned(self, node: NodeId) -> None:
+    def peer_connected(self, node: NodeId) -> None:
         """Serve a target that has connected at once, because what made it fail is likely over."""
-        if node in self._lanes:
-            self._lanes[node].backoff.end()
+        if node in self._states:
+            self._states[node].backoff.reset()
 
-    def review(self) -> None:
-        for lane in self._lanes.values():
+    def layout_changed(self) -> None:
+        for lane in self._states.values():
             lane.review = True
 
-    def left_alone_s(self, target: NodeId) -> float:
+    def backoff_remaining_s(self, target: NodeId) -> float:
         """For how long nothing will be sent to a target that has failed; 0 if it has not."""
-        lane = self._lanes.get(target)
+        lane = self._states.get(target)
         return max(0.0, lane.backoff.until_s - self._clock.monotonic_s()) if lane else 0.0
 
     async def run_once(self) -> Work:
-        work = self._begin_batches()
+        work = self._start_batches()
         under_way = {
-            target: lane.under_way for target, lane in self._lanes.items() if lane.under_way
+            target: lane.under_way for target, lane in self._states.items() if lane.under_way
         }
         if not under_way:
             return work
@@ -101,53 +101,53 @@ class Handoff(NodePart):
         )
         for target, task in under_way.items():
             if task.done():
-                self._lanes[target].under_way = None
+                self._states[target].under_way = None
                 # This raises what the task raised, so that a bug in it ends the node.
                 task.result()
         return Work.BUSY
 
-    async def hand_on(self, within_s: float) -> None:
+    async def flush(self, within_s: float) -> None:
         """Deliver what can be delivered in this time. The rest stays on the disk."""
-        self._give_up_s = self._clock.monotonic_s() + within_s
-        while self._clock.monotonic_s() < self._give_up_s:
+        self._flush_deadline_s = self._clock.monotonic_s() + within_s
+        while self._clock.monotonic_s() < self._flush_deadline_s:
             work = await self.run_once()
             if work is Work.IDLE:
                 return
             if work is Work.THROTTLED:
                 await asyncio.sleep(self.interval_s / 10)
-        under_way = [lane.under_way for lane in self._lanes.values() if lane.under_way]
+        under_way = [lane.under_way for lane in self._states.values() if lane.under_way]
         for task in under_way:
             task.cancel()
         await asyncio.gather(*under_way, return_exceptions=True)
 
-    def _begin_batches(self) -> Work:
+    def _start_batches(self) -> Work:
         work = Work.IDLE
-        ready = [target for target in self._in_turn() if self._is_ready(target)]
+        ready = [target for target in self._targets_round_robin() if self._is_ready(target)]
         for number, target in enumerate(ready):
             left_bytes = self._budget.allowed_bytes(self.name, self._clock.monotonic_s())
             if left_bytes <= 0:
                 return Work.THROTTLED if work is Work.IDLE else work
             batch = self._next_batch(target, max(1, left_bytes // (len(ready) - number)))
-            lane = self._lanes[target]
+            lane = self._states[target]
             work = Work.BUSY if batch or lane.after else work
             if batch:
                 self._budget.spend(self.name, sum(len(one.value) for one in batch))
-                self._served = target
+                self._last_served = target
                 lane.under_way = asyncio.get_running_loop().create_task(
                     self._deliver(target, batch), name=f"handoff to {target}"
                 )
         return work
 
-    def _in_turn(self) -> list[NodeId]:
+    def _targets_round_robin(self) -> list[NodeId]:
         targets = [target for target, _ in self._hints.targets()]
         for target in targets:
-            self._lanes.setdefault(target, _Lane())
-        behind = targets.index(self._served) + 1 if self._served in targets else 0
+            self._states.setdefault(target, _TargetState())
+        behind = targets.index(self._last_served) + 1 if self._last_served in targets else 0
         return targets[behind:] + targets[:behind]
 
     def _is_ready(self, target: NodeId) -> bool:
         """Whether a batch can be sent, or hints must be looked through by rules 5 and 6."""
-        lane = self._lanes[target]
+        lane = self._states[target]
         if lane.under_way or self._clock.monotonic_s() < lane.backoff.until_s:
             return False
         # A round that has begun is finished although its target went down, so that the age of the
@@ -157,14 +157,14 @@ class Handoff(NodePart):
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
 
-    def _next_batch(self, target: NodeId, size_bytes: int) -> list[_Sent]:
+    def _next_batch(self, target: NodeId, size_bytes: int) -> list[_Delivery]:
         """Take the next hints of a round, at least one, and drop those that nobody needs."""
-        lane, hints, now_ms = self._lanes[target], self._hints, self._clock.wall_ms()
+        lane, hints, now_ms = self._states[target], self._hints, self._clock.wall_ms()
         confirmed_ms = self._replica.clock_guard.confirmed_ms()
         if not lane.after:
             lane.review = False
             hints.start_age_check(target, now_ms)
-        batch: list[_Sent] = []
+        batch: list[_Delivery] = []
         dropped: Counter[Fate] = Counter()
         kept = 0
         found = hints.page_after(target, lane.after, BATCH_HINTS)
@@ -180,7 +180,9 @@ class Handoff(NodePart):
             if is_corrupt(document_id, record):
                 # It is checked here, because a target's "corrupt record" may mean its own copy.
                 fate = "corrupt"
-            if fate == "corrupt" or ((is_old or is_moved) and self._is_here(document_id, record)):
+            if fate == "corrupt" or (
+                (is_old or is_moved) and self._is_stored_locally(document_id, record)
+            ):
                 dropped[fate] += hints.release(target, document_id, value, fate)
                 continue
             if is_old:
@@ -189,7 +191,7 @@ class Handoff(NodePart):
                 hints.seen(target, held_at_ms)
             receiver = self._receiver(None if is_old or is_moved else target, partition)
             if receiver is not None:
-                batch.append(_Sent(receiver, document_id, value, fate))
+                batch.append(_Delivery(receiver, document_id, value, fate))
                 size_bytes -= len(value)
             elif is_old or is_moved:
                 kept += 1
@@ -197,7 +199,7 @@ class Handoff(NodePart):
         else:
             if is_last_page(found, BATCH_HINTS):
                 lane.after = b""
-        self._tell(target, dropped, kept)
+        self._log_results(target, dropped, kept)
         if kept and not batch:
             lane.backoff.fail(self._clock.monotonic_s())
         return batch
@@ -208,7 +210,7 @@ class Handoff(NodePart):
         receivers = [one for one in owners if one != self._node] if target is None else [target]
         return next(filter(self._is_up, receivers), None)
 
-    def _is_here(self, document_id: DocumentId, record: bytes) -> bool:
+    def _is_stored_locally(self, document_id: DocumentId, record: bytes) -> bool:
         """Whether this node owns the document and has on disk all that a hint has."""
         if not self._replica.serves(partition_of(document_id, self._rings.partitions)):
             return False
@@ -218,11 +220,11 @@ class Handoff(NodePart):
         except (CorruptRecord, UnsupportedFormat):
             return False
 
-    async def _deliver(self, target: NodeId, batch: list[_Sent]) -> None:
-        deadline_s = min(self._deadline_s(), self._give_up_s)
+    async def _deliver(self, target: NodeId, batch: list[_Delivery]) -> None:
+        deadline_s = min(self._deadline_s(), self._flush_deadline_s)
         records = [(one.receiver, one.document_id, decode_hint(one.value)[1]) for one in batch]
         outcomes = await deliver(self._merges, records, deadline_s)
-        lane, arrived, lost = self._lanes[target], Counter[Fate](), list[tuple[_Sent, Lost]]()
+        lane, arrived, lost = self._states[target], Counter[Fate](), list[tuple[_Delivery, Lost]]()
         for one, held in zip(batch, outcomes, strict=True):
             if isinstance(held, Lost):
                 lost.append((one, held))
@@ -232,15 +234,17 @@ class Handoff(NodePart):
         await self._replica.durable()
         lane.review = lane.review or any(one.receiver != target for one, _ in lost)
         moved = any(one.receiver != target for one in batch)
-        self._tell(target, arrived, sum(one.fate == "expired" for one, _ in lost), moved=moved)
+        self._log_results(
+            target, arrived, sum(one.fate == "expired" for one, _ in lost), moved=moved
+        )
         if arrived:
-            lane.backoff.end()
+            lane.backoff.reset()
         else:
             lane.backoff.fail(self._clock.monotonic_s())
             reason, wait_s = lost[-1][1].code, lane.backoff.wait_s
             self._log.info("handoff.postponed", target=target, reason=reason, wait_s=wait_s)
 
-    def _tell(
+    def _log_results(
         self, target: NodeId, ended: Counter[Fate], kept: int, *, moved: bool = False
     ) -> None:
         for fate, count in (+ended).items():

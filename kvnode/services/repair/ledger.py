@@ -1,4 +1,4 @@
-"""``ComparisonLedger``: what was compared, what is wanted sooner, what untrusted partitions lack.
+"""``RepairLedger``: what was compared, what is wanted sooner, what untrusted partitions lack.
 
 Some can't wait until anti-entropy has come round, and need to know that a comparison began after
 something else had happened: a hint was lost, all writes to former owners had ended, writes for
@@ -32,50 +32,50 @@ from kvnode.replica.hints import PendingRepair
 from kvnode.rpc.batches import check_partition
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.jobs import Job
 from kvnode.topology.ids import NodeId, PartitionId
 
 #: The pause before a partition is compared with the same peer again.
-_PAUSE_S: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 
 
-class Comparison(msgspec.Struct, frozen=True):
+class RepairAttempt(msgspec.Struct, frozen=True):
     peer: NodeId
     number: int
     #: By partition, what was owed to the peer for lost hints when it began.
     owed: dict[int, PendingRepair]
 
 
-class ComparisonLedger(NodePart):
+class RepairLedger(Component):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         #: The number of the latest comparison; see rule 1.
-        self.now = 0
+        self.sequence = 0
         #: The number of the last complete comparison, by partition and peer.
-        self._complete: dict[tuple[int, NodeId], int] = {}
+        self._completed: dict[tuple[int, NodeId], int] = {}
         #: By peer, the partitions whose comparison somebody waits for.
-        self._wanted: dict[NodeId, dict[int, None]] = {}
+        self._requested: dict[NodeId, dict[int, None]] = {}
         #: The number of the latest comparison when partitions were last distrusted.
         self._fenced_at = 0
         #: For each untrusted partition, the co-owners that were asked since it is.
         #: The value is whether the comparison was complete; it is not when the co-owner is
         #: untrusted too.
-        self._asked: dict[int, dict[NodeId, bool]] = {}
+        self._rebuild_sources: dict[int, dict[NodeId, bool]] = {}
         #: By peer, when partitions were last compared before their turn.
-        self._tried: dict[NodeId, dict[int, float]] = {}
+        self._attempted_s: dict[NodeId, dict[int, float]] = {}
 
     def is_complete(self, partition: int, peer: NodeId, since: int) -> bool:
         """Whether a comparison is complete that began after the one with the number ``since``."""
-        return self._complete.get((partition, peer), 0) > since
+        return self._completed.get((partition, peer), 0) > since
 
-    def want(self, partition: int, peer: NodeId) -> None:
-        self._wanted.setdefault(peer, {})[partition] = None
+    def request(self, partition: int, peer: NodeId) -> None:
+        self._requested.setdefault(peer, {})[partition] = None
 
-    def review(self) -> None:
+    def layout_changed(self) -> None:
         """Forget all comparisons, because owners may have changed; see rule 3."""
-        self._complete.clear()
-        self._wanted.clear()
+        self._completed.clear()
+        self._requested.clear()
         for debt in self._replica.hints.pending_repairs():
             if not self._is_between_owners(debt):
                 self._replica.hints.complete_repair(debt)
@@ -85,17 +85,19 @@ class ComparisonLedger(NodePart):
         return self._replica.owns(debt.partition) and debt.target in owners
 
     def handlers(self) -> Mapping[int, Handler]:
-        return {Op.COMPARED_SINCE: self._compared_since}
+        return {Op.COMPARED_SINCE: self._handle_compared_since}
 
-    def _compared_since(
+    def _handle_compared_since(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         region, rows = fields
         # With each incarnation the numbers begin anew.
         incarnation_id = self._context.incarnation.incarnation_id
-        connection.reply(request_id, [incarnation_id, *self.answer(region, rows)], 2 * len(rows))
+        connection.reply(
+            request_id, [incarnation_id, *self.repair_status(region, rows)], 2 * len(rows)
+        )
 
-    def answer(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
+    def repair_status(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
         """Say which partitions have been compared with a region since a given number.
 
         The rows are [partition, number told before or nil]. Raises ValueError.
@@ -105,53 +107,57 @@ class ComparisonLedger(NodePart):
         done = []
         for partition, since in msgspec.convert(rows, list[tuple[int, int | None]]):
             check_partition(partition, self._rings.partitions)
-            done.append(self._is_compared(region, partition, self.now if since is None else since))
-        return [self.now, done]
+            done.append(
+                self._is_repaired(region, partition, self.sequence if since is None else since)
+            )
+        return [self.sequence, done]
 
-    def _is_compared(self, region: str, partition: int, since: int) -> bool:
+    def _is_repaired(self, region: str, partition: int, since: int) -> bool:
         owners = self._rings.owners_in(region, partition)
         missing = [peer for peer in owners if not self.is_complete(partition, peer, since)]
         if self._replica.owns(partition):
             for peer in missing:
-                self.want(partition, peer)
+                self.request(partition, peer)
         return not missing
 
     @property
-    def wants_any(self) -> bool:
+    def has_priority_work(self) -> bool:
         fenced = any(self._replica.fenced)
-        return bool(fenced or self._replica.hints.pending_repairs() or any(self._wanted.values()))
+        return bool(
+            fenced or self._replica.hints.pending_repairs() or any(self._requested.values())
+        )
 
-    def next_from(
+    def next_priority_batch(
         self, peer: NodeId, shared: Container[int], limit: int, now_s: float
     ) -> list[PartitionId]:
         """Some partitions to compare before their turn, and each only now and then."""
         # A co-owner that a partition was waiting for may have gone down.
-        for partition in list(self._asked):
-            self._conclude(partition)
+        for partition in list(self._rebuild_sources):
+            self._unfence_if_rebuilt(partition)
         missing = [
             partition
-            for partition in self.fenced()
-            if partition in shared and not self._asked.get(partition, {}).get(peer, False)
-        ] or self.wanted(peer)
+            for partition in self.fenced_partitions()
+            if partition in shared and not self._rebuild_sources.get(partition, {}).get(peer, False)
+        ] or self.requested(peer)
         # The peer may be untrusted there too or stop answering, or clients write there.
-        tried = self._tried.setdefault(peer, {})
-        ready = [one for one in missing if tried.get(one, -inf) + _PAUSE_S <= now_s]
+        tried = self._attempted_s.setdefault(peer, {})
+        ready = [one for one in missing if tried.get(one, -inf) + _RETRY_DELAY_S <= now_s]
         unit = sorted(ready, key=lambda one: tried.get(one, -inf))[:limit]
         tried.update(dict.fromkeys(unit, now_s))
         return unit
 
-    def put_back(self, peer: NodeId, partitions: Sequence[int]) -> None:
+    def clear_retry_delay(self, peer: NodeId, partitions: Sequence[int]) -> None:
         for partition in partitions:
-            self._tried[peer].pop(partition, None)
+            self._attempted_s[peer].pop(partition, None)
 
-    def wanted(self, peer: NodeId) -> list[PartitionId]:
+    def requested(self, peer: NodeId) -> list[PartitionId]:
         """Partitions to compare with a peer before their turn, ascending."""
         # An untrusted copy is rebuilt first; see rule 2.
         fenced = self._replica.fenced
-        found = {*self._owed(peer), *self._wanted.get(peer, ())}
+        found = {*self._pending_for_lost_hints(peer), *self._requested.get(peer, ())}
         return [PartitionId(one) for one in sorted(found) if not fenced[one]]
 
-    def _owed(self, peer: NodeId) -> dict[int, PendingRepair]:
+    def _pending_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
         """What is owed to a peer for lost hints, by partition, as far as both are owners there."""
         return {
             debt.partition: debt
@@ -159,27 +165,27 @@ class ComparisonLedger(NodePart):
             if debt.target == peer and self._is_between_owners(debt)
         }
 
-    def begins(self, peer: NodeId) -> Comparison:
-        self.now += 1
-        return Comparison(peer, self.now, self._owed(peer))
+    def start_attempt(self, peer: NodeId) -> RepairAttempt:
+        self.sequence += 1
+        return RepairAttempt(peer, self.sequence, self._pending_for_lost_hints(peer))
 
-    def ended(
-        self, comparison: Comparison, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
+    def finish_attempt(
+        self, comparison: RepairAttempt, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
     ) -> None:
         """Note which partitions are equal on both sides, and which the peer does not believe."""
         peer = comparison.peer
         for partition in (*fenced_on_peer, *complete):
             if self._replica.fenced[partition]:
                 if comparison.number > self._fenced_at:
-                    self._asked.setdefault(partition, {})[peer] = partition in complete
-                    self._conclude(partition)
+                    self._rebuild_sources.setdefault(partition, {})[peer] = partition in complete
+                    self._unfence_if_rebuilt(partition)
             elif partition in complete:
-                self._complete[partition, peer] = comparison.number
-                self._wanted.get(peer, {}).pop(partition, None)
+                self._completed[partition, peer] = comparison.number
+                self._requested.get(peer, {}).pop(partition, None)
                 if partition in comparison.owed:
                     self._replica.hints.complete_repair(comparison.owed[partition])
 
-    def fenced(self) -> list[PartitionId]:
+    def fenced_partitions(self) -> list[PartitionId]:
         owned = self._rings.partitions_of(self._node)
         return [partition for partition in owned if self._replica.fenced[partition]]
 
@@ -190,39 +196,39 @@ class ComparisonLedger(NodePart):
         """Distrust some partitions. Comparisons that have begun before don't count."""
         for partition in partitions:
             self._replica.set_fenced(partition, True)
-            self._asked.pop(partition, None)
-        self._fenced_at = self.now
+            self._rebuild_sources.pop(partition, None)
+        self._fenced_at = self.sequence
 
-    def _conclude(self, partition: int) -> None:
+    def _unfence_if_rebuilt(self, partition: int) -> None:
         """Trust a partition if rule 5 allows it by now."""
         # The partition may have moved to another owner meanwhile.
         if not self._replica.owns(partition):
-            del self._asked[partition]
+            del self._rebuild_sources[partition]
             return
-        sources = self._asked[partition]
+        sources = self._rebuild_sources[partition]
         owners = self._rings.owners(partition)
         others = [owner for owner in owners if owner != self._node and self._is_up(owner)]
         if any(sources.values()) and all(owner in sources for owner in others):
-            self._trust(partition)
-            if not self.fenced():
+            self._unfence(partition)
+            if not self.fenced_partitions():
                 self._log.info("node.rebuilt")
 
-    def trust(self) -> Job:
+    def unfence_all(self) -> Job:
         """Trust all partitions because an operator says so; see rule 6. Raises Refused."""
         if self._replica.region_states.is_own_gone:
             raise Refused(
                 f"region {self._replica.region_states.own} is gone; say first that it is back"
             )
-        fenced = self.fenced()
+        fenced = self.fenced_partitions()
         job = self._jobs.begin("trust", len(fenced), lambda: None)
         for partition in fenced:
-            self._trust(partition)
+            self._unfence(partition)
         job.done = len(fenced)
         self._jobs.end(job)
         self._replica.incarnations.trust()
         self._log.warning("node.trusted", partitions=len(fenced))
         return job
 
-    def _trust(self, partition: int) -> None:
-        self._asked.pop(partition, None)
+    def _unfence(self, partition: int) -> None:
+        self._rebuild_sources.pop(partition, None)
         self._replica.set_fenced(partition, False)

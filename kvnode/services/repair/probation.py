@@ -12,8 +12,8 @@ Rules
 from typing import Final
 
 from kvnode.replica.reservations import TAKE_MAX_S
-from kvnode.services.context import NodePart, ServiceContext
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.context import Component, ServiceContext
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import PartitionId
 
@@ -21,11 +21,11 @@ from kvnode.topology.ids import PartitionId
 WAIT_S: Final = 1.1 * TAKE_MAX_S
 
 
-class ProbationReview(NodePart):
+class ProbationReview(Component):
     name = "probation"
     interval_s = 1.0
 
-    def __init__(self, context: ServiceContext, ledger: ComparisonLedger) -> None:
+    def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
         super().__init__(context)
         self._ledger = ledger
         #: By partition: the start of its probation, and the last comparison that is too early.
@@ -40,14 +40,16 @@ class ProbationReview(NodePart):
                 replica.probation.end(partition)
             elif not replica.fenced[partition] and now_s >= since_s + WAIT_S:
                 known = self._waiting.get(partition)
-                after = known[1] if known is not None and known[0] == since_s else self._ledger.now
+                after = (
+                    known[1] if known is not None and known[0] == since_s else self._ledger.sequence
+                )
                 waiting[partition] = since_s, after
-                if self._is_compared(PartitionId(partition), after):
+                if self._has_enough_repairs(PartitionId(partition), after):
                     replica.probation.end(partition)
         self._waiting = waiting
         return Work.IDLE
 
-    def _is_compared(self, partition: PartitionId, after: int) -> bool:
+    def _has_enough_repairs(self, partition: PartitionId, after: int) -> bool:
         """Return whether rule 1 holds, and request the missing comparisons if it does not."""
         is_enough = True
         for region in (self._region, *self._replica.region_states.others):
@@ -61,5 +63,5 @@ class ProbationReview(NodePart):
             if missing and uncompared > len(ring.readers(partition)) // 2:
                 is_enough = False
                 for owner in missing:
-                    self._ledger.want(partition, owner)
+                    self._ledger.request(partition, owner)
         return is_enough

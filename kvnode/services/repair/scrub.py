@@ -23,9 +23,9 @@ from kvnode.codec import LASTING, lifetime_of, verify
 from kvnode.errors import CorruptRecord, StoreError, UnsupportedFormat
 from kvnode.ports import PAGE_BYTES, is_last_page
 from kvnode.replica.hashtree import DIGEST_BYTES, Span, digest_of, tail_of
-from kvnode.services.context import NodePart, ServiceContext
+from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import record_in
-from kvnode.services.integrity import is_corrupt, is_sound
+from kvnode.services.integrity import is_corrupt, is_valid
 from kvnode.services.service import Work
 from kvnode.storage.keys import LEAVES, Bucket
 from kvnode.topology.ids import DocumentId, format_document_id
@@ -49,13 +49,13 @@ class _BucketCheck(msgspec.Struct):
     after: bytes = b""
 
 
-class Scrub(NodePart):
+class Scrub(Component):
     name = "scrub"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self.interval_s = context.settings.antientropy.interval_s
-        self._tail = 0
+        self._next_leaf = 0
         self._buckets: list[Bucket] = []
         #: The check that the next unit goes on with.
         self._unfinished: _BucketCheck | None = None
@@ -65,7 +65,7 @@ class Scrub(NodePart):
 
     @property
     def progress(self) -> float:
-        return self._tail / LEAVES
+        return self._next_leaf / LEAVES
 
     async def run_once(self) -> Work:
         if not self._budget.allowed_bytes(self.name, self._clock.monotonic_s()):
@@ -76,20 +76,20 @@ class Scrub(NodePart):
                 await self._check_buckets()
             else:
                 self._check_bucket(check)
-            return Work.BUSY if self._buckets or self._unfinished else self._pass_ends()
+            return Work.BUSY if self._buckets or self._unfinished else self._finish_pass()
         damaged: list[DocumentId] = []
-        first = self._tail
-        size_bytes = self._read_some(damaged)
-        self._budget.spend(self.name, size_bytes + self._tail - first)
+        first = self._next_leaf
+        size_bytes = self._check_leaves(damaged)
+        self._budget.spend(self.name, size_bytes + self._next_leaf - first)
         for document_id in damaged:
-            await self._heal(document_id)
-        if self._tail < LEAVES:
+            await self._replace_corrupt(document_id)
+        if self._next_leaf < LEAVES:
             return Work.BUSY
         self._buckets = list(self._replica.records.forest.all_buckets())
-        return Work.BUSY if self._buckets else self._pass_ends()
+        return Work.BUSY if self._buckets else self._finish_pass()
 
-    def _pass_ends(self) -> Work:
-        self._tail = 0
+    def _finish_pass(self) -> Work:
+        self._next_leaf = 0
         self.passes += 1
         return Work.IDLE
 
@@ -133,16 +133,16 @@ class Scrub(NodePart):
             self._log.warning("bucket.corrected", partition=bucket.partition)
         return count
 
-    def _read_some(self, damaged: list[DocumentId]) -> int:
+    def _check_leaves(self, damaged: list[DocumentId]) -> int:
         """Check the records and digests of the next leaves. Returns the records' size in bytes."""
-        first = self._tail
-        page, self._tail = self._whole_leaves(first)
-        digests = array("Q", bytes(DIGEST_BYTES * (self._tail - first)))
+        first = self._next_leaf
+        page, self._next_leaf = self._read_complete_leaves(first)
+        digests = array("Q", bytes(DIGEST_BYTES * (self._next_leaf - first)))
         unsure: dict[int, None] = {}
         size_bytes = 0
         for document_id, encoded in page:
             size_bytes += len(encoded)
-            if not is_sound(document_id, encoded):
+            if not is_valid(document_id, encoded):
                 if is_corrupt(document_id, encoded):
                     damaged.append(document_id)
                 else:
@@ -160,7 +160,7 @@ class Scrub(NodePart):
                 self._log.warning("leaf.corrected", tail=tail)
         return size_bytes
 
-    def _whole_leaves(self, first: int) -> tuple[_Page, int]:
+    def _read_complete_leaves(self, first: int) -> tuple[_Page, int]:
         in_span = self._replica.records.in_span
         stop = min(first + _UNIT_LEAVES, LEAVES)
         page = in_span(Span(first, stop - first), b"", _UNIT_RECORDS)
@@ -177,13 +177,13 @@ class Scrub(NodePart):
             after = more[-1][0]
         return page, last + 1
 
-    async def _heal(self, document_id: DocumentId) -> None:
+    async def _replace_corrupt(self, document_id: DocumentId) -> None:
         self.corrupt_count += 1
         document = format_document_id(document_id)
-        judged_by = self._judged_by(document_id)
-        for owner, asked in self._ask_owners(document_id).items():
+        judged_by = self._purge_epoch(document_id)
+        for owner, asked in self._fetch_from_replicas(document_id).items():
             answer = await asked
-            if self._judged_by(document_id) != judged_by:
+            if self._purge_epoch(document_id) != judged_by:
                 break
             encoded = record_in(answer)
             if encoded is None:

@@ -21,11 +21,11 @@ from kvnode.replica.replica import Replica
 from kvnode.rpc.batches import check_bucket, check_id, check_partition
 from kvnode.rpc.connection import Handler, Responder
 from kvnode.rpc.operations import Fields, Op
-from kvnode.services.integrity import is_sound
+from kvnode.services.integrity import is_valid
 from kvnode.storage.keys import LEAVES, Bucket, record_key
 from kvnode.topology.ids import DocumentId
 
-Place = Span | Bucket
+Segment = Span | Bucket
 #: Entries of one page. An answer of this size is below a tenth of a frame's limit.
 PAGE_ENTRIES: Final = 2000
 #: How many bytes of records are read for one page; see rule 8.
@@ -47,13 +47,15 @@ class TreeReader:
 
     def handlers(self) -> Mapping[int, Handler]:
         return {
-            Op.COMPARE: self._compare,
-            Op.TREE: self._tree,
-            Op.BUCKETS: self._buckets,
-            Op.PAGE: self._page,
+            Op.COMPARE: self._handle_compare,
+            Op.TREE: self._handle_tree,
+            Op.BUCKETS: self._handle_buckets,
+            Op.PAGE: self._handle_page,
         }
 
-    def _compare(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_compare(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         """Answer a peer with those of its partitions that differ here or are in doubt.
 
         A partition is in doubt when it is untrusted here or has no lease. What this node holds of
@@ -77,14 +79,18 @@ class TreeReader:
         self._replica.require_space()
         self._replica.when_durable(compared, deferrable=True)
 
-    def _tree(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_tree(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         (spans,) = fields
         if len(spans) > SPANS_MAX:
             raise ValueError("too many spans")
         packed = self.children([span_from_wire(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
-    def _buckets(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_buckets(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         partition, first_expiring = fields
         check_partition(partition, self.partitions)
         check_bucket(first_expiring)
@@ -92,11 +98,13 @@ class TreeReader:
         rows = [[bucket.family, bucket.number, digest] for bucket, digest in found.items()]
         connection.reply(request_id, [rows], 24 * len(rows))
 
-    def _page(self, connection: Responder, request_id: int, _: float, fields: Fields) -> None:
+    def _handle_page(
+        self, connection: Responder, request_id: int, _: float, fields: Fields
+    ) -> None:
         place, after = fields
         if after:
             check_id(after)
-        found, stopped_at = self.within(self.place_from_wire(place), after, None)
+        found, stopped_at = self.list_page(self.segment_from_wire(place), after, None)
         rows = [[one, digest_of(one, encoded)] for one, encoded in found.items()]
         is_cut = stopped_at is not None and len(rows) < PAGE_ENTRIES
         connection.reply(request_id, [rows, True] if is_cut else [rows], 32 * len(rows))
@@ -121,8 +129,8 @@ class TreeReader:
             for number, digest in forest.buckets(family, partition, first)
         }
 
-    def place_from_wire(self, raw: object) -> Place:
-        """The inverse of ``place_to_wire``. Raises ValueError for a malformed place."""
+    def segment_from_wire(self, raw: object) -> Segment:
+        """The inverse of ``segment_to_wire``. Raises ValueError for a malformed place."""
         kind, first, second = msgspec.convert(raw, tuple[int, int, int])
         if kind == 0:
             return span_from_wire([first, second])
@@ -130,8 +138,8 @@ class TreeReader:
         check_bucket(second)
         return Bucket(Family(kind), first, second)
 
-    def within(
-        self, place: Place, after: bytes, upto: bytes | None
+    def list_page(
+        self, place: Segment, after: bytes, upto: bytes | None
     ) -> tuple[dict[DocumentId, bytes], DocumentId | None]:
         """One page of a place's records behind ``after``, up to and with ``upto`` (None: the end).
 
@@ -140,7 +148,7 @@ class TreeReader:
         last = None if upto is None else record_key(upto)
         found: dict[DocumentId, bytes] = {}
         size_bytes = 0
-        for document_id, encoded in self._listed(place, after):
+        for document_id, encoded in self._iter_records(place, after):
             if last is not None and record_key(document_id) > last:
                 break
             found[document_id] = encoded
@@ -149,14 +157,14 @@ class TreeReader:
                 return found, document_id
         return found, None
 
-    def _listed(self, place: Place, after: bytes) -> Iterator[tuple[DocumentId, bytes]]:
+    def _iter_records(self, place: Segment, after: bytes) -> Iterator[tuple[DocumentId, bytes]]:
         behind: bytes | None = after
         while behind is not None:
-            found, _, behind = self.some(place, behind, PAGE_ENTRIES)
+            found, _, behind = self.read_batch(place, behind, PAGE_ENTRIES)
             yield from found
 
-    def some(
-        self, place: Place, after: bytes, limit: int
+    def read_batch(
+        self, place: Segment, after: bytes, limit: int
     ) -> tuple[list[tuple[DocumentId, bytes]], int, bytes | None]:
         """Read at most ``limit`` records of a place, or about PAGE_BYTES, behind ``after``.
 
@@ -182,8 +190,8 @@ class TreeReader:
         except CorruptRecord:
             return b""
 
-    def _belongs(self, place: Place, document_id: bytes, encoded: bytes) -> bool:
-        if not is_sound(document_id, encoded):
+    def _belongs(self, place: Segment, document_id: bytes, encoded: bytes) -> bool:
+        if not is_valid(document_id, encoded):
             return False
         lifetime = lifetime_of(encoded)
         if isinstance(place, Span):
@@ -191,7 +199,7 @@ class TreeReader:
         return self._records.forest.bucket(document_id, lifetime) == place
 
 
-def place_to_wire(place: Place) -> list[int]:
+def segment_to_wire(place: Segment) -> list[int]:
     if isinstance(place, Span):
         return [0, place.first, place.width]
     return [place.family, place.partition, place.number]

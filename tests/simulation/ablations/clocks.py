@@ -36,13 +36,13 @@ def jumps_confirmed_at_once(*_):
     """The wall clock is believed, however it has moved."""
 
 
-@instead(write, "vetted", "I32: |I18: ", _HISTORIES)
+@instead(write, "with_safe_timestamps", "I32: |I18: ", _HISTORIES)
 def writes_dated_by_a_suspect_clock(records, *_):
     """A node coordinates writes although its clock has jumped back."""
     return records
 
 
-@instead(coordinator, "timeless", "I31: ", _HISTORIES)
+@instead(coordinator, "require_clock_independent", "I31: ", _HISTORIES)
 def expiry_decided_by_a_wrong_clock(fetched, *_):
     """A node that knows that its clock is wrong serves all reads."""
     return fetched
@@ -67,7 +67,7 @@ def new_disks_not_told(self, peer, sent_ms, reply):
 @instead(Write, "_complete", "has nothing|I18: ", partial(_INSTANT, kind="expiring create"))
 def jumps_during_a_write_ignored(self, original, results):
     """A write is acknowledged although it has just revealed a jump."""
-    self._is_vetted = True
+    self._timestamps_checked = True
     original(self, results)
 
 
@@ -88,7 +88,7 @@ def future_purge_marks_kept(_):
     return 0
 
 
-@instead(Sweep, "_firsts", r"\[\] == ", _DEADLINE)
+@instead(Sweep, "_first_kept_buckets", r"\[\] == ", _DEADLINE)
 def tombstones_swept_before_their_deadline(self, partition, first_kept):
     """Whatever is below the purge mark is removed."""
     state = self._replica.lifecycle.purge_state(partition)

@@ -7,10 +7,10 @@ import msgspec
 from kvnode.coordinator.coordinator import Coordinator
 from kvnode.coordinator.idempotency import judge
 from kvnode.replica.replica import Replica
-from kvnode.services.layout.phases import Layouts
+from kvnode.services.layout.phases import LayoutProtocol
 from kvnode.services.layout.transfer import Transfer
 from kvnode.services.repair.handoff import Handoff
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.layout import Layout, Phase
 from kvnode.topology.ring import Ring
 from tests.simulation import test_moving, test_ringchange
@@ -68,7 +68,7 @@ def taken_by_who_is_no_owner(self, original, *args, **named):
         self._owned = owned
 
 
-@instead(Layouts, "may_talk", "I1: absent", first_failing(_OLD))
+@instead(LayoutProtocol, "may_talk", "I1: absent", first_failing(_OLD))
 def talks_before_it_knows_the_layout(self, peer):
     """A node on an old copy of its disk uses the layout that it finds there."""
     return True
@@ -86,13 +86,13 @@ def dropped_without_comparing(patch):
     _without_work(patch, Phase.RETIRE)
 
 
-@instead(Handoff, "_is_here", "I23", first_failing(_HINTED))
+@instead(Handoff, "_is_stored_locally", "I23", first_failing(_HINTED))
 def hints_for_former_owners_dropped(self, document_id, record):
     """Hints are dropped when their target ceases to be an owner."""
     return True
 
 
-@instead(ComparisonLedger, "fence", "believes that there is nothing", first_failing(_EMPTY))
+@instead(RepairLedger, "fence", "believes that there is nothing", first_failing(_EMPTY))
 def newcomers_not_untrusted(self, original, partitions):
     """A new owner answers for partitions of which it has nothing yet."""
     gained = self._rings.layouts[self._rings.region_of[self._node]].gained_by(self._node)
@@ -110,11 +110,11 @@ def ties_decided_while_voters_change(patch):
 
 
 def _without_work(patch, phase):
-    review = Transfer.review
+    review = Transfer.layout_changed
 
     def nothing_left(self):
         review(self)
         if self._layout.phase is phase:
             self._moved = dict.fromkeys(self._moved, ())
 
-    patch.setattr(Transfer, "review", nothing_left)
+    patch.setattr(Transfer, "layout_changed", nothing_left)

@@ -13,7 +13,7 @@ from kvnode.services.membership import checkin
 from kvnode.services.membership.checkin import CheckIn
 from kvnode.services.removal.purge import Agreement, Purge
 from kvnode.services.removal.sweep import Sweep
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.repair.scrub import Scrub
 from tests.simulation import test_antientropy, test_leases, test_lifecycle
 from tests.simulation.ablations import ablation, first_failing, instead, played
@@ -45,7 +45,7 @@ _DAMAGED = test_antientropy.test_what_was_deleted_while_it_was_damaged_is_purged
 @ablation("I6: ", first_failing(test_lifecycle.test_a_node_that_is_away_holds_up_the_purge))
 def purged_without_proof(patch):
     """Owners promise a purge without looking at their records, and no other node is asked."""
-    patch.setattr(Agreement, "own_veto", lambda self, proposal: None)
+    patch.setattr(Agreement, "replica_veto", lambda self, proposal: None)
     patch.setattr(Requester, "send_all", _answer_yes)
 
 
@@ -62,8 +62,8 @@ def promises_told_as_purges(self):
 )
 def untrusted_owners_waited_for(patch):
     """A partition is rebuilt only after a comparison with every owner, even with untrusted ones."""
-    ended = ComparisonLedger.ended
-    patch.setattr(ComparisonLedger, "ended", lambda *noted: ended(*noted[:-1]))
+    ended = RepairLedger.finish_attempt
+    patch.setattr(RepairLedger, "finish_attempt", lambda *noted: ended(*noted[:-1]))
 
 
 async def _answer_yes(self, nodes, op, fields):
@@ -82,7 +82,7 @@ def unpromised_purges_not_minded(self, bucket, newest_deleted_ms):
     return self.advance(bucket, newest_deleted_ms) if bucket > self.purged_up_to else self
 
 
-@instead(Sweep, "_firsts", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))
+@instead(Sweep, "_first_kept_buckets", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))
 def untrusted_deletions_swept(self, partition, first_kept):
     """Deletions that only an untrusted owner knows leave its disk before others learn of them."""
     state = self._replica.lifecycle.purge_state(partition)
@@ -114,7 +114,10 @@ def leases_that_never_end(answered_s, lease_s):
 
 
 @instead(
-    CheckIn, "_may_answer", "a majority of its replicas do not have it", first_failing(_KNOWS_MORE)
+    CheckIn,
+    "_may_still_confirm",
+    "a majority of its replicas do not have it",
+    first_failing(_KNOWS_MORE),
 )
 def first_answer_believed(self, peer, now_s):
     """The first answer of an owner is enough, though another one knows better."""

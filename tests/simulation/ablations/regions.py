@@ -8,20 +8,20 @@ import pytest
 from kvnode.codec import decode
 from kvnode.coordinator.handlers import CoordinatorHandlers
 from kvnode.coordinator.idempotency import hold_election
-from kvnode.coordinator.regions import EachRegion, OtherRegions, _Share
+from kvnode.coordinator.regions import EachRegion, OtherRegions, _RegionResult
 from kvnode.coordinator.write import Write
 from kvnode.replica.access import AccessRegistry
 from kvnode.replica.outbox import Outbox
 from kvnode.replica.replica import Replica
 from kvnode.rpc.handshake import Handshake
 from kvnode.rpc.operations import Op
-from kvnode.services.background import Background
+from kvnode.services.background import BackgroundServices
 from kvnode.services.regions import repair
 from kvnode.services.regions.links import RegionLinks
 from kvnode.services.regions.repair import RegionRepair
 from kvnode.services.regions.shipping import Shipping
 from kvnode.services.removal.purge import Purge
-from kvnode.services.repair.ledger import ComparisonLedger
+from kvnode.services.repair.ledger import RepairLedger
 from kvnode.topology.rings import Rings
 from tests.simulation import test_partings, test_regions
 from tests.simulation.ablations import ablation, first_failing, instead, played
@@ -87,7 +87,7 @@ def lost_logs_not_owed(self):
 @ablation("I20|still", first_failing(_OVERFLOWS))
 def paid_by_one_comparison(patch):
     """One comparison between two owners counts for all owners."""
-    for asking in (RegionRepair, ComparisonLedger):
+    for asking in (RegionRepair, RepairLedger):
         make = asking.__init__
 
         def made(self, *args, make=make, **named):
@@ -116,7 +116,7 @@ async def dropped_before_an_owner_has_it(_merges, records, _deadline_s):
     return [None] * len(records)
 
 
-@instead(Purge, "_refusal", "I6|I4|assert", first_failing(_PURGE))
+@instead(Purge, "_find_veto", "I6|I4|assert", first_failing(_PURGE))
 def purged_without_the_other_region(self, original, partition, answers, aware):
     """A purge does not wait for a region that can't be reached."""
     mine = [one for one in answers if self._rings.region_of[one[0]] == self._region]
@@ -131,13 +131,13 @@ def passed_on(self, original, *args, **named):
     original(self, *args, **{**named, "shipped": False})
 
 
-@instead(OtherRegions, "in_question", "is absent in the other", first_failing(_FOUND))
+@instead(OtherRegions, "possible_origins", "is absent in the other", first_failing(_FOUND))
 def misses_taken_for_absence(self, document_id):
     """A document that no node of this region has is a 404, however new its id is."""
     return []
 
 
-@instead(EachRegion, "_ask_all", "assert|is absent|still", first_failing(_EACH_REGION))
+@instead(EachRegion, "_request_all", "assert|is absent|still", first_failing(_EACH_REGION))
 async def answered_before_each_region_has_it(self, original, op, document_id, fields, *rest):
     """A write at ``each_quorum`` is acknowledged when it is on its way to the other regions."""
     if op is not Op.WRITE_HERE:
@@ -145,7 +145,10 @@ async def answered_before_each_region_has_it(self, original, op, document_id, fi
     asking = asyncio.ensure_future(original(self, op, document_id, fields, *rest))
     asking.add_done_callback(lambda done: done.exception())
     here = decode(document_id, fields[1])
-    return [_Share(region, 2, 2, 3, here) for region in self._context.replica.region_states.others]
+    return [
+        _RegionResult(region, 2, 2, 3, here)
+        for region in self._context.replica.region_states.others
+    ]
 
 
 @instead(EachRegion, "elect", "both bodies were acknowledged|I9", first_failing(_ASLEEP))
@@ -177,8 +180,8 @@ _WHATEVER = test_partings.test_whatever_befalls_a_region_that_is_given_up_nothin
 @ablation("I22.*know nothing", partial(_CALM, 0))
 def purged_before_all_know(patch):
     """A purge goes on without a region that was given up, though some nodes don't know that yet."""
-    patch.setattr(RegionLinks, "_tell", lambda self, only=None: None)
-    patch.setattr(RegionLinks, "agrees", lambda self, peer: True)
+    patch.setattr(RegionLinks, "_send_states", lambda self, only=None: None)
+    patch.setattr(RegionLinks, "knows_region_states", lambda self, peer: True)
 
 
 @instead(RegionLinks, "may_talk", "nobody takes it|I4|assert", first_failing(_WRONG))
@@ -205,8 +208,8 @@ def hints_of_purged_documents_believed(self, _, document_id):
 
 
 @instead(
-    Background,
-    "hand_on",
+    BackgroundServices,
+    "flush_hints",
     "which a former host has acknowledged, is nowhere",
     played(random_returns, 0, ["b"]),
 )

@@ -32,7 +32,7 @@ from kvnode.services.delivery import deliver
 from kvnode.services.regions.watermark_tree import WatermarkTree
 from kvnode.services.removal.purge import Purge
 from kvnode.services.repair import handoff
-from kvnode.services.repair.exchange import Exchange
+from kvnode.services.repair.exchange import RepairSession
 from kvnode.services.repair.handoff import Handoff
 from kvnode.storage.commit import Engine
 from kvnode.storage.identity import begin_incarnation
@@ -101,7 +101,7 @@ def lost_hints_not_remembered(*_):
 
 @instead(
     Handoff,
-    "_is_here",
+    "_is_stored_locally",
     "I1: ",
     partial(test_handoff.test_a_document_that_only_hints_hold_outlasts_the_window, 0),
 )
@@ -344,7 +344,7 @@ def a_delete_waits_for_its_level_only(self, original, **options):
     original(self, **options)
 
 
-@instead(RequestContext, "patience_until_s", "I29: ", healthy)
+@instead(RequestContext, "straggler_deadline_s", "I29: ", healthy)
 def owners_have_no_time_to_answer(self, _):
     """Slow owners count as if they were not well."""
     return self.clock.monotonic_s()
@@ -357,7 +357,7 @@ _RETURNS = test_lifecycle.test_a_purge_waits_for_a_node_that_returns_during_the_
 
 
 @instead(
-    Exchange,
+    RepairSession,
     "_send",
     "assert",
     first_failing(test_antientropy.test_a_rebuild_alone_fills_an_empty_disk, 4),
@@ -399,7 +399,7 @@ def deadline_begun_anew_by_each_retry(patch):
 )
 def watermark_told_before_it_is_durable(patch):
     """A region hears a watermark while it is still being written."""
-    original = WatermarkTree._tell_each
+    original = WatermarkTree._send_directly
 
     async def at_once():
         pass
@@ -411,7 +411,7 @@ def watermark_told_before_it_is_durable(patch):
         finally:
             self._replica = replica
 
-    patch.setattr(WatermarkTree, "_tell_each", tell)
+    patch.setattr(WatermarkTree, "_send_directly", tell)
 
 
 class _Unlisted(list[Any]):
@@ -421,7 +421,7 @@ class _Unlisted(list[Any]):
         return iter(())
 
 
-@instead(Purge, "_try", "assert|I6: ", partial(_RETURNS, 0))
+@instead(Purge, "_run_proposal", "assert|I6: ", partial(_RETURNS, 0))
 async def purged_without_a_node_that_has_returned(self, original, proposal):
     """Nobody looks after the vote whether those who were not asked are still away."""
     absent = _Unlisted(Purge.absent(self))

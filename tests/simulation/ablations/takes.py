@@ -99,7 +99,7 @@ def probation_ends_with_a_restart(self):
     """Probation is kept in memory only."""
 
 
-@instead(ProbationReview, "_is_compared", _TWO_WINNERS, _REBUILT)
+@instead(ProbationReview, "_has_enough_repairs", _TWO_WINNERS, _REBUILT)
 def probation_ends_without_comparisons(self, partition, after):
     """Probation only lasts for a time."""
     return True

@@ -1,18 +1,19 @@
-"""``Node`` builds all parts of a storage node, and starts and stops them in the right order.
+"""``Node`` builds all components of a storage node, and starts and stops them in order.
 
-The simulation builds the same node with other ports. ``Node.start`` shows the start-up order: check
-whose disk it is, begin a new incarnation, read the database, listen, dial, and run the services.
+The simulation builds the same node with its own engine, disk, clock and entropy. ``Node.start``
+shows the start-up order: check that the database belongs to this node, start a new incarnation,
+load the stored state, listen, connect to peers, and run the services.
 
-Everything that was derived from a layout is derived again when the layout changes.
+When the layout changes, the node recomputes all state that was derived from it.
 
 Rules
 -----
-1. That happens in one synchronous stretch of code. So all changes that it puts are in one batch
-   with the layout itself.
-2. Partitions that this node becomes an owner of are untrusted, for its old records of them may
-   differ from those of the present owners.
-3. Partitions that are taken from this node are untrusted if the node did not trust its records of
-   them. So it vouches for none of these records when it gives them away
+1. The recomputation contains no ``await``, so its writes are committed in the same batch as the
+   layout itself.
+2. Partitions that this node gains are fenced, because any old records that it has of them may
+   differ from those of the current replicas.
+3. Partitions that this node loses are marked as fenced if it could not trust its records of them at
+   that moment. The node then does not vouch for these records when it hands them over
    (``kvnode.services.layout.transfer``, rule 5).
 """
 
@@ -71,25 +72,27 @@ from kvnode.topology.rings import Rings, Version
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.tracing import Tracer
 
-#: How long a node that starts waits for its peers before it is ready without them. A cluster that
-#: has just started must be able to serve a request that needs all replicas.
+#: How long a starting node waits for its peers before it reports ready without them. Without this
+#: wait, a cluster that has just started would fail requests that need all replicas.
 CONNECT_GRACE_S: Final = 2.0
-#: How long a node that stops goes on delivering hints.
+#: How long a stopping node keeps delivering hints.
 HINT_FLUSH_S: Final = 2.0
 DISK_INTERVAL_S: Final = 1.0
 DISMISSAL_INTERVAL_S: Final = 0.5
-#: How often the order in which replicas are read is adapted to the measured latencies.
+#: How often the read order of replicas is updated from the measured latencies.
 PLACEMENT_INTERVAL_S: Final = 5.0
 
 
 class Node:
-    """A storage node, built from its ports.
+    """A storage node, built on the engine, disk, clock and entropy source that it is given.
 
     Args:
-        certificates: What this node shows to others, and whom it believes; None: links are plain.
-        listen: The address to listen on if that is not the one at which others reach this node.
-        release: The release of this node; empty if its links are plain (``kvnode.rpc.handshake``).
-        coalescing: When timers fire that need not be exact; None: all are exact.
+        certificates: This node's TLS certificate and its trusted CAs. None disables TLS.
+        listen: The address to bind to, if it differs from the address that peers connect to.
+        release: The release name for the handshake. It is empty without TLS
+            (``kvnode.rpc.handshake``).
+        coalescing: Groups timers that need not be exact, to save wake-ups. None keeps all timers
+            exact.
     """
 
     def __init__(
@@ -129,32 +132,36 @@ class Node:
         self._engine = engine
         self.disk = disk
         self._runner = Runner(clock, entropy, coalescing)
-        # A conflict loses a body, so some are logged even if no documents are.
+        # A key conflict discards a document's content, so a sample of conflicts is logged even if
+        # document logging is off.
         self._conflict_log_sampler = Sampler(max(1, settings.log.documents_per_s))
-        #: Whether all peers were connected at the same time once. After that, a peer without a
-        #: connection is down; before, it may only be late.
+        #: Whether this node has ever been connected to all peers of its region at once. After that,
+        #: a peer without a connection is down. Before that, it may just be slow to start.
         self.has_reached_all_peers = False
         self._services: asyncio.Task[None] | None = None
         self._started_s = -inf
 
     @property
     def signer(self) -> Signer:
-        """Signs the tokens of clients. Every node signs with the same key."""
+        """The signer of client tokens. All nodes use the same key."""
         return Signer(self._secret, self.settings.cluster_id)
 
     @property
     def secret_id(self) -> str:
-        """Recognises the cluster's secret without telling it."""
+        """A fingerprint that identifies the cluster secret without revealing it."""
         return hmac.digest(self._secret, b"stele backup", "sha256")[:8].hex()
 
     @property
     def peers(self) -> list[NodeId]:
+        """The other nodes of this node's region."""
         return [node for node in self.rings.nodes_of(self.region) if node != self.own.node_id]
 
     def stored_id(self, document_id: DocumentId, tenant: str) -> DocumentId:
+        """Return the id under which a tenant's document is stored."""
         return masked(document_id, mask_of_tenant(self._secret, tenant))
 
     def all_peers(self) -> list[NodeId]:
+        """Return the other nodes of all regions."""
         return [node for node in self.rings.nodes if node != self.own.node_id]
 
     @property
@@ -162,17 +169,17 @@ class Node:
         return self.clock.monotonic_s() - self._started_s
 
     async def start(self) -> None:
-        """Start all parts. Returns when peers can reach this node.
+        """Start all components, and return once peers can connect to this node.
 
         Raises:
-            CannotStart: the database is another node's, or free disk space can't be measured.
-            OSError: the RPC port is taken.
+            CannotStart: The database belongs to another node, or free disk space can't be measured.
+            OSError: The RPC port is in use.
         """
         incarnation_id = self.entropy.random_bytes(INCARNATION_ID_BYTES)
         identity = await self._begin_incarnation(incarnation_id)
         self.disk.check()
         restore_layouts(self._engine, self.rings)
-        # Entries expire later, once the clock has been checked.
+        # Time 0 keeps all entries. They are expired later, once the clock has been checked.
         self.access.restore(0)
         self._build_components(identity, incarnation_id)
         if not self.replica.restore():
@@ -214,15 +221,17 @@ class Node:
         self.log.info("node.started", incarnation=identity.incarnation)
 
     async def run(self) -> None:
+        """Wait until the services have stopped, and raise the error of any service that failed."""
         assert self._services is not None, "start first"
         await self._services
 
     def request_stop(self) -> None:
-        """Make ``run`` return once each service has finished its unit of work."""
+        """Make ``run`` return once each service has finished its current unit of work."""
         self._runner.stop()
         self._engine.prepare_to_close()
 
     async def stop(self) -> None:
+        """Stop the services, deliver hints for a short time, and close connections and storage."""
         self.request_stop()
         if self._services is not None:
             await asyncio.gather(self._services, return_exceptions=True)
@@ -337,14 +346,16 @@ class Node:
     def _new_dispatch(self) -> Dispatch:
         self._requests = OpenRequests()
         coordinated = CoordinatorHandlers(self.coordinator, self.watermarks, self._requests)
-        parts = (
+        components = (
             *(ReplicaHandlers(self.replica), TreeReader(self.replica), coordinated),
             *(self.gossip, self.checkin, self.region_links, self.access_sync, self.layouts),
             *(self.background.watermark_tree, self.background.ledger, self.background.purge),
             self.upgrade,
             self.background.erase_requests,
         )
-        handlers = {op: handler for part in parts for op, handler in part.handlers().items()}
+        handlers = {
+            op: handler for component in components for op, handler in component.handlers().items()
+        }
         return Dispatch(handlers, self.tracer)
 
     def _new_transport(self, incarnation_id: bytes) -> Transport:
@@ -397,8 +408,8 @@ class Node:
 
     def _connect_to_new_node(self, newcomer: NodeSettings) -> None:
         self.rings.region_of.setdefault(newcomer.node_id, newcomer.region)
-        at = {newcomer.node_id: (newcomer.host, newcomer.rpc_port)}
-        self.transport.add_addresses(at, corrected=True)
+        addresses = {newcomer.node_id: (newcomer.host, newcomer.rpc_port)}
+        self.transport.add_addresses(addresses, corrected=True)
 
     def is_up(self, node: NodeId) -> bool:
         if node == self.own.node_id:
@@ -408,13 +419,14 @@ class Node:
         return self.rings.region_of[node] != self.region or node in self.gossip.membership.up
 
     def _is_absent(self, node: NodeId) -> bool:
+        """Return whether a node has been unreachable for longer than the tombstone retention."""
         if self.transport.connected(node):
             return False
         lifecycle = self.settings.lifecycle
-        kept_s = lifecycle.tombstone_retention_s + 2 * lifecycle.clock_skew_max_s
-        return self.gossip.membership.silent_s(node, self.clock.monotonic_s()) > kept_s
+        retention_s = lifecycle.tombstone_retention_s + 2 * lifecycle.clock_skew_max_s
+        return self.gossip.membership.silent_s(node, self.clock.monotonic_s()) > retention_s
 
-    # Callbacks of the transport, which is built before the parts that they use.
+    # Callbacks for the transport, which is built before the components that they use.
 
     def _on_request(self, connection: Connection, peer: str, message: Message) -> None:
         self._dispatch(connection, peer, message)
@@ -455,8 +467,8 @@ class Node:
     def _on_conflict(self, conflict: Conflict) -> None:
         unlogged = self._conflict_log_sampler.admit(self.clock.monotonic_s())
         if unlogged is not None:
-            left_out = {"unlogged": unlogged} if unlogged else {}
-            self.log.warning("document.key_conflict", **conflict_fields(conflict), **left_out)
+            unlogged_field = {"unlogged": unlogged} if unlogged else {}
+            self.log.warning("document.key_conflict", **conflict_fields(conflict), **unlogged_field)
 
     def _check_disk(self) -> None:
         self.disk.check()
@@ -465,21 +477,23 @@ class Node:
             self.log.warning(event, free_bytes=self.disk.free_bytes)
         self.replica.disk_low = self.disk.low
 
-    # When the layout changes
+    # Layout changes.
 
     def _addresses(self) -> dict[NodeId, tuple[str, int]]:
-        """Return (host, RPC port) of every known node.
+        """Return the host and RPC port of every known node.
 
-        The cluster file overrides layouts, and what operators have said since overrides both.
+        The cluster file overrides the layouts, and addresses set by operators override both.
         """
         layouts = self.rings.layouts.values()
         nodes = [*(member for layout in layouts for member in layout.members), *self.settings.node]
-        return {one.node_id: (one.host, one.rpc_port) for one in nodes} | self._moved_addresses()
+        return {
+            node.node_id: (node.host, node.rpc_port) for node in nodes
+        } | self._moved_addresses()
 
     def _moved_addresses(self) -> dict[NodeId, tuple[str, int]]:
-        """Return the same of nodes that were added or have moved, once their region is known."""
+        """Return the addresses that operators have set, for nodes whose region is known."""
         moved = self.access.rpc_addresses.items()
-        return {node: at for node, at in moved if node in self.rings.region_of}
+        return {node: address for node, address in moved if node in self.rings.region_of}
 
     def _update_moved_addresses(self) -> None:
         self.transport.add_addresses(self._moved_addresses(), corrected=True)
@@ -498,12 +512,14 @@ class Node:
         self.background.layout_changed()
 
     def _on_own_layout_adopted(self, before: Layout, layout: Layout) -> None:
-        had = before.ring().partitions_of(self.own.node_id)
-        has = layout.ring().partitions_of(self.own.node_id)
-        taken = [one for one in had if one not in has]
-        unbelieved = [one for one in taken if not self.replica.is_readable(one)]
+        owned_before = before.ring().partitions_of(self.own.node_id)
+        owned_now = layout.ring().partitions_of(self.own.node_id)
+        lost = [partition for partition in owned_before if partition not in owned_now]
+        suspect = [partition for partition in lost if not self.replica.is_readable(partition)]
         self.placement.adopt(self.rings.by_region[self.region], layout.zones)
-        for partition in unbelieved:
+        for partition in suspect:
             self.replica.set_fenced(partition, True)
         self.checkin.layout_changed()
-        self.background.ledger.fence(one for one in has if one not in had)
+        self.background.ledger.fence(
+            partition for partition in owned_now if partition not in owned_before
+        )

@@ -1,7 +1,7 @@
-"""Handles requests that document services and other regions send to a coordinator over the wire.
+"""RPC handlers for the requests that document services and other regions send to a coordinator.
 
-Each operation checks its fields. It raises ValueError or TypeError when they are malformed, which
-means that the sender has a bug or is no node of this cluster.
+Each operation validates its fields. It raises ValueError or TypeError if they are malformed, which
+means that the sender has a bug or does not belong to this cluster.
 """
 
 from collections.abc import Callable, Coroutine, Mapping
@@ -136,14 +136,14 @@ class CoordinatorHandlers:
     ) -> None:
         check_id(fields[0] if fields else None)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
-        answer = operation(self._coordinator, fields, deadline_s)
+        pending = operation(self._coordinator, fields, deadline_s)
         size_bytes = sum(len(field) for field in fields if isinstance(field, bytes))
-        self._requests.start(connection, request_id, answer, size_bytes)
+        self._requests.start(connection, request_id, pending, size_bytes)
 
     def _ship(
         self, connection: Responder, request_id: int, timeout_s: float, fields: Fields
     ) -> None:
-        """Store a batch from another region; respond when each record is on a majority."""
+        """Store a batch from another region, and respond once each record is on a majority."""
         codec, batch = fields
         pairs = pairs_of(unpack(codec, batch), RECORDS_MAX)
         deadline_s = self._coordinator.clock.monotonic_s() + timeout_s
@@ -152,7 +152,7 @@ class CoordinatorHandlers:
         self._requests.start(connection, request_id, storing, size_bytes)
 
     async def _store_batch(self, pairs: list[tuple[bytes, bytes]], deadline_s: float) -> Answer:
-        """Store a batch. When writes fail, wait for all of them and raise the first error."""
+        """Store a batch. If any write fails, wait for the others and then raise the first error."""
         writes = [self._coordinator.store_shipped(*pair, deadline_s) for pair in pairs]
         for results in [await write for write in writes]:
             stored_in(results)

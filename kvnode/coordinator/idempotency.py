@@ -1,29 +1,29 @@
-"""The votes that decide between two bodies for one idempotency key.
+"""The election that decides between two different bodies sent with one idempotency key.
 
-The document's id follows from the key (``kvnode.topology.ids``), so a retry on any node meets the
-same record. The record that is stored under the id either answers the retry or refuses another
-body.
+A document's id is derived from its key (``kvnode.topology.ids``), so a retry on any node finds the
+same record. That record either satisfies the retry or causes a different body to be rejected.
 
-In the strong mode, with W above half of N, no body is stored before it has won a vote. Otherwise a
-body that reached one replica, and was never acknowledged, could displace an acknowledged one later,
-because ``merge`` chooses the earlier of two creates.
+In the strong mode, where W is more than half of N, a body is stored only after it has won an
+election. Otherwise a body that reached one replica and was never acknowledged could later displace
+an acknowledged one, because ``merge`` keeps the earlier of two creates.
 
 Rules
 -----
-1. A replica votes for the first body that it is asked about. It stores its vote durably, and keeps
-   it until the key's document has ended (``kvnode.replica.votes``).
+1. A replica votes for the first body that is proposed to it. It stores its vote durably, and keeps
+   it until the key's document is removed (``kvnode.replica.votes``).
 2. Only primaries vote, and a majority of the N primaries elects a body.
-3. When all N have voted and no body has a majority, a fixed rule decides: the most votes win, and
-   among equals the smaller fingerprint. The votes can't change any more, so every coordinator that
-   sees all of them finds the same winner. The rule does not apply while the partition moves to
-   another owner, because an owner that votes then was not asked before.
-4. Otherwise the election is open. The answer is "unavailable", nothing is stored, and the client
-   may repeat the request.
-5. While a primary can't vote, rule 3 can't decide, so racers must not split the votes. They all ask
-   the first primary that responds before they ask the others. A body that loses there waits until
-   the winner is stored, but only for a while, because the winner's coordinator may have failed.
+3. If all N have voted and no body has a majority, the body with the most votes wins, and a tie goes
+   to the smaller fingerprint. The votes are final, so every coordinator that sees all of them finds
+   the same winner. This rule does not apply while the partition is moving, because a new replica
+   then votes without having taken part before.
+4. In any other case the election is undecided. The response is "unavailable", nothing is stored,
+   and the client may retry.
+5. While a primary can't vote, rule 3 can't apply, so concurrent coordinators must avoid splitting
+   the votes. Each first requests the vote of the first responsive primary, and only then the
+   others. A coordinator that loses that first vote waits for the winning body to be stored, but
+   only briefly, because the winner's coordinator may have failed.
 
-So at most one body is elected and stored for a key until its document has ended.
+So at most one body is elected and stored for a key until its document is removed.
 
 Source: the acceptor's promise in Lamport, "Paxos Made Simple" (2001), with a single ballot: the
 body of a key, unlike a register, is chosen once.
@@ -45,20 +45,20 @@ from kvnode.topology.ids import NodeId, partition_of
 from kvnode.topology.ring import Ring
 from kvnode.tracing import CURRENT
 
-#: How long after a primary has failed to vote it is expected to fail again.
+#: How long a primary that has failed to vote is expected to keep failing.
 _ABSTENTION_S: Final = 10.0
-#: The first pause of a body that waits for the winner. Each further pause is twice as long.
+#: The first polling delay while waiting for the winning body. It doubles with each poll.
 _PAUSE_S: Final = 0.005
-#: How long it waits in all.
+#: The longest total wait for the winning body.
 _WINNER_TIMEOUT_S: Final = 1.5
 
 
 def judge(fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool = False) -> Verdict:
-    """Decide whether the body with this fingerprint has won, from the votes known so far.
+    """Return whether the body with this fingerprint has won, given the votes received so far.
 
     Args:
-        voters: How many replicas vote.
-        moving: Whether the partition is moving to another owner; see rule 3.
+        voters: The number of replicas that may vote.
+        moving: Whether the partition is moving to another node (rule 3).
     """
     counts = Counter(votes)
     majority = voters // 2 + 1
@@ -74,14 +74,14 @@ def judge(fingerprint: bytes, votes: list[bytes], voters: int, *, moving: bool =
 async def hold_election(
     context: RequestContext, ring: Ring, document_id: bytes, fingerprint: bytes, deadline_s: float
 ) -> Record | None:
-    """Have the owners of one region vote on the body of a document.
+    """Have the replicas of one region vote on a document's body.
 
     Returns:
-        None when this body has won, or the record that a replica holds already.
+        None if this body has won, or the record that a replica already holds.
 
     Raises:
-        KeyReused: another body has won.
-        Unavailable: the votes don't decide.
+        KeyReused: Another body has won.
+        Unavailable: The election is undecided.
     """
     partition = partition_of(document_id, ring.partitions)
     voters, is_moving = ring.voters(partition), partition in ring.moves
@@ -89,14 +89,14 @@ async def hold_election(
         await _wait_for_turn(context, voters, document_id, fingerprint, deadline_s)
     votes: list[bytes] = []
     open_count = len(voters)
-    answer: asyncio.Future[Record | None] = context.loop.create_future()
+    result: asyncio.Future[Record | None] = context.loop.create_future()
 
     def on_outcome(outcome: Outcome) -> None:
         nonlocal open_count
         open_count -= 1
         if isinstance(outcome, Lost):
             context.abstention_until_s = context.clock.monotonic_s() + _ABSTENTION_S
-        if answer.done():
+        if result.done():
             return
         vote = _parse_vote(outcome, document_id)
         if vote is not None:
@@ -104,25 +104,25 @@ async def hold_election(
             votes.append(voted)
             verdict = judge(fingerprint, votes, len(voters), moving=is_moving)
             if held is not None or verdict is Verdict.REACHED:
-                answer.set_result(held)
+                result.set_result(held)
             elif verdict is Verdict.LOST:
                 context.counts.key_conflicts += 1
-                answer.set_exception(KeyReused("this key was used with another body"))
+                result.set_exception(KeyReused("this key was used with another body"))
         if open_count == 0:
             leave_open("too few replicas could vote")
 
     def leave_open(why: str) -> None:
-        if not answer.done():
+        if not result.done():
             detail = f"{len(votes)} of {len(voters)} replicas voted on this key's body: {why}"
             required = len(voters) // 2 + 1
-            answer.set_exception(Unavailable(detail, acked=len(votes), required=required))
+            result.set_exception(Unavailable(detail, acked=len(votes), required=required))
 
     for node in voters:
         _request_vote(context, node, document_id, fingerprint, deadline_s, on_outcome)
     left_s = deadline_s - context.clock.monotonic_s()
     timer = context.loop.call_later(left_s, leave_open, "no answer in time")
     try:
-        return await answer
+        return await result
     finally:
         timer.cancel()
 
@@ -139,17 +139,17 @@ async def _wait_for_turn(
     fingerprint: bytes,
     deadline_s: float,
 ) -> None:
-    """Return when asking all voters no longer risks splitting their votes; see rule 5."""
+    """Wait until requesting all votes no longer risks splitting them (rule 5)."""
     now_s, pause_s = context.clock.monotonic_s, _PAUSE_S
-    until_s, left = attempt_deadline_s(now_s(), deadline_s), list(voters)
+    until_s, remaining = attempt_deadline_s(now_s(), deadline_s), list(voters)
     winner_due_s = None
-    while left and now_s() < until_s:
+    while remaining and now_s() < until_s:
         outcome: asyncio.Future[Outcome] = context.loop.create_future()
-        _request_vote(context, left[0], document_id, fingerprint, deadline_s, settle(outcome))
+        _request_vote(context, remaining[0], document_id, fingerprint, deadline_s, settle(outcome))
         await asyncio.wait([outcome], timeout=context.straggler_deadline_s(deadline_s) - now_s())
         vote = _parse_vote(outcome.result(), document_id) if outcome.done() else None
         if vote is None:
-            del left[0]
+            del remaining[0]
             continue
         voted, held = vote
         winner_due_s = winner_due_s or min(until_s, now_s() + _WINNER_TIMEOUT_S)
@@ -178,7 +178,7 @@ def _request_vote(
 
 
 def _parse_vote(outcome: Outcome, document_id: bytes) -> tuple[bytes, Record | None] | None:
-    """The fingerprint that a replica voted for, and what it holds; None if it has no vote."""
+    """Return the fingerprint that a replica voted for and its record, or None on failure."""
     if isinstance(outcome, Lost):
         return None
     voted, held = outcome

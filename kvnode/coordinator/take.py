@@ -1,29 +1,30 @@
 """Read-once: a take returns a document to at most one caller, and erases it.
 
-A take has two phases. First it reserves the document on its owners and reads it there, which
-changes nothing on any disk. Then it stores an erasing tombstone, and each owner whose reservation
-has lasted votes for it (``kvnode.replica.reservations``). The tombstone is repaired, moved, shipped
-and purged like any other, so a take leaves no other state.
+A take has two phases. First it reserves the document on its replicas and reads it there, which
+changes nothing on any disk. Then it stores an erasing tombstone, and each replica whose reservation
+is still valid votes for the take (``kvnode.replica.reservations``). The tombstone is repaired,
+moved, shipped and purged like any other, so a take leaves no other state.
 
 Rules
 -----
-1. Only a take with the votes of a majority of the owners in every active region returns the
-   document. While a partition moves, it needs one more vote, as writes do. An owner votes once, and
+1. A take returns the document only with the votes of a majority of the replicas in every active
+   region. While a partition moves, it needs one more vote, as writes do. A replica votes once, and
    any two such majorities overlap, so there is at most one winner. Hints and fallback nodes never
    count.
-2. The second phase starts only with reservations from such a majority, a live document, and time to
-   finish. Until then a failure is "unavailable", and the document is intact. From then on it is
-   "write-timeout", and the document may be lost.
-3. Racers must not split the reservations between them. So a take reserves the first owner that
-   responds, in an order that all nodes share, before it contacts the others. A take that finds the
-   document reserved releases what it has, and tries again after a pause.
-4. A tombstone on any owner ends a take with "deleted". The tombstone is first written to a majority
-   in this region, as a quorum read does, so that the caller does not find the document afterwards.
-5. A document is absent if a majority in every region has nothing, and all other owners have
+2. The second phase starts only with reservations from such a majority, a live document, and enough
+   time to finish. Until then a failure is "unavailable", and the document is intact. From then on a
+   failure is "write-timeout", and the document may be lost.
+3. Concurrent takes must not split the reservations between them. So a take reserves the first
+   replica that responds, in an order that all nodes share, before it contacts the others. A take
+   that finds the document reserved releases its own reservations, and retries after a pause.
+4. A tombstone on any replica ends a take with "deleted". The tombstone is first written to a
+   majority in this region, as in a quorum read, so that the caller does not find the document
+   afterwards.
+5. A document is absent if a majority in every region has no record, and all other replicas have
    responded or had time to. Nothing is written for an absent or expired document.
-6. The second phase is also an ordinary delete, which brings the tombstone to the other owners,
-   keeps hints and fills the outbox. The winner does not depend on its result.
-7. A take ends within TAKE_MAX_S. Probation and layout changes rely on that.
+6. The second phase is also an ordinary delete, which sends the tombstone to the other replicas,
+   stores hints and fills the outbox. The winner does not depend on its result.
+7. A take finishes within TAKE_MAX_S. Probation and layout changes rely on that.
 """
 
 import asyncio
@@ -45,7 +46,7 @@ from kvnode.store import EncodedRecords, Result, Taken, WriteOptions
 from kvnode.topology.ids import NodeId, partition_of
 from kvnode.tracing import CURRENT
 
-#: The pause of a take that finds the document reserved doubles between these limits.
+#: The limits of the exponential backoff of a take that finds the document reserved.
 _PAUSE_MIN_S: Final = 0.002
 _PAUSE_MAX_S: Final = 0.1
 
@@ -64,7 +65,7 @@ class WriteHere(Protocol):
 
 
 class Electorate(NamedTuple):
-    """The owners that vote in one region, and how many of them a take needs (rule 1)."""
+    """The replicas that vote in one region, and how many votes a take needs (rule 1)."""
 
     region: str
     epoch: int
@@ -94,7 +95,7 @@ async def take(
     record: Record,
     deadline_s: float,
 ) -> Taken:
-    """Take a document, as ``kvnode.store.DocumentStore`` describes."""
+    """Return a document and erase it, as ``kvnode.store.DocumentStore.take`` specifies."""
     now_s = context.clock.monotonic_s
     deadline_s = min(deadline_s, now_s() + TAKE_MAX_S)
     reserve_until_s, pause_s = attempt_deadline_s(now_s(), deadline_s), _PAUSE_MIN_S
@@ -111,7 +112,7 @@ async def take(
 
 
 class _Attempt:
-    """One attempt to take a document, under a token of its own."""
+    """One attempt to take a document, identified to the replicas by a random token."""
 
     def __init__(
         self,
@@ -129,22 +130,22 @@ class _Attempt:
         self._span = CURRENT.get()
         self._started_s = context.clock.elapsed_s()
         self._electorates = electorates_of(context, document_id)
-        #: The owners that were sent RESERVE and may hold a reservation.
+        #: The replicas that were sent RESERVE and may hold a reservation.
         self._holders: list[NodeId] = []
-        #: The owners whose response to the current phase is missing.
+        #: The replicas that have not responded in the current phase.
         self._pending: list[NodeId] = []
         self._granted: list[NodeId] = []
         self._votes: list[NodeId] = []
-        #: Whether an owner has told this attempt to wait.
+        #: Whether a replica has reported that the document is reserved for another take.
         self._is_busy = False
         self._is_consuming = False
-        #: What the owners have, merged, and the header of the first record among that.
+        #: The merge of the replicas' records, and the header of the first record received.
         self._found: Record | None = None
         self._header: bytes | None = None
         self._changed: asyncio.Future[None] | None = None
 
     async def run(self, record: Record, reserve_until_s: float) -> Taken | None:
-        """Return the result; None if the document is reserved for another take."""
+        """Return the result of the take, or None if the document is reserved for another take."""
         try:
             await self._reserve(reserve_until_s)
             found = self._found
@@ -168,18 +169,24 @@ class _Attempt:
     # The first phase ----------------------------------------------------------------------------
 
     async def _reserve(self, until_s: float) -> None:
-        patience_s = partial(self._context.straggler_deadline_s, until_s)
-        owners = iter([(node, one.epoch) for one in self._electorates for node in one.voters])
+        straggler_deadline_s = partial(self._context.straggler_deadline_s, until_s)
+        owners = iter(
+            [
+                (node, electorate.epoch)
+                for electorate in self._electorates
+                for node in electorate.voters
+            ]
+        )
         for node, epoch in owners:
             self._send_reserve(node, epoch)
-            await self._wait_until(partial(self._has_responded, node), patience_s())
+            await self._wait_until(partial(self._has_responded, node), straggler_deadline_s())
             if self._is_busy or self._is_deleted():
                 return
             if self._granted:
                 break
         for node, epoch in owners:
             self._send_reserve(node, epoch)
-        await self._wait_until(self._is_decided, patience_s())
+        await self._wait_until(self._is_decided, straggler_deadline_s())
         await self._wait_until(
             lambda: self._is_decided() or self._is_majority(self._granted), until_s
         )
@@ -226,7 +233,7 @@ class _Attempt:
         self._wake()
 
     def _merge_found(self, encoded: bytes) -> bool:
-        """Merge an owner's record into what was found. Returns whether it could be decoded."""
+        """Merge a replica's record into the result. Return whether it could be decoded."""
         try:
             record = decode(self._document_id, encoded)
         except (CorruptRecord, UnsupportedFormat):
@@ -246,7 +253,7 @@ class _Attempt:
                 self._request(node, Op.RELEASE, [], lambda _: None)
 
     async def _replicate_tombstone(self, tombstone: Record) -> None:
-        """Write a tombstone that was found to a majority, if one responds soon (rule 4)."""
+        """Write an existing tombstone to a majority, without waiting long for it (rule 4)."""
         until_s = self._context.straggler_deadline_s(self._deadline_s)
         records = [(self._document_id, tombstone)]
         await self._write(records, self._majority(), until_s, shipped=True)
@@ -279,7 +286,7 @@ class _Attempt:
         return self._result(records[0][1], self._votes, found.create)
 
     def _left_s(self) -> float:
-        """Return the time left, which also runs out while this machine is suspended (rule 7)."""
+        """Return the remaining time, which also elapses during a system suspend (rule 7)."""
         clock = self._context.clock
         suspended_s = self._started_s + TAKE_MAX_S - clock.elapsed_s()
         return min(self._deadline_s - clock.monotonic_s(), suspended_s)
@@ -316,14 +323,16 @@ class _Attempt:
         request_in_span(self._span, peers, node, op, self._deadline_s, fields, 160, on_outcome)
 
     def _is_majority(self, nodes: Sequence[NodeId]) -> bool:
-        return all(one.count(nodes) >= one.required for one in self._electorates)
+        return all(
+            electorate.count(nodes) >= electorate.required for electorate in self._electorates
+        )
 
     def _wake(self) -> None:
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)
 
     async def _wait_until(self, is_met: Callable[[], bool], until_s: float) -> None:
-        """Wait until a condition holds, but no longer than a time."""
+        """Wait until a condition holds, or until the monotonic time ``until_s``."""
         loop, now_s = self._context.loop, self._context.clock.monotonic_s
         while not is_met() and (left_s := until_s - now_s()) > 0:
             self._changed = loop.create_future()
@@ -336,14 +345,14 @@ class _Attempt:
     def _result(
         self, record: Record | None, counted: Sequence[NodeId], won: Create | None = None
     ) -> Taken:
-        required = sum(one.required for one in self._electorates)
-        copies = sum(len(one.voters) for one in self._electorates)
+        required = sum(electorate.required for electorate in self._electorates)
+        copies = sum(len(electorate.voters) for electorate in self._electorates)
         return Taken(won, record, len(counted), required, copies)
 
     def _error(self, kind: type[Unavailable], counted: Sequence[NodeId], why: str) -> Unavailable:
         counts = ", ".join(
-            f"{one.count(counted)} of {one.required} in region {one.region}"
-            for one in self._electorates
+            f"{electorate.count(counted)} of {electorate.required} in region {electorate.region}"
+            for electorate in self._electorates
         )
-        required = sum(one.required for one in self._electorates)
+        required = sum(electorate.required for electorate in self._electorates)
         return kind(f"{why}: {counts}", acked=len(counted), required=required)

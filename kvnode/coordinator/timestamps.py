@@ -1,12 +1,13 @@
-"""Vets a client's request while this node's clock is suspect (``kvnode.clocks.guard``).
+"""Restricts clients' requests while this node's clock is suspect (``kvnode.clocks.guard``).
 
 Rules
 -----
-1. A node whose clock is wrong coordinates no writes, and serves only reads that need no clock.
-2. After all clocks have jumped back, nobody knows which time is right, and a write must survive
-   both outcomes. A tombstone is dated by the later time. A document with a TTL is rejected, because
-   it would expire early if the clocks return. So is a document that seems older than a purge,
-   because its replicas would quarantine it.
+1. A node whose clock is wrong coordinates no writes, and serves only reads whose result does not
+   depend on the time.
+2. After all clocks have jumped back, it is unknown whether the old or the new time is right, so a
+   write must be safe in both cases. A tombstone is dated by the later time. A document with a TTL
+   is rejected, because it would expire early if the clocks jump forward again. A document that
+   appears older than a purge is also rejected, because its replicas would quarantine it.
 """
 
 from kvnode.clocks.guard import ClockGuard
@@ -17,12 +18,13 @@ from kvnode.store import EncodedRecords, Fetched, ReadOptions
 
 
 def wrong_clock(guard: ClockGuard) -> ClockWrong:
+    """Return the error for a request that this node can't serve with a wrong clock."""
     why = guard.trouble or "its clock was wrong a moment ago"
     return ClockWrong(f"this server is out of service because {why}: use another one")
 
 
 def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: ClockGuard) -> Fetched:
-    """Return the result of a read in one region if it holds at any time. Raises ClockWrong."""
+    """Return a read's result if it is valid whatever the time is, or raise ClockWrong."""
     record, seen = fetched.record, options.seen
     if record is None or options.each_region or not (seen is None or seen.is_in(record)):
         raise wrong_clock(guard)
@@ -34,20 +36,23 @@ def require_clock_independent(fetched: Fetched, options: ReadOptions, guard: Clo
 def with_safe_timestamps(
     records: EncodedRecords, guard: ClockGuard, late_before_ms: int
 ) -> EncodedRecords:
-    """Return the records to write in place of a client's. Raises Unavailable.
+    """Return a write's records, with tombstones dated by the later time (rule 2).
 
     Args:
-        late_before_ms: Replicas may quarantine a new document that is not newer than this.
+        late_before_ms: Replicas may quarantine a new document created at or before this time.
+
+    Raises:
+        Unavailable: The clock is wrong, or a document could be lost.
     """
     if guard.is_wrong:
         raise wrong_clock(guard)
     now_ms, flat = guard.latest_ms(), list(records.flat)
-    for at, document_id in enumerate(records.ids):
-        lifetime = lifetime_of(flat[2 * at + 1])
+    for index, document_id in enumerate(records.ids):
+        lifetime = lifetime_of(flat[2 * index + 1])
         if lifetime.family is DELETED:
             retention_ms = lifetime.ends_at_ms - lifetime.deleted_at_ms
-            tombstone = Tombstone(now_ms, now_ms + retention_ms, is_erased(flat[2 * at + 1]))
-            flat[2 * at + 1] = encode(document_id, Record(tombstone=tombstone))
+            tombstone = Tombstone(now_ms, now_ms + retention_ms, is_erased(flat[2 * index + 1]))
+            flat[2 * index + 1] = encode(document_id, Record(tombstone=tombstone))
         elif lifetime.family is EXPIRING or lifetime.created_at_ms <= late_before_ms:
             raise Unavailable(
                 f"the clocks have jumped back by {-guard.jump_ms // 1000:,} s, so this document "

@@ -1,22 +1,28 @@
-"""Work that a node does beside its clients' requests, and that yields to them.
+"""Background services, which run beside client requests and yield to them.
 
-A service does one bounded unit of work at a time. All services of a node share one budget.
+A service does one limited unit of work at a time. All services of a node share one budget.
 
-    context.py      what a service is, and what all of them share
-    background.py   builds all services but those that requests depend on (``kvnode.node``)
-    runner.py       runs services, and stops them between two units of work
-    budget.py       how much of the event loop background work may take
-    jobs.py         long work that an operator asked for and can follow
-    access.py       tells other nodes what operators have said
-    drain.py        takes a node out of service while it keeps running
+    service.py      the interface of a service
+    context.py      the dependencies that services share, and their base class
+    runner.py       schedules services, and stops them between units of work
+    budget.py       limits the bandwidth and event loop time of background work
+    background.py   builds the services that requests don't depend on; ``kvnode.node`` builds the
+                    others
+    backoff.py      exponential backoff for a failing peer
+    delivery.py     sends records to other replicas, and interprets their responses
+    integrity.py    classifies a record as valid, corrupt or written by a later release
+    jobs.py         progress and cancellation of long operations that an operator started
+    access.py       replicates token revocations, quotas and node addresses
+    drain.py        takes a running node out of service
+    indexing.py     maintains the in-memory index of stored ids
 
-    membership/     who is up, and whose disk can be trusted
-    repair/         bring replicas back together
-    removal/        take ended records off the disks
-    regions/        writes to other regions
-    layout/         change who owns what
-    backup/         take and restore backups
+    membership/     failure detection, leases, clock checks and format upgrades
+    repair/         hinted handoff, anti-entropy repair and scrubbing
+    removal/        expiry, tombstone purges and erasure
+    regions/        cross-region replication
+    layout/         rebalancing
+    backup/         backup and restore
 
-The rule: these folders don't import each other. Each may use the modules above; ``layout``,
-``regions`` and ``backup`` may use ``repair`` as well.
+Import rule: the folders don't import each other, except that ``layout``, ``regions`` and ``backup``
+may import ``repair``. All of them may import the modules listed above, except ``background.py``.
 """

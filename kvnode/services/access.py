@@ -1,14 +1,18 @@
-"""``AccessSync`` brings what operators say to all nodes (``kvnode.replica.access``).
+"""``AccessSync`` replicates token revocations, quotas and node addresses to all nodes.
+
+Each node stores these entries in its access registry (``kvnode.replica.access``).
 
 Rules
 -----
-1. A node tells its whole book on each new connection, also to peers with which it may not talk
-   otherwise, and a change to all at once. Who hears something new tells it on, so two nodes need no
-   connection to each other.
-2. A node that starts may have missed a revocation. It waits until a peer has told its book that has
-   *caught up* itself, or until all have, for several may have just started.
-3. Only encrypted links carry them, for without encryption nobody needs a token.
-4. A host that was replaced, and comes back, is told so by each node that it reaches
+1. A node sends its entire registry on each new connection, even to nodes of other regions and to
+   peers that it otherwise must not communicate with. It broadcasts each change immediately. A
+   receiver forwards the entries that were new to it, so two nodes need no direct connection.
+2. A starting node may have missed a revocation. It waits until it has received the registry of a
+   peer that is itself *synced*, or else the registries of all peers, because several nodes may have
+   started at the same time.
+3. Entries are sent only over TLS, because a cluster without TLS uses no tokens.
+4. If a replaced host comes back, each node that it reaches sends it the entry with its successor's
+   address. The host stores that entry like any other, so it still knows after a restart
    (``kvnode.services.membership.dismissal``).
 """
 
@@ -28,76 +32,84 @@ from kvnode.topology.ids import NodeId
 from kvnode.views.nodes import Address, Quota
 from kvnode.views.rejections import REPLACED
 
-#: For how long a host that was replaced is said to come back. While a service manager starts it
-#: again and again, it is refused more often than that.
+#: How long a replaced host is reported after its last connection attempt. A service manager that
+#: keeps restarting the host causes attempts more often than this.
 _RETURNING_HOST_TTL_S: Final = 60.0
-#: What msgpack adds to an entry, at most.
+#: The maximum msgpack overhead of one entry.
 _OVERHEAD_BYTES: Final = 8
 
 
 class AccessSync(Component):
-    def __init__(self, context: ServiceContext, book: AccessRegistry) -> None:
+    """Applies operators' changes to the access registry, and exchanges entries with peers."""
+
+    def __init__(self, context: ServiceContext, registry: AccessRegistry) -> None:
         super().__init__(context)
-        self._book = book
+        self._registry = registry
         self._skew_s = ceil(context.settings.lifecycle.clock_skew_max_s)
-        #: The peers that have told their whole book since this node started.
+        #: The peers that have sent their entire registry since this node started.
         self._synced_peers: set[NodeId] = set()
         self._synced = asyncio.Event()
-        #: By node, the host on which it ran before, and when that was last refused.
+        #: For each replaced node, its former host and the time when that host was last rejected.
         self._returning_hosts: dict[NodeId, tuple[str, float]] = {}
         context.transport.outdated = self.reject_replaced_host
-        book.changed.append(context.transport.reject_replaced_hosts)
+        registry.changed.append(context.transport.reject_replaced_hosts)
 
     @property
     def now_s(self) -> int:
         return self._clock.wall_ms() // 1000
 
     def revoke(self, name: str) -> None:
-        self._broadcast(self._book.revoke(name, self.now_s, self._skew_s))
+        self._broadcast(self._registry.revoke(name, self.now_s, self._skew_s))
 
     def note_issued(self, grant: Grant) -> None:
-        self._broadcast(self._book.note_issued(grant, self.now_s))
+        self._broadcast(self._registry.note_issued(grant, self.now_s))
 
     def set_quota(self, tenant: str, quota: Quota) -> None:
-        self._broadcast(self._book.set_quota(tenant, quota, self.now_s))
+        self._broadcast(self._registry.set_quota(tenant, quota, self.now_s))
 
     def set_address(self, node: str, address: Address) -> None:
-        self._broadcast(self._book.set_address(node, address, self.now_s))
+        self._broadcast(self._registry.set_address(node, address, self.now_s))
 
     def import_entries(self, entries: Sequence[Entry]) -> int:
-        """Learn what a backup says. Returns how much was new. Raises ValueError, TypeError."""
-        if len(entries) > PAGE:
-            raise ValueError(f"{len(entries)} entries are too many: {PAGE} are the most")
-        news = self._book.take(entries, self.now_s)
-        if news:
-            self._broadcast(news)
-        return len(news)
+        """Merge entries from a backup, and return how many were new.
 
-    async def wait_until_synced(self, within_s: float) -> None:
-        """Wait, for a while at most, until this node knows what the others did (rule 2)."""
+        Raises ValueError or TypeError if the entries are invalid.
+        """
+        if len(entries) > PAGE:
+            raise ValueError(f"too many entries: {len(entries)}; send at most {PAGE} per request")
+        new_entries = self._registry.take(entries, self.now_s)
+        if new_entries:
+            self._broadcast(new_entries)
+        return len(new_entries)
+
+    async def wait_until_synced(self, timeout_s: float) -> None:
+        """Wait until this node has its peers' entries, or until the timeout (rule 2)."""
         self._update_synced()
         try:
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 await self._synced.wait()
         except TimeoutError:
             self._synced.set()
 
     def peer_linked(self, peer: NodeId) -> None:
-        """Tell the whole book to a new link (rule 1). A message without entries ends it."""
+        """Send the entire registry on a new connection (rule 1). An empty message marks its end."""
         page: Sequence[Entry] = []
-        while page := self._book.page(page[-1][0] if page else b""):
+        while page := self._registry.page(page[-1][0] if page else b""):
             self._broadcast(page, only=peer)
         self._broadcast([], only=peer)
 
     def reject_replaced_host(self, peer: NodeId, connection: Connection) -> str:
-        """Why a connection is by the former host of a peer, which is told (rule 4); or nothing."""
+        """Return why a connection from a peer's former host is rejected, or "" to accept it.
+
+        A rejected host is also sent its successor's address (rule 4).
+        """
         if (place := place_of(connection.certificate)) is None:
             return ""
-        if (successor := self._book.successor(peer, place)) is None:
+        if (successor := self._registry.successor(peer, place)) is None:
             return ""
         self._returning_hosts[peer] = place.hosts[0], self._clock.monotonic_s()
         if self._transport.is_secure:
-            entries = self._book.entry_of(peer)
+            entries = self._registry.entry_of(peer)
             fields = [entries, self._synced.is_set()]
             connection.request(
                 Op.ACCESS, self._deadline_s(), fields, _size_bytes(entries), lambda _: None
@@ -106,7 +118,7 @@ class AccessSync(Component):
 
     @property
     def returning_hosts(self) -> dict[str, str]:
-        """Where hosts are that were replaced and try to come back, by the id of their node."""
+        """The replaced hosts that have recently tried to reconnect, by node id."""
         since_s = self._clock.monotonic_s() - _RETURNING_HOST_TTL_S
         return {
             node: host for node, (host, at_s) in self._returning_hosts.items() if at_s >= since_s
@@ -118,30 +130,30 @@ class AccessSync(Component):
     def _handle_access(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        peer, entries, has_caught_up = fields
+        peer, entries, peer_is_synced = fields
         if peer.startswith(CLIENT_PREFIX):
-            raise ValueError("a document service only asks")
-        news = self._book.take(entries, self.now_s)
+            raise ValueError("a document service may read access entries, but not send them")
+        new_entries = self._registry.take(entries, self.now_s)
         connection.reply(request_id, [], 0)
-        if news:
-            self._broadcast(news)
+        if new_entries:
+            self._broadcast(new_entries)
         if not entries:
             self._synced_peers.add(NodeId(peer))
-            self._update_synced(has_caught_up)
+            self._update_synced(peer_is_synced)
 
-    def _update_synced(self, has_caught_up: bool = False) -> None:
-        if has_caught_up or self._synced_peers.issuperset(
-            one for one in self._rings.nodes if one != self._node
+    def _update_synced(self, peer_is_synced: bool = False) -> None:
+        if peer_is_synced or self._synced_peers.issuperset(
+            node for node in self._rings.nodes if node != self._node
         ):
             self._synced.set()
 
     def _handle_access_page(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Answer a document service, which asks for the part of the book behind a key."""
+        """Send a document service the next page of the registry, unless its copy is up to date."""
         digest, after = fields
-        self._book.forget(self.now_s)
-        page = self._book.page(after) if digest != self._book.digest else []
+        self._registry.forget(self.now_s)
+        page = self._registry.page(after) if digest != self._registry.digest else []
         connection.reply(request_id, [page], _size_bytes(page))
 
     def _broadcast(self, entries: Sequence[Entry], only: NodeId | None = None) -> None:

@@ -1,7 +1,6 @@
-"""``BackgroundServices``: all that a node does beside requests.
+"""Builds the background services that client requests don't depend on.
 
-Gossip, check-in, layouts, the guard of free disk space and placement are not built here, because
-requests depend on them (``kvnode.node``).
+``kvnode.node`` builds the others: gossip, check-in, layouts, the disk space check and placement.
 """
 
 import asyncio
@@ -46,15 +45,17 @@ from kvnode.services.service import Service
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import ClusterSettings
 
-#: How long a node that was dismissed delivers hints, and waits for connections before that.
+#: How long a dismissed node delivers hints, and how long it first waits for connections.
 DISMISSED_FLUSH_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 2.0
-#: Damage is rare, and reads notice it too. At the full rate, reading all records takes a tenth of a
-#: node's time.
+#: The scrub runs at the repair rate divided by this. Corruption is rare, and reads detect it too.
+#: At the full rate, the scrub would take a tenth of a node's time.
 _SCRUB_RATE_DIVISOR: Final = 8
 
 
 class BackgroundServices(Component):
+    """Creates and holds a node's repair, removal, cross-region, backup and drain services."""
+
     def __init__(
         self,
         context: ServiceContext,
@@ -69,18 +70,18 @@ class BackgroundServices(Component):
     ) -> None:
         super().__init__(context)
         self.budget = context.budget
-        # Ended documents leave the disks.
+        # Removal of expired records and old tombstones.
         self.sweep = Sweep(context)
         self.compaction = Compaction(context, self.sweep)
         self.purge = Purge(context, knows_region_states=region_links.knows_region_states)
         self.verification = RemovalVerifier(context, self.sweep)
         self.stale_copies = StaleCopyResolver(context)
-        # Their content leaves every file.
+        # Erasure of dropped content from all files.
         self.window = RecoveryWindow(context)
         self.copy_review = CopyReview(context)
         self.erasure = Erasure(context)
         self.erase_requests = EraseRequests(context, self.erasure)
-        # This node's copies stay whole, and equal to the other owners'.
+        # Repair and rebalancing.
         self.handoff = Handoff(context)
         self.ledger = ledger
         self.transfer = Transfer(
@@ -88,7 +89,7 @@ class BackgroundServices(Component):
         )
         self.antientropy = AntiEntropy(context, self.ledger, lambda: self.transfer.peers)
         self.scrub = Scrub(context)
-        # Writes reach the other regions.
+        # Cross-region replication.
         self.shipping = {
             region: Shipping(context, region) for region in self._rings.other_regions(self._node)
         }
@@ -100,59 +101,68 @@ class BackgroundServices(Component):
             confirmed_by=checkin.confirmed_by,
             observe_clock=clocks.observe,
         )
-        # Operators take backups, restore them, and stop nodes.
+        # Operations that an operator starts.
         self.backup_reader = BackupReader(context)
         self.restorer = Restorer(context)
         self.drain = Drain(context)
 
     @property
     def erasure_overdue_s(self) -> float:
-        """By how much the oldest content that may still be in a file has missed its deadline."""
-        parts = self.sweep, self.window, self.copy_review
-        unchecked_s = (self._clock.wall_ms() - min(part.done_until_ms for part in parts)) / 1000
+        """How far past the erasure deadline the oldest content still awaiting erasure is."""
+        scanners = self.sweep, self.window, self.copy_review
+        unchecked_s = (
+            self._clock.wall_ms() - min(scanner.done_until_ms for scanner in scanners)
+        ) / 1000
         age_s = max(unchecked_s, self.erasure.pending_s)
         return max(0.0, age_s - self._settings.lifecycle.erasure_deadline_s)
 
-    async def flush_hints(self, within_s: float, dismissed_by: Sequence[NodeId]) -> None:
-        """Deliver hints, because this node is about to stop.
+    async def flush_hints(self, timeout_s: float, dismissed_by: Sequence[NodeId]) -> None:
+        """Deliver as many hints as possible before this node stops.
 
-        If others refuse it under its own name, it calls itself a document service, and takes more
-        time, for it will not come back.
+        The peers in ``dismissed_by`` reject a dismissed node's name, so such a node connects to
+        them as a document service. It also takes more time, because it will never restart.
         """
         if not dismissed_by or not self._replica.hints.targets():
-            await self.handoff.flush(within_s)
+            await self.handoff.flush(timeout_s)
             return
-        are_there = asyncio.Event()
+        all_connected = asyncio.Event()
 
-        def look(*_: object) -> None:
+        def on_peer_change(*_: object) -> None:
             if all(map(transport.connected, dismissed_by)):
-                are_there.set()
+                all_connected.set()
 
-        transport = self._transport.as_client(look)
+        transport = self._transport.as_client(on_peer_change)
         transport.dial_all()
         with suppress(TimeoutError):
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-                await are_there.wait()
+                await all_connected.wait()
         merges = Merges(asyncio.get_running_loop(), transport)
         as_client = msgspec.structs.replace(self._context, merges=merges, is_up=transport.connected)
         await Handoff(as_client).flush(DISMISSED_FLUSH_S)
         await transport.close()
 
     def layout_changed(self) -> None:
-        for part in (self.handoff, self.transfer, self.antientropy, self.ledger):
-            part.layout_changed()
+        """Update the services whose state depends on which nodes own which partitions."""
+        for service in (self.handoff, self.transfer, self.antientropy, self.ledger):
+            service.layout_changed()
 
     def services(self) -> list[Service]:
-        near: list[Service] = [self.handoff, self.antientropy, self.transfer, self.scrub]
-        near += [self.sweep, self.compaction, self.purge, self.verification, self.stale_copies]
-        near += [Indexing(self._context), self.drain]
-        near += [ProbationReview(self._context, self.ledger)]
-        far: list[Service] = [*self.shipping.values(), self.region_repair, self.watermark_tree]
+        """Return the services to run, in start order. Simulation seeds depend on this order."""
+        local: list[Service] = [self.handoff, self.antientropy, self.transfer, self.scrub]
+        local += [self.sweep, self.compaction, self.purge, self.verification, self.stale_copies]
+        local += [Indexing(self._context), self.drain]
+        local += [ProbationReview(self._context, self.ledger)]
+        cross_region: list[Service] = [
+            *self.shipping.values(),
+            self.region_repair,
+            self.watermark_tree,
+        ]
         erasing: list[Service] = [self.window, self.copy_review, self.erasure, self.erase_requests]
-        return [*near, *(far if self.shipping else ()), *erasing]
+        return [*local, *(cross_region if self.shipping else ()), *erasing]
 
 
 def create_budget(settings: ClusterSettings) -> Budget:
+    """Return a budget with the configured byte rate of each rate-limited service."""
     repair_bytes_per_s = settings.antientropy.rate_bytes_per_s
     return Budget(
         {

@@ -9,11 +9,11 @@ _BACKOFF_MIN_S: Final = 0.5
 
 
 class Backoff(msgspec.Struct):
-    """Leaves a peer alone that has failed: each time for twice as long, until it succeeds."""
+    """The delay before a failed peer is retried. It doubles with each consecutive failure."""
 
     max_s: float = 60.0
     wait_s: float = 0.0
-    #: As a reading of ``Clock.monotonic_s``.
+    #: The time of the next retry, on ``Clock.monotonic_s``.
     until_s: float = -inf
 
     def fail(self, now_s: float) -> None:

@@ -1,19 +1,24 @@
-"""``Budget``: limits how many bytes and how much of the event loop's time background work may take.
+"""``Budget`` limits the bandwidth and the event loop time that background work may use.
 
 Rules
 -----
-1. Each kind of work has a rate in bytes, kept by a token bucket. It may send one item more than is
-   left, so that one larger than the burst gets through, and then waits until that is made up for.
-2. All kinds together may hold the event loop for a share of the time, in equal parts. After a unit
-   of work its service rests in proportion to the time which that took, and to the number of
-   services that have work to do.
-3. Background work yields to clients. They feel the delay with which services wake up, for every
-   request waits in the same queue. While it is above the target, rates and share shrink; while it
-   is below, they grow again.
-4. They never shrink below a floor, because a quiet hour may never come.
+1. Each kind of work has a byte rate, enforced by a token bucket: in any period it gets at most rate
+   x time + one burst. A service may overdraw its bucket by one item, so that an item larger than
+   the burst still gets through. It then waits until the bucket has refilled.
+2. All services together may occupy the event loop for a fixed share of the time, which is split
+   equally among the busy ones. After a unit of work, a service pauses in proportion to the unit's
+   duration and to the number of busy services.
+3. Background work yields to clients. Requests wait in the same event loop queue as services, so the
+   delay with which a service wakes up is the delay that clients see, and no request needs to be
+   measured. While that delay is above the target, the rates and the time share shrink. While it is
+   below, they grow again.
+4. The rates and the time share have a lower limit. Otherwise a node that is always busy would never
+   do its background work.
+
+This module reads no clock: callers pass readings of ``Clock.monotonic_s``.
 
 Source: Shalunov et al., "Low Extra Delay Background Transport (LEDBAT)", RFC 6817, 2012. Rule 3 is
-its controller, for the queue of an event loop instead of that of a link.
+its controller, applied to an event loop's queue instead of a network link's.
 """
 
 from collections.abc import Mapping
@@ -21,42 +26,46 @@ from typing import Final
 
 import msgspec
 
-#: What a kind of work may spend at once after a rest, in seconds of its rate.
+#: The size of each token bucket, in seconds of its rate.
 BURST_S: Final = 0.25
-#: The share of the event loop's time for background work while no client waits.
+#: The share of event loop time that background work gets when clients see no delay.
 TIME_SHARE: Final = 0.25
-#: The part of rates and share that is left however late the event loop is.
+#: The fraction of the rates and the time share that remains however overloaded the event loop is.
 PACE_MIN: Final = 0.1
-#: The delay of a few requests. A healthy node stays below it under load.
+#: The target wake-up delay, which is the time of a few requests. A healthy node stays below it
+#: under load.
 LATENESS_TARGET_S: Final = 0.005
-#: How much the pace grows after a wake-up that was not late at all.
+#: How much the pace grows after a wake-up with no delay.
 _GAIN: Final = 0.1
-#: How much one wake-up counts in the mean lag of the event loop.
+#: The weight of each wake-up in the moving average of the event loop lag.
 _LAG_GAIN: Final = 0.1
-#: When a unit of work seems to take longer, the process stood still.
+#: The longest duration charged for a unit of work. A longer one means that the process stalled.
 _UNIT_MAX_S: Final = 0.05
 
 
 class _TokenBucket(msgspec.Struct):
+    """The bytes that one service may still use, as of the time ``filled_s``."""
+
     left_bytes: float
     filled_s: float
 
 
 class Budget:
-    """What the services of one node share. The rates are by the name of a service."""
+    """The byte rates, by service name, and the time share that a node's services divide up."""
 
     def __init__(self, rates_bytes_per_s: Mapping[str, int]) -> None:
         self._rates_bytes_per_s = dict(rates_bytes_per_s)
         self._buckets: dict[str, _TokenBucket] = {}
-        #: Kinds of work whose last unit said that there is more to do.
+        #: The services whose last unit of work reported that there is more to do.
         self._active: dict[str, None] = {}
-        #: Which part of rates and share is granted now, from PACE_MIN to 1.
+        #: The fraction of the rates and the time share that is currently granted, from PACE_MIN to
+        #: 1.
         self.pace = 1.0
-        #: How late the event loop wakes services: a mean in which the last ten wake-ups count most.
+        #: The event loop's wake-up delay, as a moving average over about ten wake-ups.
         self.lag_s = 0.0
 
     def allowed_bytes(self, kind: str, now_s: float) -> int:
-        """How much a kind of work may send or read now; 0 when it must wait."""
+        """Return how many bytes a service may send or read now, or 0 if it must wait."""
         rate_bytes_per_s = self._rates_bytes_per_s[kind]
         burst_bytes = rate_bytes_per_s * BURST_S
         bucket = self._buckets.get(kind)
@@ -71,7 +80,10 @@ class Budget:
         self._buckets[kind].left_bytes -= size_bytes
 
     def rest_s(self, kind: str, held_s: float, *, more: bool) -> float:
-        """How long a service must rest after it held the event loop for a while; see rule 2."""
+        """Return how long a service must pause after occupying the event loop for ``held_s``.
+
+        ``more`` is whether the service has further work; see rule 2.
+        """
         if not more:
             self._active.pop(kind, None)
             return 0.0
@@ -80,8 +92,8 @@ class Budget:
         return min(held_s, _UNIT_MAX_S) * (1 / share - 1)
 
     def observe(self, late_s: float) -> None:
-        """Adapt the pace, given how late the event loop has just woken a service; see rule 3."""
+        """Adjust the pace to the delay with which a service has just woken up (rule 3)."""
         self.lag_s += _LAG_GAIN * (late_s - self.lag_s)
         step = _GAIN * (LATENESS_TARGET_S - late_s) / LATENESS_TARGET_S
-        # A single stall takes no more than half of the pace, however long it was.
+        # A single stall at most halves the pace, however long it lasted.
         self.pace = min(1.0, max(self.pace + step, self.pace / 2, PACE_MIN))

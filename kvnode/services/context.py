@@ -1,8 +1,7 @@
-"""``ServiceContext``: what the services of a node share. ``kvnode.node`` makes it, once.
+"""The dependencies that all services of a node share, and the base class that holds them.
 
-``Service`` is what each of them does, and ``kvnode.services.runner`` when.
-
-Several of them also bring records to the owners of their documents, and ask these what they have.
+``kvnode.node`` creates one ``ServiceContext``. A service that depends on another service receives
+that dependency as a constructor argument.
 """
 
 import asyncio
@@ -36,7 +35,7 @@ ObserveClock = Callable[[NodeId, int, int], None]
 
 
 class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The parts of a node that services need."""
+    """The settings, state and I/O of a node that are available to all of its services."""
 
     settings: ClusterSettings
     own: NodeSettings
@@ -53,19 +52,19 @@ class ServiceContext(msgspec.Struct, frozen=True, kw_only=True):
     entropy: Entropy
     log: Log
     is_up: Callable[[NodeId], bool]
-    #: Whether a node has been silent for longer than tombstones are kept.
+    #: Returns whether a node has been unreachable for longer than the tombstone retention.
     is_absent: Callable[[NodeId], bool]
+    #: Enables or disables the coordination of writes on this node.
     allow_writes: Callable[[bool], None]
 
 
-#: How long others may take to answer what a node sends on its own: writes for hints, repairs and
-#: other regions, and news. A phase of a change of owners outlasts it
-#: (``kvnode.services.layout.phases``).
+#: The timeout of background requests, such as hint delivery, repair and cross-region shipping. Each
+#: phase of a layout change lasts longer than this (``kvnode.services.layout.phases``).
 BACKGROUND_TIMEOUT_S: Final = 5.0
 
 
 class Component:
-    """A part of a node that works beside its requests. It keeps what it shares with the others."""
+    """Base class of services and background RPC handlers, with shortcuts into the context."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
@@ -84,26 +83,27 @@ class Component:
         self._is_up = context.is_up
 
     def _other_replicas(self, document_id: bytes) -> list[NodeId]:
-        """Those in all regions that were not given up."""
+        """Return a document's other replicas in all regions that are not declared gone."""
         owners = self._rings.owners(partition_of(document_id, self._rings.partitions))
         region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
-        return [one for one in owners if one != self._node and not is_gone(region_of[one])]
+        return [owner for owner in owners if owner != self._node and not is_gone(region_of[owner])]
 
     def _fetch_from_replicas(self, document_id: bytes) -> "dict[NodeId, asyncio.Future[Outcome]]":
-        """Ask each other owner what it has of a document."""
+        """Send FETCH for a document to each other replica, and return the pending responses."""
         owners, fields = self._other_replicas(document_id), [document_id, None]
-        return {one: self._asker.send(one, Op.FETCH, fields) for one in owners}
+        return {owner: self._asker.send(owner, Op.FETCH, fields) for owner in owners}
 
     def _store_as_hint(self, document_id: DocumentId, encoded: bytes) -> bool:
-        """Keep a record as a hint for another owner. Returns whether the original may be removed.
+        """Store a record as a hint for another replica. Return whether the original can go.
 
-        That has to happen in the same batch.
+        The caller must remove the original in the same batch as the hint, with no ``await`` between
+        them. A corrupt record gets no hint, and can always be removed.
         """
         if is_corrupt(document_id, encoded):
             return True
         ring, hold = self._rings.by_region[self._region], self._replica.hints.hold
         owners = ring.voters(partition_of(document_id, ring.partitions))
-        # An owner is passed over if its hint for the document can't be read or merged.
+        # Skip a replica if its existing hint for the document can't be read or merged.
         for owner in sorted(owners, key=self._is_up, reverse=True):
             with suppress(UnsupportedFormat):
                 if owner != self._node and hold(
@@ -113,9 +113,11 @@ class Component:
         return False
 
     def _purge_epoch(self, document_id: bytes) -> tuple[int, int]:
-        """What an answer about a document rests on. If it has changed since, the answer is void.
+        """Return a token for detecting purges and changes of region state.
 
-        The answer may come from a region that was given up, or from before a purge.
+        The token changes when the document's partition is purged, or a region is declared gone or
+        back. If it changes while a request is in flight, discard the response: it may predate a
+        purge, or come from a region that has since been declared gone.
         """
         return self._replica.region_states.changes, self._replica.purged_up_to(document_id)
 

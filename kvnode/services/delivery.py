@@ -17,13 +17,19 @@ async def deliver(
     *,
     sender_purged: int | None = None,
 ) -> list[bytes | Lost | None]:
-    """Send each record to an owner of its document, and wait for all answers.
+    """Send each record to one replica of its document, and wait for all responses.
 
-    A record has arrived when the owner has it on disk, if only in quarantine. But what the sender
-    vouches for, because it is purged up to ``sender_purged``, must be merged.
+    A record counts as delivered once the replica has stored it durably, even if only in quarantine.
+    A record that the sender vouches for counts only if the replica merged it.
+
+    Args:
+        records: The receiving replica, document id and encoded record of each delivery.
+        sender_purged: The bucket up to which the sender has purged tombstones. Passing it vouches
+            that the records are not stale copies of purged documents.
 
     Returns:
-        For each record why it has not arrived, or what the owner holds now if that is another one.
+        One result for each record, in order: ``Lost`` if the delivery failed, the replica's merged
+        record if that differs from the one sent, and None otherwise.
     """
     sent = []
     for owner, document_id, encoded in records:
@@ -34,18 +40,21 @@ async def deliver(
     outcomes = [await sender.outcome for sender in sent]
     if sender_purged is not None:
         return outcomes
-    late = StaleCopy.code
-    return [None if isinstance(one, Lost) and one.code == late else one for one in outcomes]
+    stale = StaleCopy.code
+    return [
+        None if isinstance(outcome, Lost) and outcome.code == stale else outcome
+        for outcome in outcomes
+    ]
 
 
-def is_absent(answer: Outcome) -> bool:
-    """Whether an owner says, and can vouch, that it has nothing."""
-    return not isinstance(answer, Lost) and answer[0] == FetchResult.ABSENT
+def is_absent(response: Outcome) -> bool:
+    """Return whether a FETCH response confirms that the replica has no such record."""
+    return not isinstance(response, Lost) and response[0] == FetchResult.ABSENT
 
 
-def record_in(answer: Outcome) -> bytes | None:
-    """The record that an owner has; None if it has none, is not sure, or did not answer."""
-    if isinstance(answer, Lost) or answer[0] != FetchResult.FOUND:
+def record_in(response: Outcome) -> bytes | None:
+    """Return the record in a FETCH response, or None if it has none or the request failed."""
+    if isinstance(response, Lost) or response[0] != FetchResult.FOUND:
         return None
-    encoded: bytes | None = answer[1]
+    encoded: bytes | None = response[1]
     return encoded

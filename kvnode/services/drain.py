@@ -1,13 +1,16 @@
-"""Takes a node out of service while its process goes on running, because an operator will stop it.
+"""``Drain`` takes a running node out of service, so that an operator can stop it safely.
 
 Rules
 -----
-1. A node that drains reports that it is not ready, so that load balancers and clients leave it. It
-   still serves requests, but ends the connections of its clients. Peers use it like any other.
-2. It is drained when no client has sent a request for as long as load balancers need to notice, and
-   it keeps no writes for nodes or regions that are up. Those for others stay on its disk.
-3. It stays out of service until the operator takes that back or the process is started again.
-4. A process that was told to stop (``leave``) can't be put back into service.
+1. A draining node reports that it is not ready, so load balancers and clients move to other nodes.
+   It still serves the requests that it receives, but closes client connections. Peers keep using it
+   as a replica.
+2. The node is *drained* once two conditions hold. No client has sent a request for as long as load
+   balancers need to react, and the node has no queued writes for nodes or regions that are up.
+   Writes for those that are down can't be delivered, and stay on disk.
+3. The node stays out of service until the operator cancels the drain or the process restarts. The
+   drain state is not stored on disk.
+4. A process that is shutting down (``mark_stopping``) can't be returned to service.
 """
 
 from collections.abc import Callable
@@ -23,18 +26,22 @@ INTERVAL_S: Final = 0.25
 
 
 class Drain(Component):
+    """Tracks this node's drain state, and reports the progress of a drain as a job."""
+
     name = "draining"
     interval_s = INTERVAL_S
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        #: How many clients' requests were answered since the start, and how many are under way.
+        #: Returns the number of client requests completed since the start, and the number in
+        #: flight. The entry point sets this once its HTTP server exists.
         self.requests: Callable[[], tuple[int, int]] = lambda: (0, 0)
-        #: The addresses of clients that have sent requests within so many seconds all the same.
+        #: Returns the addresses of clients that still sent requests within the given number of
+        #: seconds.
         self.clients: Callable[[float], list[str]] = lambda _: []
         self._is_stopping = False
         self._job: Job | None = None
-        #: How many requests were answered when that was last looked at.
+        #: The number of completed requests at the last check.
         self._completed_requests: int | None = None
         self._last_request_s = 0.0
 
@@ -47,14 +54,14 @@ class Drain(Component):
         return DrainState.DRAINED if self._job.state is JobState.DONE else DrainState.DRAINING
 
     def mark_stopping(self) -> None:
-        """Report that the process is about to stop; see rule 4."""
+        """Record that the process is shutting down (rule 4)."""
         self._is_stopping = True
         self._log.info("node.draining")
 
     def begin(self) -> Job:
-        """Take the node out of service. Returns the job under way, if any. Raises Refused."""
+        """Start draining, and return the new or existing drain job. Raises Refused."""
         if self._is_stopping:
-            raise Refused("its process is about to stop")
+            raise Refused("cannot drain this node: it is already shutting down")
         if self._job is None:
             self._job = self._jobs.begin("drain", self._deliverable_writes(), self._resume_service)
             self._completed_requests = None
@@ -63,6 +70,7 @@ class Drain(Component):
         return self._job
 
     def end(self) -> None:
+        """Return the node to service, and cancel the drain job if it is still running."""
         if self._job is None:
             return
         if self._job.state is JobState.RUNNING:
@@ -81,21 +89,22 @@ class Drain(Component):
 
     def _update_progress(self, job: Job) -> None:
         now_s = self._clock.monotonic_s()
-        answered, under_way = self.requests()
-        if under_way or answered != self._completed_requests:
-            self._completed_requests, self._last_request_s = answered, now_s
-        kept, quiet_s = self._deliverable_writes(), now_s - self._last_request_s
-        # The number grows when clients go on writing.
-        job.total = max(job.total, kept)
-        job.done = job.total - kept
-        job.detail = {"writes": kept, "requests": under_way, "quiet_s": round(quiet_s, 3)}
+        completed, in_flight = self.requests()
+        if in_flight or completed != self._completed_requests:
+            self._completed_requests, self._last_request_s = completed, now_s
+        queued, quiet_s = self._deliverable_writes(), now_s - self._last_request_s
+        # The total grows if clients keep writing.
+        job.total = max(job.total, queued)
+        job.done = job.total - queued
+        job.detail = {"writes": queued, "requests": in_flight, "quiet_s": round(quiet_s, 3)}
         if clients := self.clients(self._settings.edge.drain_s):
             job.detail["clients"] = clients
-        if not kept and quiet_s >= self._settings.edge.drain_s:
+        if not queued and quiet_s >= self._settings.edge.drain_s:
             self._jobs.end(job)
             self._log.info("node.drained", job=job.id)
 
     def _deliverable_writes(self) -> int:
+        """Return the number of hints and outbox entries whose destination is up."""
         replica = self._replica
         hints = sum(held.count for target, held in replica.hints.targets() if self._is_up(target))
         regions = [

@@ -5,18 +5,19 @@ from typing import Final
 from kvnode.services.context import Component
 from kvnode.services.service import Work
 
-#: Records that one unit of work reads, which takes a few milliseconds.
+#: Records read by one unit of work, which takes a few milliseconds.
 _UNIT_RECORDS: Final = 500
-#: How far the horizon of ``kvnode.replica.presence`` is ahead, and how often it is moved.
+#: How far ahead the horizon of ``kvnode.replica.presence`` is set, and how often it is advanced.
 _HORIZON_MS: Final = 30_000
 _HORIZON_INTERVAL_S: Final = 10.0
 _UNRELIABLE_INTERVAL_S: Final = 1.0
 
 
 class Indexing(Component):
-    """Shows every stored id to ``kvnode.replica.presence``, and keeps its horizon up to date.
+    """Loads all stored ids into ``kvnode.replica.presence``, and advances its horizon.
 
-    Ids are scanned after a start, and again if ids from the future have raised its floor.
+    The ids are scanned after each start, and again if future-dated ids have raised the index's
+    floor.
     """
 
     name = "indexing"

@@ -7,7 +7,7 @@ from kvnode.errors import CorruptRecord, UnsupportedFormat
 
 
 def is_valid(document_id: bytes, encoded: bytes) -> bool:
-    """Whether a record is intact, and of a version that this release reads."""
+    """Return whether a record is intact and has a version that this release can read."""
     try:
         verify(document_id, encoded)
     except (CorruptRecord, UnsupportedFormat):
@@ -16,11 +16,12 @@ def is_valid(document_id: bytes, encoded: bytes) -> bool:
 
 
 def is_unsupported(document_id: bytes, encoded: bytes) -> bool:
-    """Whether a record is intact and of a later release. It must never be dropped or replaced."""
+    """Return whether a record is intact but from a later release. Never drop or replace one."""
     return not (is_valid(document_id, encoded) or is_corrupt(document_id, encoded))
 
 
 def is_corrupt(document_id: bytes, encoded: bytes) -> bool:
+    """Return whether a record fails verification for any reason other than its version."""
     try:
         with suppress(UnsupportedFormat):
             verify(document_id, encoded)

@@ -1,7 +1,7 @@
-"""``Jobs``: long work that an operator asked for, with its progress and a way to cancel it.
+"""``Jobs`` tracks long operations that an operator started, with progress and cancellation.
 
-A node keeps them in memory, and the last ones that have ended. A restart may forget them, because
-services also do this work without a job, or find that it is due.
+A node keeps its running and most recently finished jobs in memory only. Losing them in a restart is
+safe, because services also do the same work without a job, or detect that it is due.
 """
 
 from collections.abc import Callable
@@ -17,39 +17,44 @@ _RETAINED_MAX: Final = 32
 
 
 class JobState(Enum):
+    """The state of a job. The values appear in the admin API."""
+
     RUNNING = "running"
     DONE = "done"
     CANCELLED = "cancelled"
 
 
 class Job(msgspec.Struct):
-    """One job. ``done`` and ``total`` count units of its kind of work, such as partitions."""
+    """One long operation. ``done`` and ``total`` count its units, such as partitions."""
 
     id: str
     kind: str
     total: int
     started_s: float
-    #: Called when an operator cancels it; a text: why that can't be done.
+    #: The function that cancels the job, or an error message if the job can't be cancelled.
     cancel: Callable[[], None] | str
     done: int = 0
     ended_s: float | None = None
     state: JobState = JobState.RUNNING
-    #: What the job waits for and has done, under names that depend on its kind.
+    #: Additional progress fields, whose names depend on the kind of job.
     detail: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
 class Jobs:
+    """The running and recently finished jobs of one process."""
+
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        #: By id, the oldest first.
+        #: The jobs by id, oldest first.
         self.known: dict[str, Job] = {}
         self._started_count = 0
 
     def begin(self, kind: str, total: int, cancel: Callable[[], None] | str) -> Job:
+        """Register a new running job, and evict the oldest finished jobs beyond the limit."""
         self._started_count += 1
         job = Job(f"{kind}-{self._started_count}", kind, total, self._clock.monotonic_s(), cancel)
         self.known[job.id] = job
-        ended = [one.id for one in self.known.values() if one.state is not JobState.RUNNING]
+        ended = [other.id for other in self.known.values() if other.state is not JobState.RUNNING]
         for old in ended[: max(0, len(self.known) - _RETAINED_MAX)]:
             del self.known[old]
         return job
@@ -59,7 +64,7 @@ class Jobs:
         job.ended_s = self._clock.monotonic_s()
 
     def cancel(self, job: Job) -> None:
-        """Cancel a job, if it runs. Raises Refused."""
+        """Cancel a job if it is running. Raises Refused if it can't be cancelled."""
         if job.state is JobState.RUNNING:
             if isinstance(job.cancel, str):
                 raise Refused(job.cancel)
@@ -67,7 +72,7 @@ class Jobs:
             self.end(job, JobState.CANCELLED)
 
     def view(self, job: Job) -> dict[str, Any]:
-        """A job as operators see it. ``eta_s`` is None while nothing is done yet."""
+        """Return a job as the admin API shows it. ``eta_s`` is None until there is progress."""
         now_s = self._clock.monotonic_s() if job.ended_s is None else job.ended_s
         elapsed_s = now_s - job.started_s
         eta_s = elapsed_s * (job.total - job.done) / job.done if job.done else None

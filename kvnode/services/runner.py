@@ -1,12 +1,11 @@
 """Runs background services within the node's budget, and stops them cleanly.
 
-A service does one bounded unit of work per call, and returns what it found (``Work``), or a future
-if it need not be called before that is done. It may be stopped between two calls, never within one.
-A service that raises an error ends the node, because a bug must not leave half a node running.
+Each call of a service does one limited unit of work. It returns a ``Work`` value, or a future on
+which the service sleeps. A service is stopped only between calls, never during one. An exception in
+a service stops the entire node, because a bug must not leave a node half running.
 
-The cost of a unit is the time for which it held the event loop, without the time for which it
-waited for a disk or a peer. Each pause shows how late the event loop is
-(``kvnode.services.budget``).
+The cost of a unit is the time for which it occupied the event loop, excluding waits for a disk or a
+peer. Each pause also measures the event loop's lag (``kvnode.services.budget``).
 """
 
 import asyncio
@@ -21,14 +20,16 @@ from kvnode.rpc.timers import Coalescing
 from kvnode.services.budget import Budget
 from kvnode.services.service import Service, Work, wake
 
-#: The share of the interval by which pauses vary.
+#: The random variation of a pause, as a fraction of the service's interval.
 _JITTER: Final = 0.1
-#: The pause of a service that has used up its bytes. It is shorter than the budget's burst, so that
-#: no part of the rate is lost by waiting.
+#: The pause after a service has exhausted its byte budget. It is shorter than the budget's burst,
+#: so the token bucket does not overflow during the pause.
 _THROTTLED_S: Final = 0.1
 
 
 class Periodic(msgspec.Struct):
+    """A service that calls a function at a fixed interval."""
+
     name: str
     interval_s: float
     call: Callable[[], None]
@@ -39,7 +40,7 @@ class Periodic(msgspec.Struct):
 
 
 class _TimedUnit(msgspec.Struct):
-    """Awaits a unit of work, and measures for how long it held the event loop."""
+    """Awaits a unit of work, and measures how long it occupied the event loop."""
 
     work: "Coroutine[Any, Any, Work | asyncio.Future[None]]"
     clock: Clock
@@ -48,25 +49,25 @@ class _TimedUnit(msgspec.Struct):
     def __await__(self) -> "Generator[Any, Any, Work | asyncio.Future[None]]":
         step = partial(self.work.send, None)
         while True:
-            began_s = self.clock.monotonic_s()
+            started_s = self.clock.monotonic_s()
             try:
-                waits_for = step()
+                awaited = step()
             except StopIteration as end:
-                found: Work | asyncio.Future[None] = end.value
-                return found
+                result: Work | asyncio.Future[None] = end.value
+                return result
             finally:
-                self.held_s += self.clock.monotonic_s() - began_s
+                self.held_s += self.clock.monotonic_s() - started_s
             try:
-                step = partial(self.work.send, (yield waits_for))
+                step = partial(self.work.send, (yield awaited))
             except BaseException as error:  # noqa: BLE001, the work must get every error
                 step = partial(self.work.throw, error)
 
 
 class Runner:
-    """Runs the services of a node until ``stop``. Those that pause end at once then.
+    """Runs a node's services until ``stop`` is called, which also interrupts their pauses.
 
-    Every service of a node pauses all the time. So a pause is a future and a timer, which cost less
-    than a task that a timeout cancels.
+    Services pause very often, so a pause is a plain future with a timer. That is cheaper than a
+    task that is cancelled by a timeout.
     """
 
     def __init__(
@@ -84,13 +85,13 @@ class Runner:
             wake(pause)
 
     async def run(self, services: Sequence[Service], budget: Budget) -> None:
-        """Run services until they end or must stop. None is running when this returns."""
+        """Run services until they finish or are stopped. None is running when this returns."""
         async with asyncio.TaskGroup() as tasks:
             for service in services:
                 tasks.create_task(self._run(service, budget), name=service.name)
 
     async def _run(self, service: Service, budget: Budget) -> None:
-        """Run one service, with jitter so that nodes don't work in step."""
+        """Run one service, with jitter so that nodes don't all work at the same moment."""
         work: Work | asyncio.Future[None] = Work.IDLE
         rest_s = 0.0
         while work is not Work.FINISHED:
@@ -100,13 +101,13 @@ class Runner:
                 await self._wait_for(work)
                 if self.is_stopping:
                     return
-                # What follows soon is done together.
+                # Wait half an interval, so that work which arrives soon joins the same batch.
                 work, interval_s = Work.IDLE, interval_s / 2
             if work is Work.THROTTLED:
                 pause_s = max(rest_s, _THROTTLED_S)
             elif work is Work.IDLE:
-                least_s, most_s = interval_s * (1 - _JITTER), interval_s * (1 + _JITTER)
-                pause_s = self._entropy.uniform(least_s, most_s)
+                min_s, max_s = interval_s * (1 - _JITTER), interval_s * (1 + _JITTER)
+                pause_s = self._entropy.uniform(min_s, max_s)
             now_s = self._clock.monotonic_s()
             if work is Work.IDLE and self._coalescing is not None:
                 pause_s = self._coalescing.pause_s(now_s, pause_s)

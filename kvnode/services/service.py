@@ -6,28 +6,30 @@ from typing import Protocol
 
 
 class Work(Enum):
-    """What a unit of work found, and so when to call the service again."""
+    """The result of a unit of work, which determines when the service is called again."""
 
     #: There is more to do. Call again as soon as the budget allows.
     BUSY = auto()
     #: Nothing is left to do. Call again after the interval.
     IDLE = auto()
-    #: There is more to do, but the service's bytes are used up. Call again when there may be some.
+    #: There is more to do, but the service's byte budget is exhausted. Call again after a short
+    #: pause.
     THROTTLED = auto()
-    #: Nothing is left to do, and nothing ever will be. Do not call again.
+    #: The work is finished permanently. Do not call again.
     FINISHED = auto()
 
 
 class Service(Protocol):
-    """One kind of background work."""
+    """A background task that ``kvnode.services.runner`` calls repeatedly."""
 
     name: str
     interval_s: float
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
-        """Do one bounded unit of work."""
+        """Do one limited unit of work. Return a future to sleep until that future completes."""
 
 
-def wake(asleep: "asyncio.Future[None]") -> None:
-    if not asleep.done():
-        asleep.set_result(None)
+def wake(future: "asyncio.Future[None]") -> None:
+    """Complete the future that a service is sleeping on, unless it is already complete."""
+    if not future.done():
+        future.set_result(None)

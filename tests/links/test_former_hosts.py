@@ -49,7 +49,7 @@ async def test_a_former_host_is_refused_and_told_where_its_node_is(new_peer, mon
     assert former.refusals == [("a2", reason)]
     assert former.transport.refused == {"a2": (reason, "host_replaced")}
     (_, _, message), *_ = former.requests
-    assert (message[0], message[3]) == (Op.ACCESS, [list(one) for one in news._book.page()])
+    assert (message[0], message[3]) == (Op.ACCESS, [list(one) for one in news._registry.page()])
     assert news.returning_hosts == {name: OLD}
     # It says nothing of the successor.
     assert a2.transport.refused == {}

@@ -131,7 +131,7 @@ class Papers:
     def __init__(self, issued_at_s):
         self.issued_at_s = issued_at_s
 
-    def look(self):
+    def reload_if_changed(self):
         """Find that nothing has changed."""
 
     def shown_by(self, own, cluster_id):

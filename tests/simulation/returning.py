@@ -153,7 +153,7 @@ class Returns(Trouble):
 
     async def _end_of(self, host):
         await self._cluster.until(lambda: host.process.dead, _ENDS_S, f"{host.name} goes on")
-        assert "was replaced and is at" in host.ended_for, host.ended_for
+        assert "was replaced and now runs on" in host.ended_for, host.ended_for
 
     async def over(self):
         """Check that owners have all that former hosts have acknowledged, or get it soon."""

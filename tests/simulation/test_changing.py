@@ -47,22 +47,22 @@ async def test_what_is_staged_is_planned_committed_and_followed_to_its_end(clust
     first = layout_changes(cluster)
     for number in range(20):
         await cluster.create("a2", f"body {number}", write=2)
-    refused(first.plan, "nothing is staged here")
+    refused(first.plan, "nothing is staged")
     stage(cluster, add=[msgspec.to_builtins(spare(cluster))])
     stage(cluster, weights={"a2": 2})
     plan = first.plan()
     assert [one.id for one in plan.nodes if one.joining] == ["a4"]
     assert plan.moves > 0
-    refused(lambda: commit(cluster, plan.epoch + 1), "plan it again")
+    refused(lambda: commit(cluster, plan.epoch + 1), "plan the change again")
     job = commit(cluster, plan.epoch)
     assert not first.staged
     assert (job.total, job.state) == (plan.moves, JobState.RUNNING)
     jobs = cluster.nodes["a1"].serving.jobs
-    refused(lambda: jobs.cancel(job), "goes on to its end")
+    refused(lambda: jobs.cancel(job), "can't be cancelled")
     refused(lambda: first.leave("a2"), "is being changed")
     # The other nodes learn of it.
     await asyncio.sleep(1.0)
-    refused(lambda: layout_changes(cluster, "a2").replace("a2"), "wait for that to finish")
+    refused(lambda: layout_changes(cluster, "a2").replace("a2"), "a layout change is in progress")
     seen = []
     while job.state is JobState.RUNNING:
         seen.append((job.done, job.detail["phase"]))
@@ -96,20 +96,20 @@ async def test_what_can_t_be_done_is_refused_before_anything_is_begun(cluster):
         ({"weights": {"a4": 2}}, "a4 is not a member"),
         ({"add": [here | {"region": "b"}]}, "another region"),
         ({"add": [there]}, "a1 is a member of region a already"),
-        ({"add": [here | {"rpc_port": there["rpc_port"], "host": there["host"]}]}, "port of a1"),
+        ({"add": [here | {"rpc_port": there["rpc_port"], "host": there["host"]}]}, "is used by a1"),
     ):
         refused(partial(stage, cluster, **wanted), reason)
     assert not first.staged
     refused(lambda: first.leave("a3"), "2 nodes would be left")
-    refused(lambda: first.replace("a2"), "this is a1")
+    refused(lambda: first.replace("a2"), "a1 can't rebuild a2")
     stage(cluster, add=[here])
-    refused(lambda: first.leave("a3"), "another change is staged here")
+    refused(lambda: first.leave("a3"), "another change is staged on this node")
     stage(cluster, at="a2", add=[here])
     await asyncio.sleep(1.0)
-    refused(lambda: commit(cluster, 1, at="a2"), "begin at a1")
+    refused(lambda: commit(cluster, 1, at="a2"), "only a1 can start")
     cluster.kill("a4")
     await asyncio.sleep(5.0)
-    refused(lambda: commit(cluster, 1), "a4 is not reached at")
+    refused(lambda: commit(cluster, 1), "a4 is unreachable at")
     await cluster.restart("a4")
     cluster.kill("a3")
     await asyncio.sleep(8.0)
@@ -163,14 +163,14 @@ async def test_a_disk_that_is_not_trusted_is_believed_again_only_when_it_was_reb
     node = cluster.nodes["a2"].serving
     cluster.kill("a3")
     await asyncio.sleep(8.0)
-    refused(lambda: node.layout_changes.replace("a2"), "too few other owners are up")
+    refused(lambda: node.layout_changes.replace("a2"), "too few other replicas are up")
     assert node.background.ledger.fenced_partitions() == []
     await cluster.restart("a3")
     await asyncio.sleep(8.0)
     job = node.layout_changes.replace("a2")
     assert node.layout_changes.replace("a2") is job
     assert len(node.background.ledger.fenced_partitions()) == job.total
-    refused(lambda: node.jobs.cancel(job), "rebuilt")
+    refused(lambda: node.jobs.cancel(job), "a rebuild can't be cancelled")
     for one in created:
         assert (await cluster.read("a1", one.document_id, read=2)).create is not None
     await cluster.until(lambda: job.state is JobState.DONE, 60.0, lambda: job.done)

@@ -19,7 +19,7 @@ async def test_a_former_host_is_told_and_ends_and_its_successor_serves_on(cluste
         host = FormerHost(cluster, name, values)
         host.start()
         await cluster.until(lambda host=host: host.process.dead, 20.0, "it goes on")
-        assert f"{name} was replaced and is at {name} now" in host.ended_for
+        assert f"{name} was replaced and now runs on {name};" in host.ended_for
         values = dict(host.disk.values)
     assert name in cluster.nodes["a2"].serving.access_sync.returning_hosts
     assert cluster.agree("a1", "a2", "a3")

@@ -448,7 +448,7 @@ def test_a_host_that_was_replaced_is_told_where_its_node_is_now(monkeypatch):
     news.set_address(NODES[1], Address("10.0.0.7", 1, 2, 3))
     assert news.reject_replaced_host(NODES[1], connection).startswith("a2 is at 10.0.0.7")
     ((op, _, fields, _, _),) = sent
-    assert (op, fields) == (Op.ACCESS, [news._book.page(), False])
+    assert (op, fields) == (Op.ACCESS, [news._registry.page(), False])
     for now_s, returned in ((160.0, {"a2": "10.0.0.2"}), (161.0, {})):
         news._clock.now_s = now_s
         assert news.returning_hosts == returned
@@ -469,6 +469,6 @@ def test_a_document_service_revokes_nothing():
     nodes = Nodes()
     (entry,) = AccessRegistry().revoke("shop", 1, 0)
     hear = nodes.news[NODES[0]].handlers()[Op.ACCESS]
-    with pytest.raises(ValueError, match="only asks"):
+    with pytest.raises(ValueError, match="may read access entries"):
         hear(None, 0, 1.0, [f"{CLIENT_PREFIX}1", [entry], True])
     assert nodes.books[NODES[0]].page() == []

@@ -254,7 +254,7 @@ async def test_a_region_that_was_given_up_need_not_say_that_it_has_nothing(is_go
 )
 @virtually
 async def test_a_question_that_asks_for_too_much_or_what_can_not_exist_is_refused(question):
-    with pytest.raises(Malformed, match="no question for a backup"):
+    with pytest.raises(Malformed, match="invalid backup request"):
         await Cluster().reading.handle(msgspec.msgpack.encode(question))
 
 
@@ -299,9 +299,15 @@ def test_a_line_has_only_what_there_is():
     ("line", "why"),
     [
         (Line("not an id", "x"), "is not a document id"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f"), "nothing is known"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", purged=True), "nothing is known"),
-        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", fingerprint="abcd"), "not 16 bytes"),
+        (Line("00010203-0405-0607-0809-0a0b0c0d0e0f"), "has no content or tombstone"),
+        (
+            Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", purged=True),
+            "has no content or tombstone",
+        ),
+        (
+            Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", fingerprint="abcd"),
+            "expected 16 bytes",
+        ),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", checksum="xyz"), "non-hexadecimal"),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", -1), "not a time"),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", 1, 1 << 64), "not a time"),

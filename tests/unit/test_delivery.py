@@ -258,7 +258,7 @@ async def test_a_node_that_stops_hands_on_what_it_can_in_time():
     region.wire.fates, region.nodes[A1].commit_s = {}, 9.0
     region.handoff.peer_connected(A2)
     await region.handoff.flush(1.0)
-    assert region.handoff._states[A2].under_way.cancelled()
+    assert region.handoff._states[A2].in_flight.cancelled()
 
 
 @pytest.mark.parametrize("batch", [1, 2, 7])

@@ -106,7 +106,7 @@ def test_a_node_that_was_replaced_ends_soon_after_it_could_say_so(reason, linked
     node.now_s = after_s - 0.1
     node.book.revoke("shop", 10, 0)
     node.look_at(after_s - 0.1)
-    with pytest.raises(CannotStart, match=r"a1 was replaced and is at 10\.0\.0\.9 now"):
+    with pytest.raises(CannotStart, match=r"a1 was replaced and now runs on 10\.0\.0\.9"):
         node.look_at(after_s)
     assert (node.allowed, node.distrusted) == (False, 2)
 
@@ -118,7 +118,7 @@ def test_a_node_that_all_refuse_for_its_name_ends_after_a_while(reason):
     node.look_at(0.0)
     node.look_at(ISOLATION_TIMEOUT_S - 0.1)
     assert node.allowed
-    with pytest.raises(CannotStart, match=f"no other node takes this one: {reason}; keep it off"):
+    with pytest.raises(CannotStart, match=f"its peers reject this node: {reason}; disable it"):
         node.look_at(ISOLATION_TIMEOUT_S)
     assert (node.allowed, node.distrusted) == (False, 1)
 

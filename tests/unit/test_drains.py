@@ -170,6 +170,6 @@ async def test_a_process_that_stops_does_not_go_back_into_service():
     node.drain.mark_stopping()
     assert await node.after(1.0) is DrainState.STOPPING
     node.drain.end()
-    with pytest.raises(Refused, match="about to stop"):
+    with pytest.raises(Refused, match="already shutting down"):
         node.drain.begin()
     assert node.drain.stage is DrainState.STOPPING

@@ -249,7 +249,7 @@ async def test_what_a_purge_or_a_doubt_overtakes_does_not_count(what):
         two.here.join(DocumentId(bytes(15) + b"\x01"), ALONE)
         page = two.there._handlers[Op.PAGE]
         two.there._handlers[Op.PAGE] = lambda *one: (replica.set_fenced(0, True), page(*one))
-        with pytest.raises(PeerLost, match="untrusted meanwhile"):
+        with pytest.raises(PeerLost, match="fenced during the repair"):
             await two.compare()
         assert two.there.stored(bytes(15) + b"\x01") is None
         return

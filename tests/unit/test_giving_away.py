@@ -151,7 +151,7 @@ async def test_stale_copies_go_to_those_who_decide_about_them(unit, monkeypatch)
     orphans = [one.document_id for one in decided]
     others = [one for n, one in enumerate(held) if n % 4 in {1, 2} and one not in orphans]
     (told,) = leaver.transfer.pending_handover()
-    late = int(told.removesuffix(" late copies"))
+    late = int(told.removesuffix(" stale copies"))
     assert min(unit, len(others)) <= late <= min(2 * unit - 1, len(others))
     assert leaver.transfer.is_done(), "nothing is given away in this phase"
     for _ in range(8):
@@ -206,7 +206,7 @@ async def test_a_node_that_leaves_the_region_first_hands_on_what_it_keeps_for_ot
     assert leaver.transfer.pending_handover() == [
         "1 hints",
         "3 writes for other regions",
-        "2 comparisons for other regions",
+        "2 repairs for other regions",
     ]
     assert not leaver.transfer.is_done()
     leaver.replica.hints.held_count = 0

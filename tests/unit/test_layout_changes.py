@@ -106,8 +106,8 @@ class Changes:
     ("node", "refusal", "why"),
     [
         (newcomer(host="10.0.0.1"), Malformed, "nodes listen on loopback only"),
-        (newcomer("b1"), Refused, "there is a b1 in another region"),
-        (newcomer(port=1), Refused, "port 1 of a9 is a port of"),
+        (newcomer("b1"), Refused, "node id b1 is used in another region"),
+        (newcomer(port=1), Refused, "port 1 of a9 is used by"),
     ],
 )
 def test_a_node_that_could_not_join_is_refused_when_it_is_staged(node, refusal, why):
@@ -147,11 +147,11 @@ def test_a_change_begins_as_it_was_planned_once_all_are_there():
         changes.changes.plan()
     changes.stage(newcomer())
     assert changes.met == ["a9"]
-    with pytest.raises(Refused, match="made of epoch 2, and region a is at epoch 1"):
+    with pytest.raises(Refused, match="for epoch 2, but region a is at epoch 1"):
         changes.commit(2)
-    with pytest.raises(Refused, match="a9 is not reached at"):
+    with pytest.raises(Refused, match="a9 is unreachable at"):
         changes.commit()
-    with pytest.raises(Refused, match="another change is staged here"):
+    with pytest.raises(Refused, match="another change is staged on this node"):
         changes.changes.leave("a2")
     assert changes.begun == []
     changes.connected.add("a9")
@@ -182,19 +182,19 @@ def test_a_node_is_rebuilt_only_while_others_can_give_all_back(copies, down, can
         assert (changes.fenced, changes.owed) == (1, 1), "other regions may lack what it wrote"
         assert changes.changes.replace("a1") is job, "it is under way"
     else:
-        with pytest.raises(Refused, match="of 1 partitions too few other owners are up"):
+        with pytest.raises(Refused, match="too few other replicas are up for 1 of its"):
             changes.changes.replace("a1")
         assert not changes.fenced
 
 
 async def test_a_rebuilt_node_ends_its_job():
     changes = Changes()
-    with pytest.raises(Refused, match="this is a1: a2 is to be told on its own listener"):
+    with pytest.raises(Refused, match="a1 can't rebuild a2; send the request to a2"):
         changes.changes.replace("a2")
     job = changes.changes.replace("a1")
     await changes.changes.run_once()
     assert (job.state, job.done, job.total) == (JobState.RUNNING, 0, 1)
-    with pytest.raises(Refused, match="believed only when it was rebuilt"):
+    with pytest.raises(Refused, match="a rebuild can't be cancelled"):
         changes.jobs.cancel(job)
     changes.fenced = 0
     await changes.changes.run_once()
@@ -209,11 +209,11 @@ def test_a_node_is_not_rebuilt_while_owners_change_nor_if_it_owns_nothing():
     """Its peers would not know whom to give what."""
     changes = Changes()
     stable, changes.layout = changes.layout, replace(changes.layout, phase=Phase.FILL)
-    with pytest.raises(Refused, match="owners are being changed"):
+    with pytest.raises(Refused, match="a layout change is in progress"):
         changes.changes.replace("a1")
     changes.layout, changes.changes._rings = stable, rings_with({"a": [(A2,)], "b": [(B1,)]})
     changes.changes._rings.region_of[A1] = "a"
-    with pytest.raises(Refused, match="a1 owns nothing"):
+    with pytest.raises(Refused, match="a1 owns no partitions"):
         changes.changes.replace("a1")
 
 
@@ -266,7 +266,7 @@ async def test_a_change_is_followed_to_its_end():
         assert job.detail["phase"] == layout.phase.name.lower()
         assert job.detail["waits_for"] == {A3: "to settle"}
         assert follower.changes.moves_total == job.total
-        with pytest.raises(Refused, match="goes on to its end"):
+        with pytest.raises(Refused, match="a layout change can't be cancelled"):
             changes.jobs.cancel(job)
         assert job.state is JobState.RUNNING
     assert (job.state, job.done) == (JobState.DONE, job.total)

@@ -210,7 +210,7 @@ def test_an_operator_may_trust_a_node_unless_its_region_is_gone(replica):
     states, trusted = replica.region_states, []
     replica.incarnations.trust = lambda: trusted.append(1)
     states.take({states.own: 1})
-    with pytest.raises(Refused, match="is gone; say first that it is back"):
+    with pytest.raises(Refused, match="is declared gone; run `stele region back`"):
         ledger.unfence_all()
     assert ledger.fenced_partitions() == [P]
     states.take({states.own: 2})

@@ -259,13 +259,13 @@ async def test_a_change_begins_at_the_first_member_with_all_others():
     with pytest.raises(Refused, match="a2, a3: not connected, or not up to date"):
         first.begin(change)
     await net.run(1)
-    with pytest.raises(Refused, match="begin at a1: ask that one"):
+    with pytest.raises(Refused, match="only a1 can start a layout change"):
         third.begin(change)
     net.nodes[A1].cut.add(A3)
     with pytest.raises(Refused, match=r"^a3: not connected"):
         first.begin(change)
     net.nodes[A1].cut.clear()
-    with pytest.raises(Refused, match="plan it again"):
+    with pytest.raises(Refused, match="plan the change again"):
         first.begin(first.own)
     first.begin(change)
     assert first.own == change

@@ -115,7 +115,7 @@ def test_words_decide_who_talks_with_whom(seed):
 
 def test_an_operator_gives_up_other_regions_only():
     at = Links()
-    with pytest.raises(Refused, match="there is no region x; there are a, b, c"):
+    with pytest.raises(Refused, match="there is no region x; the regions are a, b, c"):
         at.links.declare("x", gone=True)
     with pytest.raises(Refused, match="a1 is in region a itself"):
         at.links.declare("a", gone=True)

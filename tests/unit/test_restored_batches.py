@@ -108,7 +108,7 @@ async def test_a_document_has_arrived_once_a_majority_in_each_region_has_it(down
     cluster.wire.fates.update(dict.fromkeys(down, Fate.GONE))
     found = await cluster.take(ALIVE, GONE)
     if region:
-        why = f"too few owners in region {region} have them ({down[0]}: it is gone)"
+        why = f"too few replicas in region {region} stored them ({down[0]}: it is gone)"
         assert found == Restored(missed=2, reason=why)
     else:
         assert found == Restored(restored=1, deletions=1)
@@ -136,7 +136,7 @@ async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing
     """It may have lost deletions, so the documents go to another owner."""
     cluster = Cluster()
     cluster.replica.set_fenced(0, True)
-    why = "a1 is no owner of them, or not sure of its disk yet"
+    why = "a1 is not a replica of these documents, or is still joining or fenced"
     assert await cluster.take(ALIVE, GONE) == Restored(missed=2, reason=why)
     cluster.replica.serves = [True, False].__getitem__
     assert cluster.restoring._unavailable_reason({0, 1}) == why, "it must be sure of all"
@@ -148,7 +148,7 @@ async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing
 
 @pytest.mark.parametrize(
     ("trusted_again_s", "why"),
-    [(0.0005, "could not take all"), (9.0, "is no owner of them, or not sure of its disk")],
+    [(0.0005, "could not store every"), (9.0, "is not a replica of these documents")],
 )
 @virtually
 async def test_what_is_known_is_missed_if_this_owner_is_untrusted_meanwhile(trusted_again_s, why):
@@ -170,7 +170,7 @@ async def test_an_owner_that_stays_busy_is_given_up():
     async with asyncio.timeout(2 * restoring.DELIVERY_TIMEOUT_S):
         found = await cluster.take(ALIVE)
     assert found.missed == 1
-    assert "the disk does not keep up" in found.reason
+    assert "the disk cannot keep up" in found.reason
     tries = cluster.wire.sent.count((A2, Op.MERGE))
     assert tries == pytest.approx(restoring.DELIVERY_TIMEOUT_S / restoring._RETRY_DELAY_S, rel=0.1)
 
@@ -264,7 +264,10 @@ async def test_what_is_damaged_on_its_way_back_changes_nothing():
 async def test_a_batch_that_is_too_long_or_no_part_of_a_backup_is_refused_whole():
     cluster = Cluster()
     line = Line(format_document_id(DOCUMENT), "text", EARLY_MS)
-    for lines, why in (([line] * (LINES_MAX + 1), "too many"), ([line, Line("x")], "no id")):
+    for lines, why in (
+        ([line] * (LINES_MAX + 1), "too many"),
+        ([line, Line("x")], "invalid document id"),
+    ):
         with pytest.raises(Malformed, match=why):
             await cluster.restoring.handle(Batch(lines))
     assert cluster.replica.records.count == 0

@@ -199,7 +199,7 @@ def test_a_node_believes_whom_it_follows_in_another_region():
     for teller, nodes in ((followed, THERE[:5]), (other, THERE[:2])):
         assert node.hear(Op.SEEN, teller, nodes) == [(1, [], 0)]
         assert node.seen == {*THERE[:5]}
-    with pytest.raises(ValueError, match="only a node"):
+    with pytest.raises(ValueError, match="must come from a node"):
         node.hear(Op.SEEN, "z9", THERE)
     node.lose(followed)
     node.gone.clear()
@@ -246,7 +246,7 @@ def test_a_region_in_which_one_node_is_silent_is_doubted_by_all():
     nodes[HERE[0]].neighbours.suspect_region("a")
     assert not nodes[HERE[0]].sent, "its own region is heard by everybody"
     for wrong in (("z", b"token"), ("b", "token")):
-        with pytest.raises(ValueError, match="not a region"):
+        with pytest.raises(ValueError, match="needs a known region"):
             nodes[HERE[0]].hear(Op.SILENT, *wrong)
     nodes[HERE[0]].neighbours.suspect_region("b")
     told = []

@@ -4,5 +4,5 @@
     reading.py    serves ``stele backup``, one limited page at a time
     restoring.py  stores the documents of a backup and forwards them to all replicas
 
-The rule: a record that was backed up and restored has the same bytes.
+Invariant: a record that is backed up and then restored is identical, byte for byte.
 """

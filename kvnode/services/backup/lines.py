@@ -1,4 +1,4 @@
-"""Turns records into lines of a backup (``kvnode.views.backup``), and back, bit for bit."""
+"""Converts records to backup lines (``kvnode.views.backup``) and back, without loss."""
 
 import hashlib
 
@@ -20,7 +20,7 @@ _NO_FINGERPRINT = bytes(FINGERPRINT_BYTES)
 
 
 def line_of(document_id: bytes, encoded: bytes) -> Line:
-    """Return the line that stands for an encoded record. Raises CorruptRecord."""
+    """Return the backup line for an encoded record. Raises CorruptRecord."""
     record = decode(document_id, encoded)
     create, tombstone = record.create, record.tombstone
     text = format_document_id(document_id)
@@ -52,10 +52,10 @@ def line_of(document_id: bytes, encoded: bytes) -> Line:
 
 
 def record_of(line: Line) -> tuple[DocumentId, bytes]:
-    """Return the id and the encoded record of a line. Raises ValueError if it can't be one."""
+    """Return the id and the encoded record for a backup line. Raises ValueError if invalid."""
     document_id = parse_document_id(line.id)
     if document_id is None:
-        raise ValueError(f"{line.id!r} is no id")
+        raise ValueError(f"invalid document id {line.id!r}")
     for unix_ms in (line.created_at_ms, line.expires_at_ms, line.delete_at_ms):
         check_time(unix_ms)
     create = tombstone = None
@@ -73,12 +73,12 @@ def record_of(line: Line) -> tuple[DocumentId, bytes]:
         check_time(line.deleted_at_ms)
         tombstone = Tombstone(line.deleted_at_ms, line.delete_at_ms, line.erased)
     if line.purged or (create is None and tombstone is None):
-        raise ValueError(f"nothing is known of {line.id}")
+        raise ValueError(f"the line for {line.id} has no content or tombstone to restore")
     return document_id, encode(document_id, Record(create, tombstone))
 
 
 def _checked_content(line: Line) -> bytes:
-    """Return a line's content. Raises ValueError if no record can hold it."""
+    """Return a line's content. Raises ValueError if it can't be stored in a record."""
     content = line.data
     if line.erased:
         raise ValueError(f"{line.id} is erased but has content")
@@ -93,8 +93,8 @@ def _checked_content(line: Line) -> bytes:
 
 
 def _parse_hex(text: str, size: int) -> bytes:
-    """Return bytes from hexadecimal digits; none if there are no digits."""
-    found = bytes.fromhex(text)
-    if text and len(found) != size:
-        raise ValueError(f"{text!r} is not {size} bytes")
-    return found
+    """Decode ``size`` bytes from hexadecimal text. Empty text gives empty bytes."""
+    decoded = bytes.fromhex(text)
+    if text and len(decoded) != size:
+        raise ValueError(f"expected {size} bytes in hexadecimal, got {text!r}")
+    return decoded

@@ -2,8 +2,8 @@
 
 Rules
 -----
-1. A response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node then pauses,
-   as after any background work, so a backup never exceeds its share of the event loop.
+1. A response is one page, limited by PAGE_RECORDS and PAGE_BYTES. The node then pauses, as after
+   any background work, so a backup never exceeds its share of the event loop.
 2. A replica reports the records of a partition only if that partition is not fenced.
 3. Where replicas differ, the command has one node fetch the records of all replicas and merge them.
 """
@@ -45,7 +45,7 @@ from kvnode.views.backup import (
     Trees,
 )
 
-#: Records that one page reads. That takes a few milliseconds.
+#: Records read for one page, which takes a few milliseconds.
 PAGE_RECORDS: Final = 256
 #: A page ends once its records add up to this size.
 PAGE_BYTES: Final = 2 * 1024 * 1024
@@ -53,36 +53,40 @@ _Response = TypeVar("_Response")
 
 
 class BackupReader(Component):
+    """Returns Merkle trees, pages of records, and hints to the ``stele backup`` command."""
+
     name = "backup"
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._reader = TreeReader(context.replica)
-        #: One page is read at a time, however many commands ask.
+        #: Only one page is read at a time, however many backups are running.
         self._page_lock = asyncio.Lock()
 
     async def handle(self, body: bytes) -> bytes:
-        """Answer a question. Both are msgpack. Raises Malformed, Refused."""
+        """Serve a msgpack request, and return the msgpack response. Raises Malformed, Refused."""
         try:
-            question = msgspec.msgpack.decode(body, type=Question)
-            response = await self.query(question)
-            if isinstance(question, AskPage | AskRecords) and isinstance(response, Rows):
-                _check_record_version(response, question.record_version)
+            request = msgspec.msgpack.decode(body, type=Question)
+            response = await self.query(request)
+            if isinstance(request, AskPage | AskRecords) and isinstance(response, Rows):
+                _check_record_version(response, request.record_version)
             return msgspec.msgpack.encode(response)
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
-            raise Malformed(f"this is no question for a backup: {error}") from error
+            raise Malformed(f"invalid backup request: {error}") from error
 
-    async def query(self, question: Question) -> Trees | Rows:
-        """Answer a question. Raises ValueError if it asks for what can't exist."""
-        match question:
+    async def query(self, request: Question) -> Trees | Rows:
+        """Serve a decoded backup request. Raises ValueError if its arguments are invalid."""
+        match request:
             case AskTrees(partitions, leaves):
                 return await self._paced(
-                    lambda: Trees([self._tree(one, leaves=leaves) for one in partitions])
+                    lambda: Trees(
+                        [self._tree(partition, leaves=leaves) for partition in partitions]
+                    )
                 )
             case AskPage():
-                return await self._paced(lambda: self._page(question))
+                return await self._paced(lambda: self._page(request))
             case AskHinted():
-                return await self._paced(lambda: self._hinted_page(question))
+                return await self._paced(lambda: self._hinted_page(request))
             case AskRecords(raw_ids, alive_ms, record_version):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
                 count = self._count_fitting(ids) if record_version > 1 else len(ids)
@@ -90,22 +94,22 @@ class BackupReader(Component):
                 return replace(rows, skipped=len(ids) - count)
 
     async def _paced(self, read: Callable[[], _Response]) -> _Response:
-        """Read a page in its turn, and rest; see rule 1."""
+        """Call ``read`` under the page lock, and then pause as the budget requires (rule 1)."""
         async with self._page_lock:
-            began_s = self._clock.monotonic_s()
-            answer = read()
-            held_s = self._clock.monotonic_s() - began_s
+            started_s = self._clock.monotonic_s()
+            response = read()
+            held_s = self._clock.monotonic_s() - started_s
             await asyncio.sleep(self._budget.rest_s(self.name, held_s, more=True))
             self._budget.rest_s(self.name, 0.0, more=False)
-        return answer
+        return response
 
     def _tree(self, partition: int, *, leaves: bool) -> Tree:
         check_partition(partition, self._reader.partitions)
         replica, forest = self._replica, self._replica.records.forest
-        believed, hinted = replica.is_readable(partition), replica.hints.holds_in(partition)
+        trusted, hinted = replica.is_readable(partition), replica.hints.holds_in(partition)
         if not replica.serves(partition):
-            doubted = not believed and (hinted or replica.owns(partition))
-            return Tree(partition, serves=False, doubted=doubted, hinted=believed and hinted)
+            fenced = not trusted and (hinted or replica.owns(partition))
+            return Tree(partition, serves=False, doubted=fenced, hinted=trusted and hinted)
         first_expiring = replica.lifecycle.first_compared_expiring()
         span = forest.span_of(partition)
         buckets = self._reader.buckets(partition, first_expiring)
@@ -115,30 +119,36 @@ class BackupReader(Component):
             doubted=False,
             hinted=hinted,
             leaves=forest.pack_leaves(span.first, span.width) if leaves else b"",
-            buckets=[(one.family, one.number, digest) for one, digest in buckets.items()],
+            buckets=[(bucket.family, bucket.number, digest) for bucket, digest in buckets.items()],
             first_expiring=first_expiring,
             first_deleted=replica.lifecycle.purge_state(partition).purged_up_to,
         )
 
-    def _page(self, question: AskPage) -> Rows:
-        after = question.after
+    def _page(self, request: AskPage) -> Rows:
+        after = request.after
         if after:
             check_id(after)
         rows: list[Row] = []
-        places, left = deque(question.places), PAGE_RECORDS
+        places, left = deque(request.places), PAGE_RECORDS
         size = 0
         while places and left > 0 and size < PAGE_BYTES:
-            found, read, behind = self._reader.read_batch(self._segment_of(places[0]), after, left)
+            found, read, resume_after = self._reader.read_batch(
+                self._segment_of(places[0]), after, left
+            )
             size += sum(len(encoded) for _, encoded in found)
-            rows += [self._row(one, encoded, lines=question.lines) for one, encoded in found]
-            # To search a place costs something even if it is empty.
+            rows += [
+                self._row(document_id, encoded, lines=request.lines)
+                for document_id, encoded in found
+            ]
+            # Searching a segment has a cost even if it is empty.
             left -= max(1, read)
-            after = behind or b""
-            if behind is None:
+            after = resume_after or b""
+            if resume_after is None:
                 places.popleft()
         return Rows(rows, places=list(places), after=after)
 
     def _segment_of(self, place: Place) -> Span | Bucket:
+        """Validate a requested place, and return the span or bucket that it refers to."""
         partition = place.partition
         check_partition(partition, self._reader.partitions)
         if not self._replica.serves(partition):
@@ -148,28 +158,32 @@ class BackupReader(Component):
             return Bucket(Family(place.family), partition, place.number)
         span = self._replica.records.forest.span_of(partition)
         if place.number < span.first or place.number + place.count > span.first + span.width:
-            raise ValueError(f"partition {partition} has no such leaves")
+            raise ValueError(
+                f"leaves {place.number} to {place.number + place.count - 1} are outside "
+                f"partition {partition}"
+            )
         return Span(place.number, place.count)
 
-    def _hinted_page(self, question: AskHinted) -> Rows:
-        partition, after, left = question.partition, question.after, PAGE_RECORDS
+    def _hinted_page(self, request: AskHinted) -> Rows:
+        """Return the next page of a partition's documents for which this node holds hints."""
+        partition, after, left = request.partition, request.after, PAGE_RECORDS
         check_partition(partition, self._reader.partitions)
         if after:
             check_id(after)
         rows: list[Row] = []
         store = self._replica.hints
-        for target in sorted(one for one, _ in store.targets() if one >= question.target):
-            # The hints that were told last may have been delivered since.
-            behind = after if target == question.target else b""
-            ids = store.ids_in(target, partition, behind, left)
-            rows += [row for one in ids if (row := self._hint_row(partition, one))]
+        for target in sorted(node for node, _ in store.targets() if node >= request.target):
+            # The previous page's target may have received all its hints since then.
+            start_after = after if target == request.target else b""
+            ids = store.ids_in(target, partition, start_after, left)
+            rows += [row for document_id in ids if (row := self._hint_row(partition, document_id))]
             left -= len(ids)
             if left <= 0:
                 return Rows(rows, target=target, after=ids[-1])
         return Rows(rows)
 
     def _hint_row(self, partition: int, document_id: DocumentId) -> Row | None:
-        """What the hints for a document say, unless this node is an owner and has all that."""
+        """Return a hinted document's row, or None if the hint adds nothing to the local record."""
         held = self._local_copies(partition, document_id)
         if len(held) == 2:
             own, hint = (decode(document_id, encoded) for encoded in held)
@@ -178,9 +192,9 @@ class BackupReader(Component):
         return self._row(document_id, held[-1], lines=False) if held else None
 
     def _local_copies(self, partition: int, document_id: DocumentId) -> list[bytes]:
-        """The sound records that this node has of a document: as an owner, and for others."""
+        """Return this node's valid copies of a document: first its own record, then a hint."""
         replica, held = self._replica, []
-        # What can't be read here is on other nodes.
+        # A corrupt copy is skipped, because other replicas have the record.
         with contextlib.suppress(CorruptRecord):
             if replica.serves(partition) and (found := replica.get(document_id)) is not None:
                 held.append(found[1])
@@ -190,7 +204,7 @@ class BackupReader(Component):
         return held
 
     def _count_fitting(self, ids: Sequence[DocumentId]) -> int:
-        """Return how many of the first ids have records that fit into one page.
+        """Return how many of the leading ids have records that fit into one page.
 
         Every replica sends its copy, so the size must be estimated before they are queried. A
         record that this node lacks may have any size up to the configured limit.
@@ -206,47 +220,52 @@ class BackupReader(Component):
         return len(ids)
 
     async def _merge_from_replicas(self, ids: Sequence[DocumentId], alive_ms: int) -> Rows:
-        sent = [(one, self._fetch_from_replicas(one)) for one in ids]
-        asked = [(one, {node: await answer for node, answer in each.items()}) for one, each in sent]
+        """Fetch documents from all their replicas, and return the merged records (rule 3)."""
+        sent = [(document_id, self._fetch_from_replicas(document_id)) for document_id in ids]
+        fetched = [
+            (document_id, {node: await response for node, response in pending.items()})
+            for document_id, pending in sent
+        ]
 
         def merged_rows() -> Rows:
             rows: list[Row] = []
             absent: list[bytes] = []
             lost: list[bytes] = []
-            for document_id, answers in asked:
+            for document_id, responses in fetched:
                 partition = partition_of(document_id, self._reader.partitions)
                 held = self._local_copies(partition, document_id)
-                held += [found for one in answers.values() if (found := record_in(one))]
+                held += [found for response in responses.values() if (found := record_in(response))]
                 if held:
                     records = (decode(document_id, encoded) for encoded in held)
                     merged = encode(document_id, reduce(merge, records))
                     rows.append(self._row(document_id, merged, lines=True))
-                elif self._is_absent(partition, answers):
+                elif self._is_absent(partition, responses):
                     (lost if self._is_lost(partition, alive_ms) else absent).append(document_id)
             return Rows(rows, absent=absent, lost=lost)
 
         return await self._paced(merged_rows)
 
     def _is_lost(self, partition: int, alive_ms: int) -> bool:
-        """Whether a document that was not deleted at a time can't have been purged since.
+        """Return whether a missing document that was live at ``alive_ms`` must have been lost.
 
-        A deletion that was under way at that time may be as old as a request.
+        That is the case if no purge since then can have removed it. A delete that was in flight at
+        that time may be dated up to one request timeout earlier.
         """
         alive_since_ms = alive_ms - self._settings.http.request_timeout_ms
         return alive_ms > 0 and self._replica.lifecycle.outlives_purges(partition, alive_since_ms)
 
-    def _is_absent(self, partition: int, answers: Mapping[NodeId, Outcome]) -> bool:
-        """Whether most owners in each region know nothing of a document that nobody has.
+    def _is_absent(self, partition: int, responses: Mapping[NodeId, Outcome]) -> bool:
+        """Return whether a majority of replicas in each region confirm that a document is absent.
 
-        A region that does not answer may have a document that no other one has heard of yet.
+        An unresponsive region may have a document that has not reached any other region yet.
         """
-        sure = [node for node, answer in answers.items() if is_absent(answer)]
+        confirming = [node for node, response in responses.items() if is_absent(response)]
         if self._replica.serves(partition):
-            sure.append(self._node)
+            confirming.append(self._node)
         for region in self._rings.by_region:
             owners = self._rings.owners_in(region, partition)
             is_gone = self._replica.region_states.is_gone(region)
-            if not is_gone and 2 * sum(one in sure for one in owners) <= len(owners):
+            if not is_gone and 2 * sum(owner in confirming for owner in owners) <= len(owners):
                 return False
         return True
 

@@ -1,18 +1,19 @@
-"""``Restorer``: takes in documents of a backup, as an owner, and brings them to the other owners.
+"""``Restorer`` stores the documents of a backup, and forwards them to their other replicas.
 
 Rules
 -----
-1. A document of a backup is merged with what is stored, so what was deleted here stays deleted. It
-   has arrived when a majority of its owners in each region has it on disk. An owner that missed it
-   is owed a comparison.
-2. What was purged here must not come back, though nobody remembers it. A backup has every deletion
-   that was acknowledged before some time. If all purged deletions of a partition are older, none of
-   them can be that of a document which lives in the backup. Deletions that were under way at that
-   time may be missing in the backup, so they must be older by the duration of a request, too.
-3. If a later deletion was purged, documents that are as old as that are held back. No copy is kept
-   in quarantine, because the backup still has it.
-4. Only an owner that believes its own copy takes in anything. So it can vouch for that to the other
-   owners, as in a comparison.
+1. A restored document is merged with the stored record, so a deleted document stays deleted. It
+   counts as restored once a majority of its replicas in each region have stored it durably. A
+   repair is scheduled for each replica that missed it.
+2. A purged document must not come back, although no tombstone of it remains. A backup contains
+   every delete that was acknowledged before a known time. If all purged tombstones of a partition
+   are older than that time, none of them can belong to a document that is live in the backup.
+   Deletes that were in flight at that time may be missing from the backup, so the tombstones must
+   be older by one more request timeout.
+3. If a newer tombstone was purged, documents that are old enough to have had that tombstone are
+   held back. They are not quarantined, because the backup still has them.
+4. Only a replica that serves the partition accepts its documents. It can therefore vouch for them
+   to the other replicas, as in anti-entropy repair.
 """
 
 import asyncio
@@ -42,66 +43,75 @@ from kvnode.services.delivery import deliver
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 from kvnode.views.backup import LINES_MAX, Batch, Restored
 
-#: How long the other owners have to take a batch.
+#: How long the other replicas have to store a batch.
 DELIVERY_TIMEOUT_S: Final = 5.0
-#: When an owner has too much to do, the rest is sent to it again after this time.
+#: The delay before records are sent again to an overloaded replica.
 _RETRY_DELAY_S: Final = 0.05
-#: Records that are merged without a pause, in a few milliseconds.
+#: Records merged without yielding to the event loop, which takes a few milliseconds.
 _UNIT_RECORDS: Final = 32
 
 
 class _StoredRecord(msgspec.Struct):
-    """A document that this node has now, and that its other owners must get."""
+    """A record that this node has stored and must forward to the other replicas."""
 
     document_id: DocumentId
     partition: int
     encoded: bytes
-    #: What this node is purged up to while it vouches for it.
+    #: The bucket up to which this node had purged when it vouched for the record.
     purged_up_to: int
-    #: The count in ``Restored`` to which it belongs.
+    #: The name of the counter in ``Restored`` that this record increments.
     outcome: str
-    #: The owners that it has not reached, and why.
+    #: The replicas that did not store the record, with the error from each.
     missing: dict[NodeId, Lost]
 
 
 class Restorer(Component):
+    """Restores the batches that ``stele restore`` sends to this node."""
+
     async def handle(self, batch: Batch) -> Restored:
-        """Take in a batch that an operator sends. Raises Malformed, Refused."""
+        """Restore one batch, and return the number of records per outcome.
+
+        Raises Malformed or Refused if the batch can't be accepted.
+        """
         records = self._records_of(batch)
-        partitions = {partition_of(one, self._rings.partitions) for one, _ in records}
+        partitions = {
+            partition_of(document_id, self._rings.partitions) for document_id, _ in records
+        }
         if self._replica.disk_low:
             reason = f"{self._node} is low on disk"
             return Restored(missed=len(records), reason=reason, is_full=True)
         if reason := self._unavailable_reason(partitions):
             return Restored(missed=len(records), reason=reason)
         alive_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
-        taken: list[_StoredRecord] = []
+        stored: list[_StoredRecord] = []
         counts: Counter[str] = Counter()
         for start in range(0, len(records), _UNIT_RECORDS):
             while self._is_overloaded():
                 await self._replica.durable()
             for document_id, encoded in records[start : start + _UNIT_RECORDS]:
                 try:
-                    found = self._merge_locally(document_id, encoded, alive_ms)
+                    result = self._merge_locally(document_id, encoded, alive_ms)
                 except StoreError:
-                    # Owners have changed meanwhile, or this one was untrusted.
-                    found = "missed"
-                if isinstance(found, _StoredRecord):
-                    taken.append(found)
+                    # The layout has changed in the meantime, or the partition has been fenced.
+                    result = "missed"
+                if isinstance(result, _StoredRecord):
+                    stored.append(result)
                 else:
-                    counts[found] += 1
+                    counts[result] += 1
             await asyncio.sleep(0)
-        reason = await self._replicate(taken, counts)
+        reason = await self._replicate(stored, counts)
         if counts["missed"] and not reason:
             reason = (
-                self._unavailable_reason(partitions) or f"{self._node} could not take all of them"
+                self._unavailable_reason(partitions) or f"{self._node} could not store every record"
             )
         return replace(Restored(reason=reason), **counts)
 
     def _records_of(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
         """Return the ids and encoded records of a batch. Raises Malformed, Refused."""
         if len(batch.lines) > LINES_MAX:
-            raise Malformed(f"{len(batch.lines)} lines are too many: {LINES_MAX} are the most")
+            raise Malformed(
+                f"too many lines: {len(batch.lines)}; send at most {LINES_MAX} per batch"
+            )
         try:
             records = [record_of(line) for line in batch.lines]
             for _, encoded in records:
@@ -109,13 +119,17 @@ class Restorer(Component):
         except UpgradeNotFinalized as error:
             raise Refused(str(error)) from error
         except ValueError as error:
-            raise Malformed(f"this is no part of a backup: {error}") from error
+            raise Malformed(f"invalid backup line: {error}") from error
         return records
 
     def _unavailable_reason(self, partitions: set[PartitionId]) -> str:
-        """Why this node can't take in documents of some partitions; empty if it can."""
+        """Return why this node can't restore into the given partitions, or "" if it can."""
         serves = all(map(self._replica.serves, partitions))
-        return "" if serves else f"{self._node} is no owner of them, or not sure of its disk yet"
+        return (
+            ""
+            if serves
+            else f"{self._node} is not a replica of these documents, or is still joining or fenced"
+        )
 
     def _is_overloaded(self) -> bool:
         try:
@@ -127,11 +141,15 @@ class Restorer(Component):
     def _merge_locally(
         self, document_id: DocumentId, encoded: bytes, alive_ms: int
     ) -> _StoredRecord | str:
-        """Merge a record into what is stored. Returns its count if there is nothing to spread."""
+        """Merge a record into the local store.
+
+        Returns the record to forward, or the name of an outcome counter if there is nothing to
+        forward.
+        """
         replica, lifecycle = self._replica, self._replica.lifecycle
         partition = partition_of(document_id, self._rings.partitions)
         before = None
-        # A record that can't be read is replaced.
+        # A corrupt record is replaced.
         with suppress(CorruptRecord):
             stored = replica.records.latest(document_id)
             if stored is not None:
@@ -155,66 +173,73 @@ class Restorer(Component):
         purged_up_to = lifecycle.purge_state(partition).purged_up_to
         return _StoredRecord(document_id, partition, held, purged_up_to, outcome, {})
 
-    async def _replicate(self, taken: Sequence[_StoredRecord], counts: Counter[str]) -> str:
-        """Bring records to all other owners, and count each. Returns why some were missed."""
+    async def _replicate(self, records: Sequence[_StoredRecord], counts: Counter[str]) -> str:
+        """Forward records to their other replicas, and add their outcomes to ``counts``.
+
+        Returns why some records missed a majority, or "" if none did.
+        """
         by_purge: dict[int, list[tuple[NodeId, _StoredRecord]]] = {}
-        for one in taken:
-            rows = by_purge.setdefault(one.purged_up_to, [])
-            rows += [(owner, one) for owner in self._other_replicas(one.document_id)]
+        for record in records:
+            rows = by_purge.setdefault(record.purged_up_to, [])
+            rows += [(owner, record) for owner in self._other_replicas(record.document_id)]
         await asyncio.gather(
             *(self._deliver(rows, purged_up_to) for purged_up_to, rows in by_purge.items())
         )
         reason = ""
-        for one in taken:
-            for owner in one.missing:
-                self._replica.hints.schedule_repair(owner, one.partition)
-            region = self._region_without_majority(one)
-            counts["missed" if region else one.outcome] += 1
+        for record in records:
+            for owner in record.missing:
+                self._replica.hints.schedule_repair(owner, record.partition)
+            region = self._region_without_majority(record)
+            counts["missed" if region else record.outcome] += 1
             if region and not reason:
-                missing, region_of = one.missing.items(), self._rings.region_of
-                owner, lost = next(each for each in missing if region_of[each[0]] == region)
-                reason = f"too few owners in region {region} have them ({owner}: {lost.detail})"
+                missing, region_of = record.missing.items(), self._rings.region_of
+                owner, lost = next(
+                    failure for failure in missing if region_of[failure[0]] == region
+                )
+                reason = f"too few replicas in region {region} stored them ({owner}: {lost.detail})"
         await self._replica.durable()
         return reason
 
     async def _deliver(
         self, rows: Sequence[tuple[NodeId, _StoredRecord]], purged_up_to: int
     ) -> None:
+        """Send records to replicas, and retry overloaded replicas until the deadline."""
         deadline_s = self._clock.monotonic_s() + DELIVERY_TIMEOUT_S
         while rows:
-            sent = [(owner, one.document_id, one.encoded) for owner, one in rows]
+            sent = [(owner, record.document_id, record.encoded) for owner, record in rows]
             outcomes = await deliver(self._merges, sent, deadline_s, sender_purged=purged_up_to)
             is_last = self._clock.monotonic_s() + _RETRY_DELAY_S >= deadline_s
-            again = []
-            for (owner, one), held in zip(rows, outcomes, strict=True):
+            retries = []
+            for (owner, record), held in zip(rows, outcomes, strict=True):
                 if isinstance(held, bytes):
-                    self._merge_response(one, held)
+                    self._merge_response(record, held)
                 elif held is None or held.code == StaleCopy.code:
-                    # An owner that has purged more meanwhile has it in quarantine, and asks.
+                    # A replica that has purged further in the meantime quarantines the record, and
+                    # resolves it later.
                     continue
                 elif held.code == Overloaded.code and not is_last:
-                    again.append((owner, one))
+                    retries.append((owner, record))
                 else:
-                    one.missing[owner] = held
-            rows = again
+                    record.missing[owner] = held
+            rows = retries
             if rows:
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    def _merge_response(self, one: _StoredRecord, held: bytes) -> None:
-        """Take over what another owner knows in addition, such as a deletion."""
-        # If this fails, the next comparison brings it.
+    def _merge_response(self, record: _StoredRecord, held: bytes) -> None:
+        """Merge what another replica has in addition to a restored record, such as a tombstone."""
+        # If this fails, the next anti-entropy repair fetches the record.
         with suppress(StoreError):
-            verify(one.document_id, held)
-            self._replica.merge_verified(one.document_id, held)
+            verify(record.document_id, held)
+            self._replica.merge_verified(record.document_id, held)
             is_deleted = lifetime_of(held).family is DELETED
-            if is_deleted and one.outcome in {"restored", "known"}:
-                one.outcome = "still_deleted"
+            if is_deleted and record.outcome in {"restored", "known"}:
+                record.outcome = "still_deleted"
 
-    def _region_without_majority(self, one: _StoredRecord) -> str:
-        """A region in which no majority of the owners has a record; empty if there is none."""
+    def _region_without_majority(self, record: _StoredRecord) -> str:
+        """Return a region in which no majority of replicas stored a record, or "" if none."""
         for region, ring in self._rings.by_region.items():
-            voters = ring.voters(PartitionId(one.partition))
-            have = sum(owner not in one.missing for owner in voters)
-            if 2 * have <= len(voters) and not self._replica.region_states.is_gone(region):
+            voters = ring.voters(PartitionId(record.partition))
+            stored_count = sum(owner not in record.missing for owner in voters)
+            if 2 * stored_count <= len(voters) and not self._replica.region_states.is_gone(region):
                 return region
         return ""

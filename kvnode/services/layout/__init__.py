@@ -1,9 +1,10 @@
-"""Changes which nodes own what, while clients go on reading and writing.
+"""Rebalancing: moves partitions between nodes while clients keep reading and writing.
 
-    phases.py     spreads layouts, and agrees on the next phase of a change
-    transfer.py   what this node takes over, and gives away
-    changes.py    what operators stage, plan, begin and follow
+    phases.py     distributes layouts, and agrees on the next phase of a change
+    transfer.py   copies the partitions that this node gains, and hands over those that it loses
+    changes.py    lets operators stage, plan, commit and monitor a change
 
-The rule: requests are never more than one phase apart, because a phase ends only when every member
-has finished the requests that it began in the one before (``kvnode.topology.layout``).
+Invariant: concurrent requests are never more than one phase apart, because a phase ends only when
+every member has finished the requests that it started in the previous phase
+(``kvnode.topology.layout``).
 """

@@ -1,24 +1,26 @@
-"""``LayoutProtocol``: spreads layouts, and agrees with peers on the next phase of a change.
+"""``LayoutProtocol`` distributes layouts, and agrees with peers on the next phase of a change.
 
 Rules
 -----
-1. A node adopts every newer layout that it hears of, and has it on disk before it tells all peers
-   that it knows it. The layout itself may be long, and goes to neighbours only. A node that still
-   lacks it a moment later asks one peer for it. When a peer of its region knew a newer layout as
-   they connected, the node does not talk with it before it knows that layout too: its disk may be
-   an old copy, and a quorum of former owners is no quorum now.
-2. In each phase a member first *settles*: it waits until all requests that it began in earlier
-   phases have ended, which they do by their deadlines. Then it does its part of the phase, and is
-   *done*. Nodes join what they hear of members' progress, which only grows within an epoch.
-3. A node that sees that all members are done makes the next layout
+1. A node adopts every newer layout that it receives, and stores it durably before it announces the
+   version to all peers. The layout itself can be large, so it is sent only to neighbours
+   (``kvnode.services.membership.neighbours``). A node that still lacks it a moment later requests
+   it from one peer. If a peer of the same region had a newer layout when it connected, the node
+   sends it no other requests until it has that layout too. The node's disk may be an old copy, and
+   a quorum of former replicas is no longer a quorum.
+2. In each phase, a member first *settles*: it waits until all requests that it started in earlier
+   phases have finished, which their deadlines guarantee. It then does its work for the phase, and
+   is *done*. Nodes merge the reports of members' progress, which only grows within an epoch.
+3. Any node that sees that all members are done creates the next layout
    (``kvnode.topology.layout.advanced``).
-4. Only the first member begins a change, and only while all members are connected and know the same
-   layout. So there is one change at a time, and it can begin at once.
+4. Only the first member starts a change, and only while all members are connected and have the same
+   layout. So only one change runs at a time, and it can start immediately.
 5. A joining node coordinates writes only once every node of the other regions knows that it is a
-   member, for their watermarks cover what all members have coordinated
-   (``kvnode.replica.watermarks``). A change ends only when they know the last layout but one.
-   Regions that were given up are not waited for.
-6. What nodes tell each other on a timer goes to neighbours and a few other peers, who take turns.
+   member, because their watermarks must cover the writes that all members have coordinated
+   (``kvnode.replica.watermarks``). A change completes only when those nodes have its second-to-last
+   layout. Regions that are declared gone are not waited for.
+6. Periodic announcements go to the neighbours and to a few other peers in rotation, so their cost
+   to a node does not grow with the size of the cluster.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -40,28 +42,29 @@ from kvnode.topology.layout import Layout, Phase, advanced
 from kvnode.topology.rings import Version
 from kvnode.topology.watching import may_rest
 
-#: How often the progress of a change is checked and told to peers.
+#: How often the progress of a change is checked and announced.
 INTERVAL_S: Final = 0.25
-#: How often some peers are told what this node knows while nothing changes, and how many.
+#: How often the layout versions are announced while no change is running, and to how many peers.
 _IDLE_INTERVAL_S: Final = 5.0
 _FANOUT: Final = 8
-#: Bound on the layouts in one message, unless it has only one. A frame holds twice as much.
+#: The size limit for the layouts in one message, unless it has only one. A frame can hold twice as
+#: much.
 _MESSAGE_BYTES_MAX: Final = 512 * 1024
-#: The size of a message's versions, and of the progress of one member.
+#: The estimated size of a message's versions, and of one member's progress.
 _VERSIONS_BYTES, _STAGE_BYTES = 256, 16
-#: By how much requests may exceed their deadlines.
+#: How far a request may overrun its deadline.
 _SETTLE_MARGIN_S: Final = 1.0
 
 
 class PhaseProgress(IntEnum):
-    """How far a member is in a phase. The numbers are sent over the wire."""
+    """A member's progress in the current phase. The numbers are part of the wire protocol."""
 
     SETTLED = 1
     DONE = 2
 
 
 class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The fields of LAYOUT, in both directions."""
+    """The fields of a LAYOUT request or response."""
 
     versions: tuple[Version, ...]
     #: LayoutProtocol that the receiver seems to lack.
@@ -73,7 +76,15 @@ class _LayoutMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
 
 class LayoutProtocol(Component):
-    """Spreads layouts. ``adopted`` stores what follows from a new one, in one batch with it."""
+    """Exchanges layouts and phase progress with peers, and advances a layout change.
+
+    Args:
+        adopted: Called with the old and the new layout. Its writes are committed in the same batch
+            as the new layout.
+        is_done: Returns whether this node has finished its work for the current phase.
+        neighbours: Returns the peers that are sent complete layouts.
+        accepts_from: Returns whether the region states allow requests from a sender.
+    """
 
     name = "layouts"
     interval_s = INTERVAL_S
@@ -95,24 +106,25 @@ class LayoutProtocol(Component):
         self._accepts_from = accepts_from
         longest_s = max(context.settings.http.request_timeout_ms / 1000, BACKGROUND_TIMEOUT_S)
         self._settle_s = longest_s + _SETTLE_MARGIN_S
-        #: The versions that peers may be told, because they are on the disk.
+        #: The layout versions that are durable, and may therefore be announced.
         self.versions = context.rings.versions
         self._phase_started_s = self._clock.monotonic_s()
         self._announced_s = -inf
-        #: How many peers have had their turn (rule 6).
+        #: The position in the rotation of peers that receive announcements (rule 6).
         self._announce_offset = 0
-        #: A peer that knows a layout which this node lacks.
+        #: The peer from which to request a newer layout at the next interval.
         self._peer_with_newer_layout: NodeId | None = None
         self._stages: dict[NodeId, PhaseProgress] = {}
-        #: By peer and region, the epoch that the peer knew when it connected.
+        #: For each peer and region, the epoch that the peer had when it connected.
         self._handshake_epochs: dict[NodeId, dict[str, int]] = {}
-        #: The epoch with which this node became a member, or the one at its start.
+        #: The epoch in which this node became a member, or the epoch at its start if that is later.
         self._member_since_epoch = self.own.epoch
-        #: By peer and region, the epoch that the peer was last heard to know.
+        #: For each peer and region, the epoch that the peer last reported.
         self._peer_epochs: dict[NodeId, dict[str, int]] = {}
 
     @property
     def own(self) -> Layout:
+        """The current layout of this node's region."""
         return self._rings.layouts[self._region]
 
     @property
@@ -121,7 +133,7 @@ class LayoutProtocol(Component):
 
     @property
     def may_coordinate(self) -> bool:
-        """Whether this node may coordinate writes; see rule 5."""
+        """Whether this node may coordinate writes (rule 5)."""
         layout = self.own
         if self._node in layout.leaving:
             return layout.phase is not Phase.RETIRE or not layout.is_last_step
@@ -134,10 +146,11 @@ class LayoutProtocol(Component):
         return self._clock.monotonic_s() - self._phase_started_s
 
     def all_settled(self) -> bool:
+        """Return whether every member has finished its requests from earlier phases."""
         return all(node in self._stages for node in self.own.ids)
 
     def waits_for(self) -> dict[NodeId, str]:
-        """The members that the phase waits for, and what each has yet to do."""
+        """Return the members that the current phase is waiting for, and what each must do."""
         layout = self.own
         if layout.is_stable:
             return {}
@@ -150,7 +163,10 @@ class LayoutProtocol(Component):
         }
 
     def outdated_nodes(self, epoch: int | None = None) -> list[NodeId]:
-        """Nodes of other regions that may not know this region's layout, or one before it."""
+        """Return the nodes of other regions that may lack an epoch of this region's layout.
+
+        The default is the current epoch.
+        """
         epoch = self.own.epoch if epoch is None else epoch
         return [
             node
@@ -160,10 +176,13 @@ class LayoutProtocol(Component):
         ]
 
     def begin(self, layout: Layout) -> None:
-        """Adopt the first layout of a change; see rule 4. Raises Refused."""
+        """Adopt the first layout of a change (rule 4). Raises Refused."""
         own, first = self.own, self.own.ids[0]
         if self._node != first:
-            raise Refused(f"changes of region {self._region} begin at {first}: ask that one")
+            raise Refused(
+                f"only {first} can start a layout change in region {self._region}; "
+                f"send the request to {first}"
+            )
         behind = [
             node
             for node in own.ids
@@ -175,11 +194,11 @@ class LayoutProtocol(Component):
         ]
         if behind:
             raise Refused(
-                f"{', '.join(behind)}: not connected, or not up to date; a change of owners needs "
-                "every member (`stele replace` brings back one whose disk is lost)"
+                f"{', '.join(behind)}: not connected, or not up to date; a layout change needs "
+                "every member (if a node has lost its disk, run `stele replace`)"
             )
         if layout.epoch != own.epoch + 1:
-            raise Refused("the layout has changed since this was planned: plan it again")
+            raise Refused("the layout has changed since the plan was made; plan the change again")
         self._adopt(layout)
 
     async def run_once(self) -> Work:
@@ -189,32 +208,37 @@ class LayoutProtocol(Component):
             self._advance(now_s)
         self._context.allow_writes(self.may_coordinate)
         if self._peer_with_newer_layout is not None:
-            ahead, self._peer_with_newer_layout = self._peer_with_newer_layout, None
-            self._send(ahead, [])
+            peer, self._peer_with_newer_layout = self._peer_with_newer_layout, None
+            self._send(peer, [])
         if not self.own.is_stable or now_s - self._announced_s >= _IDLE_INTERVAL_S:
             self._announced_s = now_s
             self._announce_to_some()
         return Work.IDLE
 
     def _announce_to_some(self) -> None:
-        """Tell neighbours and some others what this node knows; see rule 6."""
+        """Announce this node's layout versions and progress to a few peers (rule 6)."""
         transport, own = self._transport, self.own
         peers = transport.persistent_peers() if own.is_stable else transport.connected_peers()
-        # These may be hundreds, and a node at rest does little else, so there is no call for each.
-        known, region, nothing = self._peer_epochs, self._region, dict[str, int]()
-        unaware = [one for one in peers if known.get(one, nothing).get(region, 0) < own.epoch]
-        waiting = unaware or peers
-        first = self._announce_offset % max(1, len(waiting))
-        # In a large cluster, all together still tell each other often when each tells one.
-        is_enough = not unaware and may_rest(len(self._rings.region_of))
-        told = (waiting[first:] + waiting[:first])[: 1 if is_enough else _FANOUT]
-        self._announce_offset += len(told)
+        # There can be hundreds of peers, and this loop is much of an idle node's work, so it avoids
+        # a method call per peer.
+        epochs, region, no_epochs = self._peer_epochs, self._region, dict[str, int]()
+        outdated = [
+            peer for peer in peers if epochs.get(peer, no_epochs).get(region, 0) < own.epoch
+        ]
+        candidates = outdated or peers
+        first = self._announce_offset % max(1, len(candidates))
+        # In a large cluster, each node still receives frequent announcements if everyone sends just
+        # one.
+        one_is_enough = not outdated and may_rest(len(self._rings.region_of))
+        recipients = (candidates[first:] + candidates[:first])[: 1 if one_is_enough else _FANOUT]
+        self._announce_offset += len(recipients)
         if not own.is_stable:
-            told += self._neighbours()
-        for peer in dict.fromkeys(told):
+            recipients += self._neighbours()
+        for peer in dict.fromkeys(recipients):
             self._announce(peer)
 
     def _advance(self, now_s: float) -> None:
+        """Update this node's progress, and adopt the next layout if all members are done."""
         before = self._stages.get(self._node)
         if before is None and now_s - self._phase_started_s >= self._settle_s:
             self._stages[self._node] = PhaseProgress.SETTLED
@@ -235,7 +259,10 @@ class LayoutProtocol(Component):
         self._note_newer_layout(peer, self._handshake_epochs[peer])
 
     def may_talk(self, peer: NodeId) -> bool:
-        """Whether this node knows what a peer of its region knew when it connected; see rule 1."""
+        """Return whether this node has caught up with the layout that a peer connected with.
+
+        Only peers of the same region are restricted; see rule 1.
+        """
         if self._rings.region_of[peer] != self._region:
             return True
         return self._handshake_epochs.get(peer, {}).get(self._region, 0) <= self.own.epoch
@@ -246,9 +273,11 @@ class LayoutProtocol(Component):
             self._announce(peer)
 
     def _announce(self, peer: NodeId) -> None:
-        """Tell a peer what this node knows, with the layouts that it lacks if it must not ask."""
-        is_sent = peer in self._neighbours()
-        self._send(peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_sent else [])
+        """Send a peer this node's versions and progress. Neighbours also get missing layouts."""
+        is_neighbour = peer in self._neighbours()
+        self._send(
+            peer, self._newer_layouts(self._peer_epochs.get(peer, {})) if is_neighbour else []
+        )
 
     def _note_newer_layout(self, peer: NodeId, epochs: Mapping[str, int]) -> None:
         layouts = self._rings.layouts
@@ -261,25 +290,31 @@ class LayoutProtocol(Component):
     def _handle_layout(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        peer, *told = fields
+        peer, *message = fields
         if not self._accepts_from(peer):
-            connection.fail(request_id, "parted", "an operator's word keeps regions apart")
+            connection.fail(
+                request_id,
+                "parted",
+                "a region is declared gone, or the two nodes disagree on its state",
+            )
             return
-        versions = self._apply(NodeId(peer), told).versions
+        versions = self._apply(NodeId(peer), message).versions
         now, _later = _split(self._newer_layouts({region: epoch for region, epoch, _ in versions}))
-        # The answer says what this node knows, so that must be on its disk first.
-        heard = partial(connection.reply, request_id, *self._fields(now))
+        # The response announces this node's versions, so they must be durable first.
+        reply = partial(connection.reply, request_id, *self._fields(now))
         self._replica.require_space()
-        self._replica.when_durable(heard, deferrable=False)
+        self._replica.when_durable(reply, deferrable=False)
 
     def _send(self, peer: NodeId, layouts: Sequence[Layout]) -> None:
         now, later = _split(layouts)
-        on_answer = partial(self._on_response, peer, later)
-        self._transport.request(peer, Op.LAYOUT, self._deadline_s(), *self._fields(now), on_answer)
+        on_response = partial(self._on_response, peer, later)
+        self._transport.request(
+            peer, Op.LAYOUT, self._deadline_s(), *self._fields(now), on_response
+        )
 
     def _on_response(self, peer: NodeId, later: Sequence[Layout], outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
-            # The peer is told again later.
+            # A later announcement retries this.
             return
         try:
             self._apply(peer, outcome)
@@ -289,22 +324,24 @@ class LayoutProtocol(Component):
             self._send(peer, later)
 
     def _apply(self, peer: NodeId, fields: Fields) -> _LayoutMessage:
-        told = msgspec.convert(fields, _LayoutMessage)
-        for encoded in told.layouts:
+        """Adopt the newer layouts and merge the progress in a peer's message, and return it."""
+        message = msgspec.convert(fields, _LayoutMessage)
+        for encoded in message.layouts:
             if layout := self._rings.newer(encoded):
                 self._adopt(layout)
         # A sender that is in no region is a client.
         if peer in self._rings.region_of:
-            self._peer_epochs[peer] = {region: epoch for region, epoch, _ in told.versions}
+            self._peer_epochs[peer] = {region: epoch for region, epoch, _ in message.versions}
             self._note_newer_layout(peer, self._peer_epochs[peer])
         own = self.own
-        if (told.region, told.epoch) == (self._region, own.epoch):
-            for node, stage in told.stages:
+        if (message.region, message.epoch) == (self._region, own.epoch):
+            for node, stage in message.stages:
                 if node in own.ids:
                     self._stages[node] = max(stage, self._stages.get(node, stage))
-        return told
+        return message
 
     def _newer_layouts(self, epochs: dict[str, int]) -> list[Layout]:
+        """Return the layouts that a peer with the given epochs lacks."""
         return [
             layout
             for region, layout in self._rings.layouts.items()
@@ -341,13 +378,13 @@ class LayoutProtocol(Component):
 
     def _on_layout_durable(self) -> None:
         self.versions = self._rings.versions
-        # Those without a link hear it from the others.
+        # Peers without an open connection learn of the layout from other nodes.
         for peer in self._transport.linked_peers():
             self._announce(peer)
 
 
 def _split(layouts: Sequence[Layout]) -> tuple[Sequence[Layout], Sequence[Layout]]:
-    """Those that fit into one message, and those that must wait for the next."""
-    upto = accumulate(len(layout.encoded) for layout in layouts)
-    fitting = max(1, sum(size_bytes <= _MESSAGE_BYTES_MAX for size_bytes in upto))
+    """Split layouts into those that fit into one message and those that must wait."""
+    running_totals = accumulate(len(layout.encoded) for layout in layouts)
+    fitting = max(1, sum(size_bytes <= _MESSAGE_BYTES_MAX for size_bytes in running_totals))
     return layouts[:fitting], layouts[fitting:]

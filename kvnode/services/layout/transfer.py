@@ -1,21 +1,26 @@
-"""``Transfer``: takes over the partitions that a change brings to a node, and gives others away.
+"""``Transfer`` copies the partitions that a node gains, and hands over those that it loses.
 
-Rules (for the phases see ``kvnode.topology.layout``)
----------------------------------------------
-1. FILL: a partition that the node is to own is untrusted as soon as the node hears of that, and is
-   rebuilt like any other (``kvnode.services.repair.ledger``).
-2. LEVEL: once all members have settled, the node compares each of these partitions with *every* old
-   owner, because each may have writes that were acknowledged while the partition was untrusted.
-3. RETIRE: once all members have settled, nobody writes to the old owners any more. The node
-   compares each partition that it no longer owns with every new owner, and only then removes it.
-4. Stale copies in quarantine are given to the new owners, which decide about them. A node that
-   leaves the region must also have handed on its hints and its writes for other regions. It
-   coordinates no writes then, so no new ones are added.
-5. What the node gives away but can't compare, because it was untrusted at that time or comes from
-   an old copy of its disk, becomes hints for a present owner, as do the copies of rule 4. The node
-   does not vouch for hints, so a record that may have been purged goes into quarantine there.
-6. All of this can be begun again at any time, and steps that were done are found to be done.
-7. A record of a later release stays on this disk, because no comparison shows who else has it.
+``kvnode.topology.layout`` describes the phases of a layout change.
+
+Rules
+-----
+1. FILL: a partition that the node gains is fenced as soon as the node learns of the change. It is
+   rebuilt like any other fenced partition (``kvnode.services.repair.ledger``).
+2. LEVEL: once all members have settled, the node repairs each gained partition against *every* old
+   replica, because any of them may have writes that were acknowledged while the partition was
+   fenced.
+3. RETIRE: once all members have settled, no node writes to the old replicas any more. The node
+   repairs each lost partition against every new replica, and only then removes it from its disk.
+4. Stale copies in quarantine are handed to the new replicas, which resolve them. A node that leaves
+   the region must also deliver its hints and its writes for other regions. It coordinates no writes
+   by then, so no new ones are added.
+5. A lost partition can't be repaired if it was fenced at the time, or if it survives only in an old
+   copy of the disk. Its records become hints for a current replica, as do the stale copies of rule
+   4. The node does not vouch for hints, so the receiver quarantines any record that may have been
+   purged.
+6. Every step can be repeated after a restart. The layout is on disk, and steps that were already
+   completed find nothing to do.
+7. A record of a later release stays on this disk, because no repair can show who else has it.
 """
 
 from collections.abc import Callable
@@ -30,11 +35,18 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId, partition_of
 from kvnode.topology.layout import Layout, Phase
 
-#: Records that one unit of work removes.
+#: Records or stale copies handed over by one unit of work.
 _UNIT_SIZE: Final = 500
 
 
 class Transfer(Component):
+    """Does this node's data movement for the current phase of a layout change.
+
+    Args:
+        note_removed: Called with a partition and the number of records removed from it.
+        all_settled: Returns whether all members have finished their requests of earlier phases.
+    """
+
     name = "moving"
     interval_s = 0.25
 
@@ -50,16 +62,17 @@ class Transfer(Component):
         self._ledger = ledger
         self._note_removed = note_removed
         self._all_settled = all_settled
-        #: The partitions of this phase, and the peers with which each must be compared.
+        #: The partitions that move in this phase, and the peers that each must be repaired against.
         self._moved: dict[PartitionId, tuple[NodeId, ...]] = {}
-        #: The number of the latest comparison when all had settled. Only later ones count.
+        #: The ledger's sequence number when all members had settled. Only later repairs count.
         self._settled_at: int | None = None
         self._handed_over: dict[PartitionId, None] = {}
-        #: Partitions whose records are given away by rule 5; None before they were looked for.
+        #: The partitions whose records become hints (rule 5), or None before they are searched for.
         self._leftovers: list[PartitionId] | None = None
-        #: Whether the quarantine may hold undecided copies that other owners must decide about.
+        #: Whether the quarantine may hold unresolved copies from partitions that this node has
+        #: lost.
         self._copies_left = True
-        #: By partition, the id up to which only records of rule 7 are left.
+        #: For each partition, the id up to which only records of a later release remain (rule 7).
         self._skipped_up_to: dict[PartitionId, bytes] = {}
         self.layout_changed()
 
@@ -69,28 +82,36 @@ class Transfer(Component):
 
     @property
     def peers(self) -> list[NodeId]:
+        """The peers that this phase needs repairs with."""
         return list(dict.fromkeys(peer for peers in self._moved.values() for peer in peers))
 
     def layout_changed(self) -> None:
+        """Discard the previous phase's progress, and list the partitions of the new phase."""
         layout = self._layout
         self._moved, self._handed_over, self._settled_at = {}, {}, None
         if layout.phase is Phase.LEVEL:
-            self._moved = {one: layout.old[one] for one in layout.gained_by(self._node)}
+            self._moved = {
+                partition: layout.old[partition] for partition in layout.gained_by(self._node)
+            }
         elif layout.phase is Phase.RETIRE:
-            self._moved = {one: layout.new[one] for one in layout.lost_by(self._node)}
+            self._moved = {
+                partition: layout.new[partition] for partition in layout.lost_by(self._node)
+            }
         self._leftovers, self._copies_left, self._skipped_up_to = None, True, {}
 
     def progress(self) -> tuple[int, int]:
-        """How many of this node's partitions the phase has finished, and how many there are."""
+        """Return the finished and the total number of this node's partitions in this phase."""
         layout, fenced = self._layout, self._replica.fenced
         gained = layout.gained_by(self._node)
         if layout.phase is Phase.FILL:
-            return sum(not fenced[one] for one in gained), len(gained)
+            return sum(not fenced[partition] for partition in gained), len(gained)
         if layout.phase is Phase.LEVEL:
-            compared = [
-                one for one in gained if not fenced[one] and not self._unrepaired_peers(one)
+            repaired = [
+                partition
+                for partition in gained
+                if not fenced[partition] and not self._unrepaired_peers(partition)
             ]
-            return len(compared), len(gained)
+            return len(repaired), len(gained)
         return len(self._handed_over), len(self._moved)
 
     def is_done(self) -> bool:
@@ -99,21 +120,21 @@ class Transfer(Component):
         return done == total and not (is_last and self.pending_handover())
 
     def pending_handover(self) -> list[str]:
-        """What this node must still hand on besides its records, in words; see rule 4."""
+        """Describe what this node must still hand over besides its records (rule 4)."""
         outbox = self._replica.outbox
-        waiting = {"late copies": len(self._foreign_stale_copies())}
+        waiting = {"stale copies": len(self._foreign_stale_copies())}
         if self._node in self._layout.leaving:
             waiting |= {
                 "hints": self._replica.hints.held,
                 "writes for other regions": sum(map(outbox.waiting, outbox.regions)),
-                "comparisons for other regions": sum(
+                "repairs for other regions": sum(
                     len(outbox.pending_repairs(region)) for region in outbox.regions
                 ),
             }
-        return [f"{count} {what}" for what, count in waiting.items() if count]
+        return [f"{count} {label}" for label, count in waiting.items() if count]
 
     def _foreign_stale_copies(self) -> list[HeldCopy]:
-        """Some undecided copies in quarantine that other owners must decide about."""
+        """Return a batch of unresolved stale copies from partitions that this node doesn't own."""
         quarantine, partitions = self._replica.quarantine, self._rings.partitions
         found: list[HeldCopy] = []
         after, size_bytes = b"", 0
@@ -125,12 +146,12 @@ class Transfer(Component):
                 break
             after = copies[-1].document_id
             found += [
-                one
-                for one in copies
-                if one.state is State.ASKED
-                and not self._replica.owns(partition_of(one.document_id, partitions))
+                copy
+                for copy in copies
+                if copy.state is State.ASKED
+                and not self._replica.owns(partition_of(copy.document_id, partitions))
             ]
-            size_bytes = sum(len(one.encoded) for one in found)
+            size_bytes = sum(len(copy.encoded) for copy in found)
         return found
 
     def _unrepaired_peers(self, partition: PartitionId) -> list[NodeId]:
@@ -170,7 +191,7 @@ class Transfer(Component):
                 fenced or not self._unrepaired_peers(partition)
             ):
                 epoch = self._layout.epoch
-                work = await self._hand_over_batch(partition, entrusted=fenced)
+                work = await self._hand_over_batch(partition, as_hints=fenced)
                 if work is Work.FINISHED and epoch == self._layout.epoch:
                     self._handed_over[partition] = None
                     self._log.info("partition.handed_over", partition=partition)
@@ -188,18 +209,28 @@ class Transfer(Component):
             and replica.records.first_page_of(partition, 1)
         ]
 
-    async def _hand_over_batch(self, partition: PartitionId, *, entrusted: bool = True) -> Work:
-        """Remove some records, if entrusted only once an owner has them. OVER: none was left."""
+    async def _hand_over_batch(self, partition: PartitionId, *, as_hints: bool = True) -> Work:
+        """Remove a batch of a partition's records. Return FINISHED if none were left.
+
+        With ``as_hints``, a record is removed only if it could be stored as a hint for a current
+        replica.
+        """
         records, after = self._replica.records, self._skipped_up_to.get(partition, b"")
         found = records.in_span(records.forest.span_of(partition), after, _UNIT_SIZE)
-        later = [one for one, encoded in found if is_unsupported(one, encoded)]
-        rest = [pair for pair in found if pair[0] not in later]
-        gone = [one for one, encoded in rest if not entrusted or self._store_as_hint(one, encoded)]
-        if later and not rest:
-            self._skipped_up_to[partition] = later[-1]
-            self._log.warning("record.unsupported", partition=partition, records=len(later))
-        records.forget(gone)
-        self._note_removed(partition, len(gone))
+        unsupported = [
+            document_id for document_id, encoded in found if is_unsupported(document_id, encoded)
+        ]
+        rest = [pair for pair in found if pair[0] not in unsupported]
+        removable = [
+            document_id
+            for document_id, encoded in rest
+            if not as_hints or self._store_as_hint(document_id, encoded)
+        ]
+        if unsupported and not rest:
+            self._skipped_up_to[partition] = unsupported[-1]
+            self._log.warning("record.unsupported", partition=partition, records=len(unsupported))
+        records.forget(removable)
+        self._note_removed(partition, len(removable))
         await self._replica.durable()
         if found:
             return Work.BUSY

@@ -1,13 +1,12 @@
-"""Finds out who is up, and whose disk can be trusted.
+"""Failure detection, and the checks that decide whether a node may serve from its disk.
 
-    gossip.py       compares with peers who is up, and asks about silent ones; the few peers that a
-                    node watches
-    clocks.py       compares this node's clock with its peers' and with monotonic time
-    checkin.py      after a start: asks other owners whether this disk is the right one, and for how
-                    long that holds
-    dismissal.py    ends a node whose name belongs to another host by now
-    upgrade.py      raises the cluster's format number after a rolling upgrade, and spreads it
+    gossip.py       exchanges membership state with peers, and spreads suspicions
+    neighbours.py   selects the few peers that a node monitors, and tracks other regions' live nodes
+    clocks.py       compares this node's clock with its peers' clocks and with monotonic time
+    checkin.py      obtains leases, by which other replicas confirm that this disk is current
+    dismissal.py    stops a node whose id now belongs to another host
+    upgrade.py      raises the cluster's format number after a rolling upgrade, and distributes it
 
-The rule: a node answers no reads of a partition before its other owners have confirmed this
-incarnation, because a restored disk may hold documents that were deleted since.
+Invariant: a node serves no reads of a partition until its other replicas have confirmed this
+incarnation, because a restored disk may hold documents that have been deleted since.
 """

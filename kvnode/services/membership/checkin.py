@@ -1,39 +1,45 @@
-"""``CheckIn``: asks peers whether this disk is the one that the node left, and how far they purged.
+"""``CheckIn`` has peers confirm that this node's disk is current, and obtains leases from them.
 
 Rules
 -----
-1. A node's records of a partition are believed while the partition has a lease. Its other owners
-   give leases by answering this incarnation's check-ins. Without a lease the partition is
-   *joining*: reads of it answer "unknown".
-2. A peer first tells which incarnations of this node it remembers. If this disk does not know one
-   of them, it is an old copy or an empty disk. The node then distrusts all its partitions, durably,
-   raises its incarnation count above that incarnation's, and owes other regions comparisons for the
-   writes that it has lost (``kvnode.replica.outbox``). Then it tells the peer what it knows by now,
-   and the peer confirms this incarnation.
-3. A peer also tells how far it is purged. A partition with a purge that this node never promised
-   is untrusted: the node was away for so long that it was given up, or its disk is an old copy. A
-   purge that the peer has only promised does not count, for another node may have refused it.
-4. Joining ends when all owners that are connected, or may still connect, have answered, because one
-   may know what another missed. Peers also tell what they remember of other nodes, so a later
-   incarnation is noticed even if the node that saw it is down.
-5. A node checks in with every peer that connects, and again only with those that give it leases. In
-   a large cluster some peers are there without a link (``kvnode.rpc.links``). Only the owners among
-   them are asked.
-6. In a large cluster only those that give a node leases tell it of the incarnations of all others.
-   From each other peer it hears of the nodes with which it owns partitions, for these will ask it.
-   Otherwise a start of all nodes would take messages that grow with the cube of their number.
-7. Other nodes purge without a node only if it was silent for longer than tombstones are kept, and
-   if a majority of the partition's owners takes part (``kvnode.services.removal.purge``). So
-   nothing is purged without it while so many have heard it that the others are no majority.
-8. A lease begins when the question was sent. It is shorter than the time for which tombstones are
-   kept, because no two clocks run at the same rate, and its clock goes on while this machine is
-   suspended (``Clock.elapsed_s``), because the others go on too.
-9. The first lease of an incarnation needs at least one answer, or no other node has confirmed whose
-   disk this is. An owner without others needs none.
+1. A node serves its records of a partition only while the partition has a lease. The other replicas
+   grant leases by confirming this incarnation's check-ins. Without a lease the partition is
+   *joining*, and reads of it return "unknown".
+2. A peer first reports the incarnations of this node that it has seen. If this disk has no record
+   of one of them, the disk is an old copy or empty. The node then durably fences all its partitions
+   and raises its incarnation number above that incarnation's. Its outbox is lost as well, so it
+   schedules repairs with the other regions (``kvnode.replica.outbox``). After that, or if the disk
+   knew all the incarnations, the node checks in again and lists them, and the peer confirms this
+   incarnation.
+3. A peer also reports how far it has purged tombstones. If that includes a purge that this node
+   never promised, the partition is fenced: either the node was away so long that it was left out,
+   or its disk is an old copy. A purge that the peer has only promised does not count, because
+   another node may have vetoed it, and this node would be fenced for nothing.
+4. Joining ends when all replicas that are connected, or may still connect, have responded, because
+   one may have seen an incarnation that another missed. Peers also report the incarnations of other
+   nodes. A later incarnation is therefore detected even if the node that saw it is down, provided
+   that this witness has since met a node that is up.
+5. A node checks in with every peer that connects. It repeats the check-in only with the peers that
+   grant its leases, which are few in a cluster of any size. In a large cluster, some peers are
+   known to be up without an open connection (``kvnode.rpc.links``). The node contacts those that
+   share its partitions, and checks in with the rest when a connection opens.
+6. In a large cluster, only the peers that grant a node's leases send it the incarnations of all
+   nodes. Any other peer sends only the incarnations of the node's fellow replicas, which are the
+   nodes that depend on its confirmation. Otherwise the traffic of a full restart would grow with
+   the cube of the number of nodes.
+7. Other nodes purge without a node only if it has been unreachable for longer than the tombstone
+   retention, and only if a majority of the partition's replicas takes part
+   (``kvnode.services.removal.purge``, rules 4 and 6). So nothing is purged without this node as
+   long as the replicas that have not heard from it recently are too few to form a majority.
+8. A lease starts when the check-in was sent. It is shorter than the tombstone retention, because no
+   two clocks run at the same rate. It is measured on a clock that keeps running while this machine
+   is suspended (``Clock.elapsed_s``), because the other nodes keep running too.
+9. The first lease of an incarnation needs at least one confirmation, however few replicas there
+   are, because otherwise no other node has verified this disk. A sole replica needs none.
 
-If only one other owner is up, and it does not know of a later incarnation, an old copy of a disk is
-believed until a node comes back that does. Waiting for all would prevent this, but then no node
-could restart while another is down.
+Limitation: if only one other replica is up and it has not seen a later incarnation, an old copy of
+a disk is served until a node returns that has. Waiting for all replicas would prevent this, but
+then no node could restart while another is down.
 
 Source of leases: Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed
 file cache consistency", SOSP 1989.
@@ -52,16 +58,24 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.watching import may_rest
 
-#: A lease's length, as a share of the time for which tombstones are kept. The rates of clocks
-#: differ by far less than the rest.
+#: The length of a lease, as a fraction of the tombstone retention. The remaining margin is far
+#: larger than any difference in clock rates.
 LEASE_SHARE: Final = 0.99
 REQUEST_TIMEOUT_S: Final = 2.0
-#: Leases are renewed when this share of their time is over, and at least every ``RENEW_S``.
+#: Leases are renewed after this fraction of their length, and at least every ``RENEW_S``.
 RENEW_SHARE: Final = 0.1
 RENEW_S: Final = 60.0
 
 
 class CheckIn(Component):
+    """Obtains and renews this node's leases, and serves its peers' check-ins.
+
+    Args:
+        raise_incarnation: Stores a higher incarnation number for this node.
+        lease_s: The length of a lease.
+        grace_s: How long after the start to wait for replicas that have not connected yet.
+    """
+
     name = "check-in"
     interval_s = 0.5
 
@@ -79,30 +93,32 @@ class CheckIn(Component):
         self._lease_s = lease_s
         self._renew_s = min(RENEW_SHARE * lease_s, RENEW_S)
         self._grace_until_s = self._clock.elapsed_s() + grace_s
-        #: Peers that have not answered a check-in on their present connection.
+        #: The peers that have not confirmed a check-in on their current connection.
         self._unconfirmed: dict[NodeId, None] = {}
-        #: By peer, when the latest check-in was sent that it has confirmed.
+        #: For each peer, the time at which its latest confirmed check-in was sent.
         self._confirmed_s: dict[NodeId, float] = {}
-        #: The other owners of each partition in this region. Leases come from them.
+        #: The other replicas of each partition in this region. They grant the leases.
         self._local_replicas: dict[PartitionId, list[NodeId]] = {}
-        #: The other owners in all regions. Joining waits for their answers.
+        #: The other replicas of each partition in all regions. Joining waits for their responses.
         self._all_replicas: dict[PartitionId, list[NodeId]] = {}
         self._lease_grantors: dict[NodeId, None] = {}
         self.layout_changed()
 
     def layout_changed(self) -> None:
-        """Take over new owners. A partition that is new to this node needs a lease."""
+        """Recompute each partition's replicas. A newly gained partition needs a lease."""
         rings, node, before = self._rings, self._node, self._local_replicas
         self._local_replicas = {
-            partition: [one for one in rings.owners_in(self._region, partition) if one != node]
+            partition: [
+                owner for owner in rings.owners_in(self._region, partition) if owner != node
+            ]
             for partition in rings.partitions_of(node)
         }
         self._all_replicas = {
-            partition: [one for one in rings.owners(partition) if one != node]
+            partition: [owner for owner in rings.owners(partition) if owner != node]
             for partition in self._local_replicas
         }
         self._lease_grantors = dict.fromkeys(
-            one for others in self._local_replicas.values() for one in others
+            owner for others in self._local_replicas.values() for owner in others
         )
         for partition, others in self._local_replicas.items():
             if partition not in before:
@@ -112,11 +128,12 @@ class CheckIn(Component):
 
     @property
     def unconfirmed_peers(self) -> list[NodeId]:
-        """Connected peers that have not confirmed this incarnation yet."""
+        """The connected peers that have not confirmed this incarnation yet."""
         return [peer for peer in self._unconfirmed if self._transport.connected(peer)]
 
     @property
     def joining(self) -> list[PartitionId]:
+        """This node's partitions that have no valid lease."""
         now_s, leased_until_s = self._clock.elapsed_s(), self._replica.leased_until_s
         return [
             partition for partition in self._local_replicas if leased_until_s[partition] <= now_s
@@ -138,13 +155,15 @@ class CheckIn(Component):
             incarnation_from_wire(incarnation),
             list(map(incarnation_from_wire, known)),
         )
-        purges, told = self._replica.purges(), self._incarnations_for(NodeId(peer))
-        size_bytes = 32 * (len(purges) + len(told))
-        met = partial(connection.reply, request_id, [remembered, purges, told], size_bytes)
-        self._replica.incarnations.when_stored(NodeId(peer), met)
+        purges, incarnations = self._replica.purges(), self._incarnations_for(NodeId(peer))
+        size_bytes = 32 * (len(purges) + len(incarnations))
+        reply = partial(
+            connection.reply, request_id, [remembered, purges, incarnations], size_bytes
+        )
+        self._replica.incarnations.when_stored(NodeId(peer), reply)
 
     def _incarnations_for(self, peer: NodeId) -> list[tuple[NodeId, Incarnation]]:
-        """The incarnations that a peer hears of; see rule 6."""
+        """Return the incarnations to report to a peer (rule 6)."""
         incarnations, rings = self._replica.incarnations, self._rings
         if not may_rest(len(rings.region_of)) or peer in self._lease_grantors:
             return incarnations.newest_known(peer)
@@ -153,31 +172,32 @@ class CheckIn(Component):
         return incarnations.newest_known(peer, {peer, *owners})
 
     def confirmed_by(self, peers: Sequence[NodeId]) -> list[NodeId]:
-        """Which of some peers have confirmed this node's disk; none while it is not sure of it."""
+        """Return the given peers that have confirmed this node, or none while it is joining."""
         return [] if self.joining else list(filter(self.is_confirmed, peers))
 
     def is_confirmed(self, peer: NodeId) -> bool:
-        """Whether a peer has confirmed this incarnation, and can be told something unwoken."""
+        """Return whether a peer has confirmed this incarnation and its connection stays open."""
         return self._transport.is_persistent(peer) and self._has_confirmed(peer)
 
     def _has_confirmed(self, peer: NodeId) -> bool:
         return peer in self._confirmed_s and peer not in self._unconfirmed
 
     async def run_once(self) -> Work:
-        """Check in again with peers that did not answer, or whose answer is getting old."""
+        """Check in with the peers that have not confirmed, or whose lease is due for renewal."""
         due_s = self._clock.elapsed_s() - self._renew_s
         joining = self.joining
-        # A peer may be there without a link, and then nothing has made this node check in with it.
-        unasked = [
+        # A peer can be up without an open connection, in which case no check-in has been sent to
+        # it.
+        not_contacted = [
             peer
             for partition in joining
             for peer in self._all_replicas[partition]
             if peer not in self._confirmed_s
         ]
-        answered = [
+        renewals = [
             peer for peer in self._lease_grantors if self._confirmed_s.get(peer, inf) <= due_s
         ]
-        for peer in dict.fromkeys([*self.unconfirmed_peers, *unasked, *answered]):
+        for peer in dict.fromkeys([*self.unconfirmed_peers, *not_contacted, *renewals]):
             if self._transport.connected(peer):
                 self._send(peer)
         for partition in joining:
@@ -186,29 +206,27 @@ class CheckIn(Component):
 
     def _send(self, peer: NodeId, known: Sequence[Incarnation] = ()) -> None:
         fields = [self._incarnation, known]
-        answered = partial(self._on_response, peer, self._clock.elapsed_s())
+        on_response = partial(self._on_response, peer, self._clock.elapsed_s())
         deadline_s = self._clock.monotonic_s() + REQUEST_TIMEOUT_S
-        self._transport.request(peer, Op.CHECKIN, deadline_s, fields, 64, answered)
+        self._transport.request(peer, Op.CHECKIN, deadline_s, fields, 64, on_response)
 
     def _on_response(self, peer: NodeId, sent_s: float, outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
             return
         try:
-            told, purges, of_others = outcome
-            remembered = list(map(incarnation_from_wire, told))
+            raw_incarnations, purges, other_incarnations = outcome
+            remembered = list(map(incarnation_from_wire, raw_incarnations))
             self._learn_purges(peer, purges)
-            for node, incarnation in of_others:
+            for node, incarnation in other_incarnations:
                 if node != self._node:
                     self._replica.incarnations.store_reported(
                         NodeId(node), incarnation_from_wire(incarnation)
                     )
         except (TypeError, ValueError, IndexError) as error:
-            self._log.warning(
-                "checkin.refused", peer=peer, reason=f"its answer is malformed: {error}"
-            )
+            self._log.warning("checkin.refused", peer=peer, reason=f"malformed response: {error}")
             return
         if remembered:
-            if any(node == self._node for node, _ in of_others):
+            if any(node == self._node for node, _ in other_incarnations):
                 self._replica.incarnations.vouched_for(remembered)
             unknown = [
                 incarnation
@@ -226,7 +244,7 @@ class CheckIn(Component):
                 self._renew_lease(partition)
 
     def _renew_lease(self, partition: PartitionId) -> None:
-        """Renew a partition's lease. The first one must wait as rule 4 says."""
+        """Renew a partition's lease. A joining partition first waits for responses (rule 4)."""
         now_s, others = self._clock.elapsed_s(), self._local_replicas[partition]
         joining = self._replica.leased_until_s[partition] <= now_s
         if joining and any(
@@ -243,7 +261,7 @@ class CheckIn(Component):
         return peer not in self._confirmed_s and now_s < self._grace_until_s
 
     def _learn_purges(self, peer: NodeId, purges: Sequence[Sequence[int]]) -> None:
-        """Take in how far a peer is purged; see rule 3."""
+        """Record how far a peer has purged, and fence partitions that missed a purge (rule 3)."""
         fenced_before = sum(self._replica.fenced)
         for partition, bucket, newest_deleted_ms in purges:
             if self._replica.owns(partition):
@@ -257,9 +275,9 @@ class CheckIn(Component):
             )
 
     def _fence_stale_disk(self, peer: NodeId, unknown: Sequence[Incarnation]) -> None:
-        """Distrust everything, because this disk is not the one that the node left; see rule 2."""
+        """Fence all partitions, because this disk is empty or an old copy (rule 2)."""
         number = max(incarnation.number for incarnation in unknown)
-        reason = "a peer remembers an incarnation that is not known here"
+        reason = "a peer has seen an incarnation that this disk has no record of"
         self._log.warning("node.fenced", peer=peer, reason=reason, boots=number)
         for incarnation in unknown:
             self._replica.incarnations.learn(incarnation)
@@ -272,19 +290,19 @@ class CheckIn(Component):
         self._replica.outbox.schedule_full_repair()
 
 
-def lease_end_s(answered_s: Iterable[float | None], lease_s: float) -> float:
-    """Until when a partition's records may be believed: -inf without a lease, inf for ever.
+def lease_end_s(confirmed_s: Iterable[float | None], lease_s: float) -> float:
+    """Return when a partition's lease expires: -inf if it has none, inf if it never expires.
 
     Args:
-        answered_s: For each other owner, when the latest question that it answered was sent; None
-            if it has answered none in this incarnation.
+        confirmed_s: For each other replica, the time at which its latest confirmed check-in was
+            sent, or None if it has confirmed none of this incarnation.
     """
-    others = list(answered_s)
+    others = list(confirmed_s)
     if not others:
         return inf
     latest_first = sorted((sent_s for sent_s in others if sent_s is not None), reverse=True)
-    # How many others must have heard this node, so that the rest is no majority.
-    heard_by = len(others) // 2
-    if len(latest_first) < max(heard_by, 1):
+    # The number of confirmations that leaves too few other replicas to form a majority.
+    required = len(others) // 2
+    if len(latest_first) < max(required, 1):
         return -inf
-    return latest_first[heard_by - 1] + lease_s if heard_by else inf
+    return latest_first[required - 1] + lease_s if required else inf

@@ -1,14 +1,14 @@
-"""``ClockWatch`` keeps this node's ``ClockGuard`` informed, and repairs what a wrong clock left.
+"""``ClockWatch`` feeds peers' clock readings to ``ClockGuard``, and cleans up after a wrong clock.
 
 Rules
 -----
-1. Gossip and watermarks supply readings all the time. Probes are sent only when a decision is
-   near: to a peer that connects, while clocks disagree, and while a jump awaits confirmation.
-2. A peer is probed before the check-in on the same connection. So a node that starts with a wrong
-   clock knows it before it has a lease.
+1. Gossip and watermarks supply readings continuously. Extra probes are sent only when the guard
+   needs to decide: when a peer connects, while clocks disagree, and while a jump is unconfirmed.
+2. A peer is probed before the check-in on the same connection, so a node that starts with a wrong
+   clock detects it before it has a lease.
 3. The guard's checkpoint is stored regularly, so that a restart does not confirm a jump.
 4. Purge marks and watermarks only grow, so a clock that was ahead leaves them in the future. They
-   are moved back as soon as peers agree that their time has not come.
+   are moved back as soon as peers agree that they are in the future.
 """
 
 from collections.abc import Iterable
@@ -36,6 +36,8 @@ _CHECKPOINT_MAX_S: Final = 60.0
 
 
 class ClockWatch(Component):
+    """Probes peers' clocks, logs skew and jumps, and lets operators confirm a jump."""
+
     name = "clocks"
     interval_s = 0.5
 
@@ -47,7 +49,7 @@ class ClockWatch(Component):
         sweep_s = self._settings.lifecycle.sweep_interval_s
         self._checkpoint_s = min(max(sweep_s, _CHECKPOINT_MIN_S), _CHECKPOINT_MAX_S)
         self._checkpoint_stored_s = -inf
-        #: The peers and the jump that the log last reported.
+        #: The skewed peers and the jump state as last logged, so that only changes are logged.
         self._diverged: dict[NodeId, None] = {}
         self._logged_jump = False
 
@@ -71,7 +73,7 @@ class ClockWatch(Component):
         self._probe([peer])
 
     def observe(self, peer: NodeId, sent_ms: int, theirs_ms: int) -> None:
-        """Record a peer's wall clock, from a request that left at ``sent_ms`` on this node's."""
+        """Record a peer's wall time, returned for a request sent at local time ``sent_ms``."""
         self._guard.observe(peer, sent_ms, theirs_ms)
         self._log_skew(peer)
 
@@ -82,7 +84,10 @@ class ClockWatch(Component):
         return ClockView(guard.wall_ms(), guard.jump_ms / 1000, wait_s, guard.trouble)
 
     async def confirm(self) -> ClockView:
-        """Confirm the wall time for an operator, and return the earlier state. Raises Refused."""
+        """Accept the current wall time as correct, and return the previous state.
+
+        Raises Refused if the clock is known to be wrong.
+        """
         before = self.view()
         if before.trouble:
             raise Refused(f"{self._node}: {before.trouble}; correct it first")
@@ -129,7 +134,7 @@ class ClockWatch(Component):
             ahead_s, error_s = round(skew.ahead_s, 3), round(skew.error_s, 3)
             self._log.warning("clock.diverged", peer=peer, ahead_s=ahead_s, error_s=error_s)
             if not self._diverged:
-                # Gossip would take many rounds to show on which side the majority is.
+                # Probe more peers now: gossip would take many rounds to show which clock is wrong.
                 self._probe(islice(self._linked(self._guard.by_age()), _PROBES_MAX))
             self._diverged[peer] = None
 
@@ -146,7 +151,7 @@ class ClockWatch(Component):
             self._checkpoint_stored_s = self._clock.monotonic_s()
 
     def _rewind_future_marks(self) -> None:
-        """Move back what a clock that was ahead has left in the future; see rule 4."""
+        """Move back the purge marks and watermarks that lie in the future (rule 4)."""
         if partitions := self._replica.repair_purge_marks():
             self._log.warning("purge.rewound", partitions=partitions)
         # Two clocks that are both accepted may be twice the tolerance apart.

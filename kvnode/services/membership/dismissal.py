@@ -1,19 +1,22 @@
-"""``Dismissal``: ends a node whose name belongs to another host by now, or to nobody.
+"""``Dismissal`` stops a node whose id now belongs to another host, or is no longer in use.
 
 Rules
 -----
-1. When a lost node is replaced on another host, an operator's word says where it is from then on
-   (``kvnode.replica.access``). A node that hears such a word, newer than its own file, was
-   replaced. It keeps the word for its next start.
-2. It then coordinates no writes and believes none of its records, and soon it ends. Before that it
-   lets its peers refuse it: they may know a newer word, by which it is the right host after all.
-3. A node is also dismissed if peers refuse it for its name, and it has been without any link for
-   ISOLATION_TIMEOUT_S.
-   Then a second process runs with its file, or its region has forgotten it. That may
-   change, so it is not kept.
-4. Before it ends it gives others the writes that it has acknowledged and they lack.
+1. When an operator replaces a lost node on another host, the node's new address is recorded in the
+   access registry (``kvnode.replica.access``). A node that receives such an entry for itself, newer
+   than its own certificate, has been replaced. It stores the entry, so it still knows after a
+   restart.
+2. A replaced node coordinates no writes, fences all its partitions, and soon exits. It first waits
+   for peers to reject it. That shows them that the old host is back, and they may have a newer
+   entry that makes this host the right one after all.
+3. A node is also dismissed if peers reject its id and it has had no connection for
+   ISOLATION_TIMEOUT_S. Either a second process is running with the same node file, or the node was
+   removed from its region. That can change, so this kind of dismissal is not stored.
+4. Writes that a dismissed node has acknowledged and that others lack are in its hints. It delivers
+   them before it exits (``kvnode.node``).
 
-A node that was replaced while it was cut off can't know, and serves what it has.
+A node that is replaced during a network partition can't know it, and keeps serving its data. The
+writes that it accepts reach the cluster once it can contact another node.
 """
 
 from collections.abc import Callable
@@ -26,67 +29,72 @@ from kvnode.security.certificates import Certificates
 from kvnode.security.identity import Place
 from kvnode.services.context import Component, ServiceContext
 
-#: How long a node that was replaced goes on once it has reached a peer, and without one.
+#: How long a replaced node keeps running if it has reached a peer, and if it has reached none.
 EXIT_DELAY_S: Final = 1.0
 ISOLATION_TIMEOUT_S: Final = 10.0
 
 
 class Dismissal(Component):
-    """Finds out whether this node's name is still its own; only certificates can say that."""
+    """Detects that this node was replaced or that its peers reject its id, and stops it.
+
+    A replacement is detected only with TLS, because it is dated against the node's certificate.
+    """
 
     def __init__(
         self,
         context: ServiceContext,
-        book: AccessRegistry,
+        registry: AccessRegistry,
         certificates: Certificates | None,
         *,
         fence_all: Callable[[], None],
     ) -> None:
         super().__init__(context)
-        self._book = book
+        self._registry = registry
         self._fence_all = fence_all
         self._certificates = certificates
-        #: Why this node may not serve, and what to do; empty if it may.
+        #: The reason for the dismissal and its remedy, or empty if this node may serve.
         self.reason = ""
         self._dismissed_s = inf
-        book.changed.append(self.check_replaced)
+        registry.changed.append(self.check_replaced)
         self._rejected_since_s = inf
 
     def check_replaced(self) -> None:
-        """Look up whether this node was replaced: at its start, and when the book has changed."""
+        """Check whether this node was replaced, at start-up and when the registry changes."""
         own = self._context.own
         if self._certificates is None:
             return
-        at = self._book.successor(own.id, Place((own.host,), self._certificates.issued_at_s))
+        successor = self._registry.successor(
+            own.id, Place((own.host,), self._certificates.issued_at_s)
+        )
         self._set_reason(
-            f"{own.id} was replaced and is at {at.host} now, not here: keep it off on this host "
-            f"(`systemctl disable --now stele`), or bring it back here by "
+            f"{own.id} was replaced and now runs on {successor.host}; disable it on this host "
+            f"(`systemctl disable --now stele`), or move it back here with "
             f"`stele replace {own.id}={own.host}`"
-            if at is not None
+            if successor is not None
             else ""
         )
 
     def exit_if_dismissed(self) -> None:
-        """End this node if it is time. To be called all the time. Raises CannotStart."""
+        """Raise CannotStart once a dismissed node should exit. The node calls this periodically."""
         now_s = self._clock.monotonic_s()
         if self.reason:
             reached = self._transport.linked_peers() or self._transport.refused
             if now_s - self._dismissed_s >= (EXIT_DELAY_S if reached else ISOLATION_TIMEOUT_S):
                 raise CannotStart(self.reason)
-        elif not (refusal := self._name_rejection()):
+        elif not (rejection := self._name_rejection()):
             self._rejected_since_s = inf
         else:
             self._rejected_since_s = min(self._rejected_since_s, now_s)
             if now_s - self._rejected_since_s >= ISOLATION_TIMEOUT_S:
                 self._set_reason(
-                    f"no other node takes this one: {refusal}; keep it off on this host, unless "
-                    f"`stele status` misses {self._node}"
+                    f"its peers reject this node: {rejection}; disable it on this host, unless "
+                    f"`stele status` shows {self._node} as down"
                 )
                 raise CannotStart(self.reason)
 
     def _name_rejection(self) -> str:
-        """Why all peers that answer refuse this node for its name; empty if they don't."""
-        # Peers need not know a node that is no member of its region.
+        """Return a peer's rejection of this node's id (if any), unless a peer is connected."""
+        # A node that is not a member yet may legitimately be unknown to its peers.
         is_member = self._node in self._rings.layouts[self._region].ids
         if not is_member or self._transport.linked_peers():
             return ""

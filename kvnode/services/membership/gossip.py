@@ -1,26 +1,19 @@
-"""``Gossip``: compares with other nodes what is known about who is up, and asks about silent ones.
+"""``Gossip`` exchanges membership state with peers, to detect failed nodes.
 
-``kvnode.topology.membership`` holds this knowledge and its rules. ``Neighbours`` are the few peers
-that a node watches, and through which it spreads and hears news. ``kvnode.topology.watching`` says
-who they are. They change only when connections do.
+``kvnode.topology.membership`` holds that state and its rules. This module sends and receives it,
+and logs changes.
 
 Rules
 -----
-1. In each interval a node compares a hash of its knowledge with one peer. Only if the hashes differ
-   do they exchange what they know.
-2. What must be known soon is passed on by each node that hears it to its neighbours, once.
-3. That is so for doubts. Whoever hears one doubts its own link to that node too
-   (``kvnode.rpc.liveness``). So a node that hangs is given up everywhere at about the same time.
-4. When a neighbour falls silent, it may be this node that was cut off. So it doubts its links to
-   the whole region of that neighbour. In a large cluster few nodes watch another region, so they
-   have all others of their own region do the same.
-5. In a large cluster a node has links to few nodes of other regions (``kvnode.rpc.links``). It
-   *follows* its neighbour there, which tells it at once with which nodes of its own region it is
-   linked. These are all that live, so a node that dies is gone for everybody at the same time.
-6. A few others of that region stay linked as well, in case the one that is followed dies. When a
-   node is linked with nobody in a region, it takes the whole region for gone.
-7. After a start, a node first dials those that it needs at once: all of its own region, those with
-   which it owns partitions, and those that stay linked.
+1. In each interval, a node compares a hash of its membership state with one peer. They exchange the
+   state itself only if the hashes differ.
+2. Urgent updates spread faster: each node that receives one forwards it once to its neighbours
+   (``kvnode.services.membership.neighbours``).
+3. Suspicions (``Doubt``) are urgent. A node that receives one also checks its own connection to the
+   suspect (``kvnode.rpc.liveness``). So a node that hangs is disconnected everywhere at about the
+   same time, in other regions too.
+4. When a neighbour stops responding, this node may be the one that is cut off. It therefore checks
+   its connections to that neighbour's entire region.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -56,6 +49,13 @@ _EVENTS = {
 
 
 class Gossip(Component):
+    """Runs the gossip rounds of this node's region, and serves peers' gossip requests.
+
+    Args:
+        on_change: Called when the status of a member has changed.
+        observe_clock: Receives the clock readings in gossip responses.
+    """
+
     name = "gossip"
 
     def __init__(
@@ -94,7 +94,7 @@ class Gossip(Component):
         self.neighbours.needs_refresh = True
 
     def peer_connected(self, peer: NodeId) -> None:
-        """Greet a peer, so that neither is suspected for its silence until now."""
+        """Greet a newly connected peer, so that neither suspects the other for past silence."""
         self.membership.connected(peer)
         self.neighbours.peer_changed(peer)
         if self._rings.region_of[peer] == self._region:
@@ -105,7 +105,7 @@ class Gossip(Component):
         self.neighbours.peer_changed(peer)
 
     def peer_unresponsive(self, peer: NodeId) -> None:
-        """Ask others about a neighbour that says nothing; see rules 3 and 4."""
+        """Spread a suspicion about a neighbour that has stopped responding (rules 3 and 4)."""
         region = self._rings.region_of[peer]
         if region == self._region:
             self._spread_suspicions(self.membership.doubts_of([peer]))
@@ -116,24 +116,26 @@ class Gossip(Component):
         fresh = [doubt for doubt in doubts if self.membership.doubt(doubt, now_s)]
         if fresh:
             fields, size_bytes = [to_wire(fresh)], 32 * len(fresh)
-            answered = partial(self._on_response, "a neighbour", self.receive)
-            self.neighbours.broadcast(Op.DOUBT, fields, size_bytes, answered, far=True)
+            on_response = partial(self._on_response, "a neighbour", self.receive)
+            self.neighbours.broadcast(Op.DOUBT, fields, size_bytes, on_response, remote=True)
 
     def _handle_doubt(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Answer doubts with what is known better, and heed the others; see rule 3."""
+        """Refute suspicions for which this node has newer state, and act on the rest (rule 3)."""
         (raw,) = fields
         membership = self.membership
-        doubts = [one for one in msgspec.convert(raw, Doubts) if one.node in self._rings.region_of]
+        doubts = [
+            doubt for doubt in msgspec.convert(raw, Doubts) if doubt.node in self._rings.region_of
+        ]
         for doubt in doubts:
             if doubt.node == membership.node:
                 membership.refute(doubt.incarnation, doubt.heartbeat)
         news = membership.newer_than(doubts)
-        better_known = {row.node for row in news}
-        doubted = [one for one in doubts if one.node not in better_known]
-        self._transport.doubt([one.node for one in doubted])
-        self._spread_suspicions(doubted)
+        refuted = {row.node for row in news}
+        unrefuted = [doubt for doubt in doubts if doubt.node not in refuted]
+        self._transport.doubt([doubt.node for doubt in unrefuted])
+        self._spread_suspicions(unrefuted)
         self._spread_urgent_updates()
         connection.reply(request_id, [to_wire(news)], 64 * len(news))
 
@@ -152,8 +154,8 @@ class Gossip(Component):
         (digest,) = fields
         news = self.membership.news_for(msgspec.convert(digest, Digest))
         own = self.membership.digest()
-        answer = [to_wire(news), to_wire(own), self._clock.wall_ms()]
-        connection.reply(request_id, answer, 64 * (len(news) + len(own)))
+        response = [to_wire(news), to_wire(own), self._clock.wall_ms()]
+        connection.reply(request_id, response, 64 * (len(news) + len(own)))
 
     def _handle_news(
         self, connection: Responder, request_id: int, _: float, fields: Fields
@@ -163,13 +165,14 @@ class Gossip(Component):
         connection.reply(request_id, [], 0)
 
     def receive(self, news: object) -> None:
+        """Merge membership updates from a peer, and forward the urgent ones."""
         self._log_changes(
             self.membership.receive(msgspec.convert(news, News), self._clock.monotonic_s())
         )
         self._spread_urgent_updates()
 
     def _spread_urgent_updates(self) -> None:
-        """Tell the neighbours what they must know soon; see rule 2."""
+        """Forward urgent membership updates to the neighbours (rule 2)."""
         if urgent := self.membership.urgent():
             self.neighbours.broadcast(Op.NEWS, [to_wire(urgent)], 64 * len(urgent), ignore)
 
@@ -182,25 +185,29 @@ class Gossip(Component):
         (summary,) = fields
         if not isinstance(summary, bytes):
             raise TypeError("a summary is bytes")
-        answer: Fields = [self.membership.summary(), self._clock.wall_ms()]
+        response: Fields = [self.membership.summary(), self._clock.wall_ms()]
         if summary == PROBE:
-            answer.append(self._replica.clock_guard.vouched_jump_ms())
-        connection.reply(request_id, answer, 16)
+            response.append(self._replica.clock_guard.vouched_jump_ms())
+        connection.reply(request_id, response, 16)
 
     def _request(
-        self, node: NodeId, op: Op, fields: Fields, size_bytes: int, take: Callable[..., None]
+        self, node: NodeId, op: Op, fields: Fields, size_bytes: int, handle: Callable[..., None]
     ) -> None:
-        """Ask a peer. ``take`` gets its name, when it was asked, and the fields of its answer."""
-        deadline_s = self._clock.monotonic_s() + self.interval_s
-        answered = partial(self._on_response, node, partial(take, node, self._clock.wall_ms()))
-        self._transport.request(node, op, deadline_s, fields, size_bytes, answered)
+        """Send a gossip request to a peer.
 
-    def _on_response(self, peer: str, take: Callable[..., None], outcome: Outcome) -> None:
+        ``handle`` is called with the peer's id, the time of sending, and the fields of the
+        response.
+        """
+        deadline_s = self._clock.monotonic_s() + self.interval_s
+        on_response = partial(self._on_response, node, partial(handle, node, self._clock.wall_ms()))
+        self._transport.request(node, op, deadline_s, fields, size_bytes, on_response)
+
+    def _on_response(self, peer: str, handle: Callable[..., None], outcome: Outcome) -> None:
         if isinstance(outcome, Lost):
-            # If the peer is gone, its connection will end.
+            # If the peer has failed, its connection will close, which is handled separately.
             return
         try:
-            take(*outcome)
+            handle(*outcome)
         except (TypeError, ValueError) as error:
             self._log.warning("gossip.refused", peer=peer, reason=str(error))
 

@@ -1,4 +1,20 @@
-"""Selects the few peers that a node monitors."""
+"""``Neighbours`` selects the few peers that a node monitors and forwards urgent updates to.
+
+``kvnode.topology.watching`` defines the selection. It changes only when connections or layouts do.
+
+Rules
+-----
+1. In a large cluster, a node has open connections to only a few nodes of each other region
+   (``kvnode.rpc.links``). It *follows* its neighbour there, which immediately reports which nodes
+   of that region it is connected to. All nodes of a region are connected to each other, so the
+   neighbour knows this first hand, and everyone learns of a failure as soon as its region does.
+2. The node keeps a few more connections to that region, in case the followed node fails. When it
+   has no connection to a region at all, it considers the entire region down.
+3. In a large cluster, only a few nodes monitor each other region. When one of them suspects that
+   region, it has all nodes of its own region check their connections to it.
+4. After a start, a node first connects to the peers that it needs immediately: its own region, the
+   nodes that it shares partitions with, and those of rule 2.
+"""
 
 import asyncio
 from collections import deque
@@ -16,16 +32,16 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.rings import Rings, Version
 from kvnode.topology.watching import counterparts, lookouts, may_rest, neighbours
 
-#: Changes within this time are told together.
+#: Connection changes within this time are reported to followers in one message.
 _NOTIFY_DELAY_S: Final = 0.05
-#: How many nodes of each other region stay linked.
+#: The number of connections that are kept open to each other region.
 _LINKS_PER_REGION: Final = 3
 _TOKEN_BYTES: Final = 8
 _RECENT_TOKENS_MAX: Final = 64
 
 
 class LazyDialPolicy:
-    """Tells which peers a node need not dial at once; see rule 7."""
+    """A predicate for the peers that a starting node need not connect to right away (rule 4)."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self._rings = rings
@@ -40,31 +56,34 @@ class LazyDialPolicy:
         if self._versions != rings.versions:
             self._versions = rings.versions
             owned = rings.partitions_of(node)
-            owners = (one for partition in owned for one in rings.owners(partition))
+            owners = (owner for partition in owned for owner in rings.owners(partition))
             kept = (
-                one
+                remote
                 for nodes in _follow_candidates(rings, node)
-                for one in nodes[:_LINKS_PER_REGION]
+                for remote in nodes[:_LINKS_PER_REGION]
             )
             self._needed = frozenset((*owners, *kept))
         return peer not in self._needed
 
 
 class Neighbours(Component):
+    """Maintains this node's neighbours, and tracks which nodes of other regions are up."""
+
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        #: Whether they must be chosen anew.
+        #: Whether connections or layouts have changed since the neighbours were selected.
         self.needs_refresh = True
-        #: Those of this region.
+        #: The neighbours in this region.
         self.local: tuple[NodeId, ...] = ()
-        #: One node in each other region that can be reached.
+        #: One neighbour in each other region that is reachable.
         self.remote: tuple[NodeId, ...] = ()
-        #: By region, whom this node follows, and the nodes that are there.
+        #: For each other region, the node that this node follows, and the nodes that it reports as
+        #: up.
         self._followed: dict[str, NodeId] = {}
         self._live_nodes: dict[str, frozenset[NodeId]] = {}
         self._followers: dict[NodeId, None] = {}
         self._notification_scheduled = False
-        #: Names of the latest silences that were passed on.
+        #: The tokens of recent SILENT messages, so that each message is forwarded only once.
         self._recent_tokens = deque[bytes](maxlen=_RECENT_TOKENS_MAX)
 
     @property
@@ -76,44 +95,53 @@ class Neighbours(Component):
         return may_rest(len(self._rings.region_of))
 
     def refresh(self) -> None:
-        """Choose them anew if connections have changed."""
+        """Select the neighbours again if connections or layouts have changed."""
         if not self.needs_refresh:
             return
         self.needs_refresh = False
         transport, region_of = self._transport, self._rings.region_of
         linked = frozenset(transport.linked_peers())
-        # These are not only members: a node that is to join must notice a death as well.
-        near = [one for one in region_of if region_of[one] == self._region and one in linked]
-        others = _follow_candidates(self._rings, self._node)
-        self.local = neighbours(self._node, near)
-        found = (next(filter(linked.__contains__, nodes), None) for nodes in others)
-        self.remote = tuple(one for one in found if one is not None)
-        looked_at = self.remote
+        # Non-members are included, because a node that is about to join must detect failures too.
+        local_peers = [
+            peer for peer in region_of if region_of[peer] == self._region and peer in linked
+        ]
+        candidates = _follow_candidates(self._rings, self._node)
+        self.local = neighbours(self._node, local_peers)
+        found = (next(filter(linked.__contains__, nodes), None) for nodes in candidates)
+        self.remote = tuple(peer for peer in found if peer is not None)
+        monitored = self.remote
         if self._uses_lazy_links:
-            here = [*near, self._node]
-            looked_at = tuple(
-                one for one in self.remote if self._node in lookouts(region_of[one], here)
+            local_nodes = [*local_peers, self._node]
+            monitored = tuple(
+                peer for peer in self.remote if self._node in lookouts(region_of[peer], local_nodes)
             )
             kept = [*self.remote]
-            for nodes in others:
+            for nodes in candidates:
                 kept += islice(filter(transport.connected, nodes), _LINKS_PER_REGION)
             transport.resting.keep(kept)
             for node in self.remote:
                 self._follow(node)
-        transport.watch((*self.local, *looked_at))
+        transport.watch((*self.local, *monitored))
 
     def broadcast(
-        self, op: Op, fields: Fields, size_bytes: int, on_outcome: OnOutcome, *, far: bool = False
+        self,
+        op: Op,
+        fields: Fields,
+        size_bytes: int,
+        on_outcome: OnOutcome,
+        *,
+        remote: bool = False,
     ) -> None:
-        for node in self.all if far else self.local:
+        """Send a request to the neighbours in this region, or with ``remote`` to all of them."""
+        for node in self.all if remote else self.local:
             self._transport.request(node, op, self._deadline_s(), fields, size_bytes, on_outcome)
 
     def _follow(self, node: NodeId) -> None:
         region = self._rings.region_of[node]
         if self._followed.get(region) != node:
             self._followed[region] = node
-            answered = partial(self._on_follow_response, node)
-            self._transport.request(node, Op.FOLLOW, self._deadline_s(), [], 0, answered)
+            on_response = partial(self._on_follow_response, node)
+            self._transport.request(node, Op.FOLLOW, self._deadline_s(), [], 0, on_response)
 
     def _on_follow_response(self, node: NodeId, outcome: Outcome) -> None:
         region = self._rings.region_of[node]
@@ -124,12 +152,12 @@ class Neighbours(Component):
             self.needs_refresh = True
 
     def _record_live_nodes(self, node: NodeId, fields: Fields) -> None:
-        (seen,) = fields
+        (live,) = fields
         region_of = self._rings.region_of
         region = region_of[node]
         if self._followed.get(region) == node:
             self._live_nodes[region] = frozenset(
-                one for one in map(NodeId, seen) if region_of.get(one) == region
+                peer for peer in map(NodeId, live) if region_of.get(peer) == region
             )
             self._update_transport()
 
@@ -146,51 +174,54 @@ class Neighbours(Component):
     def _handle_follow(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        (asker,) = fields
-        self._followers[NodeId(asker)] = None
-        seen = self._linked_local_nodes()
-        connection.reply(request_id, [seen], 16 * len(seen))
+        (follower,) = fields
+        self._followers[NodeId(follower)] = None
+        live = self._linked_local_nodes()
+        connection.reply(request_id, [live], 16 * len(live))
 
     def _handle_seen(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        teller, seen = fields
-        if teller not in self._rings.region_of:
-            raise ValueError("only a node tells what it sees")
-        self._record_live_nodes(NodeId(teller), [msgspec.convert(seen, list[str])])
+        sender, live = fields
+        if sender not in self._rings.region_of:
+            raise ValueError(f"SEEN must come from a node, not from {sender!r}")
+        self._record_live_nodes(NodeId(sender), [msgspec.convert(live, list[str])])
         connection.reply(request_id, [], 0)
 
     def _linked_local_nodes(self) -> list[NodeId]:
         region_of = self._rings.region_of
-        near = [one for one in region_of if region_of[one] == self._region]
-        return [one for one in near if one == self._node or self._transport.linked(one)]
+        local_nodes = [node for node in region_of if region_of[node] == self._region]
+        return [node for node in local_nodes if node == self._node or self._transport.linked(node)]
 
     def _notify_followers(self) -> None:
         self._notification_scheduled = False
-        seen = self._linked_local_nodes()
-        # Those without a link follow another node by now.
+        live = self._linked_local_nodes()
+        # A disconnected follower has switched to another node.
         self._followers = dict.fromkeys(filter(self._transport.linked, self._followers))
         for follower in self._followers:
             self._transport.request(
-                follower, Op.SEEN, self._deadline_s(), [seen], 16 * len(seen), ignore
+                follower, Op.SEEN, self._deadline_s(), [live], 16 * len(live), ignore
             )
 
     def suspect_region(self, region: str, token: bytes | None = None) -> None:
-        """Doubt the links to a region, because a neighbour there, or another node's, is silent."""
+        """Check all connections to a region, because a monitored node there is unresponsive.
+
+        ``token`` identifies a suspicion that another node has forwarded (rule 3).
+        """
         if region != self._region and self._uses_lazy_links:
             if token is None:
                 token = self._context.entropy.random_bytes(_TOKEN_BYTES)
             self._recent_tokens.append(token)
             self.broadcast(Op.SILENT, [region, token], 32, ignore)
         region_of = self._rings.region_of
-        self._transport.doubt([one for one in region_of if region_of[one] == region])
+        self._transport.doubt([node for node in region_of if region_of[node] == region])
 
     def _handle_silent(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         region, token = fields
         if region not in self._rings.by_region or not isinstance(token, bytes):
-            raise ValueError("not a region that is silent")
+            raise ValueError("SILENT needs a known region and a token of bytes")
         if token not in self._recent_tokens:
             self.suspect_region(region, token)
         connection.reply(request_id, [], 0)
@@ -215,11 +246,11 @@ class Neighbours(Component):
 def _follow_candidates(rings: Rings, node: NodeId) -> list[Sequence[NodeId]]:
     """Return the nodes of each other region, in the order in which a node would follow them."""
     nodes: dict[str, list[NodeId]] = {}
-    for one, region in rings.region_of.items():
-        nodes.setdefault(region, []).append(one)
+    for peer, region in rings.region_of.items():
+        nodes.setdefault(region, []).append(peer)
     own = nodes.pop(rings.region_of[node])
     return [counterparts(node, own, other) for other in nodes.values()]
 
 
 def ignore(_: Outcome) -> None:
-    """Do nothing. News that gets lost travels again, and a follower without a link follows anew."""
+    """Discard a response. Lost updates are gossiped again, and followers resubscribe."""

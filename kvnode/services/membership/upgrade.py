@@ -1,13 +1,14 @@
-"""``Upgrade``: raises the cluster's format number, and spreads it (``kvnode.topology.formats``).
+"""``Upgrade`` raises the cluster's format number and distributes it (``kvnode.topology.formats``).
 
 Rules
 -----
-1. An operator finalizes an upgrade on any node. That node raises the number only if it is linked
-   with every member of every region that is not gone, and all connected processes support the new
-   format.
-2. A node sends its number first on each new connection, and to all linked peers when it rises. A
-   receiver keeps the larger number. So a node learns of a raise before any record that needs it.
-3. From then on the node refuses older releases (``kvnode.rpc.transport``, rule 8). That includes a
+1. An operator can finalize an upgrade on any node. That node raises the number only if it is
+   connected to every member of every region that is not declared gone, and all connected processes
+   support the new format.
+2. A node sends its number first on each new connection, and to all connected peers when it rises. A
+   receiver keeps the larger number. So a node learns of a new format before it receives any record
+   in that format.
+3. From then on, the node rejects older releases (``kvnode.rpc.transport``, rule 8). That includes a
    node that was rolled back just after the check: it has to be upgraded again, and loses nothing.
 """
 
@@ -22,12 +23,14 @@ from kvnode.services.context import Component, ServiceContext
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
 from kvnode.topology.ids import NodeId
 
-#: How long to wait for links that rest. A thousand are opened in 10 s.
+#: How long to wait for idle connections to be reopened. Opening a thousand takes 10 s.
 LINK_TIMEOUT_S: Final = 15.0
 _POLL_S: Final = 0.1
 
 
 class Upgrade(Component):
+    """Reports the state of a rolling upgrade, finalizes it, and receives peers' format numbers."""
+
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
         self._format = context.replica.format
@@ -37,8 +40,8 @@ class Upgrade(Component):
         return {Op.FORMAT: self._handle_format}
 
     def peer_linked(self, peer: NodeId) -> None:
-        """Send the number to a peer on a new connection; see rule 2."""
-        # At the oldest format, the peer may be of a release without this operation.
+        """Send the format number to a peer on a new connection (rule 2)."""
+        # At the oldest format, the peer may run a release that lacks this operation.
         if self._format.number > OLDEST_FORMAT:
             self._transport.broadcast(
                 Op.FORMAT, [self._format.number], self._deadline_s(), only=peer
@@ -49,7 +52,9 @@ class Upgrade(Component):
     ) -> None:
         peer, number = fields
         if not (isinstance(number, int) and OLDEST_FORMAT <= number <= NEWEST_FORMAT):
-            raise ValueError("not a format that this release supports")
+            raise ValueError(
+                f"this release supports formats {OLDEST_FORMAT} to {NEWEST_FORMAT} only"
+            )
         self._raise_to(number, source=peer)
         connection.reply(request_id, [self._format.number], 0)
 
@@ -60,7 +65,10 @@ class Upgrade(Component):
             self._transport.broadcast(Op.FORMAT, [number], self._deadline_s())
 
     async def finalize(self) -> UpgradeView:
-        """Raise the number if rule 1 allows it. The result says if not. Raises Refused."""
+        """Raise the format number if rule 1 allows it, and return the resulting state.
+
+        Raises Refused if this node's disk is full.
+        """
         before = await self.view()
         if before.finalized or before.named("outdated") or before.named("down"):
             return before
@@ -71,13 +79,13 @@ class Upgrade(Component):
         return await self.view()
 
     async def view(self) -> UpgradeView:
-        """Find out which members support the newest format, and which format each one uses."""
+        """Return which members support the newest format, and which format each one uses."""
         is_gone, region_of = self._replica.region_states.is_gone, self._rings.region_of
         members = [node for node in self._rings.nodes if not is_gone(region_of[node])]
         await self._link_all(members)
         supported = self._transport.formats()
-        able = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
-        replies = await self._asker.send_all(able, Op.FORMAT, [self._format.number])
+        queried = [node for node in members if supported.get(node, 0) > OLDEST_FORMAT]
+        replies = await self._asker.send_all(queried, Op.FORMAT, [self._format.number])
         used: dict[str, int] = {self._node: self._format.number}
         used |= {node: reply[0] for node, reply in replies if not isinstance(reply, Lost)}
 
@@ -96,7 +104,7 @@ class Upgrade(Component):
         return UpgradeView(number, NEWEST_FORMAT, number == NEWEST_FORMAT, nodes)
 
     async def _link_all(self, members: list[NodeId]) -> None:
-        """Open the links that rest, because only a handshake shows a peer's release."""
+        """Reopen all idle connections, because only a handshake reveals a peer's release."""
         resting = self._transport.resting
         resting.link_all()
         for _ in range(round(LINK_TIMEOUT_S / _POLL_S)):

@@ -1,9 +1,12 @@
-"""Brings this region's writes to the other regions.
+"""Asynchronous replication of this region's writes to the other regions.
 
-    shipping.py         sends the writes in the outbox, in order, and has compared what it can't
-    watermark_tree.py   tells how far the other regions are; in large clusters all nodes together
-    links.py            cuts off a region that an operator gave up, and takes it back; since when
-                        others have been out of reach
+    shipping.py         sends the writes in the outbox, in order
+    repair.py           limits the outbox, and has replicas repair what could not be shipped
+    watermark_tree.py   reports to other regions how far their copy of this region's writes is
+                        complete
+    links.py            disconnects a region that is declared gone, and readmits it
+    reachability.py     tracks since when nodes and regions have been unreachable
 
-The rule: a watermark is exact. Everything that was coordinated here before it has arrived there.
+Invariant: a watermark never overstates. Every write that was coordinated in this region before the
+watermark has arrived in the other region.
 """

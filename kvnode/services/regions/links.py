@@ -1,27 +1,31 @@
-"""``RegionLinks``: what a node does when an operator gives up a region, or takes it back.
+"""``RegionLinks`` applies an operator's declaration that a region is gone, or is back.
 
-Each region has a *declared state*, a number that says whether it takes part or is gone
-(``kvnode.replica.cluster_state``). An operator raises it, and nodes tell it to each other.
+Each region has a *declared state*: a revision number that encodes whether the region is active or
+gone (``kvnode.replica.cluster_state``). An operator increments it, and nodes propagate it.
 
 Rules
 -----
-1. Two nodes talk with each other only while both know the same states of both their regions, have
-   told each other so on the present connection, and neither region is gone. A node that hears of a
-   later state ends its connections to nodes that don't know it, and believes no answer from before.
-2. A node tells the states that it knows first of all on each connection, also on one on which it
-   may not talk, and each change to all peers at once. So a peer hears that a region was given up
-   before it hears of a purge that went on without that region.
-3. When the state of a node's own region changes, the node distrusts all that it holds, in the same
-   batch, because others may have purged without it. It serves nothing while its region is gone, and
-   is rebuilt from another region after that (``kvnode.services.repair.ledger``).
-4. Nothing is kept for a region that is gone (``kvnode.replica.outbox``, rule 7).
-5. Nodes purge without a region only once all other nodes know its state (``agrees``). One that does
-   not could still take a copy from that region of a document that the others have purged.
-6. A region that was given up may be missing in the files of nodes that were made later. They keep
-   its state all the same, so that all nodes agree.
+1. Two nodes communicate only while neither's region is gone, they agree on the states of both
+   regions, and they have confirmed that on the current connection. A node that learns of a newer
+   state disconnects from the nodes that lack it, and discards responses that were in flight.
+2. A node sends the states first on each connection, even one that may carry nothing else, and
+   broadcasts each change immediately. A peer therefore always knows the states under which a later
+   message was produced. In particular, it learns that a region is gone before it learns of a purge
+   that left that region out.
+3. When the state of a node's own region changes, the node fences all its partitions in the same
+   batch, because other regions may have purged without it. It serves nothing while its region is
+   gone. Once the region is back, the node is rebuilt from another region like any fenced node
+   (``kvnode.services.repair.ledger``).
+4. No writes are queued for a region that is gone (``kvnode.replica.outbox``, rule 7). When it is
+   back, all partitions are repaired with it.
+5. Nodes purge without a region only once all other nodes know its state (``knows_region_states``).
+   A node that did not know could still accept that region's copy of a purged document.
+6. A region that is gone may be missing from the cluster file of nodes that were added later. They
+   store its state anyway, so that all nodes agree.
 
-An operator may be wrong, and give up a region that lives and serves clients. Even then none of its
-copies brings a deleted document back: its nodes are untrusted before anybody talks with them.
+An operator may mistakenly declare a region gone while it is running and serving clients. Even then,
+none of its copies resurrects a deleted document: other nodes don't communicate with its nodes until
+those have learned of the declaration and fenced themselves.
 """
 
 from collections.abc import Callable, Mapping
@@ -38,16 +42,18 @@ _NAME_LENGTH_MAX: Final = 32
 
 
 class RegionLinks(Component):
+    """Propagates the declared region states, and decides which peers may communicate."""
+
     def __init__(self, context: ServiceContext, *, fence_all: Callable[[], None]) -> None:
         super().__init__(context)
         self._fence_all = fence_all
         self._region_states = context.replica.region_states
         self._outbox = context.replica.outbox
-        #: What each peer has told on its present connection.
+        #: The states that each peer has sent on its current connection.
         self._peer_states: dict[NodeId, Mapping[str, int]] = {}
 
     def peer_linked(self, peer: NodeId) -> None:
-        """Tell a peer with a new connection what operators declared; see rule 2."""
+        """Send the declared states to a peer on a new connection (rule 2)."""
         self._peer_states.pop(peer, None)
         if self._region_states.declared:
             self._send_states(peer)
@@ -59,39 +65,40 @@ class RegionLinks(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         peer, rows = fields
-        told: dict[str, int] = {}
+        states: dict[str, int] = {}
         for region, declared in rows:
             if not (isinstance(region, str) and 0 < len(region) <= _NAME_LENGTH_MAX):
-                raise ValueError("not a region's name")
+                raise ValueError(f"a region name must have 1 to {_NAME_LENGTH_MAX} characters")
             if not (isinstance(declared, int) and 0 < declared <= REVISION_MAX):
-                raise ValueError("not a region's declared state")
-            told[region] = declared
-        self._peer_states[NodeId(peer)] = told
-        self._merge_states(told, source=NodeId(peer))
+                raise ValueError(f"a region's declared state must be from 1 to {REVISION_MAX}")
+            states[region] = declared
+        self._peer_states[NodeId(peer)] = states
+        self._merge_states(states, source=NodeId(peer))
         self._transport.review()
         connection.reply(request_id, [], 0)
 
     def may_talk(self, peer: NodeId) -> bool:
-        """Whether this node and a peer may talk with each other; see rule 1."""
-        told = self._peer_states.get(peer, {})
+        """Return whether the region states allow this node and a peer to communicate (rule 1)."""
+        states = self._peer_states.get(peer, {})
         regions = (self._region_states.own, self._rings.region_of[peer])
         return all(
-            told.get(region, 0) == self._region_states.declared_of(region)
+            states.get(region, 0) == self._region_states.declared_of(region)
             and not self._region_states.is_gone(region)
             for region in regions
         )
 
-    def accepts_from(self, asker: str) -> bool:
-        peer = NodeId(asker)
+    def accepts_from(self, sender: str) -> bool:
+        """Return whether to serve a sender: any non-node, or a node that passes ``may_talk``."""
+        peer = NodeId(sender)
         return peer not in self._rings.region_of or self.may_talk(peer)
 
     def knows_region_states(self, peer: NodeId) -> bool:
-        """Whether a peer knows the same state of every region as this node."""
+        """Return whether a peer has reported the same state of every region as this node has."""
         return self._peer_states.get(peer, {}) == self._region_states.declared
 
     @property
     def outdated_nodes(self) -> list[NodeId]:
-        """The nodes, of regions that take part, that may not know the same states as this node."""
+        """The nodes of active regions that may not have the same region states as this node."""
         return [
             peer
             for region in (self._region_states.own, *self._region_states.others)
@@ -100,22 +107,27 @@ class RegionLinks(Component):
         ]
 
     def declare(self, region: str, *, gone: bool) -> None:
-        """Give up a region or take it back, because an operator says so. Raises Refused."""
+        """Declare a region gone or back, at an operator's request. Raises Refused."""
         region_states = self._region_states
         if region not in self._rings.by_region:
             known = ", ".join(self._rings.by_region)
-            raise Refused(f"there is no region {region}; there are {known}")
+            raise Refused(f"there is no region {region}; the regions are {known}")
         if gone and region == region_states.own:
-            raise Refused(f"{self._node} is in region {region} itself: tell a node of another one")
+            raise Refused(
+                f"{self._node} is in region {region} itself; use a node of another region"
+            )
         if gone and region_states.is_own_gone:
-            raise Refused(f"{self._node} is in region {region_states.own}, which is gone itself")
+            raise Refused(
+                f"{self._node} is in region {region_states.own}, which is gone itself; "
+                "use a node of an active region"
+            )
         if region_states.is_gone(region) != gone:
             self._merge_states({region: region_states.declared_of(region) + 1}, source=None)
             self._transport.review()
 
     def _merge_states(self, declared: Mapping[str, int], *, source: NodeId | None) -> None:
-        risen = self._region_states.take(declared)
-        for region in risen:
+        changed = self._region_states.take(declared)
+        for region in changed:
             if region == self._region_states.own:
                 self._fence_all()
             elif region not in self._rings.by_region:
@@ -127,7 +139,7 @@ class RegionLinks(Component):
             state = self._region_states.declared_of(region)
             event = "region.gone" if is_gone(state) else "region.back"
             self._log.warning(event, region=region, word=state, source=source or "an operator")
-        if risen:
+        if changed:
             self._send_states()
             self._transport.resting.link_all()
 

@@ -5,16 +5,17 @@ from kvnode.topology.rings import Rings
 
 
 class Reachability:
-    """Since when another node, or a whole region, can't be reached from this node.
+    """Records since when each other node, and each entire region, has been unreachable.
 
-    A region is cut off from the end of the last connection to any of its nodes until the next one
-    begins. A connection that is silent for too long is ended (``kvnode.rpc``).
+    A region is cut off from the moment when the last connection to its nodes closes until the next
+    one opens. An unresponsive connection is closed after a timeout (``kvnode.rpc``).
     """
 
     def __init__(self, rings: Rings, node: NodeId, now_ms: int) -> None:
         self._region_of = rings.region_of
         self._region = rings.region_of[node]
-        #: By node, since when it is not connected; None: it is.
+        #: For each node, the Unix time since which it has been disconnected, or None if it is
+        #: connected.
         self.disconnected_since_ms: dict[NodeId, int | None] = {node: None}
         self.layout_changed(now_ms)
 
@@ -23,7 +24,11 @@ class Reachability:
             self.disconnected_since_ms.setdefault(peer, now_ms)
 
     def connection_changed(self, peer: NodeId, connected: bool, now_ms: int) -> str | None:
-        """Note that a connection has begun or ended. Returns its region if that changes state."""
+        """Record that a peer has connected or disconnected.
+
+        Returns the peer's region if that is another region and has just become reachable or cut
+        off.
+        """
         region = self._region_of[peer]
         was_cut_off = self.cut_off_since_ms(region) is not None
         if connected:
@@ -34,11 +39,11 @@ class Reachability:
         return region if region != self._region and was_cut_off != is_cut_off else None
 
     def cut_off_since_ms(self, region: str) -> int | None:
-        """Since when a region is cut off, in Unix milliseconds; None when it is not."""
-        its = [
+        """Return the Unix time at which a region was cut off, or None if it is reachable."""
+        per_node = [
             since
-            for one, since in self.disconnected_since_ms.items()
-            if self._region_of[one] == region
+            for node, since in self.disconnected_since_ms.items()
+            if self._region_of[node] == region
         ]
-        apart_ms = [since_ms for since_ms in its if since_ms is not None]
-        return max(apart_ms, default=0) if len(apart_ms) == len(its) else None
+        disconnected_ms = [since_ms for since_ms in per_node if since_ms is not None]
+        return max(disconnected_ms, default=0) if len(disconnected_ms) == len(per_node) else None

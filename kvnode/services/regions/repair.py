@@ -1,4 +1,16 @@
-"""Repairs other regions when writes could not be shipped."""
+"""``RegionRepair`` limits the size of the outbox, and has unshipped writes repaired instead.
+
+Rules
+-----
+1. When the outbox exceeds its limit, its oldest entries are dropped, and repairs of their
+   partitions are scheduled instead (``kvnode.replica.outbox``, rule 5). A record that exists only
+   in the outbox is first sent to a replica, because the repair must find it there. It may stay in
+   that replica's quarantine, because its document may have been purged.
+2. A pending repair is complete when every replica of the partition in this region has been repaired
+   against every replica in the other region since the repair was scheduled. This node polls the
+   replicas. Each reports its progress, and starts the repairs that are missing
+   (``kvnode.services.repair.ledger``, rule 4).
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -14,15 +26,17 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 
-#: How many intervals of shipping pass until owners are asked again.
+#: The time between two polls of the replicas, in shipping intervals.
 _POLL_INTERVALS: Final = 5
-#: Partitions that one request asks about.
+#: The most partitions in one request.
 _REQUEST_PARTITIONS_MAX: Final = 512
-#: Bytes of the outbox that are dropped at once.
+#: Outbox bytes dropped by one unit of work.
 _SHED_BYTES: Final = 64 * 1024
 
 
 class RegionRepair(OutboxReader):
+    """Trims the outbox, and polls replicas until pending cross-region repairs are complete."""
+
     name = "settling"
 
     def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
@@ -30,8 +44,8 @@ class RegionRepair(OutboxReader):
         self.interval_s = _POLL_INTERVALS * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._ledger = ledger
-        #: By owed comparison and owner, the owner's incarnation and its number of comparisons when
-        #: it was first asked (``kvnode.services.repair.ledger``).
+        #: For each pending repair and replica, the replica's incarnation and its ledger's sequence
+        #: number at the first poll (``kvnode.services.repair.ledger``).
         self._baselines: dict[tuple[int, NodeId], tuple[bytes, int]] = {}
 
     async def run_once(self) -> Work:
@@ -39,34 +53,40 @@ class RegionRepair(OutboxReader):
         if self._outbox.overflowing and await self._shed_oldest():
             return Work.BUSY
         if any(map(self._outbox.pending_repairs, self._outbox.regions)):
-            # A comparison counts only for writes that were durable when it began.
+            # A repair covers only the writes that were durable when it started.
             await self._replica.durable()
         for region in self._outbox.regions:
-            debts = self._outbox.pending_repairs(region)
-            for first in range(0, len(debts), _REQUEST_PARTITIONS_MAX):
-                await self._poll_repairs(region, debts[first : first + _REQUEST_PARTITIONS_MAX])
-        # A debt also gets another number when more is owed.
-        owed = {
-            debt.number
+            repairs = self._outbox.pending_repairs(region)
+            for first in range(0, len(repairs), _REQUEST_PARTITIONS_MAX):
+                await self._poll_repairs(region, repairs[first : first + _REQUEST_PARTITIONS_MAX])
+        # Drop obsolete baselines. A pending repair also gets a new number when more writes are
+        # added to it.
+        pending = {
+            repair.number
             for region in self._outbox.regions
-            for debt in self._outbox.pending_repairs(region)
+            for repair in self._outbox.pending_repairs(region)
         }
-        self._baselines = {one: since for one, since in self._baselines.items() if one[0] in owed}
+        self._baselines = {
+            key: baseline for key, baseline in self._baselines.items() if key[0] in pending
+        }
         return Work.IDLE
 
     async def _shed_oldest(self) -> bool:
-        """Drop the oldest entries. Returns whether there were any to drop."""
+        """Drop the oldest outbox entries, and return whether any could be dropped."""
         entries = self._outbox.oldest(_SHED_BYTES)
-        # What only the outbox has must first arrive at an owner.
-        sole = []
-        for one in entries:
-            if one.record is not None and is_unsupported(one.document_id, one.record):
-                self._keep_unsupported(one.document_id, one.record)
-            elif one.record is not None:
-                sole.append((one, one.record))
-        rows = [(self._owner_of(one.document_id), one.document_id, record) for one, record in sole]
+        # A record that only the outbox has must reach a replica first.
+        only_copies = []
+        for entry in entries:
+            if entry.record is not None and is_unsupported(entry.document_id, entry.record):
+                self._keep_unsupported(entry.document_id, entry.record)
+            elif entry.record is not None:
+                only_copies.append((entry, entry.record))
+        rows = [
+            (self._owner_of(entry.document_id), entry.document_id, record)
+            for entry, record in only_copies
+        ]
         outcomes = await deliver(self._merges, rows, self._deadline_s())
-        for (entry, _), held in zip(sole, outcomes, strict=True):
+        for (entry, _), held in zip(only_copies, outcomes, strict=True):
             if isinstance(held, Lost):
                 del entries[entries.index(entry) :]
                 break
@@ -80,51 +100,61 @@ class RegionRepair(OutboxReader):
     def _owner_of(self, document_id: DocumentId) -> NodeId:
         partition = partition_of(document_id, self._rings.partitions)
         owners = self._rings.owners_in(self._region, partition)
-        return next((one for one in owners if self._transport.connected(one)), owners[0])
+        return next((owner for owner in owners if self._transport.connected(owner)), owners[0])
 
-    async def _poll_repairs(self, region: str, debts: Sequence[PendingRegionRepair]) -> None:
-        unpaid: dict[int, None] = {}
-        asked: dict[NodeId, list[PendingRegionRepair]] = {}
-        for debt in debts:
-            for owner in self._rings.owners_in(self._region, debt.partition):
-                asked.setdefault(owner, []).append(debt)
+    async def _poll_repairs(self, region: str, repairs: Sequence[PendingRegionRepair]) -> None:
+        """Poll the local replicas, and clear the pending repairs that all have completed."""
+        incomplete: dict[int, None] = {}
+        by_owner: dict[NodeId, list[PendingRegionRepair]] = {}
+        for repair in repairs:
+            for owner in self._rings.owners_in(self._region, repair.partition):
+                by_owner.setdefault(owner, []).append(repair)
         sent = {
             owner: self._asker.send(
-                owner, Op.COMPARED_SINCE, [region, self._request_rows(owner, of)]
+                owner, Op.COMPARED_SINCE, [region, self._request_rows(owner, owner_repairs)]
             )
-            for owner, of in asked.items()
+            for owner, owner_repairs in by_owner.items()
             if owner != self._node
         }
-        for owner, of in asked.items():
+        for owner, owner_repairs in by_owner.items():
             if owner in sent:
-                answer = await sent[owner]
+                response = await sent[owner]
             else:
-                answer = [b"", *self._ledger.repair_status(region, self._request_rows(owner, of))]
-            self._apply_response(owner, of, answer, unpaid)
-        for debt in debts:
-            if debt.number not in unpaid:
-                self._outbox.complete_repair(debt)
+                response = [
+                    b"",
+                    *self._ledger.repair_status(region, self._request_rows(owner, owner_repairs)),
+                ]
+            self._apply_response(owner, owner_repairs, response, incomplete)
+        for repair in repairs:
+            if repair.number not in incomplete:
+                self._outbox.complete_repair(repair)
 
-    def _request_rows(self, owner: NodeId, debts: Sequence[PendingRegionRepair]) -> Fields:
-        """What one owner is asked: each partition, and the number that it has told before."""
-        told = self._baselines
-        return [[debt.partition, told.get((debt.number, owner), (b"", None))[1]] for debt in debts]
+    def _request_rows(self, owner: NodeId, repairs: Sequence[PendingRegionRepair]) -> Fields:
+        """Return the rows of a poll: each partition with the replica's baseline, if known."""
+        baselines = self._baselines
+        return [
+            [repair.partition, baselines.get((repair.number, owner), (b"", None))[1]]
+            for repair in repairs
+        ]
 
     def _apply_response(
         self,
         owner: NodeId,
-        debts: Sequence[PendingRegionRepair],
-        answer: Outcome,
-        unpaid: dict[int, None],
+        repairs: Sequence[PendingRegionRepair],
+        response: Outcome,
+        incomplete: dict[int, None],
     ) -> None:
-        """Note what an owner has yet to compare. After a restart of the owner this begins anew."""
-        if isinstance(answer, Lost) or len(answer[2]) != len(debts):
-            unpaid.update((debt.number, None) for debt in debts)
+        """Add the repairs that a replica has not completed to ``incomplete``.
+
+        If the replica has restarted, its sequence numbers start over, so its baseline is reset.
+        """
+        if isinstance(response, Lost) or len(response[2]) != len(repairs):
+            incomplete.update((repair.number, None) for repair in repairs)
             return
-        process, count, done = answer
-        for debt, one_done in zip(debts, done, strict=True):
-            known = self._baselines.get((debt.number, owner))
-            if known is None or known[0] != process:
-                self._baselines[debt.number, owner] = (process, count)
-            if known is None or known[0] != process or not one_done:
-                unpaid[debt.number] = None
+        incarnation_id, sequence, done = response
+        for repair, is_done in zip(repairs, done, strict=True):
+            known = self._baselines.get((repair.number, owner))
+            if known is None or known[0] != incarnation_id:
+                self._baselines[repair.number, owner] = (incarnation_id, sequence)
+            if known is None or known[0] != incarnation_id or not is_done:
+                incomplete[repair.number] = None

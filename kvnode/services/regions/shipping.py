@@ -1,26 +1,20 @@
-"""Brings this node's writes to other regions, and comparisons in the place of those it can't send.
-
-``Shipping`` sends them to one region, in order and in batches. ``RegionRepair`` makes up for what
-was not shipped.
+"""``Shipping`` sends this node's outbox to another region, in order and in batches.
 
 Rules
 -----
-1. A unit of work sends what is in the outbox to one node of the region, with some batches ahead of
-   the answers. That node coordinates each record in its own region, and answers when every record
-   is on a majority of its owners. Only then the region's cursor in the outbox moves.
-2. A batch that is refused or lost ends the unit of work. The next one begins behind the cursor,
-   with the next node that can be reached, after a pause that doubles each time. Records that arrive
-   twice do no harm.
-3. A record that is no longer on the disk of an owner has expired; it can't have been purged,
-   because a purge waits for the outbox. For a record that can't be read, or that other owners may
-   have got in the meantime, the region is owed a comparison.
-4. While there is nothing to send, the service sleeps until the node coordinates a write.
-5. When the outbox exceeds its bound, its oldest entries are dropped, and comparisons are owed in
-   their place (``kvnode.replica.outbox``, rule 5). A record of which this node has no copy is first
-   sent to an owner, for the comparisons must find it there.
-6. An owed comparison is done when every owner of its partition in this region has compared it with
-   every owner in the other region, since it was owed. This node asks the owners again and again,
-   and they compare what is missing (``kvnode.services.repair.ledger``, rule 4).
+1. A unit of work sends the entries that are in the outbox when it starts to one node of the region,
+   with several batches in flight. That node coordinates each record in its own region, and responds
+   once every record is on a majority of its replicas. Only then does the region's outbox cursor
+   advance, batch by batch and without gaps.
+2. A rejected or lost batch ends the unit of work. The next unit resumes at the cursor with the next
+   reachable node, after an exponential backoff. Duplicates are harmless, because merging is
+   idempotent.
+3. If a replica no longer has an entry's record, the record has expired. It can't have been purged,
+   because a purge waits for the outbox. If the record is unreadable, or may have moved to other
+   replicas, a repair with the region is scheduled instead (``kvnode.services.regions.repair``).
+4. After a unit of work that has caught up, the service only waits for its interval and uses no
+   budget, to keep the replication lag low. While it is behind, it is paced like other services.
+5. While there is nothing to send, the service sleeps until the node coordinates a write.
 """
 
 import asyncio
@@ -45,16 +39,18 @@ from kvnode.services.service import Work, wake
 from kvnode.topology.ids import DocumentId, NodeId, format_document_id, partition_of
 from kvnode.tracing import CONTEXTS_MAX, TRACE_ID_BYTES, OpenSpan
 
-#: Batches that are under way at once.
+#: The most batches in flight at once.
 _IN_FLIGHT_MAX: Final = 4
-#: Batches that one unit of work sends.
+#: Batches sent by one unit of work.
 _UNIT_BATCHES: Final = 32
-#: Ids of traces in one line of the log.
+#: The most trace ids in one log line.
 _LOGGED_TRACES_MAX: Final = 10
 
 
 class _Batch(msgspec.Struct):
-    #: Ids and records, without those that have expired.
+    """The records of one SHIP request, and the last outbox entry that the request covers."""
+
+    #: The ids and encoded records, excluding expired records.
     records: dict[tuple[DocumentId, bytes], None] = {}
     size_bytes: int = 0
     contexts: list[bytes] = []
@@ -62,14 +58,18 @@ class _Batch(msgspec.Struct):
 
 
 class OutboxReader(Component):
+    """Base class of the services that remove entries from the outbox."""
+
     def _keep_unsupported(self, document_id: DocumentId, record: bytes) -> None:
-        """Keep a record of a later release that only the outbox has, so that its entry can go."""
+        """Preserve a later release's record that only the outbox has, before its entry goes."""
         if not self._store_as_hint(document_id, record):
             self._replica.quarantine.hold(document_id, record)
         self._log.warning("record.unsupported", document=format_document_id(document_id))
 
 
 class Shipping(OutboxReader):
+    """Ships this node's outbox to one other region."""
+
     def __init__(self, context: ServiceContext, region: str) -> None:
         super().__init__(context)
         self.name = f"shipping to {region}"
@@ -80,7 +80,7 @@ class Shipping(OutboxReader):
         self._packer = Packer()
         self._backoff = Backoff(max_s=10.0)
         self._log_sampler = Sampler(per_s=1)
-        #: The number and the traces of the records that the next line of the log will report.
+        #: The record count and the trace ids that the next log line will report.
         self._unlogged_count = 0
         self._unlogged_traces: dict[str, None] = {}
         self.shipped_count = 0
@@ -89,8 +89,8 @@ class Shipping(OutboxReader):
     async def run_once(self) -> "Work | asyncio.Future[None]":
         work = await self._ship()
         self._log_progress()
-        is_logged = self._target_region in self._outbox.regions
-        if self._unlogged_count or (is_logged and self._outbox.waiting(self._target_region)):
+        has_outbox = self._target_region in self._outbox.regions
+        if self._unlogged_count or (has_outbox and self._outbox.waiting(self._target_region)):
             return work
         written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._outbox.at_next_entry(partial(wake, written))
@@ -101,18 +101,18 @@ class Shipping(OutboxReader):
         if target is None or self._clock.monotonic_s() < self._backoff.until_s:
             return Work.IDLE
         batches = islice(self._batches(), _UNIT_BATCHES)
-        under_way: deque[tuple[_Batch, asyncio.Future[Outcome] | None]] = deque()
+        in_flight: deque[tuple[_Batch, asyncio.Future[Outcome] | None]] = deque()
         count = 0
         while True:
-            while len(under_way) < _IN_FLIGHT_MAX and (batch := next(batches, None)) is not None:
-                under_way.append((batch, self._send(target, batch)))
+            while len(in_flight) < _IN_FLIGHT_MAX and (batch := next(batches, None)) is not None:
+                in_flight.append((batch, self._send(target, batch)))
                 count += 1
-            if not under_way:
+            if not in_flight:
                 return Work.BUSY if count == _UNIT_BATCHES else Work.IDLE
-            batch, asked = under_way.popleft()
-            answer = await asked if asked is not None else []
-            if isinstance(answer, Lost):
-                self._back_off(target, answer)
+            batch, pending = in_flight.popleft()
+            response = await pending if pending is not None else []
+            if isinstance(response, Lost):
+                self._back_off(target, response)
                 return Work.IDLE
             self._backoff.reset()
             assert batch.last is not None
@@ -123,11 +123,14 @@ class Shipping(OutboxReader):
                 self._unlogged_traces[context[:TRACE_ID_BYTES].hex()] = None
 
     def _target(self) -> NodeId | None:
-        """Each node of this region begins with another one there, and goes on after a failure."""
-        here = self._rings.nodes_of(self._region)
+        """Return the connected node to ship to, or None if the region is unreachable.
+
+        Each local node starts with a different remote node, and moves to the next after a failure.
+        """
+        local_nodes = self._rings.nodes_of(self._region)
         nodes = self._rings.nodes_of(self._target_region)
-        place = here.index(self._node) if self._node in here else 0
-        first = (place + self._failures) % len(nodes)
+        position = local_nodes.index(self._node) if self._node in local_nodes else 0
+        first = (position + self._failures) % len(nodes)
         return next(filter(self._transport.connected, nodes[first:] + nodes[:first]), None)
 
     def _batches(self) -> Iterator[_Batch]:
@@ -156,7 +159,7 @@ class Shipping(OutboxReader):
             yield batch
 
     def _record_of(self, entry: OutboxEntry) -> bytes | None:
-        """The record of an entry; None if it has expired or can't be shipped; see rule 3."""
+        """Return an entry's record, or None if it has expired or can't be shipped (rule 3)."""
         partition = partition_of(entry.document_id, self._rings.partitions)
         try:
             record = entry.record or self._replica.records.durable(entry.document_id)
@@ -189,21 +192,21 @@ class Shipping(OutboxReader):
             span.note(peer=target, region=self._target_region, records=len(batch.records))
         contexts = b"".join(span.context for span in spans)
         op, fields = traced(contexts, Op.SHIP, [codec, packed])
-        answer = self._asker.send(target, op, fields, len(packed))
-        answer.add_done_callback(partial(_end_spans, spans))
-        return answer
+        response = self._asker.send(target, op, fields, len(packed))
+        response.add_done_callback(partial(_end_spans, spans))
+        return response
 
     def _log_progress(self) -> None:
-        """Log how many records have arrived since the last line, at most once a second."""
+        """Log how many records were shipped since the last line, at most once a second."""
         if not self._unlogged_count or self._log_sampler.admit(self._clock.monotonic_s()) is None:
             return
         traces = list(self._unlogged_traces)[:_LOGGED_TRACES_MAX]
-        said = {"trace_ids": traces} if traces else {}
+        trace_field = {"trace_ids": traces} if traces else {}
         self._log.info(
             "document.replicated",
             region=self._target_region,
             documents=self._unlogged_count,
-            **said,
+            **trace_field,
         )
         self._unlogged_count, self._unlogged_traces = 0, {}
 
@@ -219,9 +222,9 @@ class Shipping(OutboxReader):
         )
 
 
-def _end_spans(spans: Sequence[OpenSpan], answered: "asyncio.Future[Outcome]") -> None:
-    if answered.cancelled():
+def _end_spans(spans: Sequence[OpenSpan], completed: "asyncio.Future[Outcome]") -> None:
+    if completed.cancelled():
         return
-    answer = answered.result()
+    response = completed.result()
     for span in spans:
-        span.end(answer.code if isinstance(answer, Lost) else "")
+        span.end(response.code if isinstance(response, Lost) else "")

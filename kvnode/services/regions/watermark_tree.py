@@ -1,22 +1,22 @@
-"""``WatermarkTree``: tells other regions how far this one's writes have arrived there.
+"""``WatermarkTree`` reports to other regions up to which time they have this region's writes.
 
 Rules
 -----
-1. A node tells its watermark (``kvnode.replica.outbox``, rule 6) only while it is sure of its disk,
-   and only to peers that have confirmed its incarnation. A disk that has lost its outbox must not
-   claim that all writes have arrived. The answers have the peers' times, for regions exchange no
-   gossip.
-2. In a large cluster the nodes of a region agree first. They form a tree, which follows from their
-   ids. Each reports to the node above the least watermark of itself and all nodes below it, and who
-   these are. So a node has few to tell and few to hear, however many there are. The watermark is
-   some seconds older then, and reads that find nothing ask this region for that much longer
-   (``kvnode.coordinator.regions``, rule 3).
-3. The node at the top tells the least watermark of all members to one node of each other region.
-   While the report of a member is missing, it repeats the last one and names that member.
-4. What a node hears from other regions is reported as well if the node above lacks it, and answers
-   bring it down to everybody. What was told once stays true, whoever repeats it.
-5. It does not cover nodes that became members later, so it has the epoch of the layout, and nodes
-   that know a later one ignore it.
+1. A node sends its watermark (``kvnode.replica.outbox``, rule 6) only while it holds all its
+   leases, and only to peers that have confirmed its incarnation. A disk that has lost its outbox
+   must not claim that all writes have arrived. Responses carry the peer's time, because regions
+   exchange no gossip but must still detect clock skew.
+2. In a large cluster, the nodes of a region first aggregate their watermarks in a tree that is
+   derived from their ids. Each node reports to its parent the minimum watermark of its subtree, and
+   which members that covers. So a node exchanges few messages, whatever the size of the cluster.
+   The result is a few seconds older, and reads that find nothing query this region for that much
+   longer (``kvnode.coordinator.regions``, rule 3).
+3. The root sends the minimum watermark of all members to one node of each other region. While a
+   member's report is missing, the root repeats the previous watermark and names that member.
+4. Watermarks received from other regions travel up the tree if the parent lacks them, and responses
+   carry them down to every node. A watermark stays true, whichever node repeats it.
+5. A region's watermark does not cover nodes that joined later, so it carries the layout's epoch.
+   Nodes that have a later layout ignore it (``kvnode.replica.watermarks``).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -34,22 +34,22 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.watching import is_large
 
-#: How many intervals of ``kvnode.services.regions.shipping`` pass between two watermarks, and
-#: between two reports.
+#: The time between two direct watermarks, and between two reports in the tree, in shipping
+#: intervals.
 _WATERMARK_INTERVALS: Final = 5
 _REPORT_INTERVALS: Final = 10
-#: How many nodes report to the same one.
+#: The most children of one node in the tree.
 CHILDREN_MAX: Final = 8
-#: After so many intervals a report counts no more: the node may report to another one.
+#: A report expires after this many intervals, because its sender may have a new parent.
 _FRESH_INTERVALS: Final = 3.0
-#: The approximate size of a report and of its answer.
+#: The approximate size of a report and of its response.
 _REPORT_BYTES: Final = 512
 
 
 class MinWatermark(
     msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True
 ):
-    """The least watermark of some nodes for one other region, and whose it is."""
+    """The minimum watermark of a subtree for one other region, and the node that has it."""
 
     region: str
     until_ms: int
@@ -57,23 +57,33 @@ class MinWatermark(
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    #: Of the layout that numbers the members.
+    """The aggregated watermarks that a node sends to its parent in the tree."""
+
+    #: The epoch of the layout that defines the order of the members.
     epoch: int
-    #: Whom it covers: a bit for each member.
+    #: A bitmap of the members that the report covers.
     members: bytes
-    #: One for each other region.
+    #: The minimum watermark for each other region.
     least: tuple[MinWatermark, ...]
 
     def for_region(self, region: str) -> MinWatermark | None:
-        return next((one for one in self.least if one.region == region), None)
+        return next((minimum for minimum in self.least if minimum.region == region), None)
 
 
-#: The fields of REPORT, and those of its answer, which begins with the time there.
+#: The fields of a REPORT request and of its response, which starts with the responder's time.
 _ReportRequest = tuple[Report | None, tuple[RegionWatermark, ...]]
 _ReportResponse = tuple[int, tuple[RegionWatermark, ...]]
 
 
 class WatermarkTree(Component):
+    """Sends watermarks to other regions: directly, or through a tree in a large cluster.
+
+    Args:
+        neighbours: Returns this node's neighbours in all regions.
+        confirmed_by: Returns those of the given peers that have confirmed this node's disk.
+        observe_clock: Receives the clock readings in responses.
+    """
+
     name = "reports"
 
     def __init__(
@@ -92,11 +102,12 @@ class WatermarkTree(Component):
         self.interval_s = _WATERMARK_INTERVALS * context.settings.regions.ship_interval_s
         self._outbox = context.replica.outbox
         self._watermarks = watermarks
-        #: What the node above has said of other regions.
+        #: The other regions' watermarks in the parent's last response.
         self._known_to_parent: tuple[RegionWatermark, ...] = ()
-        #: By node below this one, its latest report and when that came.
+        #: For each child, the arrival time and the content of its latest report.
         self._child_reports: dict[NodeId, tuple[float, Report]] = {}
-        #: The latest watermark of all members, by other region. Only the node at the top has some.
+        #: For each other region, the last watermark of all members that was sent. Only the root has
+        #: any.
         self._region_watermarks: dict[str, RegionWatermark] = {}
 
     async def run_once(self) -> Work:
@@ -108,7 +119,7 @@ class WatermarkTree(Component):
         self.interval_s = _REPORT_INTERVALS * self._settings.regions.ship_interval_s
         own: tuple[MinWatermark, ...] = ()
         neighbours = self._neighbours()
-        # See rule 1. Without neighbours nobody has confirmed anything.
+        # See rule 1. A node without neighbours has not been confirmed by anyone.
         if 0 < len(neighbours) == len(self._confirmed_by(neighbours)):
             regions, node = self._outbox.regions, self._node
             own = tuple(
@@ -118,10 +129,14 @@ class WatermarkTree(Component):
             await self._replica.durable()
         report = self._combine_reports(own)
         region_of, peers = self._rings.region_of, self._transport.connected_peers()
-        top = parent_of(self._node, [one for one in peers if region_of[one] == self._region])
-        if top is not None:
+        parent = parent_of(self._node, [peer for peer in peers if region_of[peer] == self._region])
+        if parent is not None:
             known = self._watermarks.region_watermarks()
-            self._send(top, report, [one for one in known if one not in self._known_to_parent])
+            self._send(
+                parent,
+                report,
+                [watermark for watermark in known if watermark not in self._known_to_parent],
+            )
             return Work.IDLE
         for peer in self._neighbours():
             region = region_of[peer]
@@ -130,6 +145,7 @@ class WatermarkTree(Component):
         return Work.IDLE
 
     async def _send_directly(self) -> None:
+        """Send this node's own watermark to each remote node that has confirmed its disk."""
         watermarks = {
             peer: self._outbox.publish_watermark(region)
             for region in self._outbox.regions
@@ -138,9 +154,9 @@ class WatermarkTree(Component):
         await self._replica.durable()
         for peer, watermark_ms in watermarks.items():
             # A peer that misses this message gets a later watermark the next time.
-            told = partial(self._on_watermark_response, peer, self._clock.wall_ms())
+            on_response = partial(self._on_watermark_response, peer, self._clock.wall_ms())
             fields = [watermark_ms]
-            self._transport.request(peer, Op.WATERMARK, self._deadline_s(), fields, 64, told)
+            self._transport.request(peer, Op.WATERMARK, self._deadline_s(), fields, 64, on_response)
 
     def _on_watermark_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
         if not isinstance(outcome, Lost):
@@ -148,50 +164,57 @@ class WatermarkTree(Component):
             self._observe_clock(peer, sent_ms, theirs_ms)
 
     def _combine_reports(self, own: tuple[MinWatermark, ...]) -> Report:
+        """Combine this node's watermarks with its children's recent reports."""
         layout, now_s = self._rings.layouts[self._region], self._clock.monotonic_s()
         oldest_s = now_s - _FRESH_INTERVALS * self.interval_s
         self._child_reports = {
-            node: one for node, one in self._child_reports.items() if one[0] >= oldest_s
+            node: received
+            for node, received in self._child_reports.items()
+            if received[0] >= oldest_s
         }
-        reports = [one for _, one in self._child_reports.values() if one.epoch == layout.epoch]
+        reports = [
+            report for _, report in self._child_reports.values() if report.epoch == layout.epoch
+        ]
         size_bytes = len(layout.ids) // 8 + 1
         if own:
             bit = 1 << layout.ids.index(self._node) if self._node in layout.ids else 0
             reports.append(Report(layout.epoch, bit.to_bytes(size_bytes, "little"), own))
-        members, least = 0, []
+        members, minima = 0, []
         for report in reports:
             members |= int.from_bytes(report.members, "little")
         for region in self._outbox.regions:
-            found = [one for report in reports if (one := report.for_region(region)) is not None]
-            # If somebody says nothing of a region, the others can't speak for all.
+            found = [
+                minimum for report in reports if (minimum := report.for_region(region)) is not None
+            ]
+            # If any report lacks a region, no minimum for that region covers the entire subtree.
             if found and len(found) == len(reports):
-                least.append(min(found))
-        return Report(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(least))
+                minima.append(min(found))
+        return Report(layout.epoch, members.to_bytes(size_bytes, "little"), tuple(minima))
 
     def _watermark_for(self, region: str, report: Report) -> RegionWatermark:
-        """What another region is told of this one; see rules 3 and 5."""
+        """Return this region's watermark to send to another region (rules 3 and 5)."""
         members = int.from_bytes(report.members, "little")
         ids = self._rings.layouts[self._region].ids
-        missing = [one for place, one in enumerate(ids) if not members >> place & 1]
-        least = report.for_region(region)
-        if missing or least is None:
+        missing = [node for index, node in enumerate(ids) if not members >> index & 1]
+        minimum = report.for_region(region)
+        if missing or minimum is None:
             known = self._region_watermarks.get(region)
             until_ms = known.until_ms if known is not None and known.epoch == report.epoch else 0
             slowest = missing[0] if missing else self._node
         else:
-            until_ms, slowest = least.until_ms, least.node
-        said_ms = self._clock.wall_ms()
-        told = RegionWatermark(self._region, report.epoch, said_ms, until_ms, slowest)
-        self._region_watermarks[region] = told
-        return told
+            until_ms, slowest = minimum.until_ms, minimum.node
+        now_ms = self._clock.wall_ms()
+        watermark = RegionWatermark(self._region, report.epoch, now_ms, until_ms, slowest)
+        self._region_watermarks[region] = watermark
+        return watermark
 
     def _send(
         self, peer: NodeId, report: Report | None, regions: Sequence[RegionWatermark]
     ) -> None:
         fields = msgspec.to_builtins([report, regions], builtin_types=(bytes,))
-        answered = partial(self._on_report_response, peer, self._clock.wall_ms())
+        on_response = partial(self._on_report_response, peer, self._clock.wall_ms())
         self._transport.request(
-            peer, Op.REPORT, self._deadline_s(), fields, _REPORT_BYTES, answered
+            peer, Op.REPORT, self._deadline_s(), fields, _REPORT_BYTES, on_response
         )
 
     def _on_report_response(self, peer: NodeId, sent_ms: int, outcome: Outcome) -> None:
@@ -203,8 +226,8 @@ class WatermarkTree(Component):
         self._record_watermarks(self._known_to_parent)
 
     def _record_watermarks(self, regions: Sequence[RegionWatermark]) -> None:
-        for told in regions:
-            self._watermarks.update_region(told)
+        for watermark in regions:
+            self._watermarks.update_region(watermark)
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.REPORT: self._handle_report}
@@ -215,17 +238,18 @@ class WatermarkTree(Component):
         peer, *rest = fields
         report, regions = msgspec.convert(rest, _ReportRequest)
         self._record_watermarks(regions)
-        is_near = self._rings.region_of.get(NodeId(peer)) == self._region
-        # A report from another region numbers other members, and would cover for missing ones here.
-        if is_near and report is not None:
+        is_local = self._rings.region_of.get(NodeId(peer)) == self._region
+        # The bitmap of another region's report refers to other members, and would hide missing ones
+        # here.
+        if is_local and report is not None:
             self._child_reports[NodeId(peer)] = (self._clock.monotonic_s(), report)
-        known = self._watermarks.region_watermarks() if is_near else ()
-        answer = msgspec.to_builtins([self._clock.wall_ms(), known])
-        connection.reply(request_id, answer, _REPORT_BYTES)
+        known = self._watermarks.region_watermarks() if is_local else ()
+        response = msgspec.to_builtins([self._clock.wall_ms(), known])
+        connection.reply(request_id, response, _REPORT_BYTES)
 
 
 def parent_of(node: NodeId, others: Sequence[NodeId]) -> NodeId | None:
-    """Return to whom a node reports that can reach the others; None if it is at the top."""
+    """Return a node's parent in the tree that it forms with ``others``, or None for the root."""
     ordered = sorted([node, *others])
-    place = ordered.index(node)
-    return ordered[(place - 1) // CHILDREN_MAX] if place else None
+    index = ordered.index(node)
+    return ordered[(index - 1) // CHILDREN_MAX] if index else None

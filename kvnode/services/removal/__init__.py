@@ -1,13 +1,15 @@
-"""Takes ended records off the disks, so that they never come back.
+"""Removes expired and deleted documents from disk, without ever resurrecting them.
 
-    purge.py         proves that deleted records may go: the agreement on a purge
-    sweep.py         removes what has ended, returns its space to the file system, and asks other
-                     owners of a sample whether it is gone, and of copies that arrive later
-    window.py        erases the content of deleted documents after their recovery window
-    review.py        drops erased and expired content from hints, the outbox and the quarantine
-    erasure.py       rewrites the files that still have dropped content, before the deadline
-    receipts.py      does both at once for one document, for ``stele erase``
+    purge.py          the protocol by which all nodes agree that tombstones may be removed
+    sweep.py          removes expired records and purged tombstones
+    compaction.py     returns the space of removed records to the file system
+    verification.py   checks that a sample of removed documents is gone from every replica
+    stale_copies.py   resolves copies that arrive after their document may have been purged
+    window.py         erases the content of deleted documents after their recovery window
+    review.py         drops erased and expired content from hints, the outbox and the quarantine
+    erasure.py        rewrites the files that still contain dropped content, before the deadline
+    receipts.py       erases one document from all rows and files immediately, for ``stele erase``
 
-The rule: a tombstone leaves a disk only when every owner holds exactly the same deletions and no
-node holds a hint for them.
+Invariant: a tombstone is removed only when every replica holds exactly the same tombstones, and no
+node holds a hint for their partition.
 """

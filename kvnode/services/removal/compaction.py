@@ -1,4 +1,18 @@
-"""Compacts partitions after their records were removed."""
+"""``Compaction`` returns the space of removed records to the file system.
+
+LevelDB keeps removed bytes until it happens to rewrite their tables, which may never happen in a
+partition that receives no more writes.
+
+Rules
+-----
+1. Partitions are compacted once their removed records number at least a third of the remaining
+   ones. LevelDB reclaims much of the space by itself, and forcing it earlier costs more than it
+   returns: LevelDB first flushes its write buffer, and then rewrites all tables that overlap it,
+   which span all partitions.
+2. For the same reason, small adjacent partitions are compacted as a group.
+3. One group is compacted at a time, and never while it is still being swept.
+4. The removal counts are lost in a restart. That space is reclaimed with later removals.
+"""
 
 from collections.abc import Sequence
 from math import ceil
@@ -8,13 +22,15 @@ from kvnode.services.context import Component, ServiceContext
 from kvnode.services.removal.sweep import Sweep
 from kvnode.services.service import Work
 
-#: Partitions are compacted when this many records are left for each one removed, or fewer.
+#: Partitions are compacted when at most this many records remain for each removed record.
 _LEFT_PER_REMOVED: Final = 3
-#: Partitions are compacted together until they have so many records: a few tables of LevelDB.
+#: The target number of records in a group of partitions, which is a few LevelDB tables.
 _GROUP_RECORDS: Final = 32_000
 
 
 class Compaction(Component):
+    """Compacts the groups of partitions from which enough records were removed."""
+
     name = "reclaim"
 
     def __init__(self, context: ServiceContext, sweep: Sweep) -> None:
@@ -39,18 +55,18 @@ class Compaction(Component):
         return Work.BUSY
 
     def _due_group(self) -> Sequence[int]:
-        """Neighbours of which enough was removed, in order; empty if there are none."""
+        """Return the sorted partitions of the first group that needs compaction, if any."""
         removed = self._sweep.removed
-        # What was removed from a partition that this node has handed over counts as well.
+        # Partitions that this node has handed over are included.
         partitions = sorted({*self._rings.partitions_of(self._node), *removed})
         if not removed:
             return ()
         left = self._replica.records.count / len(partitions)
-        together = ceil(_GROUP_RECORDS / max(1, left))
-        for start in range(0, len(partitions), together):
-            group = partitions[start : start + together]
-            gone = sum(removed.get(partition, 0) for partition in group)
-            is_enough = gone and gone * _LEFT_PER_REMOVED >= left * len(group)
+        group_size = ceil(_GROUP_RECORDS / max(1, left))
+        for start in range(0, len(partitions), group_size):
+            group = partitions[start : start + group_size]
+            removed_count = sum(removed.get(partition, 0) for partition in group)
+            is_enough = removed_count and removed_count * _LEFT_PER_REMOVED >= left * len(group)
             if is_enough and not any(map(self._sweep.is_due, group)):
                 return group
         return ()

@@ -1,19 +1,20 @@
 """``Erasure`` removes dropped content from the database's files before the erasure deadline.
 
-The replica marks where it dropped content (``kvnode.replica.residue``). A *pass* has the engine
-rewrite the files of all marked slots.
+The replica marks each *slot* (key range) in which it dropped content (``kvnode.replica.residue``).
+A *pass* has the storage engine rewrite the files of all marked slots, in one or more *steps*.
 
 Rules
 -----
 1. A pass starts when the oldest mark is nearly half the deadline old, so that one rewrite covers
    many drops and the other half is left for the work. Neighbouring nodes start at different times,
    because replicas drop the same content at the same moment.
-2. Content that the node learns of late is due at once, so passes also keep a minimum distance.
-3. A *step* rewrites neighbouring slots together, because each one also flushes the write buffer and
+2. Content that the node learns of late is due immediately, so there is also a minimum time between
+   passes.
+3. A step rewrites adjacent slots together, because each step also flushes the write buffer and
    rewrites LevelDB's upper levels. Its size is limited, because a shutdown waits for it.
-4. A pass rests between steps to keep to the rate of repairs, but never so long that it would end
-   after three quarters of the deadline. The native core also paces the writes within a step.
-5. A step that fails keeps its marks, and is tried again.
+4. A pass pauses between steps to stay within the repair rate, but never so long that it would
+   finish after three quarters of the deadline. The native core also paces the writes within a step.
+5. A failed step keeps its marks, and is retried.
 """
 
 import asyncio
@@ -29,14 +30,14 @@ from kvnode.storage.commit import NotExpunged
 from kvnode.storage.keys import record_key
 from kvnode.topology.settings import LifecycleSettings
 
-#: The keys from the first one up to the second.
+#: A key range, from the start key up to the stop key.
 Range = tuple[bytes, bytes]
 
 STEP_BYTES: Final = 256 * 1024 * 1024
-#: Rewriting this much between two slots costs less than another step.
+#: Rewriting a gap of this size between two slots is cheaper than another step.
 GAP_BYTES: Final = 32 * 1024 * 1024
-#: Shares of the deadline: when a pass starts at the latest, when it should end, and the interval of
-#: checks, which is also the least distance of two passes.
+#: Fractions of the deadline: the latest start of a pass, its intended end, and the check interval,
+#: which is also the minimum time between two passes.
 _START_SHARE: Final = 1 / 2
 _END_SHARE: Final = 3 / 4
 CHECK_SHARE: Final = 1 / 16
@@ -48,13 +49,15 @@ def check_interval_s(settings: LifecycleSettings) -> float:
 
 
 def step_length(ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], int]) -> int:
-    """Return how many of some ordered ranges the next step covers (rule 3); at least one."""
+    """Return how many of the sorted ranges the next step covers, at least one (rule 3)."""
     first = ranges[0][0]
-    most = bisect_right(ranges, STEP_BYTES, lo=1, key=lambda one: size_bytes(first, one[1]))
+    limit = bisect_right(
+        ranges, STEP_BYTES, lo=1, key=lambda key_range: size_bytes(first, key_range[1])
+    )
 
     def reach(length: int) -> int:
         stop = ranges[length - 1][1]
-        return bisect_right(ranges, GAP_BYTES, length, most, key=lambda r: size_bytes(stop, r[0]))
+        return bisect_right(ranges, GAP_BYTES, length, limit, key=lambda r: size_bytes(stop, r[0]))
 
     length = 1
     while (further := reach(length)) > length:
@@ -63,6 +66,8 @@ def step_length(ranges: Sequence[Range], size_bytes: Callable[[bytes, bytes], in
 
 
 class Erasure(Component):
+    """Schedules and paces the rewriting of files that contain dropped content."""
+
     name = "erasure"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -72,7 +77,7 @@ class Erasure(Component):
         self._erasure_deadline_s = lifecycle.erasure_deadline_s
         self._check_s = check_interval_s(lifecycle)
         self.interval_s = self._check_s
-        #: Held from the claim of a step's slots until they are cleared.
+        #: Held during a step, from claiming its slots until their marks are cleared.
         self._step_lock = asyncio.Lock()
         #: The ranges that the current pass has yet to rewrite.
         self._ranges: list[Range] = []
@@ -84,7 +89,7 @@ class Erasure(Component):
     def pending_s(self) -> float:
         """The age of the oldest dropped content that may still be in a file; 0 if there is none."""
         oldest_ms = self._residue.oldest_ms()
-        # After the clock has jumped back, a mark must not wait until its time comes again.
+        # The absolute value makes a future-dated mark age too, after the clock has jumped back.
         return 0.0 if oldest_ms is None else abs(self._clock.wall_ms() - oldest_ms) / 1000
 
     async def run_once(self) -> Work:
@@ -113,9 +118,9 @@ class Erasure(Component):
         return Work.IDLE if self.interval_s > 0 else Work.BUSY
 
     async def erase_now(self, document_ids: Sequence[bytes]) -> int:
-        """Rewrite all files that may have dropped content of some documents, without a rest.
+        """Rewrite all files that may contain the documents' dropped content, without pausing.
 
-        Returns how many bytes were written. Raises NotExpunged.
+        Returns the number of bytes written. Raises NotExpunged.
         """
         ranges = self._ranges_of([slot for slot in ROW_SLOTS if self._residue.is_marked(slot)])
         ranges += [(key, key + b"\x00") for key in map(record_key, document_ids)]

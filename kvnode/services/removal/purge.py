@@ -1,33 +1,39 @@
-"""Agrees with all nodes on the deleted records that may leave the disks.
+"""The purge protocol, by which all nodes agree that a partition's old tombstones may be removed.
 
-A bucket of deletions is removed once it is *purged*. So before that, the nodes must prove that none
-of them holds a copy without the tombstone. All owners compare digests of their deleted records:
-when these are equal, the very tombstones to be purged are on every owner's disk. Anti-entropy makes
-them equal. The first owner that is believed up, in the first region that has one, proposes a purge.
+Once a bucket of tombstones is *purged*, every replica removes it. Before that, the nodes must prove
+that none of them holds a copy of a document without its tombstone. All replicas compare digests of
+their deleted records: if these are equal, every replica has exactly the tombstones to be purged.
+Anti-entropy repair is what makes them equal.
+
+The proposer is the partition's first replica that is up, in the first region that has one. Every
+node of every region can veto.
 
 Rules
 -----
-1. A purge is due when the end of a bucket of deletions has passed on every clock, in confirmed time
+1. A purge is due when a bucket of tombstones has ended on every clock, in confirmed time
    (``kvnode.clocks.guard``).
-2. An owner promises a purge only if it durably holds exactly what the proposer holds in its
-   buckets, and if it is trusted. Any node, owner or not, refuses while it holds a hint for
-   the partition, or writes for other regions that are not newer than the deletions in question. A
-   node that does not answer counts as refusing.
-3. Only when all have promised are they told so, and the records are removed
+2. A replica promises a purge only if it is not fenced and durably holds exactly the same records in
+   those buckets as the proposer. Any node, replica or not, vetoes while it holds a hint for the
+   partition, or unshipped writes that are no newer than the tombstones. A missing response counts
+   as a veto, because that node may hold a hint or lack a tombstone.
+3. The purge is announced only after all nodes have promised it. The records are then removed
    (``kvnode.services.removal.sweep``).
-4. A node that has been silent for longer than tombstones are kept is *absent*, and not asked. As it
-   never promised the purge, it is untrusted when it comes back, and rebuilt
-   (``kvnode.services.membership.checkin``). Whether a node of another region is absent is decided
-   by the nodes of that region, and all that answer must agree: from here an absent node looks like
-   a cut network. So a region that is cut off holds up every purge until it is back or given up.
-5. A region that an operator has given up has no say, once every other node that is asked has
-   confirmed that it knows (``kvnode.services.regions.links``, rule 5).
-6. Nothing is purged without a majority of the partition's owners in each region. Otherwise a node
-   that is cut off would take all others for absent, and its purge would cast doubt on them.
-7. Nothing is purged while owners change, or while nodes may know different owners: old and new
-   owners compare what they have, and must be purged alike for that.
-8. Each refusal is kept with its reason and since when there has been one, until the purge succeeds
-   or is up to another node.
+4. A node that has been unreachable for longer than the tombstone retention is *absent*. It is left
+   out, because tombstones can't be kept forever. Since it never promised the purge, it is fenced
+   and rebuilt when it returns (``kvnode.services.membership.checkin``). Only a node's own region
+   can declare it absent, and all responding nodes there must agree, because from outside an absent
+   node looks like a network partition. So a region that is cut off blocks every purge until it is
+   reachable again or declared gone.
+5. A region that is declared gone is left out once every other participant has confirmed that it
+   knows this. A node that did not know could still accept that region's copy of a purged document.
+   The region's nodes never promised the purge, and fence themselves when they learn of the
+   declaration (``kvnode.services.regions.links``, rules 3 and 5).
+6. A purge needs a majority of the partition's replicas in each region. Otherwise an isolated node
+   would consider all others absent, and its purge would fence the nodes that carried on without it.
+7. Nothing is purged during a layout change, or while nodes may have different layouts. Old and new
+   replicas repair against each other, and must have purged to the same point for that.
+8. Each veto is recorded with its reason and the time since which the partition has been blocked,
+   until the purge succeeds or another node becomes the proposer.
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -47,24 +53,24 @@ from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import NodeId, PartitionId
 from kvnode.topology.rings import Rings
 
-#: Records that are read at once to find the newest deletion.
+#: The page size when searching for the newest tombstone.
 _PAGE = 1000
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """A purge of one partition, and what the proposer holds that would go."""
+    """A proposed purge of one partition, with a digest of the records that it would remove."""
 
     partition: int
-    #: What the proposer is purged up to now.
+    #: The bucket up to which the proposer has already purged.
     after: int
-    #: What it would be purged up to.
+    #: The bucket up to which the proposer wants to purge.
     bucket: int
     digest: int
     newest_deleted_ms: int
 
 
 class Agreement:
-    """Proposes purges, and decides whether this node can agree to others' proposals."""
+    """The local decisions of the purge protocol: what to propose, and whether to promise."""
 
     def __init__(self, replica: Replica, rings: Rings) -> None:
         self._replica = replica
@@ -72,20 +78,22 @@ class Agreement:
         self._lifecycle = replica.lifecycle
 
     def layouts(self) -> list[list[object]] | None:
-        """The versions of the layouts of all regions that take part; None while owners change."""
+        """Return the layout versions of all active regions, or None during a layout change."""
         region_states = self._replica.region_states
-        taking_part = (region_states.own, *region_states.others)
-        layouts = [list(one) for one in self._rings.versions if one[0] in taking_part]
+        active = (region_states.own, *region_states.others)
+        layouts = [list(version) for version in self._rings.versions if version[0] in active]
         return layouts if self.has_stable_layouts(layouts) else None
 
     def has_stable_layouts(self, layouts: Sequence[Sequence[object]]) -> bool:
-        """Whether this node knows the same layouts, and none of them is changing owners."""
+        """Return whether this node has the given layout versions, and all of them are stable."""
         versions = list(map(list, self._rings.versions))
         return all(
-            list(one) in versions and self._rings.layouts[str(one[0])].is_stable for one in layouts
+            list(version) in versions and self._rings.layouts[str(version[0])].is_stable
+            for version in layouts
         )
 
     def propose(self, partition: int) -> Proposal | None:
+        """Return a proposal for a partition, or None if no purge is due."""
         due = self._lifecycle.first_kept()
         oldest = self._replica.records.forest.oldest(DELETED, partition)
         state = self._lifecycle.purge_state(partition)
@@ -100,7 +108,10 @@ class Agreement:
         )
 
     def replica_veto(self, proposal: Proposal) -> str | None:
-        """Why this node, an owner, can't agree; None if it can and must then promise at once."""
+        """Return why this replica can't agree to a purge, or None if it can.
+
+        The result is valid only until the next ``await``, so the caller must promise immediately.
+        """
         partition = proposal.partition
         state = self._lifecycle.purge_state(partition)
         if state.fenced:
@@ -112,7 +123,7 @@ class Agreement:
         return self.pending_writes_veto(proposal)
 
     def pending_writes_veto(self, proposal: Proposal) -> str | None:
-        """Why a node that is no owner can't agree: it may still hold copies for other nodes."""
+        """Return a veto if this node has hints or unshipped writes that could undo a delete."""
         if self._replica.hints.holds_in(proposal.partition):
             return "hints"
         outbox = self._replica.outbox
@@ -121,7 +132,7 @@ class Agreement:
         return None if shipped else "outbox"
 
     def promise(self, proposal: Proposal) -> str | None:
-        """Promise the purge, or return the veto. The answer must wait until that is durable."""
+        """Promise a purge, or return a veto. Respond only after the promise is durable."""
         if proposal.bucket > self._lifecycle.first_compared_expiring():
             # This clock is wrong or has jumped, or the proposer's is ahead.
             return "clock"
@@ -132,6 +143,7 @@ class Agreement:
         return veto
 
     def commit(self, proposal: Proposal) -> None:
+        """Record that all nodes have agreed to a purge."""
         state = self._lifecycle.purge_state(proposal.partition)
         self._replica.set_purge_state(
             proposal.partition, state.advance(proposal.bucket, proposal.newest_deleted_ms)
@@ -153,12 +165,16 @@ class Agreement:
 
 
 class Veto(msgspec.Struct):
+    """The node that blocks a partition's purge, its reason, and since when it has been blocked."""
+
     node: NodeId
     reason: str
     since_ms: int
 
 
 class Purge(Component):
+    """Proposes purges for the partitions that this node leads, and serves peers' proposals."""
+
     name = "purge"
 
     def __init__(
@@ -173,13 +189,17 @@ class Purge(Component):
         self._owned: tuple[PartitionId, ...] = ()
         self._next_index = 0
         self._purged_partitions = 0
-        #: The refusal by partition, for those in which a purge is due.
+        #: The latest veto for each partition whose purge is due but blocked.
         self.vetoes: dict[int, Veto] = {}
 
     async def run_once(self) -> Work:
         if not self._next_index:
             self._owned = self._rings.partitions_of(self._node)
-            self.vetoes = {one: self.vetoes[one] for one in self._owned if one in self.vetoes}
+            self.vetoes = {
+                partition: self.vetoes[partition]
+                for partition in self._owned
+                if partition in self.vetoes
+            }
         while self._next_index < len(self._owned):
             partition = self._owned[self._next_index]
             self._next_index += 1
@@ -196,6 +216,7 @@ class Purge(Component):
         return Work.IDLE
 
     async def _run_proposal(self, proposal: Proposal) -> None:
+        """Collect promises from all nodes, and then commit the purge or record the veto."""
         await self._replica.durable()
         layouts = self._agreement.layouts()
         veto = "layout" if layouts is None else self._agreement.replica_veto(proposal)
@@ -207,60 +228,60 @@ class Purge(Component):
             return
         region_of, is_gone = self._rings.region_of, self._region_states.is_gone
         others = [
-            one
-            for one in self._rings.nodes
-            if one != self._node and one not in absent and not is_gone(region_of[one])
+            node
+            for node in self._rings.nodes
+            if node != self._node and node not in absent and not is_gone(region_of[node])
         ]
-        spoken = self._region_states.changes
+        state_changes = self._region_states.changes
         aware = dict.fromkeys(filter(self._knows_region_states, others))
         fields = [*msgspec.structs.astuple(proposal), layouts]
-        answers = await self._asker.send_all(others, Op.PROMISE, fields)
-        refused = self._find_veto(proposal.partition, answers, aware)
-        if refused is not None:
-            self._record_veto(proposal, *refused)
+        responses = await self._asker.send_all(others, Op.PROMISE, fields)
+        remote_veto = self._find_veto(proposal.partition, responses, aware)
+        if remote_veto is not None:
+            self._record_veto(proposal, *remote_veto)
             return
         if returned := [node for node in absent if not self._is_absent(node)]:
             self._record_veto(proposal, returned[0], "returned")
             return
-        if self._region_states.changes != spoken or self._agreement.layouts() != layouts:
-            reason = "unaware" if self._region_states.changes != spoken else "layout"
+        if self._region_states.changes != state_changes or self._agreement.layouts() != layouts:
+            reason = "unaware" if self._region_states.changes != state_changes else "layout"
             self._record_veto(proposal, self._node, reason)
             return
         self.vetoes.pop(proposal.partition, None)
         self._agreement.commit(proposal)
         await self._replica.durable()
         fields = [proposal.partition, proposal.bucket, proposal.newest_deleted_ms]
-        # A node that misses this message learns of the purge from a comparison.
+        # A node that misses this message learns of the purge from the next repair.
         await self._asker.send_all(others, Op.PURGED, fields)
         self._purged_partitions += 1
 
     def _find_veto(
-        self, partition: int, answers: Sequence[tuple[NodeId, Outcome]], aware: Container[NodeId]
+        self, partition: int, responses: Sequence[tuple[NodeId, Outcome]], aware: Container[NodeId]
     ) -> tuple[NodeId, str] | None:
-        """The node that did not promise, or may not, and the reason; see rules 2 and 4 to 6."""
-        silent: dict[NodeId, str] = {}
+        """Return a node that blocks the purge and the reason, or None (rules 2 and 4 to 6)."""
+        unresponsive: dict[NodeId, str] = {}
         absent_in: dict[str, list[list[str]]] = {}
-        for node, answer in answers:
-            if isinstance(answer, Lost):
-                silent[node] = answer.code
-            elif answer[0] is not None:
-                return node, str(answer[0])
+        for node, response in responses:
+            if isinstance(response, Lost):
+                unresponsive[node] = response.code
+            elif response[0] is not None:
+                return node, str(response[0])
             elif node not in aware:
                 return node, "unaware"
             else:
-                absent_in.setdefault(self._rings.region_of[node], []).append(answer[1])
-        for node, code in silent.items():
+                absent_in.setdefault(self._rings.region_of[node], []).append(response[1])
+        for node, code in unresponsive.items():
             region = self._rings.region_of[node]
-            said = absent_in.get(region, []) if region != self._region else []
-            if not said or not all(node in absent for absent in said):
+            reports = absent_in.get(region, []) if region != self._region else []
+            if not reports or not all(node in absent for absent in reports):
                 return node, code
         for region in self._region_states.others:
-            if not self._has_majority(region, partition, silent):
+            if not self._has_majority(region, partition, unresponsive):
                 return self._rings.owners_in(region, partition)[0], "minority"
         return None
 
     def absent(self) -> list[NodeId]:
-        """The nodes of this region that are absent; see rule 4."""
+        """Return the nodes of this region that are absent (rule 4)."""
         region = self._rings.nodes_of(self._region)
         return [node for node in region if node != self._node and self._is_absent(node)]
 
@@ -273,7 +294,7 @@ class Purge(Component):
         since_ms = before.since_ms if before is not None else self._clock.wall_ms()
         self.vetoes[proposal.partition] = Veto(node, reason, since_ms)
 
-    # What other nodes propose
+    # Handlers for other nodes' proposals.
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.PROMISE: self._handle_promise, Op.PURGED: self._handle_purged}

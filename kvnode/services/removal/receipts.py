@@ -1,14 +1,14 @@
-"""``EraseRequests`` serves ERASE: it removes a document from this node's files now, and confirms.
+"""``EraseRequests`` serves ERASE, which removes a document from this node's files immediately.
 
 Rules
 -----
 1. ERASE carries the erasing tombstone, so it works on a node that missed the delete.
-2. The response is immediate and gives the state of the work. The sender repeats the request until
-   that has ended. So a restart of either side loses nothing: the work simply starts again.
-3. The node confirms only after the tombstone is durable, no row has the content any more, and all
-   files that may have had it were rewritten (``kvnode.services.removal.erasure``).
-4. A create that was still in flight may leave a new hint meanwhile. So the rows are searched again
-   after the rewrite, and both are repeated until nothing is found.
+2. The node responds immediately with its progress, and the sender repeats the request until the
+   work has finished. So a restart of either side loses nothing: the work simply starts again.
+3. The node reports success only after the tombstone is durable, no row has the content any more,
+   and all files that may have had it were rewritten (``kvnode.services.removal.erasure``).
+4. A create that was still in flight may leave a new hint in the meantime. So the rows are searched
+   again after the rewrite, and both steps are repeated until nothing is found.
 """
 
 import asyncio
@@ -38,9 +38,9 @@ _ATTEMPTS_MAX: Final = 3
 class Progress(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """The response to ERASE."""
 
-    #: When the work ended, on this node's clock; None while it is in progress.
+    #: When the work finished, on this node's clock, or None while it is in progress.
     ended_ms: int | None = None
-    #: Why it failed; empty if it did not.
+    #: The error message, or empty if the work has not failed.
     failure: str = ""
     #: The kinds of rows that still had the content when the request arrived.
     removed_from: list[str] = []
@@ -53,6 +53,8 @@ _Request = tuple[bytes, Tombstone]
 
 
 class EraseRequests(Component):
+    """Queues ERASE requests, processes them in batches, and retains their results."""
+
     name = "erase"
     interval_s = 0.1
 
@@ -79,12 +81,15 @@ class EraseRequests(Component):
         connection.reply(request_id, list(msgspec.structs.astuple(progress)), 256)
 
     def request(self, document_id: bytes, tombstone: Tombstone) -> Progress:
-        """Start to erase a document unless that was requested before. Raises StoreError."""
+        """Start erasing a document unless already requested, and return the progress.
+
+        Raises StoreError.
+        """
         self._replica.format.require_v2("erasure")
         request = document_id, tombstone
         if request not in self._requests:
             if len(self._requests) >= REQUESTS_MAX:
-                ended = (one for one, state in self._requests.items() if state.ended_ms is not None)
+                ended = (key for key, state in self._requests.items() if state.ended_ms is not None)
                 if (oldest := next(ended, None)) is None:
                     raise Overloaded(f"{REQUESTS_MAX} erasures are in progress: try again later")
                 del self._requests[oldest]
@@ -94,7 +99,7 @@ class EraseRequests(Component):
         return self._requests[request]
 
     async def run_once(self) -> "Work | asyncio.Future[None]":
-        batch = {one: state for one, state in self._requests.items() if state.ended_ms is None}
+        batch = {key: state for key, state in self._requests.items() if state.ended_ms is None}
         if not batch:
             self._arrival = asyncio.get_running_loop().create_future()
             return self._arrival

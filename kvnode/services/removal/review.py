@@ -1,17 +1,19 @@
-"""``CopyReview`` drops erased and expired content from the rows that are not records.
+"""``CopyReview`` drops erased and expired content from hints, the outbox and the quarantine.
 
-Those are the copies that wait for a node, a region or an operator (``kvnode.replica.copies``), and
-the fingerprints in conflicts and in the votes of partitions that have moved away.
+These copies are waiting for a node, a region or an operator (``kvnode.replica.copies``). The review
+also drops the content fingerprints in key conflicts, and in the votes of partitions that have moved
+to other nodes.
 
 Rules
 -----
-1. All copies are reviewed four times within the erasure deadline, and after each start.
-2. A replica that serves the document's partition looks at its own record. Any other node queries
-   the replicas in its region. A round in which none of them responded is repeated soon.
+1. All copies are reviewed four times per erasure deadline, and after each start.
+2. To learn whether a document was erased, a node that serves its partition checks its own record.
+   Any other node queries the replicas in its region. If none of them responds, the round is
+   repeated soon.
 3. An erased copy is replaced by the tombstone, so that its target still learns of the delete.
 4. An expired copy is dropped when no replica would store it any more.
-5. A tombstone does not erase a document that was created after the tombstone was due to be purged:
-   that is the next document under the same key.
+5. A tombstone does not erase a document that was created after the tombstone was due to be purged,
+   because that is a new document under the same key.
 """
 
 import asyncio
@@ -33,6 +35,8 @@ from kvnode.topology.ids import partition_of
 
 
 class CopyReview(Component):
+    """Scans the copies held outside the records, and drops their erased or expired content."""
+
     name = "review"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -44,7 +48,8 @@ class CopyReview(Component):
         self._pages: Iterator[list[Copy]] | None = None
         self._started_s, self._started_ms = -inf, 0
         self._is_complete = True
-        #: No copy is left of content that ended before this time, or this process started then.
+        #: All content that was erased or expired before this time has been dropped. Initially it is
+        #: the start time of the process.
         self.done_until_ms = self._clock.wall_ms()
 
     async def run_once(self) -> Work:
@@ -66,9 +71,11 @@ class CopyReview(Component):
         self._started_s = self._clock.monotonic_s()
         self._started_ms = self._lifecycle.safe_past_ms()
         self._is_complete = self._started_ms > 0
-        # Operators get some time to look at a new conflict.
+        # A new conflict keeps its fingerprints for a while, so that operators can inspect it.
         met_before_ms = self._started_ms - 2 * CHECK_SHARE * self._erasure_deadline_s * 1000
-        self._replica.conflicts.erase_fingerprints(lambda one: one.met_at_ms < met_before_ms)
+        self._replica.conflicts.erase_fingerprints(
+            lambda conflict: conflict.met_at_ms < met_before_ms
+        )
 
     def _end_round(self) -> None:
         self._pages = None
@@ -83,12 +90,12 @@ class CopyReview(Component):
         return is_stable and self._replica.drop_moved_votes()
 
     async def _review_page(self, page: list[Copy]) -> None:
-        asked = []
+        pending = []
         for copy in page:
             record = _decoded(copy.document_id, copy.encoded)
             if record.create is not None and not self._drop_if_ended(copy, record):
-                asked.append((copy, record, self._fetch_from_region(copy)))
-        for copy, record, outcomes in asked:
+                pending.append((copy, record, self._fetch_from_region(copy)))
+        for copy, record, outcomes in pending:
             responses = [await outcome for outcome in outcomes]
             self._is_complete &= any(map(_is_conclusive, responses))
             for encoded in filter(None, map(record_in, responses)):
@@ -97,7 +104,7 @@ class CopyReview(Component):
                     break
 
     def _drop_if_ended(self, copy: Copy, record: Record) -> bool:
-        """Drop a copy's content if the copy itself shows that it has ended."""
+        """Drop a copy's content if its own TTL or tombstone requires it. Return whether it did."""
         lifecycle, tombstone = self._lifecycle, record.tombstone
         ends_ms = lifecycle.content_ends_ms(record)
         if ends_ms is None or ends_ms > lifecycle.safe_past_ms():
@@ -123,7 +130,7 @@ class CopyReview(Component):
         self._replica.residue.mark(SLOTS[copy.place], ended_ms)
 
     def _fetch_from_region(self, copy: Copy) -> "list[asyncio.Future[Outcome]]":
-        """Return the responses to a FETCH of the document; see rule 2."""
+        """Return the pending FETCH responses that show a document's current state (rule 2)."""
         partition = partition_of(copy.document_id, self._rings.partitions)
         header = header_of(copy.encoded)
         if self._replica.serves(partition):
@@ -131,9 +138,9 @@ class CopyReview(Component):
             own.set_result(list(self._replica.fetch(copy.document_id, header)))
             return [own]
         owners = [
-            one for one in self._rings.owners_in(self._region, partition) if one != self._node
+            owner for owner in self._rings.owners_in(self._region, partition) if owner != self._node
         ]
-        return [self._asker.send(one, Op.FETCH, [copy.document_id, header]) for one in owners]
+        return [self._asker.send(owner, Op.FETCH, [copy.document_id, header]) for owner in owners]
 
 
 def _is_conclusive(response: Outcome) -> bool:

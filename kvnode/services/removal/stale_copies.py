@@ -1,4 +1,19 @@
-"""Resolves the stale copies in quarantine."""
+"""``StaleCopyResolver`` decides the fate of quarantined copies by querying the other replicas.
+
+A copy is *stale* if it arrives after a purge that may have removed its document
+(``kvnode.replica.quarantine``).
+
+Rules
+-----
+1. If any replica has a record of the document, then it was either never purged or is known to be
+   deleted. The stale copy is merged with the replicas' records, and only the result is stored. If
+   that result is already purged, nothing is stored, whereas the stale copy alone would have
+   resurrected the document.
+2. A copy becomes an orphan only when every other replica confirms that it has no record.
+3. While any replica can't confirm that, nothing is decided, and the replicas are queried again
+   later. The same holds if a purge happens or a region's state changes during the query, because a
+   different set of responses may be valid then.
+"""
 
 from collections.abc import Sequence
 from functools import reduce
@@ -13,11 +28,13 @@ from kvnode.services.context import Component, ServiceContext
 from kvnode.services.delivery import is_absent, record_in
 from kvnode.services.service import Work
 
-#: Copies that one unit of work looks at.
+#: Copies examined by one unit of work.
 _UNIT_COPIES: Final = 64
 
 
 class StaleCopyResolver(Component):
+    """Merges each unresolved copy in quarantine, or marks it as an orphan."""
+
     name = "inquiry"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -30,28 +47,29 @@ class StaleCopyResolver(Component):
             return Work.IDLE
         copies = self._replica.quarantine.copies(self._after, _UNIT_COPIES)
         self._after = copies[-1].document_id if copies else b""
-        asked = [copy for copy in copies if copy.state is State.ASKED]
-        answers = [self._fetch_from_replicas(copy.document_id) for copy in asked]
+        unresolved = [copy for copy in copies if copy.state is State.ASKED]
+        pending = [self._fetch_from_replicas(copy.document_id) for copy in unresolved]
         orphans_before = self._replica.quarantine.counts[State.ORPHAN]
-        judged_by = [self._purge_epoch(copy.document_id) for copy in asked]
-        for copy, outcomes, before in zip(asked, answers, judged_by, strict=True):
-            told = [await outcome for outcome in outcomes.values()]
+        epochs = [self._purge_epoch(copy.document_id) for copy in unresolved]
+        for copy, outcomes, before in zip(unresolved, pending, epochs, strict=True):
+            responses = [await outcome for outcome in outcomes.values()]
             if self._purge_epoch(copy.document_id) == before:
-                self._resolve(copy, told)
+                self._resolve(copy, responses)
         await self._replica.durable()
         if orphans := self._replica.quarantine.counts[State.ORPHAN] - orphans_before:
             self._log.warning("orphan.quarantined", orphans=orphans)
         return Work.BUSY if self._after else Work.IDLE
 
     def _resolve(self, copy: HeldCopy, outcomes: Sequence[Outcome]) -> None:
-        known = [one for one in map(record_in, outcomes) if one is not None]
+        known = [record for record in map(record_in, outcomes) if record is not None]
         try:
             if known:
-                copies = [decode(copy.document_id, one) for one in (copy.encoded, *known)]
+                copies = [decode(copy.document_id, encoded) for encoded in (copy.encoded, *known)]
                 merged = encode(copy.document_id, reduce(merge, copies))
                 self._replica.merge_verified(copy.document_id, merged, vouched=True)
         except StoreError:
-            # The copy is damaged, or the partition was untrusted. The owners are asked again.
+            # A copy is corrupt, or the partition has been fenced. The replicas are queried again
+            # later.
             return
         if known:
             self._replica.quarantine.release(copy)

@@ -1,4 +1,9 @@
-"""Checks that a sample of removed documents is gone from every replica."""
+"""``RemovalVerifier`` checks that a sample of removed documents is gone from every replica.
+
+A removal is verified when every replica confirms that it has no record. A copy without a tombstone
+contradicts the proof behind a purge, and a copy that outlives its TTL contradicts the expiry. Such
+a copy is counted and logged as an error, but not removed, because it is evidence of a bug.
+"""
 
 from typing import Final
 
@@ -16,6 +21,8 @@ _UNIT_IDS: Final = 16
 
 
 class RemovalVerifier(Component):
+    """Queries the replicas of the ids that ``Sweep`` has sampled, and counts the results."""
+
     name = "verify"
 
     def __init__(self, context: ServiceContext, sweep: Sweep) -> None:
@@ -26,7 +33,7 @@ class RemovalVerifier(Component):
         self.contradicted_count = 0
 
     async def run_once(self) -> Work:
-        # They are taken out first, because the sweep goes on meanwhile and may forget the oldest.
+        # Take the ids out first, because the sweep continues in the meantime and may evict them.
         taken = [
             (family, document_id, before_ms)
             for family, sampled in self._sweep.sampled.items()
@@ -34,31 +41,31 @@ class RemovalVerifier(Component):
         ]
         for family, document_id, _ in taken:
             del self._sweep.sampled[family][document_id]
-        asked = [self._fetch_from_replicas(document_id) for _, document_id, _ in taken]
-        for (family, document_id, before_ms), outcomes in zip(taken, asked, strict=True):
-            answers = {node: await answer for node, answer in outcomes.items()}
+        pending = [self._fetch_from_replicas(document_id) for _, document_id, _ in taken]
+        for (family, document_id, before_ms), outcomes in zip(taken, pending, strict=True):
+            responses = {node: await response for node, response in outcomes.items()}
             if self._replica.owns(partition_of(document_id, self._rings.partitions)):
-                answers[self._node] = list(self._replica.fetch(document_id, None))
+                responses[self._node] = list(self._replica.fetch(document_id, None))
             live = [
                 node
-                for node, answer in answers.items()
-                if self._is_live(document_id, answer, before_ms)
+                for node, response in responses.items()
+                if self._is_live(document_id, response, before_ms)
             ]
             if live:
                 self.contradicted_count += 1
                 document = format_document_id(document_id)
                 self._log.error("purge.contradicted", document=document, holders=live)
-            elif all(map(is_absent, answers.values())):
+            elif all(map(is_absent, responses.values())):
                 self.verified_count += 1
             else:
                 self._sweep.add_sample(family, document_id, before_ms)
         return Work.IDLE
 
-    def _is_live(self, document_id: DocumentId, answer: Outcome, before_ms: int) -> bool:
-        """Whether an owner still serves a document that was removed here."""
-        encoded = record_in(answer)
+    def _is_live(self, document_id: DocumentId, response: Outcome, before_ms: int) -> bool:
+        """Return whether a FETCH response shows a live copy of a document that was removed here."""
+        encoded = record_in(response)
         if encoded is None or not is_valid(document_id, encoded):
-            # A damaged copy says nothing of the document, so the owner is asked again.
+            # A corrupt copy proves nothing, so the replica is queried again later.
             return False
         lifetime = lifetime_of(encoded)
         if lifetime.family is DELETED or lifetime.created_at_ms > before_ms:

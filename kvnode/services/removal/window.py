@@ -2,14 +2,14 @@
 
 Rules
 -----
-1. That is when the recovery window or the TTL has passed (``kvnode.replica.lifecycle``, rule 10) on
-   every clock, in confirmed time. The window is the current setting, so lowering it applies to
-   earlier deletes.
-2. Each replica sets the erased flag on its own copy, and keeps the tombstone's times. So replicas
-   arrive at the same record without a message.
-3. An erased record has version 2. Before the cluster's format allows that, nothing is erased.
-4. A round reads only the buckets that have changed since they were read, or in which content has
-   ended since. Rounds take at most a twentieth of the time, unless the deadline needs more.
+1. Content is erased when the recovery window or the TTL has passed on every clock, in confirmed
+   time (``kvnode.replica.lifecycle``, rule 10). The current setting is used, so lowering the window
+   also applies to earlier deletes.
+2. Each replica sets the erased flag on its own copy, and keeps the tombstone's times. So all
+   replicas arrive at the same record without exchanging messages.
+3. An erased record has version 2, so nothing is erased until the cluster's format allows that.
+4. A round reads only the buckets that have changed since their last scan, or in which content has
+   become due since. Rounds take at most a twentieth of the time, unless the deadline needs more.
 """
 
 from collections.abc import Iterator
@@ -25,15 +25,17 @@ from kvnode.services.removal.erasure import check_interval_s
 from kvnode.services.service import Work
 from kvnode.storage.keys import Bucket
 
-#: The longest time between two rounds, as a share of the deadline.
+#: The longest time between two rounds, as a fraction of the erasure deadline.
 ROUND_SHARE: Final = 1 / 4
 _REST_FACTOR: Final = 20
-#: What one unit of work reads: about a millisecond, for which clients wait.
+#: The limits of one unit of work. Clients wait for a unit, so it takes about a millisecond.
 _UNIT_RECORDS: Final = 32
 _UNIT_BUCKETS: Final = 1000
 
 
 class RecoveryWindow(Component):
+    """Scans the deleted records in rounds, and erases the content that is due."""
+
     name = "window"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -44,10 +46,11 @@ class RecoveryWindow(Component):
         self._rest_max_s = ROUND_SHARE * lifecycle.erasure_deadline_s
         self._due_s = -inf
         self._round: Iterator[None] | None = None
-        #: By partition and bucket number: the bucket's digest when it was read, and when the next
-        #: content in it ends.
+        #: For each partition and bucket number, the bucket's digest at its last scan, and the time
+        #: at which its next content is due.
         self._scanned: dict[int, dict[int, tuple[int, float]]] = {}
-        #: No content that ended before this time is left, or this process started then.
+        #: All content that was due before this time has been erased. Initially it is the start time
+        #: of the process.
         self.done_until_ms = self._clock.wall_ms()
         self.erased_count = 0
 
@@ -66,40 +69,41 @@ class RecoveryWindow(Component):
         return Work.IDLE
 
     def _run_round(self) -> Iterator[None]:
-        """Do a round, and yield after each unit of work."""
+        """Scan all partitions once, and yield after each unit of work."""
         started_s, past_ms = self._clock.monotonic_s(), self._lifecycle.safe_past_ms()
         erased_before, seen = self.erased_count, 0
         for partition in range(self._rings.partitions):
             digests = dict(self._replica.records.forest.buckets(DELETED, partition, 0))
-            read = {
+            scanned = {
                 number: known
                 for number, known in self._scanned.pop(partition, {}).items()
                 if digests.get(number) == known[0] and known[1] > past_ms
             }
             seen += len(digests)
-            if len(read) < len(digests) or seen >= _UNIT_BUCKETS:
-                # The digests cover records that are not durable yet, and a scan does not.
+            if len(scanned) < len(digests) or seen >= _UNIT_BUCKETS:
+                # The digests include records that are not durable yet, which a scan would miss.
+                # Yielding makes the caller wait until they are.
                 seen = 0
                 yield
-            for number in [number for number in digests if number not in read]:
+            for number in [number for number in digests if number not in scanned]:
                 ends_ms = inf
                 for earliest_ms in self._erase_ended(Bucket(DELETED, partition, number)):
                     ends_ms = min(ends_ms, earliest_ms)
                     yield
-                read[number] = digests[number], ends_ms
-            if read:
-                self._scanned[partition] = read
+                scanned[number] = digests[number], ends_ms
+            if scanned:
+                self._scanned[partition] = scanned
         self.done_until_ms = max(self.done_until_ms, past_ms)
         if erased := self.erased_count - erased_before:
             self._log.info("recovery_window.ended", documents=erased)
         rest_s = self._rest_max_s
         if self._lifecycle.recovery_window_ms is not None:
             rest_s = min(rest_s, _REST_FACTOR * (self._clock.monotonic_s() - started_s))
-        # A wrong clock confirms no time, so the round has done nothing.
+        # With a wrong clock there is no confirmed time, so the round did nothing and is repeated.
         self._due_s = started_s + (rest_s if past_ms > 0 else 0)
 
     def _erase_ended(self, bucket: Bucket) -> Iterator[float]:
-        """Erase a bucket's ended content. After each unit, yield when the rest of it first ends."""
+        """Erase a bucket's due content page by page, and yield each page's next due time."""
         records, after = self._replica.records, b""
         while page := records.in_bucket(bucket, after, _UNIT_RECORDS):
             past_ms, earliest_ms, size_bytes = self._lifecycle.safe_past_ms(), inf, 0
@@ -118,7 +122,7 @@ class RecoveryWindow(Component):
             yield earliest_ms
 
     def _erase_if_ended(self, document_id: bytes, record: Record, past_ms: int) -> float:
-        """Return when the record's content ends, if that is still to come."""
+        """Erase a record's content if it is due. Return its future due time, or inf if none."""
         tombstone, ends_ms = record.tombstone, self._lifecycle.content_ends_ms(record)
         if tombstone is None or tombstone.erased or ends_ms is None:
             return inf

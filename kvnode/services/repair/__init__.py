@@ -1,11 +1,13 @@
-"""Brings replicas back together after a node missed writes or lost records.
+"""Brings replicas back in sync after a node has missed writes or lost records.
 
-    handoff.py       delivers hints; expired ones go to an owner before they are dropped
-    antientropy.py   schedules comparisons with every other owner
-    exchange.py      one comparison, from digests to merged records, on both sides
-    ledger.py        what was compared, what is wanted sooner, and what untrusted partitions lack
-    scrub.py         reads every record against its checksum, and replaces damaged ones
+    handoff.py       hinted handoff: delivers the writes that a node missed
+    antientropy.py   schedules anti-entropy repair with every other replica
+    exchange.py      one repair session, from Merkle tree roots to merged records
+    tree_reader.py   reads the local Merkle trees and records, for both sides of a session
+    ledger.py        tracks completed and requested repairs, and rebuilds fenced partitions
+    probation.py     lets a rebuilt replica vote in read-once takes again
+    scrub.py         verifies every record's checksum, and replaces corrupt records
 
-The rule: a hint is deleted only when its target has acknowledged it, durably, or when a comparison
-is owed in its place.
+Invariant: a hint is deleted only when its target has durably acknowledged it, or when a repair has
+been scheduled in its place.
 """

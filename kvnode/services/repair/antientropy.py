@@ -1,13 +1,13 @@
-"""Anti-entropy: compares each partition of this node with each co-owner, round after round.
+"""Anti-entropy repair: regularly compares each partition with each of its other replicas.
 
 Rules
 -----
-1. A round compares all partitions shared with one peer, some at a time, and then rests for the
-   interval. It is complete when no difference was left, and counts as of the time when it began.
-2. When a peer is down or stops answering, it is tried again after a pause that doubles each time.
-3. Untrusted partitions come first, then those that somebody waits for
-   (``kvnode.services.repair.ledger``).
-4. Co-owners in other regions are peers as well, but are compared with less often.
+1. A round repairs all partitions that are shared with one peer, a few at a time, and then waits for
+   the interval. It is complete if no difference remained, and is dated by its start time.
+2. A peer that is down or stops responding is retried with exponential backoff.
+3. Fenced partitions have priority, followed by those for which another service has requested a
+   repair (``kvnode.services.repair.ledger``).
+4. Replicas in other regions are repaired too, but less often.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
 """
@@ -26,26 +26,29 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 
-#: Partitions that one unit of work compares.
+#: Partitions compared by one unit of work.
 _UNIT_PARTITIONS: Final = 16
-#: How often a partition may be compared within a round. Records written meanwhile make it differ.
+#: The most attempts per partition and round. Concurrent writes can make a partition differ again.
 _ATTEMPTS_MAX: Final = 3
-#: How often the service looks for what is due.
+#: How often the service checks for due work.
 _POLL_S: Final = 0.25
 
 
 class Round(msgspec.Struct):
+    """The schedule and progress of the repair rounds with one peer."""
+
+    #: The partitions that both nodes replicate.
     shared: tuple[int, ...]
     interval_s: float
     due_s: float
-    #: Partitions that the round under way has yet to compare.
+    #: The partitions that the current round has yet to repair.
     left: deque[int]
-    #: How often partitions were compared in this round and still differed.
+    #: For each partition, the attempts in this round after which it still differed.
     tries: dict[int, int]
-    #: When it began; 0 if it has yet to begin.
+    #: When the current round started, in Unix milliseconds, or 0 if it has not started.
     started_ms: int = 0
     backoff: Backoff = msgspec.field(default_factory=Backoff)
-    #: When the last complete round began, in Unix milliseconds; 0 when there was none.
+    #: When the last complete round started, in Unix milliseconds, or 0 if there was none.
     complete_ms: int = 0
 
     def is_due(self, now_s: float) -> bool:
@@ -53,7 +56,7 @@ class Round(msgspec.Struct):
 
 
 class AntiEntropy(Component):
-    """Compares partitions with co-owners, and with the peers that a change of owners needs."""
+    """Runs repair sessions with the other replicas, and with the peers of a layout change."""
 
     name = "anti-entropy"
     interval_s = _POLL_S
@@ -62,43 +65,46 @@ class AntiEntropy(Component):
         self,
         context: ServiceContext,
         ledger: RepairLedger,
-        peers_of_change: Callable[[], Sequence[NodeId]],
+        transfer_peers: Callable[[], Sequence[NodeId]],
     ) -> None:
         super().__init__(context)
         self._ledger = ledger
-        self._transfer_peers = peers_of_change
-        # The nodes begin at different times after a restart of the whole cluster.
+        self._transfer_peers = transfer_peers
+        # A random delay keeps the nodes from repairing simultaneously after a full restart.
         self._initial_delay_share = context.entropy.uniform(0.0, 1.0)
         self.rounds: dict[NodeId, Round] = {}
         self.totals = RepairStats()
         self._repair_job: Job | None = None
-        #: The peers with which that repair is not finished.
+        #: The peers that the operator's repair job is still waiting for.
         self._pending_peers: dict[NodeId, None] = {}
         self._totals_before_job = RepairStats()
         self.layout_changed()
 
     def layout_changed(self) -> None:
-        """Take over new owners. Rounds under way go on with what is still shared."""
+        """Recompute the shared partitions. Running rounds continue with those still shared."""
         shared: dict[NodeId, list[int]] = {peer: [] for peer in self._transfer_peers()}
         for partition in self._rings.partitions_of(self._node):
             for peer in self._rings.owners(partition):
                 if peer != self._node:
                     shared.setdefault(peer, []).append(partition)
         now_s, settings = self._clock.monotonic_s(), self._settings
-        near_s, far_s = settings.antientropy.interval_s, settings.regions.compare_interval_s
+        local_s, remote_s = settings.antientropy.interval_s, settings.regions.compare_interval_s
         rounds = {}
         for peer, partitions in sorted(shared.items()):
-            interval_s = near_s if self._rings.region_of[peer] == self._region else far_s
+            interval_s = local_s if self._rings.region_of[peer] == self._region else remote_s
             first_s = now_s + self._initial_delay_share * interval_s
             round_ = self.rounds.get(peer) or Round((), interval_s, first_s, deque(), {})
             round_.shared = tuple(partitions)
             kept = frozenset(partitions)
-            round_.left = deque(one for one in round_.left if one in kept)
+            round_.left = deque(partition for partition in round_.left if partition in kept)
             rounds[peer] = round_
         self.rounds = rounds
 
     def repair_now(self) -> Job:
-        """Begin a round with every peer, anew if one is under way, to cover what came since."""
+        """Start a round with every peer, and return the job that tracks them.
+
+        Running rounds are restarted, so that the job covers all writes made before this call.
+        """
         now_s = self._clock.monotonic_s()
         for peer in self._active_peers():
             round_ = self.rounds[peer]
@@ -115,7 +121,7 @@ class AntiEntropy(Component):
         return self._repair_job
 
     def _active_peers(self) -> list[NodeId]:
-        """The peers that share partitions with this node and whose region was not given up."""
+        """Return the peers that share partitions with this node and are in active regions."""
         region_of, is_gone = self._rings.region_of, self._replica.region_states.is_gone
         return [
             peer
@@ -124,8 +130,8 @@ class AntiEntropy(Component):
         ]
 
     def _update_job(self, job: Job) -> None:
-        counted = self._active_peers()
-        for peer in [one for one in self._pending_peers if one not in counted]:
+        active = self._active_peers()
+        for peer in [peer for peer in self._pending_peers if peer not in active]:
             del self._pending_peers[peer]
         left = sum(
             len(self.rounds[peer].left) or len(self.rounds[peer].shared)
@@ -144,23 +150,25 @@ class AntiEntropy(Component):
         now_s = self._clock.monotonic_s()
         if not self._budget.allowed_bytes(self.name, now_s):
             return Work.THROTTLED
-        out_of_turn = self._ledger.has_priority_work
+        has_priority_work = self._ledger.has_priority_work
         for peer, round_ in list(self.rounds.items()):
-            if not (out_of_turn or round_.is_due(now_s)):
+            if not (has_priority_work or round_.is_due(now_s)):
                 continue
             if not self._is_up(peer) or now_s < round_.backoff.until_s:
                 continue
-            early = self._ledger.next_priority_batch(peer, round_.shared, _UNIT_PARTITIONS, now_s)
-            if early:
-                exchange = await self._run_session(peer, round_, early)
-                self._ledger.clear_retry_delay(peer, exchange.unfinished)
+            priority = self._ledger.next_priority_batch(
+                peer, round_.shared, _UNIT_PARTITIONS, now_s
+            )
+            if priority:
+                session = await self._run_session(peer, round_, priority)
+                self._ledger.clear_retry_delay(peer, session.unfinished)
             elif round_.is_due(now_s):
                 await self._continue_round(peer, round_)
             else:
                 continue
             if self._repair_job is not None and self._repair_job.state is JobState.RUNNING:
                 self._update_job(self._repair_job)
-            # The peer goes to the end, so that the others have their turn first.
+            # Move the peer to the end, so that the other peers are served first.
             if peer in self.rounds:
                 self.rounds[peer] = self.rounds.pop(peer)
                 return Work.BUSY
@@ -172,13 +180,13 @@ class AntiEntropy(Component):
             round_.tries.clear()
             round_.started_ms = self._clock.wall_ms()
         unit = [round_.left.popleft() for _ in range(min(_UNIT_PARTITIONS, len(round_.left)))]
-        exchange = await self._run_session(peer, round_, unit)
+        session = await self._run_session(peer, round_, unit)
         if round_.backoff.wait_s or not round_.started_ms:
-            # The peer stopped answering, or an operator has had the round begin anew.
+            # The peer stopped responding, or an operator has restarted the round.
             return
-        round_.left.extendleft(reversed(exchange.unfinished))
+        round_.left.extendleft(reversed(session.unfinished))
         for partition in unit:
-            if partition not in exchange.complete and partition not in exchange.unfinished:
+            if partition not in session.complete and partition not in session.unfinished:
                 round_.tries[partition] = tries = round_.tries.get(partition, 0) + 1
                 if tries < _ATTEMPTS_MAX:
                     round_.left.append(partition)
@@ -191,19 +199,19 @@ class AntiEntropy(Component):
     async def _run_session(
         self, peer: NodeId, round_: Round, partitions: Sequence[int]
     ) -> RepairSession:
-        exchange = RepairSession(self._context, peer, self.name)
-        comparison = self._ledger.start_attempt(peer)
+        session = RepairSession(self._context, peer, self.name)
+        attempt = self._ledger.start_attempt(peer)
         try:
             first_expiring = self._replica.lifecycle.first_compared_expiring()
-            await exchange.run(partitions, first_expiring)
+            await session.run(partitions, first_expiring)
             round_.backoff.reset()
         except PeerLost as lost:
             round_.left.clear()
             round_.backoff.fail(self._clock.monotonic_s())
             self._log.info("antientropy.postponed", peer=peer, reason=str(lost))
-        self._record_stats(peer, exchange.outcomes)
-        self._ledger.finish_attempt(comparison, exchange.complete, exchange.fenced_on_peer)
-        return exchange
+        self._record_stats(peer, session.outcomes)
+        self._ledger.finish_attempt(attempt, session.complete, session.fenced_on_peer)
+        return session
 
     def _record_stats(self, peer: NodeId, outcomes: RepairStats) -> None:
         for field in RepairStats.__struct_fields__:

@@ -1,30 +1,26 @@
-"""``RepairSession``: one comparison with one co-owner, which merges both replicas.
+"""``RepairSession`` compares partitions with one peer, and merges differing records on both sides.
 
-``TreeReader`` reads what this replica holds, to compare it, and answers others that compare.
+``kvnode.services.repair.tree_reader`` reads the local side, and serves the peer's side.
 
 Rules
 -----
-1. One request carries the roots of many hash trees. Only partitions that differ are looked into,
-   and in them only branches that differ, down to leaves and buckets. There the ids and digests of
-   both sides are compared, and records are pushed and fetched.
-2. Both sides are owners, so an owner knows every record that one of them has. Their copies are
-   therefore never late.
-3. An untrusted side only receives: it pushes nothing, and nothing is fetched from it. A document
-   that it alone has, and that may have been purged, goes to its quarantine, and is off the disk
-   before the partition is trusted.
-4. An exchange ends early when its allowance of bytes is used up, even within a partition, but not
-   before it has repaired something: to ask which partitions differ may take all of a small one. The
-   next exchange finds the rest, and all that gets lost on the way. A partition counts as compared
-   only when nothing was.
-5. A place is either a leaf of LASTING records, which is a span of width 1, or a bucket. Both list
-   ids in the order of their keys, a page at a time.
-6. Digests of hash trees include records that are not durable yet; listings don't. A difference that
-   is due to this alone is gone at the next comparison.
-7. No listing contains damaged records, so their place differs until they have been replaced. The
-   same holds for records of a later release, which stay. What can't be merged into those does not
-   count as lost, or their partition would never be rebuilt or handed over.
-8. Pages and batches are limited in bytes too. A page that ends early for its size says so. Only
-   records of version 2 can make it that large, so no peer of an earlier release gets such a page.
+1. One request carries the roots of many Merkle trees. The session descends only into partitions and
+   branches that differ, down to leaves and buckets (*segments*), so its cost depends on the size of
+   the difference.
+2. For each segment that differs, the ids and digests of both sides are compared. Records that the
+   peer lacks are pushed, and the response contains anything that the peer has in addition. Records
+   that are missing here are fetched.
+3. Both sides are replicas of the partition, so they vouch for the records that they send, and those
+   are never treated as stale copies.
+4. A fenced side only receives: it pushes nothing, and nothing is fetched from it. If it alone has a
+   document that may have been purged, it moves that document to its quarantine, and does so durably
+   before the partition is unfenced.
+5. A session ends early when its byte budget is exhausted, even within a partition. It always
+   repairs something first, because comparing the roots alone may use up a small budget. The next
+   session finds the rest, as well as any records whose transfer failed. A partition counts as
+   repaired only if no transfer failed.
+6. A record that can't be merged because either copy is from a later release does not count as a
+   failure. Otherwise its partition could never be rebuilt or handed over.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.7.
 """
@@ -59,28 +55,28 @@ from kvnode.services.repair.tree_reader import (
 from kvnode.storage.keys import Bucket, record_key
 from kvnode.topology.ids import DocumentId, NodeId
 
-#: Records that are under way to or from the peer at once.
+#: The most records in flight to or from the peer.
 _BATCH_RECORDS: Final = 128
-#: The first batch of fetches where records may be large. Their size is not known in advance.
+#: The size of the first batch of fetches when records may be large, since their size is not known
+#: in advance.
 _FIRST_FETCHES: Final = 8
-#: Pages that are requested in advance.
+#: The number of pages that are prefetched.
 _PAGES_AHEAD: Final = 16
-#: Nodes of the hash trees that one request asks about.
+#: The most Merkle tree nodes in one request.
 _SPANS: Final = 1024
-#: Estimated bytes of a row of digests, and of a record in a listing.
+#: The estimated size of a row of digests, and of one entry in a listing.
 _ROW_BYTES: Final = 32
 _ENTRY_BYTES: Final = 26
 
 
 class Difference(msgspec.Struct):
-    """What must be done to make some places equal on both sides."""
+    """The records to push, pull or quarantine so that some segments match on both sides."""
 
-    #: Records that the peer lacks, or has in another form.
+    #: Records that the peer lacks, or has in a different state.
     push: dict[DocumentId, bytes] = {}
-    #: Records that are missing here, or not to be believed.
+    #: Records that are missing here, or that differ while this side is fenced.
     pull: list[DocumentId] = []
-    #: Records that only this replica has, while it is untrusted. Their documents may have been
-    #: purged.
+    #: Records that only this replica has while it is fenced. Their documents may have been purged.
     aside: list[DocumentId] = []
 
     def __len__(self) -> int:
@@ -88,7 +84,7 @@ class Difference(msgspec.Struct):
 
     @property
     def is_full(self) -> bool:
-        """Whether it is time to reconcile."""
+        """Whether enough differences have accumulated to reconcile them as one batch."""
         return len(self) >= _BATCH_RECORDS or sum(map(len, self.push.values())) >= PAGE_BYTES
 
     def add(
@@ -99,8 +95,11 @@ class Difference(msgspec.Struct):
         push: bool,
         pull: bool,
     ) -> None:
-        """Compare a page of a place. What is pushed or pulled has to be believed on that side."""
-        missing = [one for one in theirs if one not in ours]
+        """Compare one page of a segment, and add its differences.
+
+        ``push`` and ``pull`` are whether this side and the peer, respectively, may act as a source.
+        """
+        missing = [document_id for document_id in theirs if document_id not in ours]
         for document_id, encoded in ours.items():
             if theirs.get(document_id) == digest_of(document_id, encoded):
                 continue
@@ -115,10 +114,12 @@ class Difference(msgspec.Struct):
 
 
 class PeerLost(Exception):
-    """The peer did not answer, or refused. What was repaired before stays repaired."""
+    """The peer failed or rejected a request. Records that were already repaired stay so."""
 
 
 class RepairStats(msgspec.Struct):
+    """Counts of the records transferred and the partitions compared by repair sessions."""
+
     pushed: int = 0
     pulled: int = 0
     quarantined: int = 0
@@ -128,48 +129,58 @@ class RepairStats(msgspec.Struct):
 
 
 class RepairSession(Component):
+    """One repair of some partitions with one peer, charged to the budget named ``kind``."""
+
     def __init__(self, context: ServiceContext, peer: NodeId, kind: str) -> None:
         super().__init__(context)
         self._reader = TreeReader(context.replica)
         self._peer = peer
         self._kind = kind
         self.outcomes = RepairStats()
+        #: The partitions that matched or were fully repaired.
         self.complete: list[int] = []
         self.fenced_on_peer: list[int] = []
-        #: What both sides were purged up to when the last repair began; None before the first one.
+        #: The bucket up to which both sides had purged when the current partition's repair started,
+        #: or None before the first repair.
         self._purged_up_to: int | None = None
-        #: Partitions that were not compared to the end because the allowance was used up.
+        #: The partitions that were left incomplete because the byte budget was exhausted.
         self.unfinished: list[int] = []
-        #: How many records the next batch fetches.
+        #: The number of records in the next batch of fetches.
         self._fetch_batch_size = (
             _FIRST_FETCHES if self._replica.format.allows_v2 else _BATCH_RECORDS
         )
 
     async def run(self, partitions: Sequence[int], first_expiring: int) -> None:
-        """Compare and repair partitions. The attributes say which were done. Raises PeerLost."""
+        """Compare and repair partitions. Raises PeerLost.
+
+        The results are left in ``complete``, ``unfinished``, ``fenced_on_peer`` and ``outcomes``.
+        """
         try:
             rows = []
             for partition in partitions:
                 state = self._replica.lifecycle.purge_state(partition)
                 root = self._reader.root(partition, first_expiring)
                 rows.append([partition, state.purged_up_to, state.newest_deleted_ms, root])
-            (answer,) = await self._request(
+            (differing,) = await self._request(
                 Op.COMPARE, [first_expiring, rows], _ROW_BYTES * len(rows)
             )
-            self._charge(_ROW_BYTES * len(answer))
+            self._charge(_ROW_BYTES * len(differing))
             complete = dict.fromkeys(partitions)
-            for row in answer:
+            for row in differing:
                 partition, equal = self._compare_root(row, first_expiring)
-                whole = equal or await self._repair(partition, first_expiring)
-                if not whole or partition in self.fenced_on_peer:
+                succeeded = equal or await self._repair(partition, first_expiring)
+                if not succeeded or partition in self.fenced_on_peer:
                     del complete[partition]
             self.outcomes.compared += len(complete)
             self.complete = list(complete)
         except (TypeError, ValueError, IndexError) as error:
-            raise PeerLost(f"its answer is malformed: {error}") from error
+            raise PeerLost(f"malformed response: {error}") from error
 
     def _compare_root(self, row: Fields, first_expiring: int) -> tuple[int, bool]:
-        """Take in a partition that the peer reported. Returns whether both sides are equal now."""
+        """Process one row of the peer's response to COMPARE.
+
+        Returns the partition, and whether both sides match after applying the peer's purge state.
+        """
         partition, bucket, newest_deleted_ms, root, peer_fenced = row
         check_partition(partition, self._reader.partitions)
         if peer_fenced:
@@ -179,9 +190,9 @@ class RepairSession(Component):
         return partition, same_purge and root == self._reader.root(partition, first_expiring)
 
     async def _repair(self, partition: int, first_expiring: int) -> bool:
-        """Repair one partition. Returns whether that was done to the end with nothing lost."""
+        """Repair one partition, and return whether that finished without any failure."""
         push = not self._replica.fenced[partition]
-        # A node that no longer owns the partition still gives its records away
+        # A node that no longer owns the partition still pushes its records
         # (``kvnode.services.layout.transfer``).
         pull = partition not in self.fenced_on_peer and self._replica.owns(partition)
         if not (push or pull):
@@ -190,105 +201,118 @@ class RepairSession(Component):
             self.unfinished.append(partition)
             return False
         self._purged_up_to = self._replica.lifecycle.purge_state(partition).purged_up_to
-        places = deque(await self._differing_segments(partition, first_expiring))
-        found, whole = Difference(), True
-        async with aclosing(self._pages(places)) as pages:
+        segments = deque(await self._differing_segments(partition, first_expiring))
+        difference, succeeded = Difference(), True
+        async with aclosing(self._pages(segments)) as pages:
             async for ours, theirs in pages:
-                found.add(ours, theirs, push=push, pull=pull)
-                if not found.is_full:
+                difference.add(ours, theirs, push=push, pull=pull)
+                if not difference.is_full:
                     continue
-                whole &= await self._reconcile(partition, found, pull=pull)
-                if found.pull or self._is_budget_exhausted():
+                succeeded &= await self._reconcile(partition, difference, pull=pull)
+                if difference.pull or self._is_budget_exhausted():
                     self.unfinished.append(partition)
                     return False
-                found = Difference()
-        whole &= await self._reconcile(partition, found, pull=pull)
-        if found.pull:
+                difference = Difference()
+        succeeded &= await self._reconcile(partition, difference, pull=pull)
+        if difference.pull:
             self.unfinished.append(partition)
-        return whole
+        return succeeded
 
     async def _pages(
-        self, places: deque[Segment]
+        self, segments: deque[Segment]
     ) -> AsyncGenerator[tuple[dict[DocumentId, bytes], dict[DocumentId, int]], None]:
-        """What both sides have of each place, page by page. Some are requested in advance."""
-        ahead: deque[tuple[Segment, bytes, asyncio.Future[Outcome]]] = deque()
-        while places or ahead:
-            while places and len(ahead) < _PAGES_AHEAD:
-                place = places.popleft()
-                ahead.append((place, b"", self._send(Op.PAGE, [segment_to_wire(place), b""])))
-            place, after, asked = ahead.popleft()
-            rows, *is_cut = _require_response(await asked)
-            theirs = {DocumentId(check_id(one)): digest for one, digest in rows}
+        """Yield the local records and the peer's digests for each page of the segments."""
+        prefetched: deque[tuple[Segment, bytes, asyncio.Future[Outcome]]] = deque()
+        while segments or prefetched:
+            while segments and len(prefetched) < _PAGES_AHEAD:
+                segment = segments.popleft()
+                prefetched.append(
+                    (segment, b"", self._send(Op.PAGE, [segment_to_wire(segment), b""]))
+                )
+            segment, after, pending = prefetched.popleft()
+            rows, *is_truncated = _require_response(await pending)
+            theirs = {DocumentId(check_id(raw_id)): digest for raw_id, digest in rows}
             self._charge(_ENTRY_BYTES * len(theirs))
-            upto = list(theirs)[-1] if is_cut or len(theirs) == PAGE_ENTRIES else None
-            ours, stopped_at = self._reader.list_page(place, after, upto)
-            # This side may have more than a page where the peer has little.
+            upto = list(theirs)[-1] if is_truncated or len(theirs) == PAGE_ENTRIES else None
+            ours, stopped_at = self._reader.list_page(segment, after, upto)
+            # This side may have several pages in a range where the peer has few records.
             while stopped_at is not None:
                 last = record_key(stopped_at)
-                yield ours, {one: theirs.pop(one) for one in [*theirs] if record_key(one) <= last}
+                yield (
+                    ours,
+                    {
+                        document_id: theirs.pop(document_id)
+                        for document_id in [*theirs]
+                        if record_key(document_id) <= last
+                    },
+                )
                 await asyncio.sleep(0)
-                ours, stopped_at = self._reader.list_page(place, stopped_at, upto)
+                ours, stopped_at = self._reader.list_page(segment, stopped_at, upto)
             yield ours, theirs
             if upto is not None:
-                asked = self._send(Op.PAGE, [segment_to_wire(place), upto])
-                ahead.appendleft((place, upto, asked))
+                pending = self._send(Op.PAGE, [segment_to_wire(segment), upto])
+                prefetched.appendleft((segment, upto, pending))
 
     async def _differing_segments(self, partition: int, first_expiring: int) -> list[Segment]:
+        """Return a partition's buckets and Merkle tree leaves that differ from the peer's."""
         reader = self._reader
-        mine = reader.buckets(partition, first_expiring)
+        our_buckets = reader.buckets(partition, first_expiring)
         (rows,) = await self._request(Op.BUCKETS, [partition, first_expiring], _ROW_BYTES)
         for _, number, _ in rows:
             check_bucket(number)
-        theirs = {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
+        their_buckets = {Bucket(Family(row[0]), partition, row[1]): row[2] for row in rows}
         self._charge(_ROW_BYTES * len(rows))
-        places: list[Segment] = [
+        segments: list[Segment] = [
             bucket
-            for bucket in sorted({*mine, *theirs})
-            if mine.get(bucket, 0) != theirs.get(bucket, 0)
+            for bucket in sorted({*our_buckets, *their_buckets})
+            if our_buckets.get(bucket, 0) != their_buckets.get(bucket, 0)
         ]
         spans = [self._replica.records.forest.span_of(partition)]
         while spans:
-            asked, spans = spans[:_SPANS], spans[_SPANS:]
-            wire = [[span.first, span.width] for span in asked]
+            requested, spans = spans[:_SPANS], spans[_SPANS:]
+            wire = [[span.first, span.width] for span in requested]
             (packed,) = await self._request(Op.TREE, [wire], _ROW_BYTES * len(wire))
             self._charge(sum(map(len, packed)))
-            for span, ours, digests in zip(asked, reader.children(asked), packed, strict=True):
+            for span, ours, digests in zip(
+                requested, reader.children(requested), packed, strict=True
+            ):
                 our_digests, their_digests = digests_from_bytes(ours), digests_from_bytes(digests)
                 for child, our, their in zip(
                     span.children(), our_digests, their_digests, strict=True
                 ):
                     if our != their:
-                        (places if child.width == 1 else spans).append(child)
-        return places
+                        (segments if child.width == 1 else spans).append(child)
+        return segments
 
-    async def _reconcile(self, partition: int, found: Difference, *, pull: bool) -> bool:
-        """Merge records that differ, on both sides. Returns whether nothing was lost.
+    async def _reconcile(self, partition: int, difference: Difference, *, pull: bool) -> bool:
+        """Merge the differing records on both sides, and return whether all succeeded.
 
-        Large records may use up the allowance. Those that were not fetched stay in ``found``.
+        Large records may exhaust the budget. The ids that were not fetched then stay in
+        ``difference.pull``.
         """
-        whole = True
-        for batch in _batches(found.push):
+        succeeded = True
+        for batch in _batches(difference.push):
             if self._replica.fenced[partition]:
-                raise PeerLost("this side was untrusted meanwhile")
-            whole &= await self._push(batch, pull=pull)
-        for document_id in found.aside:
+                raise PeerLost("this replica was fenced during the repair")
+            succeeded &= await self._push(batch, pull=pull)
+        for document_id in difference.aside:
             self.outcomes.quarantined += self._replica.quarantine_if_late(document_id)
-        # Reads see the disk, and the partition may be trusted next.
-        if found.aside:
+        # Reads see only durable state, and the partition may be unfenced right after this.
+        if difference.aside:
             await self._replica.durable()
         stop_bytes = self.outcomes.size_bytes + LISTED_BYTES
-        while found.pull:
+        while difference.pull:
             if self.outcomes.size_bytes > stop_bytes and self._is_budget_exhausted():
                 return False
-            ids, found.pull = (
-                found.pull[: self._fetch_batch_size],
-                found.pull[self._fetch_batch_size :],
+            ids, difference.pull = (
+                difference.pull[: self._fetch_batch_size],
+                difference.pull[self._fetch_batch_size :],
             )
-            whole &= await self._pull(ids)
-        return whole
+            succeeded &= await self._pull(ids)
+        return succeeded
 
     async def _push(self, records: dict[DocumentId, bytes], *, pull: bool) -> bool:
-        whole = True
+        succeeded = True
         self._charge(sum(map(len, records.values())))
         rows = [(self._peer, document_id, encoded) for document_id, encoded in records.items()]
         outcomes = await deliver(
@@ -296,33 +320,33 @@ class RepairSession(Component):
         )
         for document_id, held in zip(records, outcomes, strict=True):
             if isinstance(held, Lost):
-                whole &= held.code == UnsupportedFormat.code
+                succeeded &= held.code == UnsupportedFormat.code
                 continue
             self.outcomes.pushed += 1
             if held is not None and pull:
-                whole &= self._merge_from_peer(document_id, held)
+                succeeded &= self._merge_from_peer(document_id, held)
         await self._replica.durable()
-        return whole
+        return succeeded
 
     async def _pull(self, ids: Sequence[DocumentId]) -> bool:
-        asked = [
+        pending = [
             (document_id, self._asker.send(self._peer, Op.FETCH, [document_id, None]))
             for document_id in ids
         ]
-        whole, before_bytes = True, self.outcomes.size_bytes
-        for document_id, future in asked:
-            found = await future
-            if isinstance(found, Lost):
-                whole = False
-            elif found[0] == FetchResult.FOUND:
-                whole &= self._merge_from_peer(document_id, found[1])
+        succeeded, before_bytes = True, self.outcomes.size_bytes
+        for document_id, future in pending:
+            response = await future
+            if isinstance(response, Lost):
+                succeeded = False
+            elif response[0] == FetchResult.FOUND:
+                succeeded &= self._merge_from_peer(document_id, response[1])
         fitting = len(ids) * PAGE_BYTES // max(1, self.outcomes.size_bytes - before_bytes)
         self._fetch_batch_size = max(1, min(fitting, 2 * self._fetch_batch_size, _BATCH_RECORDS))
         await self._replica.durable()
-        return whole
+        return succeeded
 
     def _merge_from_peer(self, document_id: DocumentId, encoded: bytes) -> bool:
-        """Merge a record from the peer. Returns whether that could be done."""
+        """Merge a record from the peer, and return whether that succeeded."""
         self._charge(len(encoded))
         if self._replica.purged_up_to(document_id) != self._purged_up_to:
             return False
@@ -333,7 +357,7 @@ class RepairSession(Component):
         except UnsupportedFormat:
             return True
         except StoreError:
-            # The record is damaged or the disk does not keep up. The next exchange finds it again.
+            # The record is corrupt, or the disk is overloaded. The next session finds it again.
             return False
         self.outcomes.pulled += 1
         return True
@@ -368,7 +392,7 @@ def _batches(records: Mapping[DocumentId, bytes]) -> Iterator[dict[DocumentId, b
         yield batch
 
 
-def _require_response(found: Outcome) -> Fields:
-    if isinstance(found, Lost):
-        raise PeerLost(f"{found.code}: {found.detail}")
-    return found
+def _require_response(outcome: Outcome) -> Fields:
+    if isinstance(outcome, Lost):
+        raise PeerLost(f"{outcome.code}: {outcome.detail}")
+    return outcome

@@ -1,19 +1,21 @@
-"""Hinted handoff: delivers to a node the writes that it missed, once it is back.
+"""Hinted handoff: delivers the writes that a node missed once it is back.
 
 Rules
 -----
-1. A hint is deleted only after its target has acknowledged it as durable, if only in quarantine,
-   and only if it is still the hint that was sent.
-2. Targets don't wait for each other: each has its own batch under way, and all share the budget.
-3. Hints are taken in rounds, so those that a target refuses hold up no others. When nothing of a
-   batch arrives, the target is left alone, each time for twice as long.
-4. A hint whose bytes are damaged on this disk is dropped and counted. One of a later release is
-   sent as it is, and stays until a node accepts it.
-5. A hint whose window has passed is dropped as soon as an owner has its document. If no owner was
-   up for the write, hints are all that is left of it, and stay however old they are. The hints of a
-   target that is down are looked through when the oldest of them has expired.
-6. A hint whose target no longer owns the document is delivered to a node that does. When owners
-   have changed, all hints are looked through for such ones.
+1. A hint is deleted only after its target has acknowledged it as durable, and only if the hint has
+   not changed since it was sent. A copy that the target has quarantined is durable too.
+2. Targets don't wait for each other: each has its own batch in flight, and all share the budget.
+3. A target's hints are sent in rounds, and each batch starts after the previous one, so rejected
+   hints don't block the others. If an entire batch fails, the target is retried with exponential
+   backoff until a delivery succeeds.
+4. A hint that is corrupt on this disk is dropped and counted. A hint from a later release is sent
+   unchanged, and stays until a node accepts it.
+5. An expired hint is dropped as soon as some replica has its document. If no replica was up for the
+   write, it was acknowledged on hints alone, and they are its only copies. So they stay, however
+   old they are, until a replica accepts them. The hints of a target that is down are scanned when
+   the oldest of them expires.
+6. A hint whose target no longer owns the document is delivered to a current replica. All hints are
+   scanned for this after a layout change.
 
 Source: DeCandia et al., "Dynamo", SOSP 2007, section 4.6.
 """
@@ -38,31 +40,35 @@ from kvnode.services.integrity import is_corrupt
 from kvnode.services.service import Work
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
 
-#: Hints in one batch.
+#: The most hints in one batch.
 BATCH_HINTS: Final = 128
 
 
 class _Delivery(NamedTuple):
-    """A hint on its way to its target, or to another owner by rules 5 and 6."""
+    """A hint being sent to its target, or to another replica (rules 5 and 6)."""
 
     receiver: NodeId
     document_id: DocumentId
     value: bytes
-    #: How the hint ends if the receiver takes it.
+    #: The outcome to count if the receiver accepts the hint.
     fate: Fate
 
 
 class _TargetState(msgspec.Struct):
-    #: The next batch begins behind this id; empty between two rounds.
+    """The state of hint delivery to one target node."""
+
+    #: The id after which the next batch starts. It is empty between rounds.
     after: bytes = b""
     backoff: Backoff = msgspec.field(default_factory=Backoff)
-    under_way: asyncio.Task[None] | None = None
-    #: Whether to look through all hints, because owners may have changed since the last round began
-    #: or because no owner could take a hint.
-    review: bool = True
+    in_flight: asyncio.Task[None] | None = None
+    #: Whether all hints must be scanned, because the layout may have changed since the last round
+    #: started, or because no replica could accept a hint.
+    needs_scan: bool = True
 
 
 class Handoff(Component):
+    """Delivers stored hints to their targets, and drops those that are no longer needed."""
+
     name = "handoff"
     interval_s = 0.5
 
@@ -70,55 +76,55 @@ class Handoff(Component):
         super().__init__(context)
         self._hints = self._replica.hints
         self._states: dict[NodeId, _TargetState] = {}
-        #: The target that was served last. The one behind it is served first.
+        #: The target that was served last. The next one in order is served first.
         self._last_served: NodeId | None = None
-        #: When to stop, because this node is about to leave.
+        #: The time at which ``flush`` gives up, once this node is stopping.
         self._flush_deadline_s = inf
 
     def peer_connected(self, node: NodeId) -> None:
-        """Serve a target that has connected at once, because what made it fail is likely over."""
+        """Reset the backoff of a target that has reconnected, because it has likely recovered."""
         if node in self._states:
             self._states[node].backoff.reset()
 
     def layout_changed(self) -> None:
-        for lane in self._states.values():
-            lane.review = True
+        for state in self._states.values():
+            state.needs_scan = True
 
     def backoff_remaining_s(self, target: NodeId) -> float:
-        """For how long nothing will be sent to a target that has failed; 0 if it has not."""
-        lane = self._states.get(target)
-        return max(0.0, lane.backoff.until_s - self._clock.monotonic_s()) if lane else 0.0
+        """Return the time until a failed target is retried, or 0 if it is not in backoff."""
+        state = self._states.get(target)
+        return max(0.0, state.backoff.until_s - self._clock.monotonic_s()) if state else 0.0
 
     async def run_once(self) -> Work:
         work = self._start_batches()
-        under_way = {
-            target: lane.under_way for target, lane in self._states.items() if lane.under_way
+        in_flight = {
+            target: state.in_flight for target, state in self._states.items() if state.in_flight
         }
-        if not under_way:
+        if not in_flight:
             return work
         await asyncio.wait(
-            under_way.values(), timeout=self.interval_s, return_when=asyncio.FIRST_COMPLETED
+            in_flight.values(), timeout=self.interval_s, return_when=asyncio.FIRST_COMPLETED
         )
-        for target, task in under_way.items():
+        for target, task in in_flight.items():
             if task.done():
-                self._states[target].under_way = None
-                # This raises what the task raised, so that a bug in it ends the node.
+                self._states[target].in_flight = None
+                # Re-raise the task's exception, so that a bug in it stops the node.
                 task.result()
         return Work.BUSY
 
-    async def flush(self, within_s: float) -> None:
-        """Deliver what can be delivered in this time. The rest stays on the disk."""
-        self._flush_deadline_s = self._clock.monotonic_s() + within_s
+    async def flush(self, timeout_s: float) -> None:
+        """Deliver as many hints as possible within a timeout. The rest stay on disk."""
+        self._flush_deadline_s = self._clock.monotonic_s() + timeout_s
         while self._clock.monotonic_s() < self._flush_deadline_s:
             work = await self.run_once()
             if work is Work.IDLE:
                 return
             if work is Work.THROTTLED:
                 await asyncio.sleep(self.interval_s / 10)
-        under_way = [lane.under_way for lane in self._states.values() if lane.under_way]
-        for task in under_way:
+        in_flight = [state.in_flight for state in self._states.values() if state.in_flight]
+        for task in in_flight:
             task.cancel()
-        await asyncio.gather(*under_way, return_exceptions=True)
+        await asyncio.gather(*in_flight, return_exceptions=True)
 
     def _start_batches(self) -> Work:
         work = Work.IDLE
@@ -128,12 +134,12 @@ class Handoff(Component):
             if left_bytes <= 0:
                 return Work.THROTTLED if work is Work.IDLE else work
             batch = self._next_batch(target, max(1, left_bytes // (len(ready) - number)))
-            lane = self._states[target]
-            work = Work.BUSY if batch or lane.after else work
+            state = self._states[target]
+            work = Work.BUSY if batch or state.after else work
             if batch:
-                self._budget.spend(self.name, sum(len(one.value) for one in batch))
+                self._budget.spend(self.name, sum(len(delivery.value) for delivery in batch))
                 self._last_served = target
-                lane.under_way = asyncio.get_running_loop().create_task(
+                state.in_flight = asyncio.get_running_loop().create_task(
                     self._deliver(target, batch), name=f"handoff to {target}"
                 )
         return work
@@ -142,76 +148,81 @@ class Handoff(Component):
         targets = [target for target, _ in self._hints.targets()]
         for target in targets:
             self._states.setdefault(target, _TargetState())
-        behind = targets.index(self._last_served) + 1 if self._last_served in targets else 0
-        return targets[behind:] + targets[:behind]
+        start = targets.index(self._last_served) + 1 if self._last_served in targets else 0
+        return targets[start:] + targets[:start]
 
     def _is_ready(self, target: NodeId) -> bool:
-        """Whether a batch can be sent, or hints must be looked through by rules 5 and 6."""
-        lane = self._states[target]
-        if lane.under_way or self._clock.monotonic_s() < lane.backoff.until_s:
+        """Return whether a target's hints can be sent now, or must be scanned (rules 5 and 6)."""
+        state = self._states[target]
+        if state.in_flight or self._clock.monotonic_s() < state.backoff.until_s:
             return False
-        # A round that has begun is finished although its target went down, so that the age of the
+        # A round that has started is finished even if its target goes down, so that the age of the
         # oldest hint is known.
         confirmed_ms = self._replica.clock_guard.confirmed_ms()
-        is_due = lane.review or lane.after or self._hints.is_age_check_due(target, confirmed_ms)
+        is_due = (
+            state.needs_scan or state.after or self._hints.is_age_check_due(target, confirmed_ms)
+        )
         is_member = target in self._rings.layouts[self._region].ids
         return bool(is_due) or not is_member or self._is_up(target)
 
     def _next_batch(self, target: NodeId, size_bytes: int) -> list[_Delivery]:
-        """Take the next hints of a round, at least one, and drop those that nobody needs."""
-        lane, hints, now_ms = self._states[target], self._hints, self._clock.wall_ms()
+        """Return a target's next hints up to about ``size_bytes``, and drop the obsolete ones."""
+        state, hints, now_ms = self._states[target], self._hints, self._clock.wall_ms()
         confirmed_ms = self._replica.clock_guard.confirmed_ms()
-        if not lane.after:
-            lane.review = False
+        if not state.after:
+            state.needs_scan = False
             hints.start_age_check(target, now_ms)
         batch: list[_Delivery] = []
         dropped: Counter[Fate] = Counter()
         kept = 0
-        found = hints.page_after(target, lane.after, BATCH_HINTS)
+        found = hints.page_after(target, state.after, BATCH_HINTS)
         for document_id, value in found:
             if size_bytes <= 0:
                 break
-            lane.after = document_id
+            state.after = document_id
             held_at_ms, record = decode_hint(value)
             partition = partition_of(document_id, self._rings.partitions)
-            is_old = hints.expired(held_at_ms, confirmed_ms)
+            is_expired = hints.expired(held_at_ms, confirmed_ms)
             is_moved = target not in self._rings.owners_in(self._region, partition)
-            fate: Fate = "expired" if is_old and not is_moved else "delivered"
+            fate: Fate = "expired" if is_expired and not is_moved else "delivered"
             if is_corrupt(document_id, record):
-                # It is checked here, because a target's "corrupt record" may mean its own copy.
+                # Check locally, because a target's "corrupt record" error may refer to its own
+                # copy.
                 fate = "corrupt"
             if fate == "corrupt" or (
-                (is_old or is_moved) and self._is_stored_locally(document_id, record)
+                (is_expired or is_moved) and self._is_stored_locally(document_id, record)
             ):
                 dropped[fate] += hints.release(target, document_id, value, fate)
                 continue
-            if is_old:
+            if is_expired:
                 hints.postpone(target, confirmed_ms)
             else:
                 hints.seen(target, held_at_ms)
-            receiver = self._receiver(None if is_old or is_moved else target, partition)
+            receiver = self._receiver(None if is_expired or is_moved else target, partition)
             if receiver is not None:
                 batch.append(_Delivery(receiver, document_id, value, fate))
                 size_bytes -= len(value)
-            elif is_old or is_moved:
+            elif is_expired or is_moved:
                 kept += 1
-                lane.review = lane.review or is_moved
+                state.needs_scan = state.needs_scan or is_moved
         else:
             if is_last_page(found, BATCH_HINTS):
-                lane.after = b""
+                state.after = b""
         self._log_results(target, dropped, kept)
         if kept and not batch:
-            lane.backoff.fail(self._clock.monotonic_s())
+            state.backoff.fail(self._clock.monotonic_s())
         return batch
 
     def _receiver(self, target: NodeId | None, partition: PartitionId) -> NodeId | None:
-        """The target of a hint, or else an owner of its document; None if that is not up."""
+        """Return the live node to send a hint to: its target if given, or else any replica."""
         owners = self._rings.by_region[self._region].voters(partition)
-        receivers = [one for one in owners if one != self._node] if target is None else [target]
+        receivers = (
+            [owner for owner in owners if owner != self._node] if target is None else [target]
+        )
         return next(filter(self._is_up, receivers), None)
 
     def _is_stored_locally(self, document_id: DocumentId, record: bytes) -> bool:
-        """Whether this node owns the document and has on disk all that a hint has."""
+        """Return whether this node serves a document and its record already includes the hint."""
         if not self._replica.serves(partition_of(document_id, self._rings.partitions)):
             return False
         try:
@@ -222,26 +233,31 @@ class Handoff(Component):
 
     async def _deliver(self, target: NodeId, batch: list[_Delivery]) -> None:
         deadline_s = min(self._deadline_s(), self._flush_deadline_s)
-        records = [(one.receiver, one.document_id, decode_hint(one.value)[1]) for one in batch]
+        records = [
+            (delivery.receiver, delivery.document_id, decode_hint(delivery.value)[1])
+            for delivery in batch
+        ]
         outcomes = await deliver(self._merges, records, deadline_s)
-        lane, arrived, lost = self._states[target], Counter[Fate](), list[tuple[_Delivery, Lost]]()
-        for one, held in zip(batch, outcomes, strict=True):
+        state, arrived, lost = self._states[target], Counter[Fate](), list[tuple[_Delivery, Lost]]()
+        for delivery, held in zip(batch, outcomes, strict=True):
             if isinstance(held, Lost):
-                lost.append((one, held))
+                lost.append((delivery, held))
             else:
-                arrived[one.fate] += 1
-                self._hints.release(target, one.document_id, one.value, one.fate)
+                arrived[delivery.fate] += 1
+                self._hints.release(target, delivery.document_id, delivery.value, delivery.fate)
         await self._replica.durable()
-        lane.review = lane.review or any(one.receiver != target for one, _ in lost)
-        moved = any(one.receiver != target for one in batch)
+        state.needs_scan = state.needs_scan or any(
+            delivery.receiver != target for delivery, _ in lost
+        )
+        moved = any(delivery.receiver != target for delivery in batch)
         self._log_results(
-            target, arrived, sum(one.fate == "expired" for one, _ in lost), moved=moved
+            target, arrived, sum(delivery.fate == "expired" for delivery, _ in lost), moved=moved
         )
         if arrived:
-            lane.backoff.reset()
+            state.backoff.reset()
         else:
-            lane.backoff.fail(self._clock.monotonic_s())
-            reason, wait_s = lost[-1][1].code, lane.backoff.wait_s
+            state.backoff.fail(self._clock.monotonic_s())
+            reason, wait_s = lost[-1][1].code, state.backoff.wait_s
             self._log.info("handoff.postponed", target=target, reason=reason, wait_s=wait_s)
 
     def _log_results(
@@ -254,4 +270,4 @@ class Handoff(Component):
             else:
                 self._log.warning("hint.dropped", reason=fate, target=target, hints=count)
         if kept:
-            self._log.warning("hint.kept", reason="no owner has it", hints=kept)
+            self._log.warning("hint.kept", reason="no replica has the document", hints=kept)

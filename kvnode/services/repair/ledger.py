@@ -1,24 +1,29 @@
-"""``RepairLedger``: what was compared, what is wanted sooner, what untrusted partitions lack.
+"""``RepairLedger`` tracks completed and requested repairs, and unfences rebuilt partitions.
 
-Some can't wait until anti-entropy has come round, and need to know that a comparison began after
-something else had happened: a hint was lost, all writes to former owners had ended, writes for
-another region were dropped, or records on this disk became *untrusted*.
+Anti-entropy eventually repairs every partition with every replica. Some callers need a repair
+sooner, and need to know that it started after a certain event: a hint was lost
+(``kvnode.replica.hints``), all writes to former replicas had finished
+(``kvnode.services.layout.transfer``), writes for another region were dropped
+(``kvnode.services.regions.repair``), or a partition on this disk was *fenced*. A fenced partition
+is rebuilt by repairing it against the other replicas.
 
 Rules
 -----
-1. Comparisons are numbered as they begin. Who waits for one notes the present number first, and
-   only later comparisons count.
-2. A comparison is complete when both sides are equal, and this side is trusted. An untrusted copy
-   has nothing that the peer may lack.
-3. When owners change, everything is forgotten, and who still waits asks again. What is owed for
-   lost hints stays owed only between owners. A change of owners compares what it moves.
-4. A node may owe another region a comparison. Then all owners of the partition must compare it with
-   all owners in that region. The node asks each owner for its present number, and then asks again
-   with that number until the owner says that this was done.
-5. An untrusted partition is rebuilt once it was compared with every co-owner that is up and trusted
-   itself, and with at least one. Two untrusted owners don't wait for each other: a third one may be
-   sound, and then both rebuild from it. Owners in other regions count as well.
-6. When all owners are untrusted there is nothing to rebuild from, and an operator must choose one.
+1. Each repair attempt gets a sequence number when it starts. A caller that needs a repair notes the
+   current number first, and only later attempts count.
+2. A repair is complete when both sides match and this side is not fenced. A fenced replica sends no
+   records, so its repairs prove nothing about what the peer has.
+3. A layout change clears the ledger, and callers that are still waiting repeat their requests. A
+   repair for lost hints stays pending only if both nodes are still replicas, because the layout
+   change itself repairs the partitions that it moves.
+4. A node may need a partition to be repaired with another region. All local replicas must then
+   repair it against all replicas in that region. The node fetches each replica's current sequence
+   number, and then polls with that number until the replica reports completion.
+5. A fenced partition is rebuilt once it has been repaired against every other replica that is up
+   and not fenced itself, and against at least one. Two fenced replicas don't wait for each other,
+   because both can rebuild from a healthy third. Replicas in other regions count too, so a region
+   that has lost all its disks is rebuilt from another.
+6. If all replicas are fenced, there is no source to rebuild from, and an operator must choose one.
 """
 
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -36,53 +41,57 @@ from kvnode.services.context import Component, ServiceContext
 from kvnode.services.jobs import Job
 from kvnode.topology.ids import NodeId, PartitionId
 
-#: The pause before a partition is compared with the same peer again.
+#: The minimum time between two priority repairs of a partition with the same peer.
 _RETRY_DELAY_S: Final = 1.0
 
 
 class RepairAttempt(msgspec.Struct, frozen=True):
+    """A repair session that has started, with its sequence number."""
+
     peer: NodeId
     number: int
-    #: By partition, what was owed to the peer for lost hints when it began.
+    #: For each partition, the repair that was pending for the peer's lost hints at the start.
     owed: dict[int, PendingRepair]
 
 
 class RepairLedger(Component):
+    """Records which repairs have completed, and which should run ahead of their schedule."""
+
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context)
-        #: The number of the latest comparison; see rule 1.
+        #: The sequence number of the latest attempt (rule 1).
         self.sequence = 0
-        #: The number of the last complete comparison, by partition and peer.
+        #: For each partition and peer, the sequence number of the last complete repair.
         self._completed: dict[tuple[int, NodeId], int] = {}
-        #: By peer, the partitions whose comparison somebody waits for.
+        #: For each peer, the partitions for which a repair has been requested.
         self._requested: dict[NodeId, dict[int, None]] = {}
-        #: The number of the latest comparison when partitions were last distrusted.
+        #: The sequence number at the time when partitions were last fenced.
         self._fenced_at = 0
-        #: For each untrusted partition, the co-owners that were asked since it is.
-        #: The value is whether the comparison was complete; it is not when the co-owner is
-        #: untrusted too.
+        #: For each fenced partition, the replicas contacted since it was fenced. The value is
+        #: whether the repair was complete, which it is not if that replica is fenced too.
         self._rebuild_sources: dict[int, dict[NodeId, bool]] = {}
-        #: By peer, when partitions were last compared before their turn.
+        #: For each peer and partition, the time of the last priority repair.
         self._attempted_s: dict[NodeId, dict[int, float]] = {}
 
     def is_complete(self, partition: int, peer: NodeId, since: int) -> bool:
-        """Whether a comparison is complete that began after the one with the number ``since``."""
+        """Return whether a repair with a sequence number above ``since`` has completed."""
         return self._completed.get((partition, peer), 0) > since
 
     def request(self, partition: int, peer: NodeId) -> None:
+        """Request a repair of a partition with a peer ahead of the regular schedule."""
         self._requested.setdefault(peer, {})[partition] = None
 
     def layout_changed(self) -> None:
-        """Forget all comparisons, because owners may have changed; see rule 3."""
+        """Discard all completed and requested repairs, after a layout change (rule 3)."""
         self._completed.clear()
         self._requested.clear()
-        for debt in self._replica.hints.pending_repairs():
-            if not self._is_between_owners(debt):
-                self._replica.hints.complete_repair(debt)
+        for repair in self._replica.hints.pending_repairs():
+            if not self._is_between_owners(repair):
+                self._replica.hints.complete_repair(repair)
 
-    def _is_between_owners(self, debt: PendingRepair) -> bool:
-        owners = self._rings.owners(debt.partition)
-        return self._replica.owns(debt.partition) and debt.target in owners
+    def _is_between_owners(self, repair: PendingRepair) -> bool:
+        owners = self._rings.owners(repair.partition)
+        return self._replica.owns(repair.partition) and repair.target in owners
 
     def handlers(self) -> Mapping[int, Handler]:
         return {Op.COMPARED_SINCE: self._handle_compared_since}
@@ -91,19 +100,20 @@ class RepairLedger(Component):
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         region, rows = fields
-        # With each incarnation the numbers begin anew.
+        # Sequence numbers restart with each incarnation.
         incarnation_id = self._context.incarnation.incarnation_id
         connection.reply(
             request_id, [incarnation_id, *self.repair_status(region, rows)], 2 * len(rows)
         )
 
     def repair_status(self, region: str, rows: Sequence[Sequence[Any]]) -> Fields:
-        """Say which partitions have been compared with a region since a given number.
+        """Report which partitions have been repaired with a region, and request the rest.
 
-        The rows are [partition, number told before or nil]. Raises ValueError.
+        Each row is [partition, sequence number from an earlier response or nil]. Returns the
+        current sequence number and one flag per row. Raises ValueError.
         """
         if region not in self._rings.by_region:
-            raise ValueError("no such region")
+            raise ValueError(f"no such region: {region!r}")
         done = []
         for partition, since in msgspec.convert(rows, list[tuple[int, int | None]]):
             check_partition(partition, self._rings.partitions)
@@ -122,6 +132,7 @@ class RepairLedger(Component):
 
     @property
     def has_priority_work(self) -> bool:
+        """Whether any partition is fenced or has a pending or requested repair."""
         fenced = any(self._replica.fenced)
         return bool(
             fenced or self._replica.hints.pending_repairs() or any(self._requested.values())
@@ -130,8 +141,11 @@ class RepairLedger(Component):
     def next_priority_batch(
         self, peer: NodeId, shared: Container[int], limit: int, now_s: float
     ) -> list[PartitionId]:
-        """Some partitions to compare before their turn, and each only now and then."""
-        # A co-owner that a partition was waiting for may have gone down.
+        """Return up to ``limit`` partitions to repair with a peer ahead of the schedule.
+
+        Partitions that were attempted within the retry delay are skipped.
+        """
+        # A replica that a fenced partition was waiting for may have gone down.
         for partition in list(self._rebuild_sources):
             self._unfence_if_rebuilt(partition)
         missing = [
@@ -139,51 +153,58 @@ class RepairLedger(Component):
             for partition in self.fenced_partitions()
             if partition in shared and not self._rebuild_sources.get(partition, {}).get(peer, False)
         ] or self.requested(peer)
-        # The peer may be untrusted there too or stop answering, or clients write there.
-        tried = self._attempted_s.setdefault(peer, {})
-        ready = [one for one in missing if tried.get(one, -inf) + _RETRY_DELAY_S <= now_s]
-        unit = sorted(ready, key=lambda one: tried.get(one, -inf))[:limit]
-        tried.update(dict.fromkeys(unit, now_s))
+        # Retries are delayed, because an attempt can keep failing: the peer may be fenced or
+        # unresponsive, or clients may be writing to the partition.
+        attempted_s = self._attempted_s.setdefault(peer, {})
+        ready = [
+            partition
+            for partition in missing
+            if attempted_s.get(partition, -inf) + _RETRY_DELAY_S <= now_s
+        ]
+        unit = sorted(ready, key=lambda partition: attempted_s.get(partition, -inf))[:limit]
+        attempted_s.update(dict.fromkeys(unit, now_s))
         return unit
 
     def clear_retry_delay(self, peer: NodeId, partitions: Sequence[int]) -> None:
+        """Let partitions whose repair ran out of budget be retried immediately."""
         for partition in partitions:
             self._attempted_s[peer].pop(partition, None)
 
     def requested(self, peer: NodeId) -> list[PartitionId]:
-        """Partitions to compare with a peer before their turn, ascending."""
-        # An untrusted copy is rebuilt first; see rule 2.
+        """Return the sorted partitions with a pending or requested repair with a peer."""
+        # A fenced partition must be rebuilt first (rule 2).
         fenced = self._replica.fenced
         found = {*self._pending_for_lost_hints(peer), *self._requested.get(peer, ())}
-        return [PartitionId(one) for one in sorted(found) if not fenced[one]]
+        return [PartitionId(partition) for partition in sorted(found) if not fenced[partition]]
 
     def _pending_for_lost_hints(self, peer: NodeId) -> dict[int, PendingRepair]:
-        """What is owed to a peer for lost hints, by partition, as far as both are owners there."""
+        """Return the repairs pending for a peer's lost hints, where both nodes are replicas."""
         return {
-            debt.partition: debt
-            for debt in self._replica.hints.pending_repairs()
-            if debt.target == peer and self._is_between_owners(debt)
+            repair.partition: repair
+            for repair in self._replica.hints.pending_repairs()
+            if repair.target == peer and self._is_between_owners(repair)
         }
 
     def start_attempt(self, peer: NodeId) -> RepairAttempt:
+        """Assign the next sequence number to a repair session that is about to start."""
         self.sequence += 1
         return RepairAttempt(peer, self.sequence, self._pending_for_lost_hints(peer))
 
     def finish_attempt(
-        self, comparison: RepairAttempt, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
+        self, attempt: RepairAttempt, complete: Sequence[int], fenced_on_peer: Sequence[int] = ()
     ) -> None:
-        """Note which partitions are equal on both sides, and which the peer does not believe."""
-        peer = comparison.peer
+        """Record which partitions a session has repaired, and which are fenced on the peer."""
+        peer = attempt.peer
         for partition in (*fenced_on_peer, *complete):
             if self._replica.fenced[partition]:
-                if comparison.number > self._fenced_at:
+                if attempt.number > self._fenced_at:
                     self._rebuild_sources.setdefault(partition, {})[peer] = partition in complete
                     self._unfence_if_rebuilt(partition)
             elif partition in complete:
-                self._completed[partition, peer] = comparison.number
+                self._completed[partition, peer] = attempt.number
                 self._requested.get(peer, {}).pop(partition, None)
-                if partition in comparison.owed:
-                    self._replica.hints.complete_repair(comparison.owed[partition])
+                if partition in attempt.owed:
+                    self._replica.hints.complete_repair(attempt.owed[partition])
 
     def fenced_partitions(self) -> list[PartitionId]:
         owned = self._rings.partitions_of(self._node)
@@ -193,15 +214,15 @@ class RepairLedger(Component):
         self.fence(self._rings.partitions_of(self._node))
 
     def fence(self, partitions: Iterable[PartitionId]) -> None:
-        """Distrust some partitions. Comparisons that have begun before don't count."""
+        """Fence partitions until they are rebuilt. Repairs that started earlier don't count."""
         for partition in partitions:
             self._replica.set_fenced(partition, True)
             self._rebuild_sources.pop(partition, None)
         self._fenced_at = self.sequence
 
     def _unfence_if_rebuilt(self, partition: int) -> None:
-        """Trust a partition if rule 5 allows it by now."""
-        # The partition may have moved to another owner meanwhile.
+        """Unfence a partition if it has been repaired against enough replicas (rule 5)."""
+        # The partition may have moved to another node in the meantime.
         if not self._replica.owns(partition):
             del self._rebuild_sources[partition]
             return
@@ -214,10 +235,11 @@ class RepairLedger(Component):
                 self._log.info("node.rebuilt")
 
     def unfence_all(self) -> Job:
-        """Trust all partitions because an operator says so; see rule 6. Raises Refused."""
+        """Unfence all partitions at an operator's request (rule 6). Raises Refused."""
         if self._replica.region_states.is_own_gone:
             raise Refused(
-                f"region {self._replica.region_states.own} is gone; say first that it is back"
+                f"region {self._replica.region_states.own} is declared gone; "
+                "run `stele region back` first"
             )
         fenced = self.fenced_partitions()
         job = self._jobs.begin("trust", len(fenced), lambda: None)

@@ -1,12 +1,16 @@
-"""Ends the probation of partitions (``kvnode.replica.probation``), so that they vote in takes.
+"""Ends the probation of rebuilt partitions, so that they can vote in read-once takes again.
+
+``kvnode.replica.probation`` explains when a partition is on probation.
 
 Rules
 -----
-1. A probation ends when the partition was compared with enough owners to meet every majority that
-   can have decided a take. In each active region, the owners that were not compared, counting this
-   node, must be a minority. With three copies that means both co-owners in this region.
-2. Only comparisons count that start TAKE_MAX_S after the probation. A take for which this replica
-   voted before it lost its disk may be on its way to the other owners until then.
+1. A probation ends when the partition has been repaired against enough replicas to intersect every
+   majority that can have decided a take. In each active region, the remaining replicas, counting
+   this node, must be a minority. With three copies, that means repairing against both other
+   replicas in this region.
+2. Only repairs that start at least TAKE_MAX_S after the start of the probation count. Until then, a
+   take that this replica voted for before it lost its disk may still be in flight to the other
+   replicas.
 """
 
 from typing import Final
@@ -17,18 +21,21 @@ from kvnode.services.repair.ledger import RepairLedger
 from kvnode.services.service import Work
 from kvnode.topology.ids import PartitionId
 
-#: The clocks of two nodes don't run at exactly the same rate.
+#: The margin allows for clocks that run at slightly different rates.
 WAIT_S: Final = 1.1 * TAKE_MAX_S
 
 
 class ProbationReview(Component):
+    """Requests the repairs that partitions on probation need, and then ends the probation."""
+
     name = "probation"
     interval_s = 1.0
 
     def __init__(self, context: ServiceContext, ledger: RepairLedger) -> None:
         super().__init__(context)
         self._ledger = ledger
-        #: By partition: the start of its probation, and the last comparison that is too early.
+        #: For each partition, the start of its probation and the sequence number of the last repair
+        #: that is too early to count.
         self._waiting: dict[int, tuple[float, int]] = {}
 
     async def run_once(self) -> Work:
@@ -36,7 +43,7 @@ class ProbationReview(Component):
         waiting = {}
         for partition, since_s in list(replica.probation.since_s.items()):
             if not replica.owns(partition):
-                # If it returns to this node, it is untrusted and starts another probation.
+                # If the partition returns to this node, it is fenced and starts another probation.
                 replica.probation.end(partition)
             elif not replica.fenced[partition] and now_s >= since_s + WAIT_S:
                 known = self._waiting.get(partition)
@@ -50,7 +57,7 @@ class ProbationReview(Component):
         return Work.IDLE
 
     def _has_enough_repairs(self, partition: PartitionId, after: int) -> bool:
-        """Return whether rule 1 holds, and request the missing comparisons if it does not."""
+        """Return whether rule 1 holds, and request the missing repairs if it does not."""
         is_enough = True
         for region in (self._region, *self._replica.region_states.others):
             ring = self._rings.by_region[region]
@@ -59,8 +66,8 @@ class ProbationReview(Component):
                 for owner in ring.voters(partition)
                 if owner != self._node and not self._ledger.is_complete(partition, owner, after)
             ]
-            uncompared = len(missing) + (region == self._region)
-            if missing and uncompared > len(ring.readers(partition)) // 2:
+            unrepaired = len(missing) + (region == self._region)
+            if missing and unrepaired > len(ring.readers(partition)) // 2:
                 is_enough = False
                 for owner in missing:
                     self._ledger.request(partition, owner)

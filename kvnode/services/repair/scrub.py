@@ -1,16 +1,17 @@
-"""Reads every record against its checksum, and replaces damaged ones by copies of other owners.
+"""``Scrub`` verifies every record's checksum, and replaces corrupt records from other replicas.
 
 Rules
 -----
-1. One pass reads all records, some at a time, and then rests for the interval.
-2. A damaged record is never merged into: a sound copy from another owner takes its place. Until one
-   has been found the record stays as it is, reads of it answer "unknown", and it is counted.
-3. After each leaf its digest is computed anew from the records that were read, unless a write is
-   under way. So the digest leaves out records where the disk can't be read, and anti-entropy
-   fetches them again. The buckets come after the leaves: a damaged record counted in one digest,
-   and its replacement may belong to another.
-4. A record of a later release is left alone, and so is the digest that includes it.
-5. A large bucket is read in several units. Its digest is corrected only if it has not changed.
+1. A pass reads all records, a few at a time, and then waits for the interval.
+2. A corrupt record is never merged into: it is replaced by a valid copy from another replica. Until
+   a copy is found, the record stays as it is, is counted, and reads of it return "unknown".
+3. Each Merkle tree leaf's digest is recomputed from the records that were read, unless a write to
+   the leaf is in flight. The digest then omits records that the disk can no longer return, so
+   anti-entropy fetches them again. Buckets are checked after the leaves, because a corrupt record
+   and its replacement may belong to different digests.
+4. A record of a later release is left unchanged, and so is the digest that includes it.
+5. A large bucket is read over several units of work. Its digest is corrected only if the bucket has
+   not changed in the meantime.
 """
 
 from array import array
@@ -30,26 +31,28 @@ from kvnode.services.service import Work
 from kvnode.storage.keys import LEAVES, Bucket
 from kvnode.topology.ids import DocumentId, format_document_id
 
-#: Leaves that one unit of work reads.
+#: The most leaves read by one unit of work.
 _UNIT_LEAVES: Final = 16_384
-#: Records after which it ends sooner, at the end of a leaf or bucket: some 2 ms, for which clients
-#: wait.
+#: After this many records, a unit of work stops at the next leaf or bucket boundary. Clients wait
+#: for a unit, so it takes about 2 ms.
 _UNIT_RECORDS: Final = 48
 
 _Page = list[tuple[DocumentId, bytes]]
 
 
 class _BucketCheck(msgspec.Struct):
-    """How far a bucket has been read."""
+    """The progress of recomputing one bucket's digest."""
 
     bucket: Bucket
-    #: The bucket's digest in the hash trees when the check began.
+    #: The bucket's digest in the Merkle trees when the check started.
     listed: int
     digest: int = 0
     after: bytes = b""
 
 
 class Scrub(Component):
+    """Scans all leaves and buckets, replaces corrupt records, and corrects wrong digests."""
+
     name = "scrub"
 
     def __init__(self, context: ServiceContext) -> None:
@@ -57,7 +60,7 @@ class Scrub(Component):
         self.interval_s = context.settings.antientropy.interval_s
         self._next_leaf = 0
         self._buckets: list[Bucket] = []
-        #: The check that the next unit goes on with.
+        #: The bucket check that the next unit of work continues.
         self._unfinished: _BucketCheck | None = None
         self.passes = 0
         self.corrupt_count = 0
@@ -65,6 +68,7 @@ class Scrub(Component):
 
     @property
     def progress(self) -> float:
+        """The fraction of the leaves that the current pass has read."""
         return self._next_leaf / LEAVES
 
     async def run_once(self) -> Work:
@@ -77,11 +81,11 @@ class Scrub(Component):
             else:
                 self._check_bucket(check)
             return Work.BUSY if self._buckets or self._unfinished else self._finish_pass()
-        damaged: list[DocumentId] = []
+        corrupt: list[DocumentId] = []
         first = self._next_leaf
-        size_bytes = self._check_leaves(damaged)
+        size_bytes = self._check_leaves(corrupt)
         self._budget.spend(self.name, size_bytes + self._next_leaf - first)
-        for document_id in damaged:
+        for document_id in corrupt:
             await self._replace_corrupt(document_id)
         if self._next_leaf < LEAVES:
             return Work.BUSY
@@ -104,7 +108,7 @@ class Scrub(Component):
             await self._replica.durable()
 
     def _check_bucket(self, check: _BucketCheck) -> int:
-        """Check a bucket's digest, if its records are sound. Returns how many were read."""
+        """Correct a bucket's digest if all its records are valid. Return how many were read."""
         records, bucket = self._replica.records, check.bucket
         if records.forest.digest_of_bucket(bucket) != check.listed:
             return 0
@@ -121,7 +125,7 @@ class Scrub(Component):
                         continue
                     verify(document_id, encoded)
                 except (CorruptRecord, UnsupportedFormat):
-                    # The digest can't be computed without it.
+                    # The digest can't be computed without this record.
                     return count
                 lifetime = lifetime_of(encoded)
                 size_bytes += len(encoded)
@@ -133,44 +137,48 @@ class Scrub(Component):
             self._log.warning("bucket.corrected", partition=bucket.partition)
         return count
 
-    def _check_leaves(self, damaged: list[DocumentId]) -> int:
-        """Check the records and digests of the next leaves. Returns the records' size in bytes."""
+    def _check_leaves(self, corrupt: list[DocumentId]) -> int:
+        """Check the next leaves, and append the ids of their corrupt records to ``corrupt``.
+
+        Returns the number of bytes read.
+        """
         first = self._next_leaf
         page, self._next_leaf = self._read_complete_leaves(first)
         digests = array("Q", bytes(DIGEST_BYTES * (self._next_leaf - first)))
-        unsure: dict[int, None] = {}
+        unverifiable: dict[int, None] = {}
         size_bytes = 0
         for document_id, encoded in page:
             size_bytes += len(encoded)
             if not is_valid(document_id, encoded):
                 if is_corrupt(document_id, encoded):
-                    damaged.append(document_id)
+                    corrupt.append(document_id)
                 else:
                     self._log.warning(
                         "record.unsupported", document=format_document_id(document_id)
                     )
-                unsure[tail_of(document_id)] = None
+                unverifiable[tail_of(document_id)] = None
                 continue
             if lifetime_of(encoded).family is LASTING:
                 digests[tail_of(document_id) - first] ^= digest_of(document_id, encoded)
         for tail in self._replica.records.forest.differing_leaves(first, digests):
-            if tail not in unsure and self._replica.records.correct_leaf(
+            if tail not in unverifiable and self._replica.records.correct_leaf(
                 tail, digests[tail - first]
             ):
                 self._log.warning("leaf.corrected", tail=tail)
         return size_bytes
 
     def _read_complete_leaves(self, first: int) -> tuple[_Page, int]:
+        """Read a batch of entire leaves from ``first``. Return the records and the next leaf."""
         in_span = self._replica.records.in_span
         stop = min(first + _UNIT_LEAVES, LEAVES)
         page = in_span(Span(first, stop - first), b"", _UNIT_RECORDS)
         if is_last_page(page, _UNIT_RECORDS):
             return page, stop
-        # The last leaf may go on behind the page.
+        # The last leaf may continue beyond this page.
         last = tail_of(page[-1][0])
-        whole = [one for one in page if tail_of(one[0]) < last]
-        if whole:
-            return whole, last
+        complete = [row for row in page if tail_of(row[0]) < last]
+        if complete:
+            return complete, last
         after = page[-1][0]
         while more := in_span(Span(last, 1), after, _UNIT_RECORDS):
             page += more
@@ -180,12 +188,12 @@ class Scrub(Component):
     async def _replace_corrupt(self, document_id: DocumentId) -> None:
         self.corrupt_count += 1
         document = format_document_id(document_id)
-        judged_by = self._purge_epoch(document_id)
-        for owner, asked in self._fetch_from_replicas(document_id).items():
-            answer = await asked
-            if self._purge_epoch(document_id) != judged_by:
+        epoch = self._purge_epoch(document_id)
+        for owner, pending in self._fetch_from_replicas(document_id).items():
+            response = await pending
+            if self._purge_epoch(document_id) != epoch:
                 break
-            encoded = record_in(answer)
+            encoded = record_in(response)
             if encoded is None:
                 continue
             try:

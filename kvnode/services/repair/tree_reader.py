@@ -1,4 +1,19 @@
-"""Reads this replica's Merkle trees and records for anti-entropy repair."""
+"""``TreeReader`` reads this replica's Merkle trees and records for anti-entropy repair.
+
+Both sides of a repair use it: the initiator (``kvnode.services.repair.exchange``) and the
+responder. Backups use it too.
+
+Rules
+-----
+1. A *segment* is either a span of Merkle tree leaves, which holds LASTING records, or a bucket.
+   Both list their ids in key order, one page at a time.
+2. The trees' digests include records that are not durable yet, but listings contain only durable
+   records. A difference that has no other cause is gone by the next repair.
+3. Listings omit corrupt records, so their segment differs until they have been replaced. They also
+   omit records of a later release, which stay on disk.
+4. Pages are also limited in bytes, and a page that was truncated for its size is flagged. Only
+   version 2 records can make a page that large, so peers of an earlier release never see the flag.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
@@ -26,22 +41,24 @@ from kvnode.storage.keys import LEAVES, Bucket, record_key
 from kvnode.topology.ids import DocumentId
 
 Segment = Span | Bucket
-#: Entries of one page. An answer of this size is below a tenth of a frame's limit.
+#: The most entries in one page. Such a response is below a tenth of the frame size limit.
 PAGE_ENTRIES: Final = 2000
-#: How many bytes of records are read for one page; see rule 8.
+#: The most record bytes read for one page (rule 4).
 LISTED_BYTES: Final = (PAGE_ENTRIES + 1) * V1_RECORD_BYTES_MAX
-#: Nodes of the hash trees that one request may ask about.
+#: The most Merkle tree nodes that a peer may request at once.
 SPANS_MAX: Final = 4096
 
 
 class TreeReader:
+    """Reads digests and pages of records, and serves them to peers that run a repair."""
+
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._records = replica.records
         self.partitions = replica.records.forest.partitions
 
     def root(self, partition: int, first_expiring: int) -> int:
-        """The digest of all records of a partition that take part in comparisons now."""
+        """Return the root digest of a partition, excluding expired and purged buckets."""
         first_deleted = self._replica.lifecycle.purge_state(partition).purged_up_to
         return self._records.forest.root(partition, first_expiring, first_deleted)
 
@@ -56,35 +73,35 @@ class TreeReader:
     def _handle_compare(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        """Answer a peer with those of its partitions that differ here or are in doubt.
+        """Respond with the partitions that differ here or that this node can't vouch for.
 
-        A partition is in doubt when it is untrusted here or has no lease. What this node holds of
-        it may then be incomplete.
+        This node can't vouch for a partition that is fenced or has no lease, because its records
+        may be incomplete.
         """
         first_expiring, rows = fields
         check_bucket(first_expiring)
-        answer = []
+        differing = []
         for partition, bucket, newest_deleted_ms, root in rows:
             check_partition(partition, self.partitions)
             self._replica.learn_purge(partition, bucket, newest_deleted_ms)
             state = self._replica.lifecycle.purge_state(partition)
             ours = self.root(partition, first_expiring)
-            doubted = not self._replica.is_readable(partition)
-            if doubted or state.purged_up_to != bucket or root != ours:
-                answer.append(
-                    [partition, state.purged_up_to, state.newest_deleted_ms, ours, doubted]
+            is_suspect = not self._replica.is_readable(partition)
+            if is_suspect or state.purged_up_to != bucket or root != ours:
+                differing.append(
+                    [partition, state.purged_up_to, state.newest_deleted_ms, ours, is_suspect]
                 )
-        # The answer waits until everything that it calls equal is on this disk.
-        compared = partial(connection.reply, request_id, [answer], 32 * len(answer))
+        # Respond only once all records that were reported as matching are durable.
+        reply = partial(connection.reply, request_id, [differing], 32 * len(differing))
         self._replica.require_space()
-        self._replica.when_durable(compared, deferrable=True)
+        self._replica.when_durable(reply, deferrable=True)
 
     def _handle_tree(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
         (spans,) = fields
         if len(spans) > SPANS_MAX:
-            raise ValueError("too many spans")
+            raise ValueError(f"too many spans: {len(spans)}; the limit is {SPANS_MAX}")
         packed = self.children([span_from_wire(span) for span in spans])
         connection.reply(request_id, [packed], sum(map(len, packed)))
 
@@ -101,15 +118,18 @@ class TreeReader:
     def _handle_page(
         self, connection: Responder, request_id: int, _: float, fields: Fields
     ) -> None:
-        place, after = fields
+        segment, after = fields
         if after:
             check_id(after)
-        found, stopped_at = self.list_page(self.segment_from_wire(place), after, None)
-        rows = [[one, digest_of(one, encoded)] for one, encoded in found.items()]
-        is_cut = stopped_at is not None and len(rows) < PAGE_ENTRIES
-        connection.reply(request_id, [rows, True] if is_cut else [rows], 32 * len(rows))
+        found, stopped_at = self.list_page(self.segment_from_wire(segment), after, None)
+        rows = [
+            [document_id, digest_of(document_id, encoded)] for document_id, encoded in found.items()
+        ]
+        is_truncated = stopped_at is not None and len(rows) < PAGE_ENTRIES
+        connection.reply(request_id, [rows, True] if is_truncated else [rows], 32 * len(rows))
 
     def children(self, spans: Iterable[Span]) -> list[bytes]:
+        """Return the packed digests of each span's children in the Merkle tree."""
         forest = self._records.forest
         return [
             digests_to_bytes(forest.digest_of_span(child) for child in span.children())
@@ -117,7 +137,7 @@ class TreeReader:
         ]
 
     def buckets(self, partition: int, first_expiring: int) -> dict[Bucket, int]:
-        """The digests of a partition's buckets that take part in comparisons now."""
+        """Return the digests of a partition's buckets, excluding expired and purged ones."""
         forest = self._records.forest
         firsts = {
             EXPIRING: first_expiring,
@@ -130,7 +150,7 @@ class TreeReader:
         }
 
     def segment_from_wire(self, raw: object) -> Segment:
-        """The inverse of ``segment_to_wire``. Raises ValueError for a malformed place."""
+        """Decode the result of ``segment_to_wire``. Raises ValueError if it is malformed."""
         kind, first, second = msgspec.convert(raw, tuple[int, int, int])
         if kind == 0:
             return span_from_wire([first, second])
@@ -139,16 +159,17 @@ class TreeReader:
         return Bucket(Family(kind), first, second)
 
     def list_page(
-        self, place: Segment, after: bytes, upto: bytes | None
+        self, segment: Segment, after: bytes, upto: bytes | None
     ) -> tuple[dict[DocumentId, bytes], DocumentId | None]:
-        """One page of a place's records behind ``after``, up to and with ``upto`` (None: the end).
+        """Return one page of a segment's records, after ``after`` and through ``upto``.
 
-        Also returns the last id if the page is full, so that more may follow.
+        An ``upto`` of None means the end of the segment. The second result is the last id if the
+        page is full and more may follow, and None otherwise.
         """
         last = None if upto is None else record_key(upto)
         found: dict[DocumentId, bytes] = {}
         size_bytes = 0
-        for document_id, encoded in self._iter_records(place, after):
+        for document_id, encoded in self._iter_records(segment, after):
             if last is not None and record_key(document_id) > last:
                 break
             found[document_id] = encoded
@@ -157,57 +178,57 @@ class TreeReader:
                 return found, document_id
         return found, None
 
-    def _iter_records(self, place: Segment, after: bytes) -> Iterator[tuple[DocumentId, bytes]]:
-        behind: bytes | None = after
-        while behind is not None:
-            found, _, behind = self.read_batch(place, behind, PAGE_ENTRIES)
+    def _iter_records(self, segment: Segment, after: bytes) -> Iterator[tuple[DocumentId, bytes]]:
+        cursor: bytes | None = after
+        while cursor is not None:
+            found, _, cursor = self.read_batch(segment, cursor, PAGE_ENTRIES)
             yield from found
 
     def read_batch(
-        self, place: Segment, after: bytes, limit: int
+        self, segment: Segment, after: bytes, limit: int
     ) -> tuple[list[tuple[DocumentId, bytes]], int, bytes | None]:
-        """Read at most ``limit`` records of a place, or about PAGE_BYTES, behind ``after``.
+        """Read at most ``limit`` records of a segment, or about PAGE_BYTES, after a given id.
 
-        Returns the sound ones that belong there, how many were read, and behind which id to go on;
-        None at the end.
+        Returns the valid records that belong to the segment, the number of records read, and the id
+        after which to continue, which is None at the end.
         """
-        if isinstance(place, Span):
-            rows = self._records.in_span(place, after, limit)
+        if isinstance(segment, Span):
+            rows = self._records.in_span(segment, after, limit)
         else:
             rows, size_bytes = [], 0
-            for document_id, _ in self._records.in_bucket(place, after, limit):
+            for document_id, _ in self._records.in_bucket(segment, after, limit):
                 rows.append((document_id, self._read(document_id)))
                 size_bytes += len(rows[-1][1])
                 if size_bytes >= PAGE_BYTES:
                     break
-        found = [one for one in rows if self._belongs(place, *one)]
+        found = [row for row in rows if self._belongs(segment, *row)]
         return found, len(rows), None if is_last_page(rows, limit) else rows[-1][0]
 
     def _read(self, document_id: bytes) -> bytes:
-        """The durable record; empty if it is missing or can't be read."""
+        """Return a document's durable record, or empty bytes if it is missing or unreadable."""
         try:
             return self._records.durable(document_id) or b""
         except CorruptRecord:
             return b""
 
-    def _belongs(self, place: Segment, document_id: bytes, encoded: bytes) -> bool:
+    def _belongs(self, segment: Segment, document_id: bytes, encoded: bytes) -> bool:
         if not is_valid(document_id, encoded):
             return False
         lifetime = lifetime_of(encoded)
-        if isinstance(place, Span):
+        if isinstance(segment, Span):
             return lifetime.family is LASTING
-        return self._records.forest.bucket(document_id, lifetime) == place
+        return self._records.forest.bucket(document_id, lifetime) == segment
 
 
-def segment_to_wire(place: Segment) -> list[int]:
-    if isinstance(place, Span):
-        return [0, place.first, place.width]
-    return [place.family, place.partition, place.number]
+def segment_to_wire(segment: Segment) -> list[int]:
+    if isinstance(segment, Span):
+        return [0, segment.first, segment.width]
+    return [segment.family, segment.partition, segment.number]
 
 
 def span_from_wire(raw: object) -> Span:
-    """A span from its fields, [first leaf, width]. Raises ValueError for malformed ones."""
+    """Decode a span from [first leaf, width]. Raises ValueError if it is malformed."""
     first, width = msgspec.convert(raw, tuple[int, int])
     if width < 1 or width & (width - 1) or first % width or not 0 <= first <= LEAVES - width:
-        raise ValueError("no such span")
+        raise ValueError(f"no such span: first leaf {first}, width {width}")
     return Span(first, width)

@@ -91,7 +91,7 @@ def region_of_the_token_ignored(region):
 
 @instead(
     OtherRegions,
-    "_ask",
+    "_read_regions",
     "not found, though it can be reached",
     partial(test_sessions.test_what_was_only_seen_through_a_region_is_found_where_it_is, 0),
 )

@@ -4,5 +4,6 @@ api.py        sends one request to one node, with or without TLS
 routes.py     typed requests for the admin routes
 fanout.py     sends a request to several nodes
 findings.py   turns a connection error into a finding
+polling.py    polls nodes repeatedly, for live commands
 jobs.py       follows repairs, drains and layout changes
 """

@@ -16,8 +16,6 @@ _Item = TypeVar("_Item")
 TIMEOUT_S: Final = 5.0
 #: This many nodes are queried concurrently. If that many hang, the rest must wait.
 _CONCURRENCY_MAX: Final = 128
-#: Larger clusters are summarised, and only some of their nodes are queried about all members.
-LARGE_CLUSTER_NODES: Final = 30
 
 
 # Many nodes ---------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from cluster.admin import api, routes
-from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses
+from cluster.admin.fanout import Responses
 from cluster.errors import interruptible
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node
@@ -23,6 +23,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.formatting import listed
 from kvnode.views.layout import LayoutView, in_words, moved
 from kvnode.views.nodes import JobView
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _POLL_S: Final = 0.2
 #: A description, the units completed, and the total.

@@ -9,10 +9,8 @@ from kvnode.topology.settings import NodeSettings
 from kvnode.views.backup import Entry
 from kvnode.views.layout import LayoutView
 from kvnode.views.nodes import (
-    EVENTS_MAX,
     AccessView,
     HintsView,
-    LogLine,
     NodeStatus,
     OwnersView,
     Quota,
@@ -20,7 +18,6 @@ from kvnode.views.nodes import (
     RecoveredView,
     RegionsView,
     RingView,
-    Snapshot,
     Token,
 )
 from kvnode.views.traces import TracesView
@@ -50,22 +47,6 @@ def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
     """Fetch a node's settings by table. Raises NoResponse for nodes of older releases."""
     request = get("/admin/settings", dict[str, dict[str, dict[str, Any]]])
     return request(node, timeout_s)["tables"]
-
-
-def snapshot(
-    node: NodeSettings, timeout_s: float, after: str = "", *, brief: bool = False
-) -> Snapshot:
-    """Fetch a node's snapshot, with the events after the event id ``after``."""
-    query = f"?after={after}{'&brief' if brief else ''}"
-    return get(f"/ui/glance{query}", Snapshot)(node, timeout_s)
-
-
-def events(node: NodeSettings, timeout_s: float, after: str = "") -> list[LogLine]:
-    """Fetch a node's events after the event id ``after`` (default: all), oldest first."""
-    page = snapshot(node, timeout_s, after).events
-    if len(page) < EVENTS_MAX:
-        return page
-    return page + events(node, timeout_s, page[-1].id)
 
 
 def traces(query: str) -> Request[TracesView]:

@@ -19,7 +19,7 @@ import typer
 
 import docservice.client as stele
 from cluster.admin import api
-from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, first_response
+from cluster.admin.fanout import Responses, first_response
 from cluster.commands.options import Invocation, OutputFormat, OutputOption, TenantOption, VarOption
 from cluster.directory import ClusterDirectory
 from cluster.errors import EXIT_DEGRADED, EXIT_UNREACHABLE, EXIT_USAGE, CommandError, UsageError
@@ -28,6 +28,7 @@ from docservice.client.errors import Outcome
 from docservice.client.sync import BlockingCore
 from docservice.client.wire import Answer, Operation, single_request
 from kvnode.config.commands import DEFAULT_ROOT
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 #: HTTP statuses that mean that the command's arguments or input are invalid.
 _USAGE_STATUSES: Final = (400, 413, 415, 422)

@@ -11,7 +11,6 @@ import typer
 
 from cluster.admin import api, fanout
 from cluster.admin.api import NoResponse, Rejected
-from cluster.admin.fanout import LARGE_CLUSTER_NODES
 from cluster.commands.options import (
     ConfigOption,
     Invocation,
@@ -39,6 +38,7 @@ from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.commands import quote_path, stele_program
 from kvnode.config.secret import ClusterIdentity, read_secret
 from kvnode.views.formatting import listed
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
 

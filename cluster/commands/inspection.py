@@ -11,7 +11,8 @@ import typer
 from rich.text import Text
 
 from cluster.admin import api, routes
-from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, first_response
+from cluster.admin.fanout import Responses, first_response
+from cluster.admin.polling import poll_events
 from cluster.commands.options import (
     AllOption,
     Invocation,
@@ -36,6 +37,7 @@ from kvnode.views import tables
 from kvnode.views.findings import describe, found, grouped
 from kvnode.views.formatting import listed, moment
 from kvnode.views.nodes import OwnersView, RegionRing, RingView
+from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
 from kvnode.views.traces import TracesView, together
 
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
@@ -278,10 +280,11 @@ def _document_history(
     """Return a document's events and replicas, which exist even if no request was traced."""
     owners = first_response(nodes, routes.owners(document, tenant))
     ids = {document, owners.stored_id}
+    lines_by_node, _ = poll_events(Poller(nodes))
     events = [
         {"node": name, **event}
-        for name, logged in Responses(nodes, routes.events).received.items()
-        for event in (json.loads(entry.line) for entry in logged)
+        for name, logged in lines_by_node.items()
+        for event in map(json.loads, logged)
         if not ids.isdisjoint(map(str, event.values()))
     ]
     return sorted(events, key=lambda event: str(event["timestamp"])), owners

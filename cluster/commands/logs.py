@@ -10,9 +10,8 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
-from cluster.admin import fanout, routes
-from cluster.admin.api import NoResponse
 from cluster.admin.fanout import unreachable_error
+from cluster.admin.polling import poll_events
 from cluster.commands.options import (
     Invocation,
     complete_node,
@@ -22,8 +21,8 @@ from cluster.directory import nodes_by_name
 from cluster.errors import EXIT_DEGRADED, UsageError
 from cluster.local.logfiles import LogFile
 from cluster.terminal import print_json, print_stderr, printable, watch
-from kvnode.topology.settings import EDGE, NodeSettings
-from kvnode.views.nodes import LogLine
+from kvnode.topology.settings import EDGE
+from kvnode.views.poller import Poller
 
 #: The polling interval for events and logs.
 _POLL_S: Final = 0.5
@@ -92,10 +91,10 @@ def follow_events(
             f"--since {since} is not a duration. Use a value such as 90s, 10m, 2h or 1d."
         )
     since_s = time.time() - float(duration[1]) * _UNITS_S[duration[2]]
-    nodes, last, unreachable = call.settings.node, dict[str, str](), dict[str, None]()
+    poller, unreachable = Poller(call.settings.node), dict[str, None]()
 
     def poll() -> None:
-        _print_lines(_poll_events(nodes, last, unreachable), call, since_s)
+        _print_lines(_poll_events(poller, unreachable), call, since_s)
 
     if follow:
         watch(poll, _POLL_S)
@@ -105,31 +104,19 @@ def follow_events(
         raise typer.Exit(EXIT_DEGRADED)
 
 
-def _poll_events(
-    nodes: Sequence[NodeSettings], last: dict[str, str], unreachable: dict[str, None]
-) -> dict[str, list[str]]:
-    """Fetch each node's events since the last poll, and update ``last`` and ``unreachable``."""
-
-    def fetch(node: NodeSettings, timeout_s: float) -> list[LogLine]:
-        return routes.events(node, timeout_s, last.get(node.id, ""))
-
-    new_events: dict[str, list[str]] = {}
-    responses = fanout.map_in_threads(lambda node: fanout.try_request(node, fetch), nodes)
-    if not last and all(isinstance(response, NoResponse) for response in responses):
-        raise unreachable_error(nodes)
-    for name, response in zip([node.id for node in nodes], responses, strict=True):
-        if isinstance(response, NoResponse):
-            if name not in unreachable:
-                unreachable[name] = None
-                print_stderr(f"{name} does not respond ({response})")
-            continue
-        if name in unreachable:
+def _poll_events(poller: Poller, unreachable: dict[str, None]) -> dict[str, list[str]]:
+    """Fetch each node's new events, and report the nodes that enter or leave ``unreachable``."""
+    lines, errors = poll_events(poller)
+    if not any(polled.responded_s for polled in poller.nodes.values()):
+        raise unreachable_error([polled.node for polled in poller.nodes.values()])
+    for name in poller.nodes:
+        if name in errors and name not in unreachable:
+            unreachable[name] = None
+            print_stderr(f"{name} does not respond ({errors[name]})")
+        elif name in unreachable and name not in errors:
             del unreachable[name]
             print_stderr(f"{name} is back")
-        if response:
-            last[name] = response[-1].id
-        new_events[name] = [entry.line for entry in response]
-    return new_events
+    return lines
 
 
 def show_logs(

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from cluster.admin.fanout import LARGE_CLUSTER_NODES
 from cluster.directory import ClusterDirectory, nodes_by_name
 from cluster.encodings import canonical_encoding
 from cluster.errors import CommandError, UsageError
@@ -24,6 +23,7 @@ from kvnode.config.ports import PORT_MAX
 from kvnode.errors import ConfigError
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import ClusterSettings, NodeSettings
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 # Tables need rich, which takes longer to import than `stele get` takes to run.
 # ruff: noqa: PLC0415

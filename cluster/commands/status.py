@@ -9,7 +9,7 @@ import typer
 from rich.text import Text
 
 from cluster.admin import api, routes
-from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, Unreachable
+from cluster.admin.fanout import Responses, Unreachable
 from cluster.commands.options import (
     AllOption,
     Invocation,
@@ -31,16 +31,23 @@ from cluster.directory import ClusterDirectory
 from cluster.hosts import members
 from cluster.hosts.files import ClusterFiles
 from cluster.local import balancer, survey
-from cluster.local.survey import ClusterState, suspected_members, unlisted_members
+from cluster.local.survey import unlisted_members
 from cluster.terminal import create_console, live_display, print_json, watch
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views import tables
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, region_pairs
-from kvnode.views.doctor import settings_findings
+from kvnode.views.doctor import (
+    ClusterState,
+    cluster_state,
+    diagnose_subset,
+    settings_findings,
+    suspected_peers,
+)
 from kvnode.views.expiry import certificate_findings
 from kvnode.views.findings import Finding, Severity, describe, grouped
 from kvnode.views.formatting import duration, listed, size
 from kvnode.views.nodes import NodeStatus
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _WATCH_S: Final = 1.0
 #: This many findings fit on one screen below the table.
@@ -67,7 +74,7 @@ class HealthSnapshot(NamedTuple):
 
     @property
     def state(self) -> ClusterState:
-        return survey.overall_state(self.views, self.edge)
+        return cluster_state(self.views, self.findings)
 
 
 def show_status(
@@ -115,11 +122,8 @@ def survey_cluster(
         extra_findings = [*_extra_findings(call.var, settings, views)] if full else []
         findings = survey.collect_findings(call.var, settings, views, edge, extra_findings)
         return HealthSnapshot(views, edge, findings)
-    # Problems between nodes cannot be diagnosed from a subset of them.
-    own = [
-        finding for view in views for finding in ([view.trouble] if view.trouble else view.findings)
-    ]
-    return HealthSnapshot(views, edge, own, [node.id for node in settings.node])
+    findings = diagnose_subset(views, [edge.trouble] if edge and edge.trouble else [])
+    return HealthSnapshot(views, edge, findings, [node.id for node in settings.node])
 
 
 def _extra_findings(
@@ -265,8 +269,8 @@ def _ring_cell(view: NodeView) -> str:
 
 
 def _members_cell(view: NodeView, shows_alive: bool) -> str:
-    if suspected := suspected_members(view):
-        return listed(suspected)
+    if suspected := suspected_peers(view):
+        return listed([f"{peer} {state}" for peer, state in suspected.items()])
     is_known = shows_alive and view.status and view.state is not NodeState.OUTSIDE
     return f"{len(view.status.members)} alive" if is_known and view.status else ""
 

@@ -23,12 +23,12 @@ from rich.table import Table
 from rich.text import Text
 
 from cluster.admin import api
-from cluster.admin.fanout import LARGE_CLUSTER_NODES
 from cluster.terminal import print_text, printable
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
 from kvnode.views.findings import Finding, Severity, describe, grouped
 from kvnode.views.pasting import CommandStyle, wrapped
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _REMARKS_WIDTH_MIN: Final = 24
 #: The number of spaces between columns.

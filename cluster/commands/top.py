@@ -8,35 +8,17 @@ import time
 import tty
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import typer
 
-from cluster.admin import routes
-from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, Unreachable
+from cluster.admin.fanout import unreachable_error
+from cluster.admin.polling import poll_nodes
 from cluster.commands.options import AllOption, Invocation, NodeOption, RegionsOption, ZonesOption
 from cluster.commands.tables import FittingTable, node_table
 from cluster.terminal import live_display, print_json, watch
-from kvnode.topology.settings import NodeSettings
-from kvnode.views.rates import Traffic, together
-
-
-class _Reading(NamedTuple):
-    """A node's traffic, cumulative or for an interval, and its document and hint counts."""
-
-    at_s: float
-    traffic: Traffic
-    documents: float
-    hints: float
-    #: The id of the node's last event, so that it is not sent again.
-    last_event: str = ""
-
-    def since(self, before: "_Reading") -> "_Reading":
-        at_s, traffic = self.at_s - before.at_s, self.traffic.since(before.traffic)
-        return self._replace(at_s=at_s, traffic=traffic)
-
-
-_Readings = dict[str, _Reading]
+from kvnode.views.poller import PolledNode, Poller
+from kvnode.views.rates import together
 
 
 def show_top(
@@ -56,72 +38,54 @@ def show_top(
     respond; 3: no node responds.
     """
     nodes = call.select_nodes(region, zone, node)
-    before = _take_readings(nodes, {})
+    poller = Poller(nodes)
+    _poll_or_fail(poller)
     if once:
         time.sleep(interval_s)
-        after = _take_readings(nodes, before)
-        measured = _deltas(before, after)
-        table = _table(nodes, measured, show_all=show_all)
-        call.finish(_rates(nodes, measured), table, exit_code=len(after) < len(nodes))
+        is_complete = _poll_or_fail(poller)
+        call.finish(_rates(poller), _table(poller, show_all=show_all), exit_code=not is_complete)
         return
     with _key_reader() as wait_for_key, live_display() as draw:
 
         def refresh() -> None:
-            nonlocal before
-            try:
-                after = _take_readings(nodes, before)
-            except Unreachable:
-                after = {}
-            measured, before = _deltas(before, after), after
+            poll_nodes(poller)
             if call.is_json:
-                print_json(_rates(nodes, measured), one_line=True)
+                print_json(_rates(poller), one_line=True)
             else:
-                draw(_table(nodes, measured, show_all=show_all))
+                draw(_table(poller, show_all=show_all))
 
         with suppress(KeyboardInterrupt):
             if wait_for_key(interval_s) != "q":
                 watch(refresh, interval_s, lambda pause_s: wait_for_key(pause_s) == "q")
 
 
-def _take_readings(nodes: Sequence[NodeSettings], before: _Readings) -> _Readings:
-
-    def fetch(node: NodeSettings, timeout_s: float) -> _Reading:
-        last = before[node.id].last_event if node.id in before else ""
-        snapshot = routes.snapshot(node, timeout_s, last, brief=len(nodes) > LARGE_CLUSTER_NODES)
-        status = snapshot.status
-        return _Reading(
-            time.monotonic(),
-            snapshot.traffic,
-            status.documents_estimate or 0,
-            sum(held.count for held in status.hints.values()),
-            snapshot.events[-1].id if snapshot.events else last,
-        )
-
-    return Responses(nodes, fetch).received
+def _poll_or_fail(poller: Poller) -> bool:
+    """Poll every node, and return whether all responded. Raises Unreachable if none did."""
+    errors = poll_nodes(poller)
+    if len(errors) == len(poller.nodes):
+        nodes = [polled.node for polled in poller.nodes.values()]
+        raise unreachable_error(nodes, *errors.values())
+    return not errors
 
 
-def _deltas(before: _Readings, after: _Readings) -> _Readings:
-    return {name: now.since(before[name]) for name, now in after.items() if name in before}
-
-
-def _rates(nodes: Sequence[NodeSettings], measured: _Readings) -> dict[str, object]:
-    per_s = {
-        name: reading.traffic.over(reading.at_s)._asdict() for name, reading in measured.items()
+def _rates(poller: Poller) -> dict[str, object]:
+    rates = {name: polled.rates for name, polled in poller.nodes.items()}
+    return {
+        "nodes": [
+            {"node": name, **(per_s._asdict() if per_s else {})} for name, per_s in rates.items()
+        ]
     }
-    return {"nodes": [{"node": node.id, **per_s.get(node.id, {})} for node in nodes]}
 
 
-def _table(nodes: Sequence[NodeSettings], measured: _Readings, *, show_all: bool) -> FittingTable:
+def _table(poller: Poller, *, show_all: bool) -> FittingTable:
     columns = ("requests", "creates", "reads", "deletes", "errors", "p50", "p99", "docs", "hints")
 
-    def cell(column: int) -> Callable[[Sequence[NodeSettings]], str]:
-        return lambda group: _cells([measured[node.id] for node in group if node.id in measured])[
-            column
-        ]
+    def cell(column: int) -> Callable[[Sequence[PolledNode]], str]:
+        return lambda group: _cells(group)[column]
 
     return node_table(
-        nodes,
-        lambda node: (node.id, node.region, node.zone),
+        [*poller.nodes.values()],
+        lambda polled: (polled.node.id, polled.node.region, polled.node.zone),
         {name: cell(column) for column, name in enumerate(columns)},
         show_all=show_all,
         # Columns to drop, in this order, so that the table fits a narrow terminal.
@@ -129,19 +93,22 @@ def _table(nodes: Sequence[NodeSettings], measured: _Readings, *, show_all: bool
     )
 
 
-def _cells(readings: Sequence[_Reading]) -> list[str]:
-    if not readings:
+def _cells(group: Sequence[PolledNode]) -> list[str]:
+    measured = [polled for polled in group if polled.interval_traffic]
+    if not measured:
         return ["-"] * 9
-    elapsed_s = sum(reading.at_s for reading in readings) / len(readings)
-    *per_s, p50_s, p99_s = together(reading.traffic for reading in readings).over(elapsed_s)
+    traffic = together(polled.interval_traffic for polled in group if polled.interval_traffic)
+    interval_s = sum(polled.interval_s for polled in measured) / len(measured)
+    *per_s, p50_s, p99_s = traffic.over(interval_s)
+    statuses = [polled.snapshot.status for polled in measured if polled.snapshot]
     return [
         *(f"{rate:,.0f}" for rate in per_s),
         *(
             "-" if latency_s is None else f"{latency_s * 1000:.1f} ms"
             for latency_s in (p50_s, p99_s)
         ),
-        f"{sum(reading.documents for reading in readings):,.0f}",
-        f"{sum(reading.hints for reading in readings):,.0f}",
+        f"{sum(status.documents_estimate or 0 for status in statuses):,}",
+        f"{sum(held.count for status in statuses for held in status.hints.values()):,}",
     ]
 
 

@@ -5,10 +5,11 @@ from typing import Final
 
 from cluster.admin import api, fanout, routes
 from cluster.admin.api import Request
-from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses, Unreachable, first_response
+from cluster.admin.fanout import Responses, Unreachable, first_response
 from cluster.commands.options import Invocation
 from kvnode.topology.formats import NEWEST_FORMAT, OLDEST_FORMAT, Participant, UpgradeView
 from kvnode.topology.settings import NodeSettings
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 #: In a large cluster the node first connects to every member.
 _TIMEOUT_S: Final = 45.0

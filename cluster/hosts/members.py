@@ -21,13 +21,7 @@ from msgspec.structs import asdict, replace
 from rich.console import Console
 
 from cluster.admin import api, jobs, routes
-from cluster.admin.fanout import (
-    LARGE_CLUSTER_NODES,
-    Responses,
-    Unreachable,
-    first_response,
-    send_action,
-)
+from cluster.admin.fanout import Responses, Unreachable, first_response, send_action
 from cluster.admin.jobs import current_layout, layout_views, newest_view
 from cluster.admin.routes import readiness
 from cluster.directory import ClusterDirectory, has_database, nodes_by_name
@@ -43,6 +37,7 @@ from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.layout import LayoutView, PlanView, Staged
 from kvnode.views.nodes import AccessView, Address, JobView
 from kvnode.views.pasting import host_of
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 #: The first member retries its connection to a new node at least every 2 s.
 _CONNECT_TIMEOUT_S: Final = 15.0

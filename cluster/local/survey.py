@@ -10,23 +10,15 @@ Rules
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from enum import Enum
 from functools import partial
 from operator import itemgetter
 from typing import Final
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.admin import findings, routes
 from cluster.admin.api import AccessDenied, NoResponse, Request, WrongCluster
-from cluster.admin.fanout import (
-    LARGE_CLUSTER_NODES,
-    Responses,
-    Unreachable,
-    map_in_threads,
-    unreachable_error,
-)
+from cluster.admin.fanout import Responses, Unreachable, map_in_threads, unreachable_error
 from cluster.admin.routes import node_status
 from cluster.directory import ClusterDirectory, has_database
 from cluster.errors import CommandError
@@ -35,19 +27,12 @@ from cluster.local.processes import OutOfReach
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 from kvnode.views.cluster import EdgeView, NodeState, NodeView, answered, gone_regions
-from kvnode.views.doctor import APART_S, Owners, diagnose
+from kvnode.views.doctor import Owners, diagnose
 from kvnode.views.findings import Finding, Severity, describe, found
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
+from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _TIMEOUT_S: Final = 2.0
-
-
-class ClusterState(Enum):
-    """The states of a cluster, from best to worst. A value is the exit code of ``stele status``."""
-
-    OK = 0
-    DEGRADED = 1
-    UNREACHABLE = 3
 
 
 def query_nodes(
@@ -164,37 +149,6 @@ def unlisted_members(nodes: Sequence[NodeView]) -> list[str]:
         for region, ids in members_by_region(nodes).items()
         for name in ids
         if name not in names and region not in gone
-    ]
-
-
-def overall_state(views: Sequence[NodeView], edge: EdgeView | None) -> ClusterState:
-    """Return the overall state of the cluster.
-
-    It is OK only if every member is ready, has no warnings and considers all others alive, and if
-    the load balancer, where there is one, is ready.
-    """
-    if not any(view.status for view in views):
-        return ClusterState.UNREACHABLE
-    is_healthy = all(
-        view.status is not None
-        and view.status.ready
-        and not view.status.warnings
-        and view.trouble is None
-        and not suspected_members(view)
-        for view in views
-        if view.state is not NodeState.OUTSIDE
-    )
-    is_healthy = is_healthy and (edge is None or edge.state is NodeState.READY)
-    return ClusterState.OK if is_healthy else ClusterState.DEGRADED
-
-
-def suspected_members(view: NodeView) -> list[str]:
-    """Return a label such as ``a2 dead`` for each member that a node suspects or cannot reach."""
-    members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
-    return [
-        f"{member.id} {member.state if member.state != 'alive' else 'unreachable'}"
-        for member in members
-        if member.state != "alive" or (member.apart_s is not UNSET and member.apart_s >= APART_S)
     ]
 
 

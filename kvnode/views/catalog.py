@@ -33,7 +33,7 @@ Code = Literal[
     "region-silent", "region-lost", "region-cut-off", "region-behind", "region-log", "region-owed",
     "regions-gone", "region-gone-unheard", "region-gone-runs", "region-gone", "layout", "zones",
     "layout-waits", "layout-stuck", "begun", "repaired", "removed", "no-database", "no-databases",
-    "recoverable", "aside",
+    "recoverable", "aside", "suspected",
 ]  # fmt: skip
 
 #: The findings under their headings in the manual.
@@ -441,7 +441,11 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             Severity.WARNING,
             symptom=lambda v: text(v["why"]),
             advice="check its log for details; newer releases also give advice",
-            cause="The node runs an older release, which reports warnings without a code.",
+            cause=(
+                "The node runs an older release, which reports warnings without a code, or only "
+                "some nodes were queried."
+            ),
+            advice_by_kind={"subset": "run `stele doctor` to diagnose the whole cluster"},
         ),
     },
     "Problems that show only across nodes": {
@@ -486,6 +490,19 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "up by themselves"
             ),
             cause="A network partition separates some nodes from the rest.",
+        ),
+        "suspected": FindingType(
+            Severity.NOTE,
+            symptom=lambda v: f"is considered failed or unreachable by {text(v['others'])}",
+            advice=lambda v: (
+                f"if this persists, check that {v['node']} is running and that these nodes can "
+                "reach it"
+            ),
+            cause=(
+                "The failure detector has not noticed a recovery yet. If the node itself was not "
+                "queried, it may be down, and the finding is a warning."
+            ),
+            degrades=True,
         ),
         "hints": FindingType(
             Severity.NOTE,
@@ -713,7 +730,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             Severity.NOTE,
             symptom=lambda v: f"started {count(v['count'], 'partition comparison')}",
             advice="",
-            cause="`stele repair` was told not to wait.",
+            cause="`stele repair` returned without waiting for the repair.",
         ),
         "repaired": FindingType(
             Severity.NOTE,

@@ -18,6 +18,7 @@ Rules
 
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
+from enum import Enum
 from math import inf
 from typing import Any, Final
 
@@ -54,6 +55,29 @@ _MACHINE_SPECIFIC_TABLES: Final = frozenset({"storage", "http", "trace", "log", 
 _PATH_SETTINGS: Final = frozenset({("tls", "certificate"), ("tls", "key"), ("auth", "jwks")})
 
 
+class ClusterState(Enum):
+    """The states of a cluster, from best to worst. A value is the exit code of ``stele status``."""
+
+    OK = 0
+    DEGRADED = 1
+    UNREACHABLE = 3
+
+
+def cluster_state(views: Sequence[NodeView], findings: Sequence[Finding]) -> ClusterState:
+    """Derive the overall state of a cluster from its findings."""
+    if not any(view.status for view in views):
+        return ClusterState.UNREACHABLE
+    return ClusterState.DEGRADED if _is_degraded(views, findings) else ClusterState.OK
+
+
+def _is_degraded(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
+    # A node that has left, or has not joined yet, must not trigger an operator's monitoring.
+    outside = {view.node.id for view in views if view.state is NodeState.OUTSIDE}
+    return any(
+        finding.degrades_cluster and not outside.issuperset(finding.nodes) for finding in findings
+    )
+
+
 def diagnose(
     settings: ClusterSettings,
     views: Sequence[NodeView],
@@ -85,8 +109,52 @@ def diagnose(
         # A local cluster is for experiments, and needs no backups.
         *_backup_findings(views if settings.secure else []),
     ]
+    return _worst_first([*findings, *_suspicion_findings(views, findings)])
+
+
+def diagnose_subset(views: Sequence[NodeView], besides: Sequence[Finding] = ()) -> list[Finding]:
+    """Return the findings for only some of a cluster's nodes, worst first.
+
+    Problems between nodes cannot be diagnosed from a subset, so a node's warning about one is
+    passed on as text. ``besides`` has findings from other sources.
+    """
+    findings = list(besides)
+    for view in views:
+        own = [view.trouble] if view.trouble else view.findings
+        findings += own
+        if view.status and not any(finding.degrades_cluster for finding in own):
+            warnings = view.status.warnings
+            findings += [found("warning", view.node.id, why=why, kind="subset") for why in warnings]
+    return _worst_first([*findings, *_suspicion_findings(views, findings)])
+
+
+def _worst_first(findings: Sequence[Finding]) -> list[Finding]:
     order = list(Severity)
     return sorted(findings, key=lambda finding: order.index(finding.severity))
+
+
+def suspected_peers(view: NodeView) -> dict[str, str]:
+    """Return the peers that a member does not consider healthy: suspect, dead or unreachable."""
+    members = view.status.members if view.status and view.state is not NodeState.OUTSIDE else []
+    return {
+        member.id: "unreachable" if member.state == "alive" else member.state
+        for member in members
+        if member.state != "alive" or (member.apart_s is not UNSET and member.apart_s >= APART_S)
+    }
+
+
+def _suspicion_findings(views: Sequence[NodeView], others: Sequence[Finding]) -> Iterator[Finding]:
+    """Report suspected members that were not queried, or whose state no other finding explains."""
+    queried, is_explained = {view.node.id for view in views}, _is_degraded(views, others)
+    suspecting: dict[str, list[str]] = {}
+    for view in views:
+        for peer in suspected_peers(view):
+            suspecting.setdefault(peer, []).append(view.node.id)
+    for peer, nodes in suspecting.items():
+        if peer not in queried:
+            yield found("suspected", peer, severity=Severity.WARNING, others=nodes)
+        elif not is_explained:
+            yield found("suspected", peer, others=nodes)
 
 
 def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator[Finding]:

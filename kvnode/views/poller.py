@@ -25,6 +25,7 @@ from kvnode.views.nodes import Snapshot
 from kvnode.views.rates import Rates, Traffic
 
 SNAPSHOT_PATH: Final = "/ui/glance"
+#: Larger clusters are summarised, and only some of their nodes are queried about all members.
 LARGE_CLUSTER_NODES: Final = 30
 #: What a node reported about its peers is ignored after this time.
 _PEER_REPORT_TTL_S: Final = 3.0

@@ -21,11 +21,12 @@ from cluster.admin import api, routes
 from cluster.backup.reading import open_backup, unpack
 from cluster.directory import ClusterDirectory
 from cluster.hosts.files import ClusterFiles
-from cluster.local.survey import ClusterState, overall_state, query_nodes
+from cluster.local.survey import query_nodes
 from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import Authority
 from kvnode.security.tokens import Grant, Scope, Signer
+from kvnode.views.doctor import ClusterState, cluster_state, diagnose_subset
 from scripts.browser import chromium, find_chromium, open_page
 from scripts.stage.cluster import claim_ports, complete_lines, wait_until
 from tests.cluster.conftest import QUICK
@@ -89,7 +90,12 @@ class Hosts:
         for node in nodes:
             # One after the other, for questions to those that run would slow down the others.
             wait_until(partial(self._answers, node))
-        wait_until(lambda: overall_state(query_nodes(self.var, nodes), None) is ClusterState.OK)
+
+        def is_healthy():
+            views = query_nodes(self.var, nodes)
+            return cluster_state(views, diagnose_subset(views)) is ClusterState.OK
+
+        wait_until(is_healthy)
 
     def _answers(self, node):
         try:

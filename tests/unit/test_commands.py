@@ -24,14 +24,13 @@ from cluster.backup.storage import Directory
 from cluster.commands import access
 from cluster.commands.options import complete_node
 from cluster.directory import ClusterDirectory
-from cluster.local.survey import ClusterState, overall_state, query_nodes
+from cluster.local.survey import query_nodes
 from cluster.planner import plan_cluster
 from docservice.client import errors
 from kvnode.config.template import render_cluster_file
 from kvnode.views.backup import Line
-from kvnode.views.cluster import NodeState, NodeView, answered
+from kvnode.views.cluster import NodeState
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
-from kvnode.views.nodes import MemberView
 from tests.support.backups import write_backup
 from tests.support.names import KEYS
 from tests.support.statuses import status_of
@@ -238,23 +237,6 @@ def test_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsy
         assert "no change is staged" in stele(capsys, *plan, exit_code=1)[1]
         staged.staged = True
         assert "regions a, b have staged changes" in stele(capsys, *plan, exit_code=2)[1]
-
-
-def test_warning_degrades_the_cluster_but_a_non_member_does_not():
-    """A disk that was low was told in words, and the exit code said "all is well".
-
-    Whoever watches exit codes must not be woken by a node that has left, or was not let in yet.
-    """
-    first, *others = SETTINGS.node
-    sound = [answered(node, status_of(node)) for node in others]
-    low, doubts = {"warnings": ["is low on disk"]}, {"members": [MemberView("a2", "dead")]}
-    for view, state in (
-        (answered(first, status_of(first)), ClusterState.OK),
-        (answered(first, status_of(first, **low)), ClusterState.DEGRADED),
-        (answered(first, status_of(first, **doubts)), ClusterState.DEGRADED),
-        (NodeView(first, NodeState.OUTSIDE, status_of(first, **doubts)), ClusterState.OK),
-    ):
-        assert overall_state([view, *sound], None) is state
 
 
 def test_a_stopped_node_is_outside_when_no_member_counts_it(tmp_path):

@@ -12,7 +12,13 @@ from cluster.planner import plan_cluster
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
 from kvnode.views.cluster import NodeState, NodeView, answered
-from kvnode.views.doctor import diagnose, settings_findings
+from kvnode.views.doctor import (
+    ClusterState,
+    cluster_state,
+    diagnose,
+    diagnose_subset,
+    settings_findings,
+)
 from kvnode.views.findings import Severity, describe, found
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
 from kvnode.views.nodes import DrainState, HintsKept, MemberView, RegionSeen
@@ -399,3 +405,60 @@ def test_a_node_that_has_left_does_not_count_for_its_zone():
     views["a2"] = NodeView(views["a2"].node, NodeState.OUTSIDE, views["a2"].status, None)
     [finding] = findings(views, settings)
     assert "only in zones z1, z3, so 2 of the 3 copies" in str(describe(finding))
+
+
+def state(views, settings=SETTINGS):
+    return cluster_state(list(views.values()), findings(views, settings))
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, ClusterState.OK),
+        ({"findings": [found("disk", "a1")]}, ClusterState.DEGRADED),
+        ({"findings": UNSET, "warnings": ["is low on disk"]}, ClusterState.DEGRADED),
+        ({"findings": [found("damage", "a1", count=1)]}, ClusterState.OK),
+        ({"findings": [found("damage-left", "a1", count=2, replaced=1)]}, ClusterState.DEGRADED),
+        ({"members": [MemberView("a2", "dead")]}, ClusterState.DEGRADED),
+        (
+            {"ready": False, "reasons": ["draining"], "stage": DrainState.STOPPING},
+            ClusterState.DEGRADED,
+        ),
+    ],
+)
+def test_cluster_state_follows_from_the_findings(changes, expected):
+    views = sound()
+    says(views, "a1", **changes)
+    assert state(views) is expected
+
+
+def test_problems_of_a_non_member_do_not_degrade_the_cluster():
+    views = sound()
+    says(views, "a1", findings=[found("disk", "a1")], members=[MemberView("a2", "dead")])
+    views["a1"] = replace(views["a1"], state=NodeState.OUTSIDE)
+    assert state(views) is ClusterState.OK
+    silent(views, *views)
+    assert state(views) is ClusterState.UNREACHABLE
+
+
+def test_reports_a_dead_member_that_is_missing_from_the_cluster_file():
+    views = sound()
+    says(views, "a1", "a2", members=[MemberView("a4", "dead")])
+    assert findings(views) == [found("suspected", "a4", severity=WARNING, others=["a1", "a2"])]
+
+
+def test_suspicion_of_a_node_that_is_down_is_not_reported_twice():
+    views = sound()
+    says(views, "a1", members=[MemberView("a2", "dead")])
+    silent(views, "a2", code="down")
+    assert codes(views) == [("down", "a2")]
+
+
+@pytest.mark.parametrize(
+    "changes", [{"warnings": ["cannot reach region b"]}, {"members": [MemberView("a2", "dead")]}]
+)
+def test_subset_is_degraded_by_problems_with_nodes_outside_it(changes):
+    views = sound()
+    assert diagnose_subset([views["a1"]]) == []
+    says(views, "a1", **changes)
+    assert cluster_state([views["a1"]], diagnose_subset([views["a1"]])) is ClusterState.DEGRADED

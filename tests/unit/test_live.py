@@ -8,8 +8,9 @@ from operator import itemgetter
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from cluster.admin import routes
+from cluster.admin import polling
 from cluster.admin.api import NoResponse
 from cluster.admin.fanout import Unreachable
 from cluster.commands import logs
@@ -18,7 +19,9 @@ from cluster.local.logfiles import LogFile
 from kvnode.admin.events import EventRing
 from kvnode.config.template import render_cluster_file
 from kvnode.views.nodes import LogLine
+from kvnode.views.poller import Poller
 from tests.unit.test_commands import SETTINGS, stele
+from tests.unit.test_console import SNAPSHOT
 
 NODES = SETTINGS.node
 
@@ -111,23 +114,37 @@ def test_logs_are_sorted_by_time_and_keep_untimed_lines_in_place(tmp_path, capsy
     assert "has no node a7" in stele(capsys, "logs", "a7", *var, exit_code=2)[1]
 
 
+def serve_events(patch, rings, down=()):
+    """Answer polls from event rings, in pages of two events."""
+
+    def get(path, _):
+        def request(node, _):
+            if node.id in down:
+                raise NoResponse("Connection refused")
+            ring = rings[node.id]
+            page = ring.after(ring.resume(path.partition("after=")[2])[0], 2)
+            return replace(
+                SNAPSHOT, events=[LogLine(ring.id_of(event), event.line) for event in page]
+            )
+
+        return request
+
+    patch.setattr(polling, "get", get)
+    patch.setattr(polling, "EVENTS_MAX", 2)
+
+
 @settings(max_examples=30)
 @given(st.lists(st.none() | st.sampled_from([node.id for node in NODES])))
 def test_prints_each_event_once_and_in_order(steps):
     """What happens, on which node, however often somebody looks (None)."""
     rings = {node.id: EventRing("b00t") for node in NODES}
 
-    def events(node, _, after=""):
-        ring = rings[node.id]
-        new = ring.after(ring.resume(after)[0], 100)
-        return [LogLine(ring.id_of(one), one.line) for one in new]
-
-    last, told = {}, []
+    poller, told = Poller(NODES), []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(routes, "events", events)
+        serve_events(patch, rings)
         for number, name in enumerate([*steps, None]):
             if name is None:
-                news = logs._poll_events(NODES, last, {}).values()
+                news = logs._poll_events(poller, {}).values()
                 every = [json.loads(line) for its in news for line in its]
                 told += [one["number"] for one in sorted(every, key=itemgetter("timestamp"))]
             else:
@@ -139,22 +156,19 @@ def test_prints_each_event_once_and_in_order(steps):
 def test_reports_an_outage_and_its_end_once_each(monkeypatch, capsys):
     """If none answers from the beginning, there is nothing to follow."""
     down = {node.id for node in NODES}
-
-    def events(node, _, after=""):
-        if node.id in down:
-            raise NoResponse("Connection refused")
-        return [] if after else [LogLine("b00t-1", '{"timestamp": "2026-01-01T00:00:00Z"}')]
-
-    monkeypatch.setattr(routes, "events", events)
-    last, silent = {}, {}
+    rings = {node.id: EventRing("b00t") for node in NODES}
+    for ring in rings.values():
+        ring.append('{"timestamp": "2026-01-01T00:00:00Z"}')
+    serve_events(monkeypatch, rings, down)
+    poller, silent = Poller(NODES), {}
     with pytest.raises(Unreachable):
-        logs._poll_events(NODES, last, silent)
+        logs._poll_events(poller, silent)
     down -= {"a1", "a2"}
-    assert len(logs._poll_events(NODES, last, silent)) == 2
-    assert not any(logs._poll_events(NODES, last, silent).values())
+    assert sum(map(len, logs._poll_events(poller, silent).values())) == 2
+    assert not any(logs._poll_events(poller, silent).values())
     assert list(silent) == ["a3"]
     down.clear()
-    logs._poll_events(NODES, last, silent)
+    logs._poll_events(poller, silent)
     assert not silent
     said = capsys.readouterr().err.splitlines()
     assert said == ["a3 does not respond (Connection refused)", "a3 is back"]

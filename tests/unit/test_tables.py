@@ -4,6 +4,7 @@ import io
 from itertools import pairwise
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from cluster.admin.api import NoResponse
-from cluster.admin.fanout import LARGE_CLUSTER_NODES, Responses
+from cluster.admin.fanout import Responses
 from cluster.commands import status, top
 from cluster.commands.options import Invocation
 from cluster.commands.tables import FittingTable, print_findings, show
@@ -27,8 +28,10 @@ from kvnode.views.cluster import EdgeView, NodeState, NodeView, RegionSeen, answ
 from kvnode.views.findings import describe, found
 from kvnode.views.layout import LayoutView, shown
 from kvnode.views.nodes import HintsKept, HintsView, RingShare
+from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
 from kvnode.views.rates import Traffic
 from tests.support.statuses import status_of
+from tests.unit.test_console import snapshot_of
 
 VAR = ClusterDirectory(Path("/srv/a-long-path/var"))
 WORDS = st.text("abcdefgh/:. 0123456789", min_size=1, max_size=14).map(str.strip).filter(bool)
@@ -191,14 +194,17 @@ def test_hints_table_keeps_the_largest_backlogs(capsys):
 
 def test_the_traffic_of_many_nodes_is_shown_by_zone():
     now = Traffic(200, 60, 100, 40, 2, {"0.01": 200, "+Inf": 200})
-    before = {node.id: top._Reading(1.0, Traffic(), 0, 0) for node in SMALL.node[1:]}
-    after = {node.id: top._Reading(3.0, now, 5, 1) for node in SMALL.node}
-    measured = top._deltas(before, after)
+    poller = Poller(SMALL.node)
+    for polled in poller.nodes.values():
+        snapshot = snapshot_of(known_of(SMALL, polled.node))
+        if polled.node.id != "a1":
+            polled.record(snapshot, 1.0)
+        polled.record(msgspec.structs.replace(snapshot, traffic=now), 3.0)
     by_zone, by_node = (
-        printed(top._table(SMALL.node, measured, show_all=every), width=200).splitlines()
+        printed(top._table(poller, show_all=every), width=200).splitlines()
         for every in (False, True)
     )
     assert (len(by_zone), len(by_node)) == (5, 42)
     assert by_node[3].split()[:6] == ["a2", "z2", "100", "30", "50", "20"]
     assert by_zone[2].split()[:6] == ["a", "z1", "14", "1,300", "390", "650"]
-    assert top._rates(SMALL.node, measured)["nodes"][0] == {"node": "a1"}
+    assert top._rates(poller)["nodes"][0] == {"node": "a1"}

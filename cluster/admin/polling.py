@@ -1,0 +1,40 @@
+"""Sends the requests of the poller (``kvnode.views.poller``) from a command, using threads."""
+
+import time
+
+from cluster.admin.api import NoResponse, get
+from cluster.admin.fanout import map_in_threads, try_request
+from cluster.admin.findings import connection_finding
+from kvnode.views.nodes import EVENTS_MAX, Snapshot
+from kvnode.views.poller import PolledNode, Poller
+
+
+def poll_nodes(poller: Poller) -> dict[str, NoResponse]:
+    """Poll every node once, and return the error of each node that did not respond."""
+    responses = map_in_threads(lambda polled: _poll(poller, polled), [*poller.nodes.values()])
+    by_node = zip(poller.nodes, responses, strict=True)
+    return {name: response for name, response in by_node if isinstance(response, NoResponse)}
+
+
+def poll_events(poller: Poller) -> tuple[dict[str, list[str]], dict[str, NoResponse]]:
+    """Return each node's log lines since the last poll, and the error of each node that failed."""
+    lines: dict[str, list[str]] = {name: [] for name in poller.nodes}
+
+    def fetch_pages(polled: PolledNode) -> NoResponse | None:
+        while isinstance(response := _poll(poller, polled), Snapshot):
+            lines[polled.node.id] += [event.line for event in response.events]
+            if len(response.events) < EVENTS_MAX:
+                return None
+        return response
+
+    errors = zip(poller.nodes, map_in_threads(fetch_pages, [*poller.nodes.values()]), strict=True)
+    return lines, {name: error for name, error in errors if error is not None}
+
+
+def _poll(poller: Poller, polled: PolledNode) -> Snapshot | NoResponse:
+    response = try_request(polled.node, get(poller.request_path(polled), Snapshot))
+    if isinstance(response, NoResponse):
+        polled.clear(connection_finding(polled.node, response.__cause__))
+    else:
+        polled.record(response, time.monotonic())
+    return response

@@ -45,7 +45,7 @@ from kvnode.config.commands import LocalCommandStyle, stele_program
 from kvnode.config.tomlfile import read_text
 from kvnode.errors import ConfigError
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
-from kvnode.views.pasting import RemoteTyping, host_of, pasteable
+from kvnode.views.pasting import RemoteCommandStyle, adapt_commands, host_of
 
 # Every command imports this module and few write files, so the writers are imported on demand.
 # ruff: noqa: PLC0415
@@ -77,7 +77,7 @@ class ClusterDirectory:
         """
         if self.remote:
             root = shlex.quote(str(self.root))
-            return RemoteTyping(stele_program(), root, self._nodes).command(words)
+            return RemoteCommandStyle(stele_program(), root, self._nodes).command(words)
         return LocalCommandStyle(self.root).command(words)
 
     @cached_property
@@ -89,7 +89,7 @@ class ClusterDirectory:
             return ()
 
     def pasteable(self, sentence: str) -> str:
-        return pasteable(sentence, self)
+        return adapt_commands(sentence, self)
 
     @property
     def remote(self) -> bool:

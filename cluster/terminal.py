@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from kvnode import streams
-from kvnode.views.pasting import wrapped
+from kvnode.views.pasting import wrap_text
 
 # rich takes longer to import than `stele get` takes to run, so it is imported on demand.
 # ruff: noqa: PLC0415
@@ -108,7 +108,7 @@ def print_json(value: object, *, one_line: bool = False) -> None:
 
 def print_stderr(sentence: str) -> None:
     """Print a message to standard error."""
-    typer.echo(wrapped(sentence, _stderr_width()) if sys.stderr.isatty() else sentence, err=True)
+    typer.echo(wrap_text(sentence, _stderr_width()) if sys.stderr.isatty() else sentence, err=True)
 
 
 def _stderr_width() -> int:
@@ -127,5 +127,5 @@ def printable(text: str) -> str:
 
 def print_text(console: "Console", text: str) -> None:
     """Print text without interpreting markup. Lines are wrapped only on a terminal."""
-    wrapped_text = wrapped(text, console.width) if console.is_terminal else text
+    wrapped_text = wrap_text(text, console.width) if console.is_terminal else text
     console.print(wrapped_text, markup=False, highlight=False, soft_wrap=True)

@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from docservice.process import Process
-from kvnode.admin.health import INSECURE, Check, Weight, troubles
+from kvnode.admin.health import INSECURE, Check, Weight, failure_texts
 from kvnode.admin.listener import Route
-from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
+from kvnode.admin.traces import PEER_TIMEOUT_S, TraceViews
 from kvnode.client import ClusterClient
 from kvnode.config.credentials import ProcessCredentials, read_credentials
 from kvnode.errors import ConfigError
@@ -113,12 +113,12 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
         return _health_checks(process, draining.is_set(), client)
 
     def status() -> dict[str, Any]:
-        reasons = troubles(checks(), Weight.UNREADY)
+        reasons = failure_texts(checks(), Weight.UNREADY)
         return {
             "region": region,
             "ready": not reasons,
             "reasons": reasons,
-            "warnings": troubles(checks(), Weight.WARNING),
+            "warnings": failure_texts(checks(), Weight.WARNING),
             "capacity": msgspec.to_builtins(process.capacity.view()),
         }
 
@@ -129,7 +129,7 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
             client,
             client.access,
             TraceViews(
-                tracer, client.asker(ASK_WITHIN_S), lambda: [node.node_id for node in peers]
+                tracer, client.asker(PEER_TIMEOUT_S), lambda: [node.node_id for node in peers]
             ),
             region=region,
             host=host,

@@ -18,7 +18,7 @@ from kvnode.admin.health import check
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.metrics.requests import CoordinatorMetrics
-from kvnode.admin.traces import ASK_WITHIN_S, TraceViews
+from kvnode.admin.traces import PEER_TIMEOUT_S, TraceViews
 from kvnode.config.clusterfile import find_node
 from kvnode.config.commands import LocalCommandStyle
 from kvnode.config.credentials import read_credentials
@@ -45,7 +45,7 @@ from kvnode.system import SystemClock
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import StorageSettings
 from kvnode.views.nodes import DrainState
-from kvnode.views.pasting import RemoteTyping
+from kvnode.views.pasting import RemoteCommandStyle
 
 
 def _arguments(argv: list[str]) -> argparse.Namespace:
@@ -227,13 +227,13 @@ async def _run(arguments: argparse.Namespace, program: Program) -> None:
     settings = node.settings
     try:
         await _start(node, arguments.directory, program.log)
-        asker = Requester(node.transport, node.clock, ASK_WITHIN_S)
+        asker = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
         traces = TraceViews(node.tracer, asker, node.all_peers)
         calls = CoordinatorMetrics(node.coordinator.copies)
         process.registry.register(MetricCollector(partial(node_metrics, node)))
         process.registry.register(calls)
         typing = (
-            RemoteTyping("stele", "DIR", settings.node)
+            RemoteCommandStyle("stele", "DIR", settings.node)
             if settings.secure
             else LocalCommandStyle(home)
         )

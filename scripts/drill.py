@@ -23,7 +23,7 @@ from cluster.backup.exporting import live_documents
 from cluster.backup.manifest import BackupError
 from cluster.backup.reading import Backup, open_backup
 from kvnode.views.backup import Line
-from kvnode.views.formatting import moment
+from kvnode.views.formatting import format_time
 from scripts.command import run
 from scripts.stage.cluster import ClusterError, LocalCluster
 
@@ -70,7 +70,7 @@ def drill(
         typer.echo(f"drill: {error}", err=True)
         raise typer.Exit(2) from error
     manifest = expected.manifest
-    typer.echo(f"the backup is complete up to {moment(manifest.complete_to_ms)} UTC")
+    typer.echo(f"the backup is complete up to {format_time(manifest.complete_to_ms)} UTC")
     config = _CONFIG.format(partitions=manifest.partitions)
     try:
         with (

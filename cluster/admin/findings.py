@@ -9,7 +9,7 @@ from typing import Final
 from cluster.admin.api import ResponseTimeout, WrongNode
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.catalog import Code
-from kvnode.views.findings import Finding, found
+from kvnode.views.findings import Finding, make_finding
 
 #: The finding code for each type of request error. The first match counts.
 _FINDING_CODES: Final[Mapping[type[Exception], Code]] = {
@@ -30,4 +30,4 @@ def connection_finding(node: NodeSettings, error: BaseException | None) -> Findi
     if isinstance(error, OSError) and error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
         code = "no-route"
     reason = str(error or "reason unknown")
-    return found(code, node.id, host=node.host, port=node.ops_port, why=reason)
+    return make_finding(code, node.id, host=node.host, port=node.ops_port, why=reason)

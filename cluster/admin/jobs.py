@@ -20,8 +20,8 @@ from cluster.errors import interruptible
 from cluster.terminal import print_text
 from kvnode.config.clusterfile import find_node
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import listed
-from kvnode.views.layout import LayoutView, in_words, moved
+from kvnode.views.formatting import format_list
+from kvnode.views.layout import LayoutView, describe_phase, replicas_moved
 from kvnode.views.nodes import JobView
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
@@ -82,7 +82,7 @@ def follow_layout_change(
         if view.own.is_stable and view.own.epoch > after:
             return None
         total = max(view.moves_total for view in views)
-        return f"region {region}: {in_words(view)}", moved(views), total
+        return f"region {region}: {describe_phase(view)}", replicas_moved(views), total
 
     _show_progress(console, "`stele layout --watch` shows the progress", work)
     return current_layout(settings, region)
@@ -117,7 +117,7 @@ def follow_jobs(
             sum(getattr(job, field) for job in known.values()) for field in ("done", "total")
         )
         return (
-            listed([f"{name} {describe(job)}".rstrip() for name, job in known.items()]),
+            format_list([f"{name} {describe(job)}".rstrip() for name, job in known.items()]),
             done,
             total,
         )

@@ -43,16 +43,16 @@ from kvnode.views.backup import (
     EXPIRING,
     IDS_MAX,
     LASTING,
-    AskHinted,
-    AskPage,
-    AskRecords,
-    AskTrees,
+    HintedRequest,
     Line,
-    Place,
+    PageRequest,
+    RecordsRequest,
     Row,
     Rows,
     Tree,
+    TreeRange,
     Trees,
+    TreesRequest,
 )
 
 _DIGEST_BYTES: Final = 8
@@ -83,12 +83,12 @@ class Comparison:
     def __post_init__(self) -> None:
         self._about = self.nodes.about
         self._digests = {partition: self.index.digests(partition) for partition in self.partitions}
-        self._loaded: dict[Place, Records] = {}
+        self._loaded: dict[TreeRange, Records] = {}
         #: The ids of the tombstones in the loaded places.
         self._deleted: set[bytes] = set()
         #: The subset of ``_deleted`` that was erased.
         self._erased: set[bytes] = set()
-        self._changed: set[Place] = set()
+        self._changed: set[TreeRange] = set()
         #: By partition and family, the first bucket that has not ended.
         self._first_open_bucket: Counter[tuple[int, int]] = Counter()
         #: By partition, the nodes that were read completely.
@@ -96,11 +96,11 @@ class Comparison:
         #: The nodes that could not be read completely, each with the reason.
         self.unread: dict[str, str] = {}
         #: By place, the ids that the backup has and nodes lack, with the number of such nodes.
-        self._absent_on_nodes: defaultdict[Place, Counter[bytes]] = defaultdict(Counter)
+        self._absent_on_nodes: defaultdict[TreeRange, Counter[bytes]] = defaultdict(Counter)
         #: The ids of expired documents that were not added to the backup (rule 5).
         self._expired: set[bytes] = set()
         #: The place of each record that nodes returned in this run.
-        self._current_places: dict[bytes, Place] = {}
+        self._current_places: dict[bytes, TreeRange] = {}
         #: The ids of documents that the cluster has lost (rule 4).
         self.lost: set[bytes] = set()
         #: The partitions with documents whose state the replicas could not determine.
@@ -144,7 +144,7 @@ class Comparison:
             if partition in self.undetermined or not has_quorum(read)
         ]
 
-    def changed(self) -> dict[Place, Records]:
+    def changed(self) -> dict[TreeRange, Records]:
         """Return the changed places in order, each with all its records."""
         return {
             place: {
@@ -167,7 +167,7 @@ class Comparison:
 
     async def _trees(self, *, leaves: bool) -> dict[str, list[Tree]]:
         trees: dict[str, list[Tree]] = {node: [] for node in self.nodes.up()}
-        request = AskTrees(list(self._digests), leaves)
+        request = TreesRequest(list(self._digests), leaves)
 
         async def fetch(node: str) -> None:
             with self._tolerating_failure(node):
@@ -183,20 +183,22 @@ class Comparison:
             for tree in trees:
                 if tree.hinted:
                     with self._tolerating_failure(node):
-                        async for page in self._pages(node, AskHinted(tree.partition)):
+                        async for page in self._pages(node, HintedRequest(tree.partition)):
                             hinted[node] += [
                                 row for row in page if self._is_compared(self._place(row))
                             ]
         return hinted
 
-    async def _pages(self, node: str, request: AskHinted | AskPage) -> AsyncIterator[list[Row]]:
+    async def _pages(
+        self, node: str, request: HintedRequest | PageRequest
+    ) -> AsyncIterator[list[Row]]:
         """Yield all pages of the response to a request. Raises NodeFailed."""
         while True:
             response = await self.nodes.ask(node, request, Rows)
             yield response.rows
-            if isinstance(request, AskPage) and response.places:
+            if isinstance(request, PageRequest) and response.places:
                 request = replace(request, places=response.places, after=response.after)
-            elif isinstance(request, AskHinted) and response.after:
+            elif isinstance(request, HintedRequest) and response.after:
                 request = replace(request, target=response.target, after=response.after)
             else:
                 return
@@ -220,7 +222,7 @@ class Comparison:
                     self._loaded[erased_place] = {}
                     self._changed.add(erased_place)
 
-    def _is_compared(self, place: Place) -> bool:
+    def _is_compared(self, place: TreeRange) -> bool:
         """Return whether a place is still compared, because its bucket has not ended."""
         return place.number >= self._first_open_bucket[place.partition, place.family]
 
@@ -234,17 +236,17 @@ class Comparison:
         for partition, candidates in owners.items():
             node, tree = candidates[partition % len(candidates)]
             width = len(tree.leaves) // _DIGEST_BYTES
-            places = [Place(partition, LASTING, partition * width, width)]
+            places = [TreeRange(partition, LASTING, partition * width, width)]
             places += [place for place in self._places(tree) if place.family != LASTING]
             with self._tolerating_failure(node):
                 async for rows in self._pages(
-                    node, AskPage(places, lines=True, record_version=VERSION)
+                    node, PageRequest(places, lines=True, record_version=VERSION)
                 ):
                     for row in rows:
                         self._add_record(row)
 
     async def _compare(self, node: str, trees: Iterable[Tree]) -> None:
-        differing: list[Place] = []
+        differing: list[TreeRange] = []
         for tree in trees:
             theirs, ours = self._places(tree), self._digests[tree.partition]
             differing += [
@@ -258,8 +260,8 @@ class Comparison:
                 self._records(place)
         for start in range(0, len(differing), _PLACES_MAX):
             places = differing[start : start + _PLACES_MAX]
-            listed: dict[Place, Records] = {place: {} for place in places}
-            async for rows in self._pages(node, AskPage([*places])):
+            listed: dict[TreeRange, Records] = {place: {} for place in places}
+            async for rows in self._pages(node, PageRequest([*places])):
                 for row in rows:
                     listed.setdefault(self._place(row), {})[row.id] = row.digest
             differing_ids: list[bytes] = []
@@ -279,7 +281,7 @@ class Comparison:
         """Resolve the records that the backup has in a place where no node has them."""
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
-        gone: defaultdict[bytes, list[Place]] = defaultdict(list)
+        gone: defaultdict[bytes, list[TreeRange]] = defaultdict(list)
         for place, lacked in self._absent_on_nodes.items():
             read = self.read[place.partition]
             # Purged content is removed from the backup, so a cluster that has lost its disks must
@@ -313,14 +315,16 @@ class Comparison:
                 if is_gone and document_id in self._records(place):
                     self._put(place, document_id, None)
 
-    def _places(self, tree: Tree) -> dict[Place, int]:
+    def _places(self, tree: Tree) -> dict[TreeRange, int]:
         """Return the digests of a tree's non-empty places, except for ended buckets."""
         width = len(tree.leaves) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaves)
         leaves = enumerate(digests, tree.partition * width)
-        places = {Place(tree.partition, LASTING, leaf): digest for leaf, digest in leaves if digest}
+        places = {
+            TreeRange(tree.partition, LASTING, leaf): digest for leaf, digest in leaves if digest
+        }
         for family, number, digest in tree.buckets:
-            place = Place(tree.partition, family, number)
+            place = TreeRange(tree.partition, family, number)
             if self._is_compared(place):
                 places[place] = digest
         return places
@@ -330,13 +334,13 @@ class Comparison:
     ) -> set[bytes]:
         """Fetch and add the replicas' merged records for some ids (rule 3). Raises NodeFailed.
 
-        Returns the ids that no replica has any more. ``AskRecords`` explains ``alive_ms``.
+        Returns the ids that no replica has any more. ``RecordsRequest`` explains ``alive_ms``.
         """
         absent: set[bytes] = set()
         start = 0
         while start < len(differing_ids):
             ids = differing_ids[start : start + IDS_MAX]
-            response = await self.nodes.ask(node, AskRecords([*ids], alive_ms, VERSION), Rows)
+            response = await self.nodes.ask(node, RecordsRequest([*ids], alive_ms, VERSION), Rows)
             ids = ids[: len(ids) - response.skipped]
             start += len(ids)
             absent.update(response.absent)
@@ -354,10 +358,10 @@ class Comparison:
     def _partition(self, document_id: bytes) -> int:
         return partition_of(document_id, self._about.partitions)
 
-    def _place(self, row: Row) -> Place:
-        return Place(self._partition(row.id), row.family, row.number)
+    def _place(self, row: Row) -> TreeRange:
+        return TreeRange(self._partition(row.id), row.family, row.number)
 
-    def _records(self, place: Place) -> Records:
+    def _records(self, place: TreeRange) -> Records:
         """Return a place's records, loading them on first use. The caller may modify them."""
         if place not in self._loaded:
             self._loaded[place] = self.index.records(place)
@@ -404,7 +408,7 @@ class Comparison:
         return decode_line(row.line).expires_at_ms <= now_ms
 
     def _put(
-        self, place: Place, document_id: bytes, digest: int | None, *, changed: bool = True
+        self, place: TreeRange, document_id: bytes, digest: int | None, *, changed: bool = True
     ) -> None:
         """Set a record's digest in a place, or remove the record if ``digest`` is None.
 
@@ -422,7 +426,7 @@ class Comparison:
             self._changed.add(place)
 
 
-def _erased_place(bucket: Place) -> Place:
+def _erased_place(bucket: TreeRange) -> TreeRange:
     """Return the place that lists the erased documents of a DELETED bucket."""
     return replace(bucket, family=ERASED)
 

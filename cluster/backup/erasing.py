@@ -34,7 +34,7 @@ from cluster.backup.writing import commit_file, earliest, write_file
 from cluster.zstd import zstd
 from kvnode.replica.hashtree import digest_of, tail_of
 from kvnode.services.backup.lines import record_of
-from kvnode.views.backup import DELETED, EXPIRING, LASTING, Line, Place
+from kvnode.views.backup import DELETED, EXPIRING, LASTING, Line, TreeRange
 
 _REVISION: Final = re.compile(r"(.*?)(?:\.r(\d+))?")
 _NOTHING: Final[frozenset[int]] = frozenset()
@@ -100,10 +100,10 @@ class _Erasure:
         self._find_ended_in_index()
 
     def _find_superseded(
-        self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[Place]
+        self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[TreeRange]
     ) -> None:
         """Find the index files that list these documents with digests other than those to keep."""
-        leaves = {Place(partition, LASTING, tail_of(document_id)) for document_id in keep}
+        leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in keep}
         for place in [*leaves, *buckets] if keep else ():
             for name, records in self._index.history(place):
                 for document_id in records.keys() & keep.keys():
@@ -139,7 +139,7 @@ class _Erasure:
     def _find_purged(self, partition: int, purged: set[bytes]) -> None:
         """Find the earlier live records of documents whose tombstones were purged."""
         buckets = self._index.buckets(partition)
-        leaves = {Place(partition, LASTING, tail_of(document_id)) for document_id in purged}
+        leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
         for place in [*leaves, *buckets]:
             # A document that is still in the index has a key that was reused.
             purged.difference_update(self._index.records(place))
@@ -160,14 +160,14 @@ class _Erasure:
         if not 0 < line.ends_at_ms <= self._now_ms:
             return False
         bucket = line.ends_at_ms // self._manifest.bucket_ms
-        return line.deleted_at_ms is None or self._is_over(Place(partition, DELETED, bucket))
+        return line.deleted_at_ms is None or self._is_over(TreeRange(partition, DELETED, bucket))
 
-    def _is_over(self, place: Place) -> bool:
+    def _is_over(self, place: TreeRange) -> bool:
         if place.family not in (EXPIRING, DELETED) or place.number >= self._open_bucket:
             return False
         return place.family == EXPIRING or not self._index.count(place)
 
-    def _is_open(self, place: Place) -> bool:
+    def _is_open(self, place: TreeRange) -> bool:
         return place.family == EXPIRING and place.number == self._open_bucket
 
     def apply(self, part: Part) -> Part:
@@ -216,7 +216,7 @@ class _Erasure:
         name = _next_revision(index.name, INDEX_SUFFIX)
         return write_file(self._storage, name, writer.content())
 
-    def _kept_records(self, place: Place, records: Records) -> Records:
+    def _kept_records(self, place: TreeRange, records: Records) -> Records:
         if place.family == ERASED:
             return records
         if self._is_over(place):

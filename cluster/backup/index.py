@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from cluster.backup.manifest import File, Layer, deletions_complete_to
 from cluster.backup.storage import BackupError, Storage
-from kvnode.views.backup import DELETED, EXPIRING, LASTING, Place
+from kvnode.views.backup import DELETED, EXPIRING, LASTING, TreeRange
 
 #: The family of places that list erased documents (rule 4).
 ERASED: Final = 3
@@ -54,7 +54,7 @@ class Index:
 
     def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
         self._storage = storage
-        self._partitions: dict[int, dict[Place, _Entry]] = {}
+        self._partitions: dict[int, dict[TreeRange, _Entry]] = {}
         self.known_until = deletions_complete_to(layers)
         for part in (part for layer in layers if layer.kind == "records" for part in layer.parts):
             for place, entry in _read_entries(storage, part.index):
@@ -62,7 +62,7 @@ class Index:
                 previous = entries.get(place)
                 entries[place] = entry._replace(previous=previous) if previous else entry
 
-    def digests(self, partition: int) -> dict[Place, int]:
+    def digests(self, partition: int) -> dict[TreeRange, int]:
         """Return the digests of a partition's non-empty places, as in the nodes' hash trees."""
         return {
             place: entry.digest
@@ -70,7 +70,7 @@ class Index:
             if entry.records and place.family != ERASED
         }
 
-    def places(self, partitions: Iterable[int]) -> dict[Place, Records]:
+    def places(self, partitions: Iterable[int]) -> dict[TreeRange, Records]:
         """Return all places of some partitions with their records, in order."""
         return {
             place: self.records(place)
@@ -78,7 +78,7 @@ class Index:
             for place in sorted(self._partitions.get(partition, ()))
         }
 
-    def buckets(self, partition: int, changed_in: Collection[str] | None = None) -> list[Place]:
+    def buckets(self, partition: int, changed_in: Collection[str] | None = None) -> list[TreeRange]:
         """Return a partition's buckets, empty ones included.
 
         Args:
@@ -91,25 +91,25 @@ class Index:
             and (changed_in is None or entry.file in changed_in)
         ]
 
-    def count(self, place: Place) -> int:
+    def count(self, place: TreeRange) -> int:
         """Return the number of records in a place."""
         return next((entry.records for entry in self._entries(place)), 0)
 
-    def records(self, place: Place) -> Records:
+    def records(self, place: TreeRange) -> Records:
         """Return the records of a place. Raises BackupError if they don't match its digest."""
         entry = next(self._entries(place), None)
         return {} if entry is None else _read_records(self._storage, entry)
 
-    def history(self, place: Place) -> Iterator[tuple[str, Records]]:
+    def history(self, place: TreeRange) -> Iterator[tuple[str, Records]]:
         """Yield each index file that has a place, newest first, with the records it lists there."""
         for entry in self._entries(place):
             yield entry.file, _read_records(self._storage, entry)
 
-    def files_listing(self, place: Place) -> list[str]:
+    def files_listing(self, place: TreeRange) -> list[str]:
         """Return the index files that list at least one record in a place."""
         return [entry.file for entry in self._entries(place) if entry.records]
 
-    def _entries(self, place: Place) -> Iterator[_Entry]:
+    def _entries(self, place: TreeRange) -> Iterator[_Entry]:
         entry = self._partitions.get(place.partition, {}).get(place)
         while entry is not None:
             yield entry
@@ -129,13 +129,13 @@ class Index:
         return documents, deletions
 
 
-def read_places(storage: Storage, file: File) -> Iterator[tuple[Place, Records]]:
+def read_places(storage: Storage, file: File) -> Iterator[tuple[TreeRange, Records]]:
     """Yield the places of one index file with their records. Raises BackupError."""
     for place, entry in _read_entries(storage, file):
         yield place, _read_records(storage, entry)
 
 
-def _read_entries(storage: Storage, file: File) -> list[tuple[Place, _Entry]]:
+def _read_entries(storage: Storage, file: File) -> list[tuple[TreeRange, _Entry]]:
     try:
         (count,) = _COUNT.unpack(storage.read_at(file.name, 0, _COUNT.size))
         table = storage.read_at(file.name, _COUNT.size, min(count * _PLACE.size, file.bytes))
@@ -145,7 +145,7 @@ def _read_entries(storage: Storage, file: File) -> list[tuple[Place, _Entry]]:
         raise _unusable(storage, file.name, f"can't be read ({error})") from error
     entries, offset = [], _COUNT.size + count * _PLACE.size
     for family, partition, number, digest, records in rows:
-        place = Place(partition, family, number)
+        place = TreeRange(partition, family, number)
         entries.append((place, _Entry(digest, records, file.name, offset)))
         offset += records * _RECORD.size
     if not has_size or offset != file.bytes:
@@ -178,7 +178,7 @@ class IndexWriter:
     def __len__(self) -> int:
         return len(self._places) // _PLACE.size
 
-    def add(self, places: Mapping[Place, Records]) -> None:
+    def add(self, places: Mapping[TreeRange, Records]) -> None:
         for place, records in places.items():
             digest = digest_of(records)
             self._places += _PLACE.pack(

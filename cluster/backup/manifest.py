@@ -14,7 +14,7 @@ import msgspec
 from cluster.backup.locations import Location, storage_at
 from cluster.backup.storage import BackupError as BackupError  # noqa: PLC0414 (re-exported)
 from cluster.backup.storage import Storage
-from kvnode.views.backup import About, Entry
+from kvnode.views.backup import BackupInfo, Entry
 
 MANIFEST: Final = "manifest.json"
 #: The newest format version that this release reads. A backup has the lowest version that holds its
@@ -115,7 +115,7 @@ class Manifest(msgspec.Struct, frozen=True):
         return [file for layer in self.layers for file in layer.files()]
 
 
-def cluster_mismatch(storage: Storage, manifest: Manifest, about: About) -> str:
+def cluster_mismatch(storage: Storage, manifest: Manifest, about: BackupInfo) -> str:
     """Return a message if a backup belongs to a different cluster, or "" if it matches."""
     ours = (manifest.cluster_id, manifest.partitions, manifest.bucket_ms, manifest.secret_id)
     if ours == (about.cluster_id, about.partitions, about.bucket_ms, about.secret_id):

@@ -25,7 +25,7 @@ from cluster.admin.api import NoResponse, Rejected
 from cluster.admin.fanout import Responses
 from cluster.backup.restoring import RestoreError
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.backup import About, Batch, Question, Restored, joined
+from kvnode.views.backup import BackupInfo, BackupRequest, Batch, RestoreResult, merge_entries
 
 _PATH: Final = "/admin/backup"
 #: Nodes pause between pages, so a response may be slow, especially under load.
@@ -47,7 +47,7 @@ class Nodes(AbstractContextManager["Nodes"]):
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}
         responses = Responses(settings.node, fetch_about)
-        access = joined(*(about.access for about in responses.received.values()))
+        access = merge_entries(*(about.access for about in responses.received.values()))
         reports = responses.received.values()
         #: The cluster's description. Its clock decides what has expired and is removed from the
         #: backup, so one node's wrong clock must not count.
@@ -78,18 +78,18 @@ class Nodes(AbstractContextManager["Nodes"]):
         now_s = time.monotonic()
         return [name for name in self._nodes if self._skip_until_s.get(name, 0.0) <= now_s]
 
-    async def restore(self, node: str, batch: Batch) -> Restored:
+    async def restore(self, node: str, batch: Batch) -> RestoreResult:
         """Send a batch to a node, which writes it to all replicas. Raises RestoreError."""
         try:
             body_bytes = await self._exchange(node, "/admin/restore", msgspec.json.encode(batch))
-            return msgspec.json.decode(body_bytes, type=Restored)
+            return msgspec.json.decode(body_bytes, type=RestoreResult)
         except Rejected as error:
             raise RestoreError(f"{node} rejected the documents: {error}") from error
         except (NoResponse, msgspec.MsgspecError) as error:
             reason = f"{node} does not respond ({error})"
-            return Restored(missed=len(batch.lines), reason=reason)
+            return RestoreResult(missed=len(batch.lines), reason=reason)
 
-    async def ask(self, name: str, request: Question, response_type: type[_Answer]) -> _Answer:
+    async def ask(self, name: str, request: BackupRequest, response_type: type[_Answer]) -> _Answer:
         """Query a node for digests or records. Raises NodeFailed."""
         try:
             body_bytes = await self._exchange(name, _PATH, msgspec.msgpack.encode(request))
@@ -129,6 +129,6 @@ class Nodes(AbstractContextManager["Nodes"]):
             idle.append(connection)
 
 
-def fetch_about(node: NodeSettings, timeout_s: float) -> About:
+def fetch_about(node: NodeSettings, timeout_s: float) -> BackupInfo:
     """Fetch the cluster's identity, clock and limits from a node."""
-    return api.get(_PATH, About)(node, min(timeout_s, _ABOUT_TIMEOUT_S))
+    return api.get(_PATH, BackupInfo)(node, min(timeout_s, _ABOUT_TIMEOUT_S))

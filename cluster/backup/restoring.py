@@ -23,7 +23,7 @@ from cluster.backup.manifest import deletions_complete_to
 from cluster.backup.reading import Backup
 from cluster.concurrency import for_each_concurrently
 from kvnode.topology.ids import parse_document_id, partition_of
-from kvnode.views.backup import LINES_MAX, Batch, Line, Restored
+from kvnode.views.backup import LINES_MAX, Batch, Line, RestoreResult
 
 #: The size of a batch's JSON, unless it has only one line. Older nodes accept 1 MiB.
 _BATCH_BYTES: Final = 256 * 1024
@@ -35,7 +35,7 @@ _AVOID_FAILED_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.5
 
 #: Sends a batch to a node. If there is no response, all its lines count as missed.
-Send = Callable[[str, Batch], Awaitable[Restored]]
+Send = Callable[[str, Batch], Awaitable[RestoreResult]]
 
 
 class RestoreError(Exception):
@@ -113,7 +113,7 @@ class Restorer:
     retry_for_s: float
     #: The fraction of the time for which a node is kept busy (1 = no throttling).
     share: float = 1.0
-    total: Restored = field(default_factory=Restored)
+    total: RestoreResult = field(default_factory=RestoreResult)
     #: By node, the time until which it is avoided after a failed batch.
     _avoid_until_s: dict[str, float] = field(default_factory=dict)
     _last_progress_s: float = 0.0

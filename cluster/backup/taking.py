@@ -43,7 +43,7 @@ from cluster.backup.manifest import (
 from cluster.backup.nodes import Nodes
 from cluster.backup.storage import LAYER_SUFFIX, LAYER_SUFFIXES, BackupError, Locked, Storage
 from cluster.backup.writing import Group, LayerWriter, merge, mergeable
-from kvnode.views.backup import TREES_MAX, V1_CONTENT_BYTES_MAX, About, joined
+from kvnode.views.backup import TREES_MAX, V1_CONTENT_BYTES_MAX, BackupInfo, merge_entries
 
 #: The number of groups that are read concurrently.
 _CONCURRENT_GROUPS: Final = 4
@@ -86,7 +86,7 @@ async def take(
     storage = storage_at(location)
     async with _locked(storage):
         before = _manifest_for(storage, nodes.about)
-        before = replace(before, access=joined(before.access, nodes.about.access))
+        before = replace(before, access=merge_entries(before.access, nodes.about.access))
         _remove_unused_files(storage, before)
         index = Index(storage, before.layers)
         started_ms = min(now_ms(), nodes.about.now_ms)
@@ -163,7 +163,7 @@ async def _read_group(nodes: Nodes, index: Index, storage: Storage, partitions: 
     return group
 
 
-def _manifest_for(storage: Storage, about: About) -> Manifest:
+def _manifest_for(storage: Storage, about: BackupInfo) -> Manifest:
     """Return the manifest of a backup, or a new one for an empty location. Raises BackupError."""
     manifest = read_manifest(storage)
     if manifest is None:

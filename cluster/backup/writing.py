@@ -33,7 +33,7 @@ from cluster.backup.manifest import File, Layer, Manifest, Part, describe_file
 from cluster.backup.reading import Backup, decode_line
 from cluster.backup.storage import INDEX_SUFFIX, LINES_SUFFIX, Storage
 from cluster.zstd import zstd
-from kvnode.views.backup import Place
+from kvnode.views.backup import TreeRange
 
 #: A part is closed once its compressed lines reach this size.
 PART_BYTES: Final = 32 * 1024 * 1024
@@ -53,7 +53,7 @@ class Group:
     #: The first partition after this group.
     next_partition: int
     #: The places that have changed, each with all its records.
-    places: Mapping[Place, Records] = field(default_factory=dict)
+    places: Mapping[TreeRange, Records] = field(default_factory=dict)
     #: As in ``Layer``: incomplete partitions, unread nodes and lost documents.
     doubtful: Sequence[int] = ()
     unread: Mapping[str, str] = field(default_factory=dict)

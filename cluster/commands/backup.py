@@ -33,7 +33,7 @@ from cluster.terminal import create_console, print_stderr, print_text, progress_
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.backup import backup_entry
-from kvnode.views.formatting import moment, size
+from kvnode.views.formatting import format_time, size
 
 #: The target that means standard output.
 _STREAM: Final = "-"
@@ -165,7 +165,7 @@ def _print_result(call: Invocation, result: RunResult, target: str, started_s: f
         f"{target} has {manifest.documents:,} documents",
     ]
     if not layer.doubtful:
-        lines.append(f"and all writes from before {moment(layer.complete_to_ms)} UTC")
+        lines.append(f"and all writes from before {format_time(layer.complete_to_ms)} UTC")
     if result.erased:
         lines.append(f"removed {result.erased:,} copies of erased, expired or purged content")
     call.finish(value, *lines)
@@ -249,7 +249,7 @@ def describe_completeness(manifest: Manifest) -> str:
     """Return a sentence that states up to which time a backup is complete."""
     if not manifest.complete_to_ms:
         return "no run of this backup has reached enough nodes to be complete"
-    return f"the backup is complete up to {moment(manifest.complete_to_ms)} UTC"
+    return f"the backup is complete up to {format_time(manifest.complete_to_ms)} UTC"
 
 
 def completeness_fields(manifest: Manifest) -> dict[str, object]:
@@ -275,7 +275,7 @@ def report_gaps(layers: Sequence[Layer], console: Console) -> bool:
         missing = "deletions" if layer.kind == "deletions" else "documents and deletions"
         print_stderr(
             f"stele: the backup is incomplete: {missing} from before "
-            f"{moment(layer.complete_to_ms)} UTC may be missing, because too few replicas of "
+            f"{format_time(layer.complete_to_ms)} UTC may be missing, because too few replicas of "
             f"{len(layer.doubtful):,} partitions were read. If that cluster still runs, back it "
             "up again once `stele status` shows all nodes as ready."
         )

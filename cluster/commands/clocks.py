@@ -7,7 +7,7 @@ import typer
 from cluster.admin import api
 from cluster.admin.fanout import Responses
 from cluster.commands.options import Invocation
-from kvnode.views.formatting import duration, moment
+from kvnode.views.formatting import duration, format_time
 from kvnode.views.nodes import ClockView
 
 
@@ -32,7 +32,7 @@ def clocks(
     if confirm and healthy:
         confirmed = Responses(healthy, api.post("/admin/clock/confirm", ClockView)).received
     for name, view in views.items():
-        call.report(f"{name}  {moment(view.now_ms)} UTC  {_state(view, name in confirmed)}")
+        call.report(f"{name}  {format_time(view.now_ms)} UTC  {_state(view, name in confirmed)}")
     for name, error in responses.errors.items():
         call.report(f"{name}  unknown: {error}")
     is_pending = any(view.jump_s and name not in confirmed for name, view in views.items())

@@ -37,7 +37,7 @@ from cluster.local.startup import wait_for_remote_nodes
 from kvnode.config.clusterfile import find_node, read_cluster_file
 from kvnode.config.commands import quote_path, stele_program
 from kvnode.config.secret import ClusterIdentity, read_secret
-from kvnode.views.formatting import listed
+from kvnode.views.formatting import format_list
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _INSTALL_ADVICE: Final = "First install Stele and its service on each new host; see docs/deploy.md."
@@ -158,7 +158,10 @@ def _describe_new_cluster(
         (str(directory / CERTIFICATE_FILE), "lets applications verify the cluster"),
         (str(directory / OPERATOR_FILE), "gives operator access from any machine"),
         *(
-            (str(file), f"runs {listed([node.id for node in host.nodes])} on {host.nodes[0].host}")
+            (
+                str(file),
+                f"runs {format_list([node.id for node in host.nodes])} on {host.nodes[0].host}",
+            )
             for file, host in pairs
         ),
     ]

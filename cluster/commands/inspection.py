@@ -34,11 +34,11 @@ from cluster.terminal import print_stderr
 from kvnode.topology.ids import parse_document_id
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
-from kvnode.views.findings import describe, found, grouped
-from kvnode.views.formatting import listed, moment
+from kvnode.views.findings import describe, group_findings, make_finding
+from kvnode.views.formatting import format_list, format_time
 from kvnode.views.nodes import OwnersView, RegionRing, RingView
 from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
-from kvnode.views.traces import TracesView, together
+from kvnode.views.traces import TracesView, merge_traces
 
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
 #: A trace has this name prefix if it started in another process, such as a document service.
@@ -85,7 +85,7 @@ def show_ring(
     ]
     if others:
         output.append(
-            f"{listed(others)} use a different ring; restart them with the same cluster file"
+            f"{format_list(others)} use a different ring; restart them with the same cluster file"
         )
     is_degraded = any(ring.under_replicated for ring in [*rings.values(), *regions.values()])
     # A node's response also contains the other regions' rings, which would be duplicates here.
@@ -159,16 +159,18 @@ def show_hints(call: Invocation, every: AllOption = False) -> None:
     responses = Responses(call.settings.node, routes.hints)
     limit = LARGE_CLUSTER_NODES * len(responses.received) if every else tables.ROWS_MAX
     table = tables.hints(responses.received, limit)
-    findings = [found("silent", name, why=str(reason)) for name, reason in responses.errors.items()]
+    findings = [
+        make_finding("silent", name, why=str(reason)) for name, reason in responses.errors.items()
+    ]
     findings += [
-        found("owed", name, others=list(pending), count=sum(pending.values()))
+        make_finding("owed", name, others=list(pending), count=sum(pending.values()))
         for name, view in responses.received.items()
         if (pending := view.comparisons_owed)
     ]
     call.finish(
         {"nodes": responses.received, "silent": list(responses.errors)},
         table if table.rows else "no hints are pending",
-        *(describe(finding).found for finding in grouped(findings)),
+        *(describe(finding).found for finding in group_findings(findings)),
         exit_code=bool(responses.errors),
     )
 
@@ -186,7 +188,7 @@ def list_traces(
     """
     query = f"?order={'slowest' if slowest else 'newest'}&limit={limit}"
     responses = Responses(call.settings.node, routes.traces(query))
-    traces = together(responses.received.values())
+    traces = merge_traces(responses.received.values())
     traces.sort(key=lambda trace: trace.duration_us if slowest else trace.started_us, reverse=True)
     for name in responses.errors:
         print_stderr(f"{name} does not respond")
@@ -231,7 +233,7 @@ def show_trace(
     ]
     result = first_response(nodes, request)
     if services:
-        result.traces = together(
+        result.traces = merge_traces(
             [result, *(first_response([service], request) for service in services)]
         )
     result.traces.sort(key=lambda trace: trace.started_us, reverse=True)
@@ -239,7 +241,7 @@ def show_trace(
     output: list[Printable] = []
     for trace in reversed(result.traces):
         at_ms = trace.started_us // 1000
-        head = f"{trace.name}, trace {trace.trace_id}, {moment(at_ms)} UTC"
+        head = f"{trace.name}, trace {trace.trace_id}, {format_time(at_ms)} UTC"
         output += [head, tables.spans(trace), ""]
     if owners:
         lines: list[Text | str] = [event_line(event["node"], event) for event in events]

@@ -28,15 +28,15 @@ from cluster.terminal import print_json, print_stderr, watch
 from kvnode.topology.ids import NodeId
 from kvnode.topology.settings import WEIGHT_MAX, ClusterSettings, NodeSettings
 from kvnode.views.doctor import LAYOUT_STUCK_S
-from kvnode.views.formatting import duration, listed
+from kvnode.views.formatting import duration, format_list
 from kvnode.views.layout import (
     LayoutView,
     MemberShare,
     PlanView,
     Staged,
-    in_words,
-    moved,
-    unrelieved,
+    describe_phase,
+    load_relief_note,
+    replicas_moved,
     zone_warning,
 )
 from kvnode.views.nodes import JobView
@@ -158,7 +158,7 @@ def plan(call: Invocation, region: RegionOption = None) -> None:
         f"\nregion {view.region}, epoch {view.epoch}: would move {_describe_plan(view)}; share is "
         "the part of the region's documents that a node will hold"
     ]
-    if reason := unrelieved(view):
+    if reason := load_relief_note(view):
         lines.append(f"{reason}: `stele layout stage --add NODE --zone ZONE`")
     _warn_about_zones(call, view.nodes)
     call.finish(view, table, *lines)
@@ -322,9 +322,9 @@ def _print_layout(
     """
     own = view.own
     call.console.print(_share_table(own.members, view.region, {}, show_all=show_all))
-    call.report(f"\nregion {view.region}, epoch {own.epoch}: {in_words(view)}")
+    call.report(f"\nregion {view.region}, epoch {own.epoch}: {describe_phase(view)}")
     if not own.is_stable:
-        call.report(f"{moved(views)} of {view.moves_total} replicas have been moved")
+        call.report(f"{replicas_moved(views)} of {view.moves_total} replicas have been moved")
     if view.held_back:
         call.report(f"{view.node} has yet to hand over {', '.join(view.held_back)}")
     if view.still_s >= LAYOUT_STUCK_S:
@@ -372,7 +372,7 @@ def _describe_moves(members: Sequence[_Share]) -> str:
         ("leave", [member.id for member in members if member.leaving]),
     ):
         if names:
-            phrases.append(f"{listed(names)} {verb}{'s' * (len(names) == 1)}")
+            phrases.append(f"{format_list(names)} {verb}{'s' * (len(names) == 1)}")
     return "; ".join(phrases)
 
 

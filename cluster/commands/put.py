@@ -50,14 +50,16 @@ def content_limit(var: ClusterDirectory) -> int:
 
     A node is queried, because an operator's file does not have the current settings.
     """
-    from kvnode.views.backup import About  # noqa: PLC0415 (most puts do not get here)
+    from kvnode.views.backup import BackupInfo  # noqa: PLC0415 (most puts do not get here)
 
     limit = V1_CONTENT_BYTES_MAX
     # A dry run needs no cluster, and other commands report the failure with their next request.
     with suppress(CommandError, ConfigError):
         settings = var.settings()
         limit = settings.documents.content_bytes_max
-        limit = first_response(settings.node, api.get("/admin/backup", About)).content_bytes_max
+        limit = first_response(
+            settings.node, api.get("/admin/backup", BackupInfo)
+        ).content_bytes_max
     return limit
 
 

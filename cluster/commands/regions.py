@@ -18,7 +18,7 @@ from cluster.local.launch import is_running
 from cluster.local.startup import wait_for_remote_nodes
 from cluster.local.survey import deadlock_reason
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.formatting import listed
+from kvnode.views.formatting import format_list
 from kvnode.views.nodes import RegionsView
 
 #: Connected nodes gossip a region's new state within this time.
@@ -89,7 +89,7 @@ def readmit(call: Invocation, region: RegionArgument) -> None:
         call.report(obstacle)
     elif running:
         wait_for_remote_nodes(running, "`stele status` shows the progress", call.console)
-        call.report(f"{listed([node.id for node in running])} rebuilt and ready")
+        call.report(f"{format_list([node.id for node in running])} rebuilt and ready")
     call.finish(
         _declaration_result(region, "back", responses, responses.errors), exit_code=bool(obstacle)
     )

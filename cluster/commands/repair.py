@@ -26,8 +26,8 @@ from cluster.errors import CommandError, interruptible
 from cluster.local import launch, processes
 from cluster.local.startup import StartingProcess, initialise_nodes, wait_until_ready
 from cluster.terminal import print_stderr
-from kvnode.views.findings import Finding, describe, found, grouped
-from kvnode.views.formatting import listed
+from kvnode.views.findings import Finding, describe, group_findings, make_finding
+from kvnode.views.formatting import format_list
 from kvnode.views.nodes import JobView, Readiness
 
 
@@ -73,27 +73,32 @@ def repair(
     selected = call.select_nodes(names=nodes)
     responses = Responses(selected, api.post("/admin/repair", JobView))
     jobs, unreachable = responses.received, list(responses.errors)
-    findings = [found("silent", name, why=str(error)) for name, error in responses.errors.items()]
+    findings = [
+        make_finding("silent", name, why=str(error)) for name, error in responses.errors.items()
+    ]
     if wait:
         _print_results(call, findings)
         started = [node for node in selected if node.id in jobs]
         unreachable += follow_jobs(
-            started, jobs, call.console, lambda job: f"(with {listed(job.peers)})" * bool(job.peers)
+            started,
+            jobs,
+            call.console,
+            lambda job: f"(with {format_list(job.peers)})" * bool(job.peers),
         )
         findings = [
-            found("repaired", name, count=done.done, pushed=done.pushed, pulled=done.pulled)
+            make_finding("repaired", name, count=done.done, pushed=done.pushed, pulled=done.pulled)
             for name, done in jobs.items()
             if name not in unreachable
         ]
     else:
-        findings += [found("begun", name, count=job.total) for name, job in jobs.items()]
+        findings += [make_finding("begun", name, count=job.total) for name, job in jobs.items()]
     _print_results(call, findings)
     call.finish({"nodes": jobs, "silent": unreachable}, exit_code=bool(unreachable))
 
 
 def _print_results(call: Invocation, findings: Sequence[Finding]) -> None:
     """Print each node's result, merging results that are the same."""
-    for finding in grouped(findings):
+    for finding in group_findings(findings):
         call.report(describe(finding).found)
 
 
@@ -149,7 +154,7 @@ def _describe_drain(job: JobView) -> str:
     if job.writes:
         return f"({job.writes:,} writes to hand over)"
     if job.clients:
-        return f"(requests still come from {listed(job.clients)})"
+        return f"(requests still come from {format_list(job.clients)})"
     return f"(last client request {job.quiet_s:.0f} s ago)"
 
 

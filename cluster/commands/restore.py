@@ -35,13 +35,13 @@ from cluster.loading.files import Source
 from cluster.terminal import print_stderr, progress_bars
 from kvnode.config.encodings import Unreadable
 from kvnode.topology.settings import ClusterSettings
-from kvnode.views.backup import ENTRIES_MAX, About, Entry, Restored
+from kvnode.views.backup import ENTRIES_MAX, BackupInfo, Entry, RestoreResult
 
 #: Standard input or output.
 STANDARD_STREAM: Final = Path("-")
 #: The fraction of the time for which ``--gently`` keeps a node busy.
 _THROTTLED_SHARE: Final = 0.25
-#: The labels for the counts in ``Restored``.
+#: The labels for the counts in ``RestoreResult``.
 _COUNT_LABELS: Final = {
     "restored": "documents restored",
     "known": "documents were already present",
@@ -150,7 +150,7 @@ def check_intact(backup: Backup) -> None:
             )
 
 
-def _check_format(about: About, record_version: int) -> None:
+def _check_format(about: BackupInfo, record_version: int) -> None:
     """Raise CommandError if the cluster can't store these records.
 
     Nodes check this too, but those of older releases would drop the fields that they don't know.
@@ -163,7 +163,7 @@ def _check_format(about: About, record_version: int) -> None:
         )
 
 
-def _check_identity(about: About, manifest: Manifest, *, secure: bool, accepted: bool) -> None:
+def _check_identity(about: BackupInfo, manifest: Manifest, *, secure: bool, accepted: bool) -> None:
     """Warn or fail if the cluster's id or secret differs from those of the backup."""
     if about.secret_id != manifest.secret_id:
         problem = (
@@ -213,7 +213,7 @@ def send_documents(
     *,
     retry_for_s: float,
     share: float = 1.0,
-) -> Restored:
+) -> RestoreResult:
     """Send ``count`` documents to a cluster with their original ids, one phase at a time."""
     owners = first_response(call.settings.node, routes.ring).owners
     advice = "restored documents are kept; run the same command to continue"
@@ -234,7 +234,7 @@ def send_documents(
 
 
 def _print_result(
-    call: Invocation, total: Restored, started_s: float, *more: str, **completeness: object
+    call: Invocation, total: RestoreResult, started_s: float, *more: str, **completeness: object
 ) -> None:
     """Print the counts, followed by ``more`` as text or with ``completeness`` as JSON fields."""
     seconds = time.monotonic() - started_s

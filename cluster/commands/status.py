@@ -44,8 +44,8 @@ from kvnode.views.doctor import (
     suspected_peers,
 )
 from kvnode.views.expiry import certificate_findings
-from kvnode.views.findings import Finding, Severity, describe, grouped
-from kvnode.views.formatting import duration, listed, size
+from kvnode.views.findings import Finding, Severity, describe, group_findings
+from kvnode.views.formatting import duration, format_list, size
 from kvnode.views.nodes import NodeStatus
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
@@ -184,7 +184,7 @@ def format_status(
     )
     output.append(f"\n{snapshot.state.name.lower()}: {ready} of {count} nodes are ready{doctor}")
     output += sorted({view.status.without_core for view in views if view.status} - {""})
-    problems = grouped(
+    problems = group_findings(
         finding for finding in snapshot.findings if finding.severity is not Severity.NOTE
     )
     output += [str(describe(finding, var)) for finding in problems[:_FINDINGS_MAX]]
@@ -192,13 +192,15 @@ def format_status(
         output.append(f"and {len(problems) - _FINDINGS_MAX} more problems")
     if newer := [name for name in unlisted_members(views) if name not in snapshot.others]:
         advice = "get a newer copy from the operator who changed the cluster"
-        output.append(f"{var.cluster_file} has no address for member {listed(newer)}; {advice}")
+        output.append(
+            f"{var.cluster_file} has no address for member {format_list(newer)}; {advice}"
+        )
     pairs = region_pairs(views)
     if behind := [pair for pair in pairs if pair.is_behind or len(pairs) <= _PAIRS_MAX]:
         output += ["", tables.regions(behind)]
     if edge := snapshot.edge:
         activity = describe(edge.trouble).what if edge.trouble else "sends requests to"
-        output.append(f"{EDGE} {edge.url} {activity} {listed(edge.rotation)}".rstrip())
+        output.append(f"{EDGE} {edge.url} {activity} {format_list(edge.rotation)}".rstrip())
     return output
 
 
@@ -270,7 +272,7 @@ def _ring_cell(view: NodeView) -> str:
 
 def _members_cell(view: NodeView, shows_alive: bool) -> str:
     if suspected := suspected_peers(view):
-        return listed([f"{peer} {state}" for peer, state in suspected.items()])
+        return format_list([f"{peer} {state}" for peer, state in suspected.items()])
     is_known = shows_alive and view.status and view.state is not NodeState.OUTSIDE
     return f"{len(view.status.members)} alive" if is_known and view.status else ""
 

@@ -26,8 +26,8 @@ from cluster.admin import api
 from cluster.terminal import print_text, printable
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import tables
-from kvnode.views.findings import Finding, Severity, describe, grouped
-from kvnode.views.pasting import CommandStyle, wrapped
+from kvnode.views.findings import Finding, Severity, describe, group_findings
+from kvnode.views.pasting import CommandStyle, wrap_text
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
 _REMARKS_WIDTH_MIN: Final = 24
@@ -191,7 +191,7 @@ def event_line(node: str, event: Mapping[str, Any]) -> Text:
 
 def print_findings(findings: Sequence[Finding], style: CommandStyle, console: Console) -> None:
     """Print the findings of ``stele doctor`` with their fixes, and a summary line."""
-    merged = grouped(findings)
+    merged = group_findings(findings)
     for finding in merged:
         colour, severity, description = (
             _SEVERITY_COLOURS[finding.severity],
@@ -212,7 +212,7 @@ def _indented(text: str, console: Console) -> str:
     """Indent a text, and wrap it if the console is a terminal."""
     if not console.is_terminal:
         return f"{_INDENT}{text}"
-    return wrapped(text, console.width, _INDENT)
+    return wrap_text(text, console.width, _INDENT)
 
 
 def findings_json(findings: Sequence[Finding], style: CommandStyle) -> list[dict[str, object]]:

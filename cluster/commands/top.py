@@ -18,7 +18,7 @@ from cluster.commands.options import AllOption, Invocation, NodeOption, RegionsO
 from cluster.commands.tables import FittingTable, node_table
 from cluster.terminal import live_display, print_json, watch
 from kvnode.views.poller import PolledNode, Poller
-from kvnode.views.rates import together
+from kvnode.views.rates import sum_traffic
 
 
 def show_top(
@@ -97,7 +97,7 @@ def _cells(group: Sequence[PolledNode]) -> list[str]:
     measured = [polled for polled in group if polled.interval_traffic]
     if not measured:
         return ["-"] * 9
-    traffic = together(polled.interval_traffic for polled in group if polled.interval_traffic)
+    traffic = sum_traffic(polled.interval_traffic for polled in group if polled.interval_traffic)
     interval_s = sum(polled.interval_s for polled in measured) / len(measured)
     *per_s, p50_s, p99_s = traffic.over(interval_s)
     statuses = [polled.snapshot.status for polled in measured if polled.snapshot]

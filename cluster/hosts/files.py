@@ -40,7 +40,7 @@ from kvnode.config.writing import write_credentials_file
 from kvnode.security.identity import Credentials, Redacted, is_name
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import ClusterSettings, NodeSettings
-from kvnode.views.expiry import EndingCertificate, ending
+from kvnode.views.expiry import CertificateWarning, expiry_warning
 
 if TYPE_CHECKING:
     from kvnode.security.authority import Authority
@@ -163,14 +163,14 @@ class ClusterFiles:
         self._var = var
         self.root = var.cluster_file.parent
 
-    def expiring_certificates(self, now_s: float) -> list[EndingCertificate]:
+    def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
         """Return the operator's own certificate if it expires soon, or else an empty list."""
         from kvnode.security.authority import expires_s  # noqa: PLC0415 (as above)
 
         bundle = read_trust_bundle(self._var.cluster_file)
         assert bundle is not None
         left_s = expires_s(bundle.credentials[0].certificate) - now_s
-        expiring = ending(_OPERATOR, "has a certificate", left_s, _EXPIRY_WARNING_S)
+        expiring = expiry_warning(_OPERATOR, "has a certificate", left_s, _EXPIRY_WARNING_S)
         return [] if expiring is None else [expiring]
 
     def signing_key(self) -> SigningKey:

@@ -22,7 +22,7 @@ from kvnode.config.ports import listeners
 from kvnode.storage.disk import replace_file
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings, host_and_port
 from kvnode.views.cluster import EdgeView, NodeState
-from kvnode.views.findings import found
+from kvnode.views.findings import make_finding
 from kvnode.views.nodes import Readiness
 
 #: Envoy's flag for a node that serves but is not ready. It is used only while no node is ready.
@@ -105,14 +105,14 @@ def edge_view(var: ClusterDirectory, settings: ClusterSettings) -> EdgeView | No
     if process is None:
         if not var.edge_file.exists():
             return None
-        return EdgeView(url, NodeState.DOWN, trouble=found("down", EDGE))
+        return EdgeView(url, NodeState.DOWN, trouble=make_finding("down", EDGE))
     try:
         rotation = nodes_in_rotation(settings)
     except NoResponse as error:
-        trouble = found("hangs", EDGE, why=str(error), log=quote_path(var.log_file(EDGE)))
+        trouble = make_finding("hangs", EDGE, why=str(error), log=quote_path(var.log_file(EDGE)))
         return EdgeView(url, NodeState.SILENT, process, trouble=trouble)
     if not rotation:
-        return EdgeView(url, NodeState.NOT_READY, process, trouble=found("edge-idle", EDGE))
+        return EdgeView(url, NodeState.NOT_READY, process, trouble=make_finding("edge-idle", EDGE))
     return EdgeView(url, NodeState.READY, process, rotation)
 
 

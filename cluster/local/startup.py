@@ -33,7 +33,7 @@ from cluster.errors import CommandError, interruptible
 from cluster.local import processes
 from cluster.local.processes import Process, storage_command
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.formatting import listed
+from kvnode.views.formatting import format_list
 from kvnode.views.nodes import Readiness
 
 #: The reason shown for a process that has not responded yet.
@@ -122,8 +122,8 @@ def initialise_nodes(
     if process.returncode:
         reason = processes.exit_reason(log, logged_bytes, f"exit code {process.returncode}")
         raise CommandError(
-            f"cannot prepare the database of {listed(names)}: {reason} (log {log}). No data was "
-            "lost; fix the cause and run the command again."
+            f"cannot prepare the database of {format_list(names)}: {reason} (log {log}). No data "
+            "was lost; fix the cause and run the command again."
         )
 
 
@@ -187,7 +187,7 @@ def describe_pending(pending: Sequence[StartingProcess]) -> str:
     for process in pending:
         names.setdefault(process.unready, []).append(process.id)
     most_first = sorted(names.items(), key=lambda reason: -len(reason[1]))
-    return listed([f"{listed(ids)} ({reason})" for reason, ids in most_first])
+    return format_list([f"{format_list(ids)} ({reason})" for reason, ids in most_first])
 
 
 def wait_until_ready(

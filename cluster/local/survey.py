@@ -26,9 +26,9 @@ from cluster.local import processes
 from cluster.local.processes import OutOfReach
 from kvnode.config.commands import quote_path
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
-from kvnode.views.cluster import EdgeView, NodeState, NodeView, answered, gone_regions
+from kvnode.views.cluster import EdgeView, NodeState, NodeView, gone_regions, view_from_status
 from kvnode.views.doctor import Owners, diagnose
-from kvnode.views.findings import Finding, Severity, describe, found
+from kvnode.views.findings import Finding, Severity, describe, make_finding
 from kvnode.views.nodes import NodeStatus, RegionRing, RingView
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 
@@ -84,22 +84,24 @@ def _query_node(
         name, reason = node.id, str(error)
         trouble = findings.connection_finding(node, error.__cause__)
         if isinstance(error, AccessDenied):
-            trouble = found("barred", name, why=error.reason)
+            trouble = make_finding("barred", name, why=error.reason)
         elif isinstance(error, WrongCluster):
-            trouble = found("taken", name, why=reason)
+            trouble = make_finding("taken", name, why=reason)
         elif process_error:
-            trouble = found("silent", name, why=process_error)
+            trouble = make_finding("silent", name, why=process_error)
         elif process:
-            trouble = found("hangs", name, why=reason, log=quote_path(var.log_file(name)))
+            trouble = make_finding("hangs", name, why=reason, log=quote_path(var.log_file(name)))
         elif (var.root / "run").is_dir():
             # The node belongs on this host, and has no process.
-            trouble = found("down", name)
+            trouble = make_finding("down", name)
         is_down = trouble.code in ("down", "taken")
         state = NodeState.DOWN if is_down else NodeState.SILENT
         return NodeView(node, state, None, trouble, process)
     if process is not None and processes.lock_holder(process.path / "LOCK") != process.pid:
-        return NodeView(node, NodeState.NOT_READY, status, found("removed", node.id), process)
-    return answered(node, status, process)
+        return NodeView(
+            node, NodeState.NOT_READY, status, make_finding("removed", node.id), process
+        )
+    return view_from_status(node, status, process)
 
 
 def _with_peer_reports(
@@ -116,7 +118,9 @@ def _with_peer_reports(
         # The nodes of a region that was declared gone are not expected to respond.
         return replace(view, state=NodeState.OUTSIDE, trouble=None)
     if name not in members.get(region, [name]):
-        return replace(view, state=NodeState.OUTSIDE, trouble=found("outside", name, region=region))
+        return replace(
+            view, state=NodeState.OUTSIDE, trouble=make_finding("outside", name, region=region)
+        )
     others = [
         other.node.id
         for other in views
@@ -124,7 +128,9 @@ def _with_peer_reports(
         if (member.id, member.state) == (name, "alive") and member.connected
     ]
     if view.state is NodeState.SILENT and view.process is None and others:
-        return replace(view, trouble=found("heard", name, others=others, host=view.node.host))
+        return replace(
+            view, trouble=make_finding("heard", name, others=others, host=view.node.host)
+        )
     return view
 
 
@@ -193,7 +199,7 @@ def _edge_findings(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator
         yield edge.trouble
     elif skipped:
         severity = Severity.WARNING if edge.rotation else Severity.CRITICAL
-        yield found("edge-skips", EDGE, severity=severity, others=skipped)
+        yield make_finding("edge-skips", EDGE, severity=severity, others=skipped)
 
 
 def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -208,20 +214,20 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
     }
     if lost and len(lost) == len(views):
         places = list(lost.values())
-        yield found("no-databases", *lost, directory=places, root=quote_path(var.root))
+        yield make_finding("no-databases", *lost, directory=places, root=quote_path(var.root))
     else:
-        yield from (found("no-database", name, directory=at) for name, at in lost.items())
+        yield from (make_finding("no-database", name, directory=at) for name, at in lost.items())
     is_served = any(view.state is NodeState.READY for view in views)
     for view in views:
         name = view.node.id
         if recoverable := processes.recoverable_databases(var, name):
             severity = None if is_served else Severity.CRITICAL
-            yield found("recoverable", name, severity=severity, directory=list(recoverable))
+            yield make_finding("recoverable", name, severity=severity, directory=list(recoverable))
         elif old := [
             *sorted(var.node_directory(name).glob("damaged-*")),
             *var.replaced_directories(name),
         ]:
-            yield found("aside", name, directory=list(map(str, old)))
+            yield make_finding("aside", name, directory=list(map(str, old)))
 
 
 def deadlock_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:

@@ -21,9 +21,9 @@ from kvnode.security.tokens import CLOCK_SKEW_S, TOKEN_LIFETIME_MAX_S, Grant, Sc
 from kvnode.views.nodes import (
     AccessView,
     Address,
-    Issued,
+    IssuedTokens,
     Quota,
-    Revoked,
+    Revocation,
     Token,
 )
 
@@ -190,7 +190,7 @@ def access_view(node: Node) -> AccessView:
     registry = node.access
     return AccessView(
         [
-            Issued(
+            IssuedTokens(
                 name,
                 grant.tenant,
                 [scope for scope in Scope if scope in grant.scopes],
@@ -200,7 +200,10 @@ def access_view(node: Node) -> AccessView:
             for (name, _), grant in sorted(registry.issued.items())
             if grant.issued_s > registry.revoked.get(name, -1)
         ],
-        [Revoked(name, _iso_time(until_s)) for name, until_s in sorted(registry.revoked.items())],
+        [
+            Revocation(name, _iso_time(until_s))
+            for name, until_s in sorted(registry.revoked.items())
+        ],
         {name or DEFAULT_TENANT: quota for name, quota in sorted(registry.quotas.items())},
         dict(sorted(registry.addresses.items())),
     )

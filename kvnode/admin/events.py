@@ -78,9 +78,9 @@ class EventRing:
         incarnation, _, digits = (last_id or "").partition("-")
         if not last_id or not (digits.isascii() and digits.isdigit()):
             return self._evicted, 0
-        seen = min(int(digits), self.newest) if incarnation == self._incarnation else 0
-        position = max(seen, self._evicted)
-        return position, position - seen
+        received = min(int(digits), self.newest) if incarnation == self._incarnation else 0
+        position = max(received, self._evicted)
+        return position, position - received
 
     def after(self, position: int, limit: int) -> list[Event]:
         """Return up to ``limit`` events after a position, oldest first.

@@ -16,9 +16,9 @@ from kvnode.replica.quarantine import State
 from kvnode.rpc.rejections import Refusal
 from kvnode.topology.ids import NodeId
 from kvnode.views.catalog import Code
-from kvnode.views.doctor import APART_S, LAYOUT_STUCK_S
+from kvnode.views.doctor import DISCONNECTED_WARNING_S, LAYOUT_STUCK_S
 from kvnode.views.expiry import certificate_findings
-from kvnode.views.findings import Finding, Severity, describe, found
+from kvnode.views.findings import Finding, Severity, describe, make_finding
 from kvnode.views.nodes import DrainState
 from kvnode.views.templates import Values
 
@@ -40,7 +40,7 @@ _REPAIR_LATE_MIN_S: Final = 60.0
 _GOSSIP_MARGIN_S: Final = 1.0
 #: A shorter downtime of the whole cluster delays removals too little to report.
 _DOWNTIME_REPORTED_S: Final = 3_600.0
-INSECURE: Final = describe(found("openness", "")).what
+INSECURE: Final = describe(make_finding("openness", "")).what
 #: If only these checks fail, the node still serves the requests for which enough replicas are up,
 #: and returns 503 for the rest. A load balancer may use it while no node is ready.
 _LAST_RESORT_CHECKS: Final = frozenset({"quorum", "peers", "joining", "fences", "time"})
@@ -88,7 +88,7 @@ def check(node: Node) -> list[Check]:
     unready = {
         "draining": _DRAIN_REASONS[node.background.drain.stage],
         "region": f"an operator has declared region {node.region} gone" if is_gone else "",
-        MEMBERSHIP: membership(node),
+        MEMBERSHIP: membership_problem(node),
         "time": node.replica.clock_guard.trouble,
         "quorum": _quorum_problem(node),
         "peers": _startup_problem(node),
@@ -137,7 +137,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     jump = Values(jump_s=abs(jump_s), left_s=guard.confirmed_in_s)
 
     def finding_if(code: Code, applies: object, **values: Unpack[Values]) -> list[Finding]:
-        return [found(code, own, **values)] if applies else []
+        return [make_finding(code, own, **values)] if applies else []
 
     return {
         "disk": finding_if("disk", replica.disk_low),
@@ -159,7 +159,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
             "downtime", jump_s > _DOWNTIME_REPORTED_S and not guard.has_stepped, **jump
         ),
         "capacity": [
-            found(resource.value, own, why=text)
+            make_finding(resource.value, own, why=text)
             for resource, text in node.capacity.troubles.items()
         ],
         "certificate": (
@@ -175,12 +175,12 @@ def findings(node: Node) -> dict[str, list[Finding]]:
     }
 
 
-def troubles(checks: list[Check], weight: Weight) -> list[str]:
+def failure_texts(checks: list[Check], weight: Weight) -> list[str]:
     """Return the texts of the failing checks with this weight."""
     return [result.trouble for result in checks if result.trouble and result.weight is weight]
 
 
-def serves(checks: list[Check]) -> bool:
+def can_serve_degraded(checks: list[Check]) -> bool:
     """Whether a node can still serve some requests, as a last resort while no node is ready."""
     unready = {
         result.name for result in checks if result.trouble and result.weight is Weight.UNREADY
@@ -188,7 +188,7 @@ def serves(checks: list[Check]) -> bool:
     return unready <= _LAST_RESORT_CHECKS
 
 
-def membership(node: Node) -> str:
+def membership_problem(node: Node) -> str:
     """Return why a node is not an active member of its region, or "" if it is."""
     if node.layouts.may_coordinate:
         return ""
@@ -211,7 +211,7 @@ def _quorum_problem(node: Node) -> str:
     return f"{problem}, it {refused}" if (refused := _handshake_problem(node)) else problem
 
 
-def refused_by(node: Node) -> dict[str, Refusal]:
+def failed_handshakes(node: Node) -> dict[str, Refusal]:
     """Return the rejection for each peer that is reachable but fails the handshake.
 
     Empty if this node is not a member yet, because peers reject it until they learn the new layout.
@@ -229,7 +229,7 @@ def refused_by(node: Node) -> dict[str, Refusal]:
 
 
 def _handshake_problem(node: Node) -> str:
-    refused = {peer: refusal.reason for peer, refusal in refused_by(node).items()}
+    refused = {peer: refusal.reason for peer, refusal in failed_handshakes(node).items()}
     reasons = dict.fromkeys(refused.values())
     return ", ".join(
         f"cannot connect to {' and '.join(name for name, why in refused.items() if why == reason)}"
@@ -238,7 +238,7 @@ def _handshake_problem(node: Node) -> str:
     )
 
 
-def apart_s(node: Node, peer: NodeId) -> float:
+def disconnected_s(node: Node, peer: NodeId) -> float:
     """Return the seconds since this node lost its connection to a peer (0 = connected)."""
     since_ms = node.reachability.disconnected_since_ms.get(peer)
     return 0.0 if since_ms is None else (node.clock.wall_ms() - since_ms) / 1000
@@ -249,11 +249,12 @@ def _link_problem(node: Node) -> str:
     if not node.layouts.is_member:
         return ""
     membership, now_s = node.gossip.membership, node.clock.monotonic_s()
-    refused = refused_by(node)
+    refused = failed_handshakes(node)
     apart = [
         peer
         for peer in node.peers
-        if apart_s(node, peer) >= max(APART_S, membership.silent_s(peer, now_s) + _GOSSIP_MARGIN_S)
+        if disconnected_s(node, peer)
+        >= max(DISCONNECTED_WARNING_S, membership.silent_s(peer, now_s) + _GOSSIP_MARGIN_S)
         and peer in membership.up
         and peer not in refused
     ]
@@ -302,7 +303,7 @@ def _clock_findings(node: Node) -> Iterator[Finding]:
         apart_s = max(skew.least_s for skew in far.values())
         severity = Severity.CRITICAL if apart_s > most_s else Severity.WARNING
         values = Values(apart_s=apart_s, others=sorted(far), most_s=most_s)
-        yield found("clock", node.own.id, severity=severity, **values)
+        yield make_finding("clock", node.own.id, severity=severity, **values)
 
 
 def _purge_findings(node: Node) -> Iterator[Finding]:
@@ -314,7 +315,7 @@ def _purge_findings(node: Node) -> Iterator[Finding]:
     for (name, reason), at_ms in since_ms.items():
         for_s = (node.clock.wall_ms() - at_ms) / 1000
         if for_s >= PURGE_STUCK_S:
-            yield found("purge", name, kind=reason, for_s=for_s)
+            yield make_finding("purge", name, kind=reason, for_s=for_s)
 
 
 def _antientropy_findings(node: Node) -> Iterator[Finding]:
@@ -330,7 +331,7 @@ def _antientropy_findings(node: Node) -> Iterator[Finding]:
         ) and node.transport.connected(peer):
             late[peer] = since_s
     if late:
-        yield found("comparisons", node.own.id, others=list(late), for_s=max(late.values()))
+        yield make_finding("comparisons", node.own.id, others=list(late), for_s=max(late.values()))
     if pending := node.replica.hints.pending_repairs():
         others = list(dict.fromkeys(repair.target for repair in pending))
-        yield found("owed", node.own.id, others=others, count=len(pending))
+        yield make_finding("owed", node.own.id, others=others, count=len(pending))

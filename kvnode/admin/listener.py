@@ -37,9 +37,9 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from kvnode.admin.events import EventRing, EventStreams
-from kvnode.admin.health import MEMBERSHIP, Check, Weight, serves, troubles
-from kvnode.admin.operators import COOKIE, SIGN_IN, NotAdmitted, Operators
-from kvnode.admin.traces import TraceViews, document_id_in
+from kvnode.admin.health import MEMBERSHIP, Check, Weight, can_serve_degraded, failure_texts
+from kvnode.admin.operators import COOKIE, SIGN_IN, AuthError, Operators
+from kvnode.admin.traces import TraceViews, require_document_id
 from kvnode.errors import Malformed, Refused
 from kvnode.native import WITHOUT_CORE
 from kvnode.security.listener import NEEDS_TLS, SecureServer
@@ -272,7 +272,7 @@ class AdminListener:
         )
         try:
             request[OPERATOR] = authenticate()
-        except NotAdmitted as error:
+        except AuthError as error:
             if request.path in ("/", "/ui") and authorization is None and not error.is_transient:
                 raise web.HTTPSeeOther(SIGN_IN) from error
             return _error_response(error.status, str(error))
@@ -305,7 +305,7 @@ class AdminListener:
             ]
         if body["ready"]:
             return web.json_response(body)
-        if "serving" in request.query and serves(checks):
+        if "serving" in request.query and can_serve_degraded(checks):
             return web.json_response(body, headers={DEGRADED_HEADER: "true"})
         return web.json_response(body, status=503)
 
@@ -318,11 +318,11 @@ class AdminListener:
 
     async def _serve_route(self, route: Route, request: web.Request) -> web.StreamResponse:
         arguments = [
-            document_id_in(text) if name == "document_id" else text
+            require_document_id(text) if name == "document_id" else text
             for name, text in request.match_info.items()
         ]
         if route.body is not None:
-            arguments.append(decoded(await request.read(), route.body))
+            arguments.append(decode_body(await request.read(), route.body))
         if route.takes_operator:
             arguments.append(request[OPERATOR].name if OPERATOR in request else "")
         brief = {"brief": "brief" in request.query} if route.takes_brief else {}
@@ -383,7 +383,7 @@ def _abort_when_revoked(request: web.Request, authenticate: Callable[[], object]
         nonlocal timer
         try:
             authenticate()
-        except NotAdmitted as error:
+        except AuthError as error:
             # The reader was already authenticated, so the stream survives a transient failure.
             if not error.is_transient:
                 if request.transport is not None:
@@ -416,17 +416,17 @@ def _versioned_response(result: msgspec.Struct | dict[str, Any], status: int = 2
 
 
 def _readiness(checks: list[Check]) -> dict[str, Any]:
-    reasons = troubles(checks, Weight.UNREADY)
+    reasons = failure_texts(checks, Weight.UNREADY)
     takes_part = not any(check.trouble for check in checks if check.name == MEMBERSHIP)
     return {
         "ready": not reasons,
         "reasons": reasons,
-        "warnings": troubles(checks, Weight.WARNING),
+        "warnings": failure_texts(checks, Weight.WARNING),
         "takes_part": takes_part,
     }
 
 
-def decoded(body: bytes, body_type: Any) -> Any:  # noqa: ANN401 (the type is only known at run time)
+def decode_body(body: bytes, body_type: Any) -> Any:  # noqa: ANN401 (the type is only known at run time)
     """Decode a request body as the type ``form``. Raises Malformed."""
     try:
         return body if body_type is bytes else msgspec.json.decode(body, type=body_type)

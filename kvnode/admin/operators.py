@@ -48,7 +48,7 @@ _TOO_MANY_INVALID: Final = (
 )
 
 
-class NotAdmitted(Exception):
+class AuthError(Exception):
     """A request failed authentication or authorisation. The message is a sentence.
 
     Args:
@@ -102,12 +102,12 @@ class Operators:
             address: The client's IP address.
 
         Raises:
-            NotAdmitted: The client is not an operator, or that cannot be verified now.
+            AuthError: The client is not an operator, or that cannot be verified now.
         """
         if authorization is not None:
             scheme, _, token = authorization.partition(" ")
             if scheme.lower() != "bearer":
-                raise NotAdmitted(
+                raise AuthError(
                     f"The Authorization header has no bearer token. {_CREDENTIALS_ADVICE}"
                 )
             return self.check(token.strip(), address, path)
@@ -115,48 +115,48 @@ class Operators:
         if certificate and subject is not None and subject.cluster_id == self._cluster_id:
             name = name_of_operator(subject.name)
             if subject.kind == "operator" and self._is_revoked(name, peer_issued_at_s(certificate)):
-                raise NotAdmitted(f"The file of operator {subject.name} was revoked.", 403)
+                raise AuthError(f"The file of operator {subject.name} was revoked.", 403)
             if subject.kind == "operator" or path in _NODE_PATHS:
                 now_s = self._now_s
                 return Grant(subject.name, "", frozenset(Scope), now_s, now_s + _REQUEST_TOKEN_S)
             text = f"The certificate of {subject.kind} {subject.name} grants no access here."
-            raise NotAdmitted(f"{text} {_CREDENTIALS_ADVICE}", 403)
+            raise AuthError(f"{text} {_CREDENTIALS_ADVICE}", 403)
         if cookie is not None:
             return self.check(cookie, address)
-        raise NotAdmitted(f"Operator credentials are required. {_CREDENTIALS_ADVICE}")
+        raise AuthError(f"Operator credentials are required. {_CREDENTIALS_ADVICE}")
 
     def check(self, token: str, address: str, path: str = "") -> Grant:
-        """Verify that a token grants a path, or all paths if none is given. Raises NotAdmitted."""
+        """Verify that a token grants a path, or all paths if none is given. Raises AuthError."""
         try:
             grant = self._token_cache.grant(token, address)
         except Rejected as error:
-            raise NotAdmitted(str(error)) from error
+            raise AuthError(str(error)) from error
         except Unverifiable as error:
-            raise NotAdmitted(
+            raise AuthError(
                 f"The token cannot be verified yet: {error}. Retry shortly.", 503
             ) from error
         except TooManyInvalidTokens:
-            raise NotAdmitted(_TOO_MANY_INVALID, 429) from None
+            raise AuthError(_TOO_MANY_INVALID, 429) from None
         if self._is_revoked(grant.name, grant.issued_s):
-            raise NotAdmitted("The token was revoked.")
+            raise AuthError("The token was revoked.")
         if Scope.OPERATE in grant.scopes:
             return grant
         if path != _METRICS_PATH:
-            raise NotAdmitted("The token lacks the scope operate.", 403)
+            raise AuthError("The token lacks the scope operate.", 403)
         if Scope.METRICS not in grant.scopes:
-            raise NotAdmitted("The token lacks the scope metrics.", 403)
+            raise AuthError("The token lacks the scope metrics.", 403)
         return grant
 
     def _is_revoked(self, name: str, issued_s: int) -> bool:
         try:
             return self._revocations.is_revoked(name, issued_s)
         except Unavailable as error:
-            raise NotAdmitted(f"Credentials cannot be checked yet: {error}.", 503) from error
+            raise AuthError(f"Credentials cannot be checked yet: {error}.", 503) from error
 
     def begin_session(self, token: str, address: str) -> tuple[str, int]:
         """Exchange an operator's token for a session cookie's token and its lifetime in seconds.
 
-        Raises NotAdmitted if the token is not valid for operators.
+        Raises AuthError if the token is not valid for operators.
         """
         return self._sign_short_lived(self.check(token, address), SESSION_S)
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from kvnode.admin.listener import decoded
+from kvnode.admin.listener import decode_body
 from kvnode.codec import decode
 from kvnode.errors import KeyDeleted, Refused, StoreError
 from kvnode.node import Node
@@ -20,7 +20,7 @@ from kvnode.record import FINGERPRINT_BYTES, Create, Record, Status
 from kvnode.services.backup.lines import record_of
 from kvnode.store import WriteOptions, stored_in
 from kvnode.topology.ids import DocumentId, format_document_id, uuid8_of_key
-from kvnode.views.backup import AskRecords, Line, Rows
+from kvnode.views.backup import Line, RecordsRequest, Rows
 from kvnode.views.nodes import (
     RecoveredView,
 )
@@ -45,7 +45,7 @@ async def recover(
     Both ids are the ones that the tenant's clients see. ``operator`` is the authenticated name in a
     secure cluster.
     """
-    request = decoded(body or b"{}", _RecoveryRequest)
+    request = decode_body(body or b"{}", _RecoveryRequest)
     now_ms, id_text = node.clock.wall_ms(), format_document_id(document_id)
     original = await _fetch_deleted_content(
         node, node.stored_id(document_id, tenant), id_text, now_ms
@@ -81,7 +81,7 @@ async def _fetch_deleted_content(
     node: Node, stored_id: DocumentId, id_text: str, now_ms: int
 ) -> Create:
     """Fetch a deleted document's content from any replica. Raises Refused if that fails."""
-    rows = await node.background.backup_reader.query(AskRecords([stored_id]))
+    rows = await node.background.backup_reader.query(RecordsRequest([stored_id]))
     assert isinstance(rows, Rows)
     if not rows.rows:
         why = "never existed, or was deleted and purged" if rows.absent else "is unknown"

@@ -14,7 +14,7 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from kvnode.admin import health
-from kvnode.admin.traces import ASK_WITHIN_S
+from kvnode.admin.traces import PEER_TIMEOUT_S
 from kvnode.codec import DELETED, EXPIRING, Family
 from kvnode.native import WITHOUT_CORE
 from kvnode.node import Node
@@ -28,8 +28,8 @@ from kvnode.topology.ids import DocumentId, NodeId, PartitionId, format_document
 from kvnode.topology.membership import Member
 from kvnode.topology.settings import NodeSettings
 from kvnode.views import nodes
-from kvnode.views.backup import About
-from kvnode.views.layout import LayoutView, shown
+from kvnode.views.backup import BackupInfo
+from kvnode.views.layout import LayoutView, to_region_layout
 
 #: The limit on entries in a list in a response.
 _LISTED_MAX: Final = 100
@@ -40,9 +40,9 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
     in_region = (node.own, *node.rings.layouts[node.region].members)
     settings_by_id = {member.node_id: member for member in in_region}
     checks, region_view, records = health.check(node), regions(node), node.replica.records
-    reasons = health.troubles(checks, health.Weight.UNREADY)
+    reasons = health.failure_texts(checks, health.Weight.UNREADY)
     problems = {check.name: check.trouble for check in checks}
-    refused = health.refused_by(node)
+    refused = health.failed_handshakes(node)
     return nodes.NodeStatus(
         version=version("stele"),
         compiled=not WITHOUT_CORE,
@@ -54,7 +54,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         ready=not reasons,
         reasons=reasons,
         stage=node.background.drain.stage,
-        warnings=health.troubles(checks, health.Weight.WARNING),
+        warnings=health.failure_texts(checks, health.Weight.WARNING),
         refused={peer: refusal.reason for peer, refusal in refused.items()},
         refused_codes={peer: refusal.code.value for peer, refusal in refused.items()},
         returned=node.access_sync.returning_hosts,
@@ -63,7 +63,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
         findings=[finding for check in checks for finding in check.findings],
         fenced=[*node.background.ledger.fenced_partitions()],
         apart={
-            peer: round(health.apart_s(node, peer), 3)
+            peer: round(health.disconnected_s(node, peer), 3)
             for peer in node.all_peers()
             if not node.transport.connected(peer)
         },
@@ -110,7 +110,7 @@ def hints(node: Node) -> nodes.HintsView:
     store, now_ms = node.replica.hints, node.clock.wall_ms()
     return nodes.HintsView(
         targets={
-            target: nodes.HintsKept(
+            target: nodes.PendingHints(
                 count=held.count,
                 bytes=held.size_bytes,
                 oldest_s=round((now_ms - (held.oldest_ms or now_ms)) / 1000, 3),
@@ -156,7 +156,7 @@ def lifecycle(node: Node) -> nodes.LifecycleView:
         vetoed_partitions=len(vetoes),
         fenced=[*background.ledger.fenced_partitions()],
         comparisons={
-            peer: nodes.Comparison(
+            peer: nodes.RepairProgress(
                 last_complete_s=age_s(round_.complete_ms) if round_.complete_ms else None,
                 partitions_left=len(round_.left),
                 partitions=len(round_.shared),
@@ -190,11 +190,11 @@ def quarantine(node: Node) -> nodes.QuarantineView:
     )
 
 
-def backup(node: Node) -> About:
+def backup(node: Node) -> BackupInfo:
     """Report the cluster parameters that a backup needs."""
     is_gone = node.replica.region_states.is_gone
     copies = len(node.placement.ring.primaries(PartitionId(0)))
-    return About(
+    return BackupInfo(
         node=node.own.id,
         region=node.region,
         cluster_id=node.settings.cluster_id,
@@ -276,7 +276,7 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
         address=f"{member.host}:{member.rpc_port}",
         connected=node.own.node_id == name or node.transport.connected(name),
         state="alive" if node.is_up(name) else "unreachable",
-        apart_s=round(health.apart_s(node, name), 3),
+        apart_s=round(health.disconnected_s(node, name), 3),
         clock_ahead_s=None if skew is None else round(skew.ahead_s, 4),
         clock_error_s=None if skew is None else round(skew.error_s, 4),
     )
@@ -305,7 +305,7 @@ async def owners(node: Node, tenant: str, document_id: DocumentId) -> nodes.Owne
     local = node.rings.owners_in(node.region, partition)
     primaries = list(dict.fromkeys([*local, *node.rings.owners(partition)]))
     peers = [peer for peer in (*primaries, *node.rings.nodes) if peer != node.own.node_id]
-    requester = Requester(node.transport, node.clock, ASK_WITHIN_S)
+    requester = Requester(node.transport, node.clock, PEER_TIMEOUT_S)
     responses: dict[NodeId, Outcome | Inspection] = {
         node.own.node_id: inspect(node.replica, document_id, partition)
     }
@@ -356,11 +356,11 @@ def regions(node: Node) -> nodes.RegionsView:
     )
 
 
-def _region_view(node: Node, region: str) -> nodes.RegionSeen:
+def _region_view(node: Node, region: str) -> nodes.RegionLinkView:
     outbox, shipping = node.replica.outbox, node.background.shipping[region]
     watermark_ms, now_ms = node.watermarks.of(region), node.clock.wall_ms()
     region_nodes = node.rings.nodes_of(region)
-    return nodes.RegionSeen(
+    return nodes.RegionLinkView(
         connected=[name for name in region_nodes if node.transport.connected(name)],
         cut_off_since_ms=node.reachability.cut_off_since_ms(region),
         watermark_ms=watermark_ms or None,
@@ -380,7 +380,7 @@ def layout(node: Node, *, brief: bool = False) -> LayoutView:
     """Report the layout of each region, and the progress of a layout change in this region."""
     layouts, transfer, layout_changes = node.layouts, node.background.transfer, node.layout_changes
     done, total = transfer.progress()
-    regions = {region: shown(current) for region, current in node.rings.layouts.items()}
+    regions = {region: to_region_layout(current) for region, current in node.rings.layouts.items()}
     if brief:
         own = regions[node.region]
         only_own = [member for member in own.members if member.id == node.own.id]
@@ -389,7 +389,7 @@ def layout(node: Node, *, brief: bool = False) -> LayoutView:
         node=node.own.id,
         region=node.region,
         begins_at=layouts.own.ids[0],
-        outside=health.membership(node),
+        outside=health.membership_problem(node),
         regions=regions,
         moves_total=layout_changes.moves_total,
         phase_s=round(layouts.phase_age_s, 3),

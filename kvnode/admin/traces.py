@@ -6,7 +6,7 @@ By default it lists the traces in this process's memory, without querying other 
     ?limit=N                1..500, default 50
 
 ``?document=ID`` lists a document's traces, and ``/admin/traces/TRACEID`` shows one trace or returns
-404. Both query all nodes and include spans. Nodes that do not respond within ASK_WITHIN_S are
+404. Both query all nodes and include spans. Nodes that do not respond within PEER_TIMEOUT_S are
 listed, because their spans are missing.
 """
 
@@ -25,7 +25,7 @@ from kvnode.tracing import TRACES_MAX, Span, Tracer, spans_for, spans_from_wire
 from kvnode.views.traces import SpanView, TracesView, TraceView
 
 #: The timeout for peers when a node queries them on an operator's behalf.
-ASK_WITHIN_S: Final = 2.0
+PEER_TIMEOUT_S: Final = 2.0
 _LIMIT_MAX: Final = 500
 _LIMIT_DEFAULT: Final = 50
 _TRACE_ID = re.compile(r"[0-9a-f]{32}")
@@ -35,7 +35,7 @@ class TraceViews(msgspec.Struct):
     """Serves ``/admin/traces`` from this process's spans and those of its peers."""
 
     tracer: Tracer
-    #: Sends requests to peers, with a timeout of ``ASK_WITHIN_S``.
+    #: Sends requests to peers, with a timeout of ``PEER_TIMEOUT_S``.
     asker: Requester
     #: Returns the nodes that may hold more spans of a trace.
     peers: Callable[[], Sequence[NodeId]]
@@ -52,10 +52,12 @@ class TraceViews(msgspec.Struct):
             raise Malformed(f"limit must be a number from 1 to {_LIMIT_MAX}")
         unresponsive: list[NodeId] = []
         if "document" in query:
-            matches, unresponsive = await self._document_traces(document_id_in(query["document"]))
-            traces = [summary(spans, with_spans=True) for spans in matches]
+            matches, unresponsive = await self._document_traces(
+                require_document_id(query["document"])
+            )
+            traces = [trace_view(spans, with_spans=True) for spans in matches]
         else:
-            traces = [summary(spans) for spans in self.tracer.store.traces()]
+            traces = [trace_view(spans) for spans in self.tracer.store.traces()]
         traces.sort(key=lambda trace: trace.started_us if order == "newest" else trace.duration_us)
         return TracesView(
             self.tracer.node, traces[::-1][: int(limit)], list(map(str, unresponsive))
@@ -67,7 +69,7 @@ class TraceViews(msgspec.Struct):
         if trace_id is None:
             raise Malformed("a trace id must have 32 hexadecimal digits, in lower case")
         spans, unresponsive = await self._collect_spans(self.peers(), [[trace_id], b""])
-        traces = [summary(spans, with_spans=True)] if spans else []
+        traces = [trace_view(spans, with_spans=True)] if spans else []
         return TracesView(self.tracer.node, traces, list(map(str, unresponsive)))
 
     async def _document_traces(
@@ -103,7 +105,7 @@ class TraceViews(msgspec.Struct):
         ), unresponsive
 
 
-def document_id_in(text: str) -> DocumentId:
+def require_document_id(text: str) -> DocumentId:
     """Parse a document id. Raises Malformed."""
     document_id = parse_document_id(text)
     if document_id is None:
@@ -111,7 +113,7 @@ def document_id_in(text: str) -> DocumentId:
     return document_id
 
 
-def summary(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
+def trace_view(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
     """Build the view of a trace from its spans. The spans themselves are included on request."""
     known = {span.span_id for span in spans}
     by_start = sorted(spans, key=lambda span: span.started_us)

@@ -21,7 +21,7 @@ from kvnode.log import Log
 from kvnode.security.authority import expires_s, issued_at_s, subject_in
 from kvnode.security.contexts import NodeContexts
 from kvnode.security.identity import Credentials, Subject
-from kvnode.views.expiry import EndingCertificate, ending
+from kvnode.views.expiry import CertificateWarning, expiry_warning
 
 #: How often the files are checked for changes.
 CHECK_INTERVAL_S: Final = 10.0
@@ -141,15 +141,15 @@ class Certificates:
         self._loaded_stamps, self._reload_error = self._stamps(), ""
         self._log.info("certificate.renewed", detail="new connections use it")
 
-    def ending(self, now_s: float) -> list[EndingCertificate]:
+    def ending(self, now_s: float) -> list[CertificateWarning]:
         """Return warnings about certificates that expire soon, and about a failed reload."""
         result = []
         for kind, end_s in self.expiry_times_s.items():
             prefix, warning_period_s = _EXPIRY_WARNINGS[kind]
-            result.append(ending(kind, prefix, end_s - now_s, warning_period_s))
+            result.append(expiry_warning(kind, prefix, end_s - now_s, warning_period_s))
         if self._reload_error:
             what = "keeps its previous certificate, because the new files cannot be loaded: "
-            result.append(EndingCertificate("refused", what + self._reload_error, False))
+            result.append(CertificateWarning("refused", what + self._reload_error, False))
         return [warning for warning in result if warning is not None]
 
     def trouble(self, now_s: float) -> str:

@@ -30,7 +30,7 @@ from jwt.types import Options
 
 from kvnode.security.identity import is_name
 from kvnode.topology.settings import AuthSettings
-from kvnode.views.formatting import moment
+from kvnode.views.formatting import format_time
 
 PublicKey = Ed25519PublicKey | EllipticCurvePublicKey | RSAPublicKey
 
@@ -230,10 +230,10 @@ def granted(
     expires_s = int(min(standard.exp, standard.iat + TOKEN_LIFETIME_MAX_S))
     not_before_s = int(max(standard.iat, standard.nbf))
     if now_s >= expires_s:
-        text = f"The token expired at {moment(expires_s * 1000)} UTC."
+        text = f"The token expired at {format_time(expires_s * 1000)} UTC."
         raise Rejected(Reason.EXPIRED, text, standard.sub)
     if now_s + CLOCK_SKEW_S < not_before_s:
-        text = f"The token is not valid before {moment(not_before_s * 1000)} UTC."
+        text = f"The token is not valid before {format_time(not_before_s * 1000)} UTC."
         raise Rejected(Reason.NOT_YET_VALID, text, standard.sub)
     return Grant(standard.sub, tenant, scopes, int(standard.iat), expires_s)
 

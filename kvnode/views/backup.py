@@ -87,7 +87,7 @@ class Line(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(self, content=text, encoding="base64")
 
 
-class About(msgspec.Struct, frozen=True):
+class BackupInfo(msgspec.Struct, frozen=True):
     """Response to ``GET /admin/backup``: the cluster parameters that a backup needs."""
 
     node: str
@@ -114,7 +114,7 @@ class About(msgspec.Struct, frozen=True):
     content_bytes_max: int = V1_CONTENT_BYTES_MAX
 
 
-def joined(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
+def merge_entries(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
     """Merge lists of token and quota entries, keeping the greatest value for each key.
 
     Returns None if every list is None.
@@ -126,7 +126,7 @@ def joined(*entry_lists: Iterable[Entry] | None) -> list[Entry] | None:
     return sorted(newest.items()) if known else None
 
 
-class Place(msgspec.Struct, frozen=True, array_like=True, order=True):
+class TreeRange(msgspec.Struct, frozen=True, array_like=True, order=True):
     """A range of adjacent leaves in a partition's Merkle tree, or one of its time buckets."""
 
     partition: int
@@ -136,7 +136,7 @@ class Place(msgspec.Struct, frozen=True, array_like=True, order=True):
     count: int = 1
 
 
-class AskTrees(msgspec.Struct, tag="trees", frozen=True):
+class TreesRequest(msgspec.Struct, tag="trees", frozen=True):
     """A request for the Merkle tree digests of some partitions. The response is ``Trees``."""
 
     partitions: Annotated[list[int], msgspec.Meta(max_length=TREES_MAX)]
@@ -164,15 +164,15 @@ class Tree(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trees(msgspec.Struct, frozen=True):
-    """The response to ``AskTrees``."""
+    """The response to ``TreesRequest``."""
 
     trees: list[Tree]
 
 
-class AskPage(msgspec.Struct, tag="page", frozen=True):
+class PageRequest(msgspec.Struct, tag="page", frozen=True):
     """A request for the records in some leaves or buckets, in order. The response is ``Rows``."""
 
-    places: list[Place]
+    places: list[TreeRange]
     #: Continue after this id, in the first of ``places``.
     after: bytes = b""
     #: Whether to include each record's line, or only its digest.
@@ -181,7 +181,7 @@ class AskPage(msgspec.Struct, tag="page", frozen=True):
     record_version: int = 1
 
 
-class AskHinted(msgspec.Struct, tag="hinted", frozen=True):
+class HintedRequest(msgspec.Struct, tag="hinted", frozen=True):
     """A request for the records that a node holds only as hints. The response is ``Rows``."""
 
     partition: int
@@ -190,7 +190,7 @@ class AskHinted(msgspec.Struct, tag="hinted", frozen=True):
     after: bytes = b""
 
 
-class AskRecords(msgspec.Struct, tag="records", frozen=True):
+class RecordsRequest(msgspec.Struct, tag="records", frozen=True):
     """A request for some records, merged from all their replicas. The response is ``Rows``."""
 
     ids: Annotated[list[bytes], msgspec.Meta(max_length=IDS_MAX)]
@@ -201,7 +201,7 @@ class AskRecords(msgspec.Struct, tag="records", frozen=True):
     record_version: int = 1
 
 
-Question = AskTrees | AskPage | AskHinted | AskRecords
+BackupRequest = TreesRequest | PageRequest | HintedRequest | RecordsRequest
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True):
@@ -222,13 +222,13 @@ class Rows(msgspec.Struct, frozen=True):
     #: Ids that a majority of replicas in each region reported as unknown, and that no replica has.
     absent: list[bytes] = []
     #: Ids that are just as unknown but cannot have been deleted, because no tombstone was purged
-    #: since ``AskRecords.alive_ms``.
+    #: since ``RecordsRequest.alive_ms``.
     lost: list[bytes] = []
     #: The next request's position: the remaining places, and the target and id to continue after.
-    places: list[Place] = []
+    places: list[TreeRange] = []
     target: str = ""
     after: bytes = b""
-    #: How many of the last ids of ``AskRecords`` were over the byte limit. Request them again.
+    #: How many of the last ids of ``RecordsRequest`` were over the byte limit. Request them again.
     skipped: int = 0
 
 
@@ -248,7 +248,7 @@ class Batch(msgspec.Struct, frozen=True):
     complete_to_ms: int = 0
 
 
-class Restored(msgspec.Struct):
+class RestoreResult(msgspec.Struct):
     """The result of restoring a batch. Each document is counted in exactly one field."""
 
     #: Documents that this cluster did not have.
@@ -270,7 +270,7 @@ class Restored(msgspec.Struct):
     #: Whether the node's disk is full. Retrying on another replica would still write to this node.
     is_full: bool = False
 
-    def add(self, other: "Restored") -> None:
+    def add(self, other: "RestoreResult") -> None:
         """Add another batch's counts to this result, except for missed documents."""
         for name in ("restored", "known", "deletions", "still_deleted", "ended", "held_back"):
             setattr(self, name, getattr(self, name) + getattr(other, name))

@@ -18,15 +18,15 @@ import msgspec
 from msgspec import UNSET
 
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.findings import Finding, Severity, found
-from kvnode.views.nodes import DrainState, NodeStatus, RegionSeen
+from kvnode.views.findings import Finding, Severity, make_finding
+from kvnode.views.nodes import DrainState, NodeStatus, RegionLinkView
 
 #: Replication lag above this is reported. A large region takes a few seconds to agree on its
 #: watermark (``kvnode.services.regions.watermark_tree``).
 BEHIND_S: Final = 15.0
 
 
-class ProcessSeen(Protocol):
+class LocalProcess(Protocol):
     """A node's process, if it runs on the same machine as the ``stele`` command."""
 
     @property
@@ -56,7 +56,7 @@ class NodeView(msgspec.Struct, frozen=True):
     status: NodeStatus | None = None
     #: Why the node is not ready; None if it is ready.
     trouble: Finding | None = None
-    process: ProcessSeen | None = None
+    process: LocalProcess | None = None
 
     @property
     def findings(self) -> list[Finding]:
@@ -66,26 +66,26 @@ class NodeView(msgspec.Struct, frozen=True):
         if self.status.findings is not UNSET:
             return self.status.findings
         # An older release reports only texts.
-        return [found("warning", self.node.id, why=why) for why in self.status.warnings]
+        return [make_finding("warning", self.node.id, why=why) for why in self.status.warnings]
 
 
-def answered(
-    node: NodeSettings, status: NodeStatus, process: ProcessSeen | None = None
+def view_from_status(
+    node: NodeSettings, status: NodeStatus, process: LocalProcess | None = None
 ) -> NodeView:
     """Build the view of a node that has responded with its status."""
     if status.ready:
         return NodeView(node, NodeState.READY, status, process=process)
-    state, trouble = NodeState.NOT_READY, found("not-ready", node.id, reasons=status.reasons)
+    state, trouble = NodeState.NOT_READY, make_finding("not-ready", node.id, reasons=status.reasons)
     if status.layout is not None and node.id not in status.layout.own.ids:
-        state, trouble = NodeState.OUTSIDE, found("outside", node.id, region=node.region)
+        state, trouble = NodeState.OUTSIDE, make_finding("outside", node.id, region=node.region)
     elif status.stage is not DrainState.SERVING and len(status.reasons) == 1:
         # It is not ready only because it was taken out of service.
-        trouble = found(status.stage.value, node.id)
+        trouble = make_finding(status.stage.value, node.id)
     elif any(
         finding.code == "clock" and finding.severity is Severity.CRITICAL
         for finding in status.findings or ()
     ):
-        trouble = found("not-ready", node.id, reasons=status.reasons, kind="clock")
+        trouble = make_finding("not-ready", node.id, reasons=status.reasons, kind="clock")
     return NodeView(node, state, status, trouble, process)
 
 
@@ -95,7 +95,7 @@ class EdgeView(msgspec.Struct, frozen=True):
     url: str
     #: NOT_READY means that the load balancer runs but has no healthy node.
     state: NodeState
-    process: ProcessSeen | None = None
+    process: LocalProcess | None = None
     #: The ids of the nodes to which it sends requests.
     rotation: list[str] = []
     #: Why the load balancer is not ready; None if it is ready.
@@ -109,7 +109,7 @@ def gone_regions(views: Sequence[NodeView]) -> list[str]:
     )
 
 
-class Pair(msgspec.Struct, frozen=True):
+class RegionPair(msgspec.Struct, frozen=True):
     """The state of replication from one region to another."""
 
     source: str
@@ -138,11 +138,11 @@ class Pair(msgspec.Struct, frozen=True):
         return is_late or self.cut_off_since_ms is not None or self.comparisons_owed > 0
 
 
-def region_pairs(views: Sequence[NodeView]) -> list[Pair]:
+def region_pairs(views: Sequence[NodeView]) -> list[RegionPair]:
     """Return the replication state for each ordered pair of active regions."""
     gone = gone_regions(views)
     # By region and node, that node's view of the other regions.
-    reports: dict[str, dict[str, Mapping[str, RegionSeen]]] = {}
+    reports: dict[str, dict[str, Mapping[str, RegionLinkView]]] = {}
     for view in views:
         if view.node.region not in gone:
             other_regions = view.status.regions if view.status else {}
@@ -158,9 +158,9 @@ def region_pairs(views: Sequence[NodeView]) -> list[Pair]:
 def _replication_state(
     source: str,
     target: str,
-    at_source: Mapping[str, Mapping[str, RegionSeen]],
-    at_target: Mapping[str, Mapping[str, RegionSeen]],
-) -> Pair:
+    at_source: Mapping[str, Mapping[str, RegionLinkView]],
+    at_target: Mapping[str, Mapping[str, RegionLinkView]],
+) -> RegionPair:
     inbound = (regions[source] for regions in at_target.values() if source in regions)
     latest = max(inbound, key=lambda link: link.watermark_ms or 0, default=None)
     outbound = {node: regions[target] for node, regions in at_source.items() if target in regions}
@@ -169,7 +169,7 @@ def _replication_state(
         for node, link in outbound.items()
         if link.cut_off_since_ms is not None
     }
-    return Pair(
+    return RegionPair(
         source,
         target,
         watermark_ms=latest.watermark_ms if latest else None,

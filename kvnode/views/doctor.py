@@ -26,10 +26,17 @@ from msgspec import UNSET
 
 from kvnode.topology.settings import ClusterSettings
 from kvnode.views.catalog import Code
-from kvnode.views.cluster import BEHIND_S, NodeState, NodeView, Pair, gone_regions, region_pairs
-from kvnode.views.findings import Finding, Severity, found
-from kvnode.views.formatting import counted
-from kvnode.views.layout import LayoutView, copies_in_one_zone, moved
+from kvnode.views.cluster import (
+    BEHIND_S,
+    NodeState,
+    NodeView,
+    RegionPair,
+    gone_regions,
+    region_pairs,
+)
+from kvnode.views.findings import Finding, Severity, make_finding
+from kvnode.views.formatting import format_count
+from kvnode.views.layout import LayoutView, copies_in_one_zone, replicas_moved
 from kvnode.views.nodes import NodeStatus
 from kvnode.views.rejections import classify
 
@@ -43,7 +50,7 @@ Tables = Mapping[str, Mapping[str, Any]]
 #: Backups run daily, and one may take two hours longer than the previous one.
 _BACKUP_OLD_S: Final = 26 * 3600.0
 #: Two disconnected nodes are reported after this time. A normal reconnect is faster.
-APART_S: Final = 3.0
+DISCONNECTED_WARNING_S: Final = 3.0
 #: An outbox for another region is reported once this share of it is used.
 _OUTBOX_WARNING_SHARE: Final = 0.5
 #: A layout change is reported as stuck after this long without progress.
@@ -99,7 +106,7 @@ def diagnose(
         *besides,
         *_broken_links(views),
         *_rejected_handshakes(views),
-        *(found("returned", name, host=host) for name, host in returned),
+        *(make_finding("returned", name, host=host) for name, host in returned),
         *fenced,
         *_node_findings(views, stuck),
         *region_findings(settings, views),
@@ -124,7 +131,9 @@ def diagnose_subset(views: Sequence[NodeView], besides: Sequence[Finding] = ()) 
         findings += own
         if view.status and not any(finding.degrades_cluster for finding in own):
             warnings = view.status.warnings
-            findings += [found("warning", view.node.id, why=why, kind="subset") for why in warnings]
+            findings += [
+                make_finding("warning", view.node.id, why=why, kind="subset") for why in warnings
+            ]
     return _worst_first([*findings, *_suspicion_findings(views, findings)])
 
 
@@ -139,7 +148,8 @@ def suspected_peers(view: NodeView) -> dict[str, str]:
     return {
         member.id: "unreachable" if member.state == "alive" else member.state
         for member in members
-        if member.state != "alive" or (member.apart_s is not UNSET and member.apart_s >= APART_S)
+        if member.state != "alive"
+        or (member.apart_s is not UNSET and member.apart_s >= DISCONNECTED_WARNING_S)
     }
 
 
@@ -152,9 +162,9 @@ def _suspicion_findings(views: Sequence[NodeView], others: Sequence[Finding]) ->
             suspecting.setdefault(peer, []).append(view.node.id)
     for peer, nodes in suspecting.items():
         if peer not in queried:
-            yield found("suspected", peer, severity=Severity.WARNING, others=nodes)
+            yield make_finding("suspected", peer, severity=Severity.WARNING, others=nodes)
         elif not is_explained:
-            yield found("suspected", peer, others=nodes)
+            yield make_finding("suspected", peer, others=nodes)
 
 
 def _node_findings(views: Sequence[NodeView], stuck: Container[str]) -> Iterator[Finding]:
@@ -206,13 +216,13 @@ def _fencing_findings(
         }
         fullest = max(documents, key=lambda name: documents[name])
         code: Code = "copies-silent" if silent else "copies-doubted"
-        yield found(code, *(silent or owners), count=len(partitions), fullest=fullest)
+        yield make_finding(code, *(silent or owners), count=len(partitions), fullest=fullest)
     for name, fenced_here in fenced.items():
         rebuilding, layout = fenced_here.difference(*stuck.values()), statuses[name].layout
         # Partitions that a layout change has yet to copy to the node are fenced too.
         is_filling = layout and layout.own.phase == "fill"
         if len(rebuilding) > (layout.total - layout.done if layout and is_filling else 0):
-            yield found("rebuild", name, count=len(rebuilding))
+            yield make_finding("rebuild", name, count=len(rebuilding))
 
 
 def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -222,7 +232,7 @@ def _hint_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
         for target, held in view.status.hints.items() if view.status else ():
             counts.setdefault(target, {})[view.node.id] = held.count
     for target, by_holder in counts.items():
-        yield found("hints", target, count=sum(by_holder.values()), others=list(by_holder))
+        yield make_finding("hints", target, count=sum(by_holder.values()), others=list(by_holder))
 
 
 def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -241,7 +251,9 @@ def _zone_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Iter
         copies = min(settings.replication.copies, len(node_zones))
         shared = copies_in_one_zone(len(zones), copies)
         if shared > 1 and 2 * shared >= copies:
-            yield found("zones", f"region {region}", zones=zones, count=shared, copies=copies)
+            yield make_finding(
+                "zones", f"region {region}", zones=zones, count=shared, copies=copies
+            )
 
 
 def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -250,9 +262,9 @@ def _backup_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
     ages_s = [status.backup_age_s for status in statuses if status.backup_age_s is not UNSET]
     known_s = [age_s for age_s in ages_s if isinstance(age_s, float)]
     if known_s and min(known_s) >= _BACKUP_OLD_S:
-        yield found("backup", "documents", for_s=min(known_s))
+        yield make_finding("backup", "documents", for_s=min(known_s))
     elif ages_s and not known_s and any(status.documents_estimate for status in statuses):
-        yield found("no-backup", "documents")
+        yield make_finding("no-backup", "documents")
 
 
 # Nodes that reject each other's handshakes, or are running but disconnected
@@ -271,7 +283,7 @@ def _rejected_handshakes(views: Sequence[NodeView]) -> Iterator[Finding]:
         involved = [pair for pair in pairs if suspect in pair]
         others = [second if first == suspect else first for first, second in involved]
         reason, code = pairs[involved[0]]
-        yield found("hellos", suspect, others=others, why=reason, rejection=code)
+        yield make_finding("hellos", suspect, others=others, why=reason, rejection=code)
         pairs = {pair: why for pair, why in pairs.items() if pair not in involved}
 
 
@@ -305,7 +317,7 @@ def _disconnected_nodes(views: Sequence[NodeView]) -> _Disconnected:
             regions = frozenset((status.region, region_of.get(peer, status.region)))
             if (
                 peer in running
-                and for_s >= APART_S
+                and for_s >= DISCONNECTED_WARNING_S
                 and regions not in cut
                 # Rejected handshakes get their own finding, and a region that was declared gone is
                 # disconnected on purpose.
@@ -324,7 +336,7 @@ def _broken_links(views: Sequence[NodeView]) -> Iterator[Finding]:
         involved = dict.fromkeys((*group, *peers))
         nodes = [view.node for view in views if view.node.id in involved]
         is_mutual = group == peers or len(involved) == 2
-        yield found(
+        yield make_finding(
             "links" if is_mutual else "links-of",
             *(involved if is_mutual else group),
             severity=Severity.WARNING if unready.isdisjoint(involved) else Severity.CRITICAL,
@@ -377,9 +389,9 @@ def unreachable_regions(views: Sequence[NodeView]) -> dict[str, list[str]]:
     return silent if len(silent) < len(states) else {}
 
 
-def disconnected_regions(views: Sequence[NodeView]) -> dict[frozenset[str], list[Pair]]:
+def disconnected_regions(views: Sequence[NodeView]) -> dict[frozenset[str], list[RegionPair]]:
     """Return the replication state of each pair of regions that cannot reach each other."""
-    cut: dict[frozenset[str], list[Pair]] = {}
+    cut: dict[frozenset[str], list[RegionPair]] = {}
     for pair in region_pairs(views):
         if pair.cut_off_since_ms is not None:
             cut.setdefault(frozenset((pair.source, pair.target)), []).append(pair)
@@ -391,7 +403,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
     silent, cut = unreachable_regions(views), disconnected_regions(views)
     for region, names in silent.items():
         inbound = [pair for pairs in cut.values() for pair in pairs if pair.target == region]
-        yield found(
+        yield make_finding(
             "region-lost" if inbound else "region-silent",
             f"region {region}",
             region=region,
@@ -403,7 +415,7 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
     for regions, pairs in cut.items():
         if regions.isdisjoint(silent):
             nodes = [node for name in regions for node in settings.region_nodes(name)]
-            yield found(
+            yield make_finding(
                 "region-cut-off",
                 f"region {pairs[0].source}",
                 region=pairs[0].target,
@@ -416,11 +428,15 @@ def region_findings(settings: ClusterSettings, views: Sequence[NodeView]) -> Ite
         if pair.lag_s is not None and pair.lag_s > BEHIND_S and not is_cut:
             slowest, lag_s = pair.slowest or source, pair.lag_s
             about = f"region {pair.target}"
-            yield found("region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s)
+            yield make_finding(
+                "region-behind", about, region=pair.source, slowest=slowest, lag_s=lag_s
+            )
         if pair.fullness >= _OUTBOX_WARNING_SHARE:
-            yield found("region-log", source, region=pair.target, fullness=pair.fullness)
+            yield make_finding("region-log", source, region=pair.target, fullness=pair.fullness)
         if pair.comparisons_owed:
-            yield found("region-owed", source, region=pair.target, count=pair.comparisons_owed)
+            yield make_finding(
+                "region-owed", source, region=pair.target, count=pair.comparisons_owed
+            )
 
 
 def _gone_region_findings(
@@ -430,7 +446,7 @@ def _gone_region_findings(
     statuses = [view.status for view in views if view.status]
     gone = gone_regions(views)
     if gone and set(settings.region_names) <= set(gone):
-        yield found("regions-gone", *(f"region {name}" for name in gone), region=gone[0])
+        yield make_finding("regions-gone", *(f"region {name}" for name in gone), region=gone[0])
         return
     for region in gone:
         about, names = f"region {region}", [node.id for node in settings.region_nodes(region)]
@@ -438,11 +454,11 @@ def _gone_region_findings(
             status for status in statuses if region in status.gone and status.region != region
         ]
         if unaware := list(dict.fromkeys(node for status in informed for node in status.unaware)):
-            yield found("region-gone-unheard", about, names=unaware)
+            yield make_finding("region-gone-unheard", about, names=unaware)
         elif running := [status.node for status in statuses if status.node in names]:
-            yield found("region-gone-runs", about, region=region, names=running)
+            yield make_finding("region-gone-runs", about, region=region, names=running)
         elif names:
-            yield found("region-gone", about, region=region, names=names)
+            yield make_finding("region-gone", about, region=region, names=names)
 
 
 def layout_findings(views: Sequence[NodeView]) -> Iterator[Finding]:
@@ -468,16 +484,18 @@ def _layout_change_finding(
     about = f"region {newest.region}"
     missing = [name for name in newest.own.ids if name not in responding]
     if newest.waits_for and missing:
-        return found("layout-waits", about, names=missing)
+        return make_finding("layout-waits", about, names=missing)
     longest = max(current, key=lambda layout: layout.still_s)
     if longest.still_s >= LAYOUT_STUCK_S:
-        left = [counted(longest.total - longest.done, "partition"), *longest.held_back]
+        left = [format_count(longest.total - longest.done, "partition"), *longest.held_back]
         left += [f"the new layout to send to {name}" for name in longest.unaware]
-        return found("layout-stuck", about, for_s=longest.still_s, slowest=longest.node, left=left)
-    return found(
+        return make_finding(
+            "layout-stuck", about, for_s=longest.still_s, slowest=longest.node, left=left
+        )
+    return make_finding(
         "layout",
         about,
-        left=newest.moves_total - moved(current),
+        left=newest.moves_total - replicas_moved(current),
         count=newest.moves_total,
         phase=newest.own.in_words,
         others=list(newest.waits_for),
@@ -502,7 +520,7 @@ def settings_findings(tables_by_node: Mapping[str, Tables]) -> Iterator[Finding]
                 differing.setdefault(name, []).append(f"[{table}] {key}")
     others = [name for name in flattened if name not in differing]
     for name, keys in differing.items():
-        yield found("settings", name, others=others, keys=keys)
+        yield make_finding("settings", name, others=others, keys=keys)
 
 
 def _comparable_settings(tables: Tables) -> dict[tuple[str, str], str]:

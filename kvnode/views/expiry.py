@@ -4,11 +4,11 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from kvnode.views.findings import Finding, Severity, found
-from kvnode.views.formatting import counted
+from kvnode.views.findings import Finding, Severity, make_finding
+from kvnode.views.formatting import format_count
 
 
-class EndingCertificate(msgspec.Struct, frozen=True):
+class CertificateWarning(msgspec.Struct, frozen=True):
     """A warning about one certificate; part of the response to ``GET /admin/status``."""
 
     #: Which certificate: ``node``, ``operator``, ``authority``, ``clients`` (the one under [tls])
@@ -19,23 +19,25 @@ class EndingCertificate(msgspec.Struct, frozen=True):
     has_ended: bool
 
 
-def ending(
+def expiry_warning(
     kind: str, phrase: str, left_s: float, warning_period_s: float
-) -> EndingCertificate | None:
+) -> CertificateWarning | None:
     """Return a warning if a certificate has expired, or expires within ``warning_period_s``.
 
     ``phrase`` starts the warning's text, as in "has a certificate".
     """
     if left_s <= 0:
-        return EndingCertificate(kind, f"{phrase} that has expired", True)
+        return CertificateWarning(kind, f"{phrase} that has expired", True)
     if left_s < warning_period_s:
-        days = counted(round(left_s / 86_400), "day")
-        return EndingCertificate(kind, f"{phrase} that expires in {days}", False)
+        days = format_count(round(left_s / 86_400), "day")
+        return CertificateWarning(kind, f"{phrase} that expires in {days}", False)
     return None
 
 
-def certificate_findings(name: str, warnings: Iterable[EndingCertificate]) -> Iterator[Finding]:
+def certificate_findings(name: str, warnings: Iterable[CertificateWarning]) -> Iterator[Finding]:
     """Convert certificate warnings into findings about a node or an operator file."""
     for warning in warnings:
         severity = Severity.CRITICAL if warning.has_ended else Severity.WARNING
-        yield found("certificate", name, severity=severity, kind=warning.of, why=warning.what)
+        yield make_finding(
+            "certificate", name, severity=severity, kind=warning.of, why=warning.what
+        )

@@ -11,11 +11,11 @@ from typing import Any, Final, NamedTuple, Unpack, cast
 import msgspec
 
 from kvnode.views.catalog import CATALOG, Code
-from kvnode.views.formatting import LISTED_MAX, listed
-from kvnode.views.pasting import CommandStyle, pasteable
+from kvnode.views.formatting import LISTED_MAX, format_list
+from kvnode.views.pasting import CommandStyle, adapt_commands
 from kvnode.views.templates import Context, Severity, Template, Values, as_list, first
 
-__all__ = ["Finding", "Message", "Severity", "describe", "found", "grouped"]
+__all__ = ["Finding", "Message", "Severity", "describe", "group_findings", "make_finding"]
 
 #: A suggested command names up to this many nodes, enough for all processes of ``stele up``.
 _ARGUMENTS_MAX: Final = 9
@@ -64,14 +64,14 @@ class Message(NamedTuple):
         return "; ".join(filter(None, (self.found, self.do)))
 
 
-def found(
+def make_finding(
     code: Code, *nodes: str, severity: Severity | None = None, **values: Unpack[Values]
 ) -> Finding:
     """Create a finding about some nodes. The severity defaults to that in the catalog."""
     return Finding(code, severity or CATALOG[code].severity, list(nodes), dict(values))
 
 
-def grouped(findings: Iterable[Finding]) -> list[Finding]:
+def group_findings(findings: Iterable[Finding]) -> list[Finding]:
     """Merge repeated findings for display. JSON output is never merged.
 
     Findings with the same code and severity are merged if their values are equal, or if there are
@@ -122,8 +122,8 @@ def describe(finding: Finding, style: CommandStyle | None = None) -> Message:
         # A node of another release sent an unknown code, or different values.
         values = ", ".join(f"{name}={value}" for name, value in finding.values.items())
         advice = "use a newer release of stele to see the details"
-        message = Message(listed(finding.nodes), f"reports {finding.code} ({values})", advice)
-    return message._replace(do=pasteable(message.do, style)) if style else message
+        message = Message(format_list(finding.nodes), f"reports {finding.code} ({values})", advice)
+    return message._replace(do=adapt_commands(message.do, style)) if style else message
 
 
 def _render(finding: Finding) -> Message:
@@ -137,7 +137,7 @@ def _render(finding: Finding) -> Message:
     if is_of_each and nodes[0] in mentioned and nodes[-1] not in mentioned:
         advice += "; repeat for the others"
     symptom = f"{'each ' * is_of_each}{_fill(entry.symptom, context)}"
-    return Message(listed(nodes), symptom, advice, is_of_each)
+    return Message(format_list(nodes), symptom, advice, is_of_each)
 
 
 def _fill(template: Template, context: Context) -> str:

@@ -9,14 +9,14 @@ LISTED_MAX: Final = 5
 _NAMES_SHOWN: Final = 3
 
 
-def listed(names: Sequence[str]) -> str:
+def format_list(names: Sequence[str]) -> str:
     """Format names as ``a1, a2``, or as ``a1, a2, a3 and 97 more``."""
     if len(names) <= LISTED_MAX:
         return ", ".join(names)
     return f"{', '.join(names[:_NAMES_SHOWN])} and {len(names) - _NAMES_SHOWN:,} more"
 
 
-def counted(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Format a count with its noun: ``1 write`` or ``1,200 writes``."""
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
@@ -38,6 +38,6 @@ def size(size_bytes: float) -> str:
     return f"{size_bytes:.1f} TiB"
 
 
-def moment(wall_ms: int) -> str:
+def format_time(wall_ms: int) -> str:
     """Format a Unix time in milliseconds as ``YYYY-MM-DD HH:MM:SS`` in UTC."""
     return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}"

@@ -15,9 +15,9 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, Phase
 from kvnode.topology.ring import Owners
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.formatting import listed
+from kvnode.views.formatting import format_list
 
-IN_WORDS: Final[Mapping[Phase, str]] = {
+PHASE_DESCRIPTIONS: Final[Mapping[Phase, str]] = {
     Phase.STABLE: "stable",
     Phase.FILL: "copying data to the new replicas",
     Phase.LEVEL: "comparing the new replicas with the old ones",
@@ -142,19 +142,19 @@ class CommitRequest(msgspec.Struct, forbid_unknown_fields=True):
     epoch: int
 
 
-def shown(layout: Layout) -> RegionLayout:
+def to_region_layout(layout: Layout) -> RegionLayout:
     """Convert a layout into its admin API representation."""
     return RegionLayout(
         region=layout.region,
         epoch=layout.epoch,
         phase=layout.phase.name.lower(),
-        in_words=IN_WORDS[layout.phase],
+        in_words=PHASE_DESCRIPTIONS[layout.phase],
         moves_left=0 if layout.is_stable else layout.moves_left(),
         members=_member_shares(layout, layout.new if layout.is_stable else layout.ring().owners),
     )
 
 
-def planned(before: Layout, first: Layout) -> PlanView:
+def plan_change(before: Layout, first: Layout) -> PlanView:
     """Compute the plan of a change from the current layout and the change's first layout."""
     gained: Counter[NodeId] = Counter()
     lost: Counter[NodeId] = Counter()
@@ -177,7 +177,7 @@ def planned(before: Layout, first: Layout) -> PlanView:
     )
 
 
-def unrelieved(view: PlanView) -> str:
+def load_relief_note(view: PlanView) -> str:
     """Return a note if the joining nodes take no load off some other nodes, or "" otherwise.
 
     With as many zones as copies, each zone has one copy of every document. A node then shares load
@@ -194,14 +194,17 @@ def unrelieved(view: PlanView) -> str:
     relieved = [
         member.id for member in staying if member.zone in joined_zones and not member.joining
     ]
-    joining_ids = listed([member.id for member in joining])
+    joining_ids = format_list([member.id for member in joining])
     relieves = "relieves" if len(joining) == 1 else "relieve"
-    beneficiaries = f"only {listed(relieved)}, in the same zone" if relieved else "no other node"
-    missing = listed([zone for zone in zones if zone not in joined_zones])
+    beneficiaries = (
+        f"only {format_list(relieved)}, in the same zone" if relieved else "no other node"
+    )
+    missing = format_list([zone for zone in zones if zone not in joined_zones])
     return (
         f"{joining_ids} {relieves} {beneficiaries}: there are as many zones as copies, so each "
         "zone holds a copy of every document. To relieve "
-        f"{listed([member.id for member in others])} too, add a node in {missing} or in a new zone"
+        f"{format_list([member.id for member in others])} too, add a node in {missing} or in "
+        "a new zone"
     )
 
 
@@ -221,13 +224,13 @@ def zone_warning(members: Sequence[MemberShare], copies: int) -> str:
         return ""
     emptied = [zone for zone in before if zone not in after]
     return (
-        f"warning: zone{'s' * (len(emptied) > 1)} {listed(emptied)} will have no nodes, so "
+        f"warning: zone{'s' * (len(emptied) > 1)} {format_list(emptied)} will have no nodes, so "
         f"{shared} of the {copies} copies of each document will share a zone and can fail "
         f"together. Add a node in zone {emptied[0]} to separate them again."
     )
 
 
-def moved(views: Sequence[LayoutView]) -> int:
+def replicas_moved(views: Sequence[LayoutView]) -> int:
     """Count the replicas that a layout change has moved, including those of the current step."""
     newest = max(views, key=lambda view: view.own.epoch)
     done = max(view.moves_total for view in views) - newest.own.moves_left
@@ -237,10 +240,10 @@ def moved(views: Sequence[LayoutView]) -> int:
     return done + sum(view.total for view in current) if newest.own.phase == "level" else done
 
 
-def in_words(view: LayoutView) -> str:
+def describe_phase(view: LayoutView) -> str:
     """Describe the phase of a layout change, and the nodes for which it waits."""
     waits = "; ".join(
-        f"{why}: {listed([name for name, reason in view.waits_for.items() if reason == why])}"
+        f"{why}: {format_list([name for name, reason in view.waits_for.items() if reason == why])}"
         for why in dict.fromkeys(view.waits_for.values())
     )
     return view.own.in_words + (f" ({waits})" if waits else "")

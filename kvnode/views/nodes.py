@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from kvnode.views.expiry import EndingCertificate
+from kvnode.views.expiry import CertificateWarning
 from kvnode.views.findings import Finding
 from kvnode.views.layout import LayoutView
 from kvnode.views.rates import Traffic
@@ -80,7 +80,7 @@ class MemberView(msgspec.Struct):
     told_ms: int | UnsetType | None = UNSET
 
 
-class HintsKept(msgspec.Struct):
+class PendingHints(msgspec.Struct):
     """The hints that a node holds for one target."""
 
     count: int
@@ -119,7 +119,7 @@ class CapacityView(msgspec.Struct):
     short_of: list[str]
 
 
-class RegionSeen(msgspec.Struct):
+class RegionLinkView(msgspec.Struct):
     """The state of replication between one node and another region."""
 
     connected: list[str]
@@ -156,7 +156,7 @@ class NodeStatus(msgspec.Struct):
     ring: RingShare
     members: list[MemberView]
     #: By the id of the hints' target node.
-    hints: dict[str, HintsKept]
+    hints: dict[str, PendingHints]
     storage: StorageState
     stage: DrainState = DrainState.SERVING
     layout: LayoutView | None = None
@@ -174,7 +174,7 @@ class NodeStatus(msgspec.Struct):
     #: A warning that the identity provider's keys cannot be fetched; empty if they can.
     provider: str = ""
     #: The state of replication with each other region.
-    regions: dict[str, RegionSeen] = {}
+    regions: dict[str, RegionLinkView] = {}
     #: Regions that an operator has declared gone (``stele region gone``).
     gone: list[str] = []
     #: Nodes that may not know yet which regions were declared gone.
@@ -186,7 +186,7 @@ class NodeStatus(msgspec.Struct):
     #: The age of the latest complete backup; None if none is known. Older releases omit it.
     backup_age_s: float | UnsetType | None = UNSET
     #: Certificates that expire soon or have expired.
-    certificates: list[EndingCertificate] = []
+    certificates: list[CertificateWarning] = []
     #: The share of its budget that background work may use (1 = not throttled for clients).
     background_pace: float = 1.0
     #: Whether the native core is in use.
@@ -205,7 +205,7 @@ class HintsView(msgspec.Struct):
     """Response to ``GET /admin/hints``."""
 
     #: By the id of the hints' target node.
-    targets: dict[str, HintsKept]
+    targets: dict[str, PendingHints]
     #: By node id, the partitions with a pending anti-entropy repair because hints were dropped.
     comparisons_owed: dict[str, int]
     #: The remaining fields count hints since the node started. ``dropped`` is by reason.
@@ -225,7 +225,7 @@ class RegionsView(msgspec.Struct):
     #: The node's own region.
     region: str = ""
     #: The state of replication with each other region.
-    regions: dict[str, RegionSeen] = {}
+    regions: dict[str, RegionLinkView] = {}
     #: The revision of each region that was ever declared gone. It is odd while the region is gone.
     words: dict[str, int] = {}
 
@@ -239,7 +239,7 @@ class VetoView(msgspec.Struct):
     for_s: float
 
 
-class Comparison(msgspec.Struct):
+class RepairProgress(msgspec.Struct):
     """The progress of anti-entropy repair with one peer."""
 
     last_complete_s: float | None
@@ -271,7 +271,7 @@ class LifecycleView(msgspec.Struct):
     #: Partitions that the node does not serve until they are rebuilt, because they may lack writes.
     fenced: list[int]
     #: The progress of anti-entropy repair, by peer.
-    comparisons: dict[str, Comparison]
+    comparisons: dict[str, RepairProgress]
     #: The numbers of ``corrupt`` and ``healed`` records, the completed ``passes`` over all records,
     #: and the ``progress`` of the current pass.
     scrub: dict[str, float]
@@ -468,14 +468,14 @@ class Address(msgspec.Struct, frozen=True):
     ops_port: Port
 
 
-class Revoked(msgspec.Struct):
+class Revocation(msgspec.Struct):
     """A revocation of all tokens with this name that were issued up to ``until``."""
 
     name: str
     until: str
 
 
-class Issued(msgspec.Struct):
+class IssuedTokens(msgspec.Struct):
     """A summary of the tokens that were issued under one name."""
 
     name: str
@@ -489,8 +489,8 @@ class Issued(msgspec.Struct):
 class AccessView(msgspec.Struct):
     """Response to ``GET /admin/tokens``."""
 
-    issued: list[Issued] = []
-    revoked: list[Revoked] = []
+    issued: list[IssuedTokens] = []
+    revoked: list[Revocation] = []
     #: By tenant.
     quotas: dict[str, Quota] = {}
     #: By node id, the addresses of nodes that were added or have moved.

@@ -22,7 +22,7 @@ class CommandStyle(Protocol):
         """Return a command such as ``stele start a2`` for this cluster, in backquotes."""
 
 
-def pasteable(text: str, style: CommandStyle) -> str:
+def adapt_commands(text: str, style: CommandStyle) -> str:
     """Rewrite each ``stele`` command in a text, unless it already names a cluster."""
 
     def rewrite(match: re.Match[str]) -> str:
@@ -34,7 +34,7 @@ def pasteable(text: str, style: CommandStyle) -> str:
     return _COMMAND.sub(rewrite, text)
 
 
-def wrapped(text: str, width: int, indent: str = "") -> str:
+def wrap_text(text: str, width: int, indent: str = "") -> str:
     """Wrap a text for a terminal, without breaking commands or lines that are already indented."""
     protected = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), text)
     lines = [
@@ -71,7 +71,7 @@ def host_of(node: str) -> str:
     return host if number.isdecimal() else ""
 
 
-class RemoteTyping:
+class RemoteCommandStyle:
     """Rewrites ``stele`` commands for a cluster whose nodes run on other hosts."""
 
     def __init__(self, program: str, directory: str, nodes: Sequence[NodeSettings]) -> None:

@@ -19,8 +19,8 @@ from urllib.parse import urlencode
 import msgspec
 
 from kvnode.topology.settings import NodeSettings
-from kvnode.views.cluster import NodeState, NodeView, answered
-from kvnode.views.findings import Finding, found
+from kvnode.views.cluster import NodeState, NodeView, view_from_status
+from kvnode.views.findings import Finding, make_finding
 from kvnode.views.nodes import Snapshot
 from kvnode.views.rates import Rates, Traffic
 
@@ -145,10 +145,10 @@ class Poller:
 
 def _view(polled: PolledNode, suspected: Container[str]) -> NodeView:
     if polled.snapshot is not None:
-        return answered(polled.node, polled.snapshot.status)
+        return view_from_status(polled.node, polled.snapshot.status)
     failure = polled.failure
     if failure is None and polled.node.id in suspected:
-        failure = found("silent", polled.node.id, why="reported by its peers")
+        failure = make_finding("silent", polled.node.id, why="reported by its peers")
     if failure is None:
         return NodeView(polled.node, NodeState.READY)
     state = NodeState.DOWN if failure.code == "down" else NodeState.SILENT

@@ -60,7 +60,7 @@ class Traffic(msgspec.Struct, frozen=True):
         return Rates(**per_s, p50_s=percentile(cumulative, 0.5), p99_s=percentile(cumulative, 0.99))
 
 
-def together(parts: Iterable[Traffic]) -> Traffic:
+def sum_traffic(parts: Iterable[Traffic]) -> Traffic:
     """Add up the traffic of several nodes."""
     active = [part for part in parts if part.requests]
     buckets: dict[str, float] = {}

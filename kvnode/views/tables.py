@@ -5,10 +5,10 @@ from heapq import nlargest
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from kvnode.views.cluster import Pair
-from kvnode.views.formatting import duration, moment, size
+from kvnode.views.cluster import RegionPair
+from kvnode.views.formatting import duration, format_time, size
 from kvnode.views.nodes import HintsView, OwnersView, ReplicaView
-from kvnode.views.traces import TraceView, by_cause
+from kvnode.views.traces import TraceView, walk_spans
 
 #: A longer table shows only this many of its most important rows.
 ROWS_MAX: Final = 20
@@ -35,7 +35,7 @@ class Table(NamedTuple):
     more: int = 0
 
 
-def most(
+def top_rows(
     head: Sequence[str],
     rows: Sequence[tuple[float, Sequence[str]]],
     *,
@@ -70,7 +70,7 @@ def _replica_cells(document: OwnersView, replica: ReplicaView) -> Sequence[str]:
     return (
         *(replica.node, replica.region, role),
         f"{record.state}, {record.size_bytes} B" if record.size_bytes else record.state,
-        *("" if at_ms is None else moment(at_ms) for at_ms in times),
+        *("" if at_ms is None else format_time(at_ms) for at_ms in times),
         (record.checksum or "")[:_CHECKSUM_DIGITS],
     )
 
@@ -102,20 +102,24 @@ def hints(by_holder: Mapping[str, HintsView], limit: int = ROWS_MAX) -> Table:
         if held.count
     ]
     numbers = ("writes", "size", "oldest", "next try")
-    return most(("held by", "for", *numbers), rows, numbers=numbers, spare=("size",), limit=limit)
+    return top_rows(
+        ("held by", "for", *numbers), rows, numbers=numbers, spare=("size",), limit=limit
+    )
 
 
-def regions(pairs: Sequence[Pair]) -> Table:
+def regions(pairs: Sequence[RegionPair]) -> Table:
     """Tabulate the replication lag between regions."""
     numbers = ("lag", "queued", "outbox", "to repair")
-    return most(
+    return top_rows(
         ("from", "to", "replicated up to", *numbers),
         [
             (
                 float("inf") if pair.lag_s is None else pair.lag_s,
                 (
                     *(pair.source, pair.target),
-                    "" if pair.watermark_ms is None else f"{moment(pair.watermark_ms)[11:]} UTC",
+                    ""
+                    if pair.watermark_ms is None
+                    else f"{format_time(pair.watermark_ms)[11:]} UTC",
                     "unknown" if pair.lag_s is None else f"{pair.lag_s:.1f} s",
                     *(f"{pair.waiting:,}", f"{pair.fullness:.0%}"),
                     f"{pair.comparisons_owed:,}" if pair.comparisons_owed else "",
@@ -134,7 +138,7 @@ def traces(views: Iterable[TraceView]) -> Table:
         [
             (
                 trace.trace_id,
-                f"{moment(trace.started_us // 1000)[11:]}.{trace.started_us // 1000 % 1000:03}",
+                _format_time_of_day(trace.started_us // 1000),
                 trace.name,
                 " ".join(trace.nodes),
                 trace.documents[0] if len(trace.documents) == 1 else "",
@@ -152,7 +156,7 @@ def traces(views: Iterable[TraceView]) -> Table:
 def spans(trace: TraceView) -> Table:
     """Tabulate the spans of a trace, each indented under its parent."""
     rows = []
-    for depth, span in by_cause(trace.spans):
+    for depth, span in walk_spans(trace.spans):
         peer = span.attributes.get("peer")
         details = [f"failed: {span.error}"] if span.error else []
         details += [
@@ -169,6 +173,10 @@ def spans(trace: TraceView) -> Table:
             )
         )
     return Table(("node", "span", "start", "took", "details"), rows, numbers=("start", "took"))
+
+
+def _format_time_of_day(wall_ms: int) -> str:
+    return f"{format_time(wall_ms)[11:]}.{wall_ms % 1000:03}"
 
 
 def _format_ms(duration_us: int) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple, TypedDict, TypeVar
 
-from kvnode.views.formatting import counted, duration, listed, moment
+from kvnode.views.formatting import duration, format_count, format_list, format_time
 
 _Value = TypeVar("_Value")
 Texts = str | Sequence[str]
@@ -107,7 +107,7 @@ def as_list(value: _Value | Sequence[_Value]) -> list[_Value]:
 
 def text(value: object) -> str:
     """Format a value or a comma-separated list of values. A long list is shortened."""
-    return listed([str(item) for item in as_list(value)])
+    return format_list([str(item) for item in as_list(value)])
 
 
 def first(value: Texts) -> str:
@@ -129,8 +129,8 @@ def ports(numbers: Counts) -> str:
 def count(counts: Counts, noun: str) -> str:
     """Format ``1 write``, ``2 writes`` or ``2 to 9 writes``."""
     if isinstance(counts, Sequence):
-        return f"{min(counts):,} to {counted(max(counts), noun)}"
-    return counted(counts, noun)
+        return f"{min(counts):,} to {format_count(max(counts), noun)}"
+    return format_count(counts, noun)
 
 
 def number(numbers: Numbers, spec: str) -> str:
@@ -145,7 +145,7 @@ def period(durations_s: Numbers) -> str:
 
 def utc(times_ms: Counts) -> str:
     """Format a Unix time in milliseconds, or a range of such times."""
-    return f"{_format_range(times_ms, lambda time_ms: moment(int(time_ms)))} UTC"
+    return f"{_format_range(times_ms, lambda time_ms: format_time(int(time_ms)))} UTC"
 
 
 def _format_range(numbers: Numbers, format_value: Callable[[float], str]) -> str:

@@ -53,7 +53,7 @@ class TracesView(msgspec.Struct):
     silent: list[str] = []
 
 
-def together(responses: Iterable[TracesView]) -> list[TraceView]:
+def merge_traces(responses: Iterable[TracesView]) -> list[TraceView]:
     """Merge the responses of several processes into one complete view of each trace."""
     by_id: dict[str, list[TraceView]] = {}
     for response in responses:
@@ -77,7 +77,7 @@ def _merge_parts(parts: Sequence[TraceView]) -> TraceView:
     )
 
 
-def by_cause(spans: Iterable[SpanView]) -> Iterator[tuple[int, SpanView]]:
+def walk_spans(spans: Iterable[SpanView]) -> Iterator[tuple[int, SpanView]]:
     """Yield each span with its depth, in depth-first order. Siblings are sorted by start time."""
     ordered = sorted(spans, key=lambda span: span.started_us)
     known = {span.span_id for span in ordered}

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvnode.views.catalog import SECTIONS, Code
-from kvnode.views.findings import describe, found
+from kvnode.views.catalog import CATALOG, SECTIONS, Code
+from kvnode.views.findings import describe, make_finding
 from kvnode.views.rejections import REMEDIES, Rejection
 from kvnode.views.templates import FindingType, Values
 from scripts.reference.markdown import paragraph, table
@@ -26,6 +26,10 @@ Start with `stele doctor`. It lists each problem, worst first, with a command th
 This page explains every [finding](#findings) that it reports and every [Prometheus alert](#alerts).
 `stele doctor -o json` shows each finding's `code`. Names and numbers below are examples.
 """
+_DEGRADED: Final = """
+`stele status` reports the cluster as degraded if there is a critical finding, a warning other than
+{tolerated}, or one of the notes {degrading}. Findings about nodes that are not members are ignored.
+"""
 _COMMON_SITUATIONS: Final = (
     ("a node, disk or host is lost", "[Replacing a disk, node or host](lost-disk.md)"),
     ("a region is lost", "[Losing a region](lost-region.md)"),
@@ -43,7 +47,11 @@ def blocks() -> list[str]:
         paragraph(_INTRODUCTION),
         table(("situation", "see"), _COMMON_SITUATIONS),
     ]
-    page.append("## Findings")
+    tolerated, degrading = (
+        ", ".join(f"`{code}`" for code, entry in CATALOG.items() if entry.degrades is degrades)
+        for degrades in (False, True)
+    )
+    page += ["## Findings", paragraph(_DEGRADED.format(tolerated=tolerated, degrading=degrading))]
     for title, entries in SECTIONS.items():
         rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
         page += [f"### {title}", table(("code", "severity", "symptom", "cause", "fix"), rows)]
@@ -62,7 +70,7 @@ def blocks() -> list[str]:
 
 
 def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
-    message = describe(found(code, "a1", **_EXAMPLE_VALUES))
+    message = describe(make_finding(code, "a1", **_EXAMPLE_VALUES))
     advice = _as_sentence(message.do) or "None needed."
     if message.do == REMEDIES[Rejection.OTHER]:
         advice = "See [rejected connections](#rejected-connections)."
@@ -75,7 +83,7 @@ def _finding_rows(code: Code, entry: FindingType) -> Iterator[tuple[str, ...]]:
             "",
             f"with kind `{kind}`",
             "",
-            _as_sentence(describe(found(code, "a1", **values)).do),
+            _as_sentence(describe(make_finding(code, "a1", **values)).do),
         )
 
 

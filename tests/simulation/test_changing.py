@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from kvnode.admin import health
-from kvnode.admin.health import Weight, check, troubles
-from kvnode.admin.listener import decoded
+from kvnode.admin.health import Weight, check, failure_texts
+from kvnode.admin.listener import decode_body
 from kvnode.admin.reports import layout as layout_view
 from kvnode.errors import Malformed, Refused
 from kvnode.services.jobs import JobState
@@ -89,7 +89,7 @@ async def test_what_can_t_be_done_is_refused_before_anything_is_begun(cluster):
     there = msgspec.to_builtins(cluster.settings.node[0])
     for body in (b"", b"[1]", b'{"ad": []}', b'{"add": [{"id": "a4"}]}', b'{"weights": {"a1": 0}}'):
         with pytest.raises(Malformed):
-            first.stage(decoded(body, Staged))
+            first.stage(decode_body(body, Staged))
     for wanted, reason in (
         ({"remove": ["a9"]}, "a9 is not a member"),
         ({"remove": ["a1"]}, "2 nodes would be left"),
@@ -132,9 +132,9 @@ async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_
     await asyncio.sleep(30.0)
     assert layout_view(node).waits_for == {"a3": "to settle"}
     assert 10.0 < node.layout_changes.stalled_s < 31.0
-    assert not [one for one in troubles(check(node), Weight.WARNING) if "layout change" in one]
+    assert not [one for one in failure_texts(check(node), Weight.WARNING) if "layout change" in one]
     await asyncio.sleep(40.0)
-    (told,) = [one for one in troubles(check(node), Weight.WARNING) if "layout change" in one]
+    (told,) = [one for one in failure_texts(check(node), Weight.WARNING) if "layout change" in one]
     assert told.endswith("for a3 to continue a layout change")
     assert job.state is JobState.RUNNING
     await cluster.restart("a3")

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from docservice.creation import NewDocument
 from docservice.session import Session
-from kvnode.admin.health import Weight, check, troubles
+from kvnode.admin.health import Weight, check, failure_texts
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.admin.recovery import recover
@@ -106,7 +106,7 @@ async def test_a_node_tells_of_all_regions_also_of_one_that_is_cut_off(cluster):
     *_, b1, _, _, _ = members(serving)["members"]
     assert (b1.id, b1.region, b1.state) == ("b1", "b", "alive")
     assert b1.told_ms >= regions(serving).regions["b"].watermark_ms
-    assert "cannot reach" not in repr(troubles(check(serving), Weight.WARNING))
+    assert "cannot reach" not in repr(failure_texts(check(serving), Weight.WARNING))
     cluster.cut_off("b")
     cut_ms = serving.clock.wall_ms()
     await asyncio.sleep(20.0)
@@ -117,7 +117,7 @@ async def test_a_node_tells_of_all_regions_also_of_one_that_is_cut_off(cluster):
     assert members(serving)["members"][-1].state == "unreachable"
     since_ms = regions(serving).regions["b"].cut_off_since_ms
     assert cut_ms <= since_ms < cut_ms + 15_000
-    assert "cannot reach region b" in troubles(check(serving), Weight.WARNING)
+    assert "cannot reach region b" in failure_texts(check(serving), Weight.WARNING)
     await cluster.heal()
     await level(cluster)
     assert regions(serving).regions["b"].cut_off_since_ms is None

@@ -18,7 +18,7 @@ from docservice.documents import Created
 from kvnode.errors import StoreError
 from kvnode.storage.keys import record_key
 from kvnode.store import Stored
-from kvnode.views.backup import Line, Restored
+from kvnode.views.backup import Line, RestoreResult
 from tests.simulation.checker.history import Kind, NoAnswer
 from tests.simulation.checker.workload import SHORT_LIVES, Workload
 from tests.simulation.cluster import settings_of
@@ -164,7 +164,7 @@ def test_deletions_go_last_because_they_may_be_forgotten_at_once(living_first):
 
     async def another(cluster):
         await asyncio.sleep(2 * RETENTION_S)
-        total, phases = Restored(), restore_phases(found[0])
+        total, phases = RestoreResult(), restore_phases(found[0])
         for phase in phases if living_first else reversed(phases):
             await send(cluster, phase, total)
             await asyncio.sleep(PURGED_WITHIN_S)
@@ -281,7 +281,7 @@ async def taken(cluster, directory=None):
 
 async def restore(cluster, backup):
     """Do what ``stele restore`` does, one batch at a time."""
-    total = Restored()
+    total = RestoreResult()
     for phase in restore_phases(backup):
         await send(cluster, phase, total)
     return total
@@ -292,7 +292,7 @@ async def send(cluster, phase, total):
     for owners, batch in batches(phase, cluster.ring.owners):
         for node in cycle(owners):
             machine = cluster.nodes[node]
-            answer = Restored(missed=len(batch.lines))
+            answer = RestoreResult(missed=len(batch.lines))
             if not machine.process.dead:
                 restoring = machine.serving.background.restorer
                 answer = await cluster.loop.spawn(machine.process, restoring.answer(batch))

@@ -31,7 +31,7 @@ from kvnode.admin.events import EventRing
 from kvnode.admin.metrics.families import MetricCollector
 from kvnode.admin.metrics.node import node_metrics
 from kvnode.topology.settings import LifecycleSettings
-from kvnode.views.findings import describe, found, grouped
+from kvnode.views.findings import describe, group_findings, make_finding
 from kvnode.views.nodes import Snapshot
 from kvnode.views.poller import Poller
 from kvnode.views.rates import Traffic
@@ -101,7 +101,7 @@ FAULTS = {
         "links",
         _trouble("links"),
         "SteleNodesApart",
-        "look at the network and the firewalls",
+        "check the network and the firewalls",
     ),
     "a full disk": Fault(
         _fill, 0.0, "disk", _trouble("disk"), "SteleDiskLow", "Free space on its disk"
@@ -147,7 +147,7 @@ def look(cluster):
     metrics = {}
     for name, machine in cluster.nodes.items():
         polled = poller.nodes[name]
-        polled.clear(found("down", name))
+        polled.clear(make_finding("down", name))
         if machine.process.running:
             node = machine.serving
             said = snapshot(node, Traffic(), EventRing("b00t"), None)
@@ -164,7 +164,7 @@ def look(cluster):
     page = render_sections(SimpleNamespace(overview=shown, history=history, now_s=0.0, events=[]))
     views = [one.view for region in shown.regions.values() for one in region]
     at_once = status.HealthSnapshot(views, None, shown.findings)
-    said = {one.code: describe(one, VAR).what for one in grouped(shown.findings)}
+    said = {one.code: describe(one, VAR).what for one in group_findings(shown.findings)}
     texts = {
         "status": printed(lambda screen: tables.show(screen, *status.format_status(VAR, at_once))),
         "doctor": printed(lambda screen: tables.print_findings(shown.findings, VAR, screen)),

@@ -28,7 +28,7 @@ from cluster.loading.files import Source, read_items
 from cluster.loading.formats import InputFormat, InputOptions
 from kvnode.config.encodings import Unreadable
 from kvnode.topology.ids import format_document_id
-from kvnode.views.backup import Line, Restored
+from kvnode.views.backup import Line, RestoreResult
 from tests.support.backups import write_backup
 from tests.support.records import document_ids
 from tests.unit.test_commands import ROOT, SETTINGS, stele
@@ -154,7 +154,7 @@ def brought(monkeypatch):
     monkeypatch.setattr(restore.routes, "restore_access", lambda entries: entries)
     monkeypatch.setattr(ClusterDirectory, "settings", lambda _: replace(SETTINGS, secure=True))
     monkeypatch.setattr(restore, "first_response", first_answer)
-    monkeypatch.setattr(restore, "send_documents", lambda *_, **__: Restored(restored=1))
+    monkeypatch.setattr(restore, "send_documents", lambda *_, **__: RestoreResult(restored=1))
     return told
 
 
@@ -200,7 +200,7 @@ def test_revocations_come_before_documents_and_in_parts(tmp_path, capsys, brough
     def bring(*_, **__):
         assert [one for part in brought for one in part] == entries
         assert max(map(len, brought)) == 1000
-        return Restored()
+        return RestoreResult()
 
     monkeypatch.setattr(restore, "send_documents", bring)
     stele(capsys, "restore", str(backup))

@@ -28,7 +28,7 @@ from cluster.backup.reading import open_backup
 from cluster.backup.storage import BackupError, Directory
 from cluster.backup.writing import LAYERS_MAX, Group, LayerWriter, merge, mergeable
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
-from kvnode.views.backup import Line, Place
+from kvnode.views.backup import Line, TreeRange
 
 PARTITIONS = 4
 EMPTY = Manifest(1, "c0ffee", PARTITIONS, 1000, "5ec7e7")
@@ -211,7 +211,9 @@ records = st.dictionaries(
     st.binary(min_size=16, max_size=16), st.integers(1, 2**64 - 1), max_size=5
 )
 places = st.dictionaries(
-    st.builds(Place, st.integers(0, 1), st.integers(0, 2), st.integers(0, 3)), records, max_size=6
+    st.builds(TreeRange, st.integers(0, 1), st.integers(0, 2), st.integers(0, 3)),
+    records,
+    max_size=6,
 )
 
 
@@ -237,7 +239,7 @@ def test_the_newest_entry_of_a_place_counts(layers):
 
 
 def test_nothing_is_added_to_an_index_that_was_cut_short(tmp_path):
-    (layer,) = add_layer(tmp_path, EMPTY, [], {Place(0, 0, 0): {bytes(16): 7}}).layers
+    (layer,) = add_layer(tmp_path, EMPTY, [], {TreeRange(0, 0, 0): {bytes(16): 7}}).layers
     path = tmp_path / layer.parts[0].index.name
     whole = path.read_bytes()
     for damaged in (whole[:-1], whole[:9], b"", whole + b"x"):

@@ -30,16 +30,16 @@ from kvnode.views.backup import (
     IDS_MAX,
     LASTING,
     TREES_MAX,
-    About,
-    AskHinted,
-    AskPage,
-    AskRecords,
-    AskTrees,
+    BackupInfo,
+    HintedRequest,
     Line,
-    Place,
+    PageRequest,
+    RecordsRequest,
     Rows,
     Tree,
+    TreeRange,
     Trees,
+    TreesRequest,
 )
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
@@ -86,14 +86,14 @@ class Cluster:
 
     async def hinted(self):
         """All that the node says it keeps for others in the first partition."""
-        question, rows = AskHinted(0), []
+        question, rows = HintedRequest(0), []
         for _ in range(100):
             answer = await self.reading.query(question)
             assert len(answer.rows) <= reading.PAGE_RECORDS
             rows += answer.rows
             if not answer.after:
                 return rows
-            question = AskHinted(0, answer.target, answer.after)
+            question = HintedRequest(0, answer.target, answer.after)
         raise AssertionError("there is no end to it")
 
 
@@ -110,14 +110,19 @@ async def test_each_hint_is_told_once_however_small_the_pages_are(page, monkeypa
     for one in DOCUMENTS:
         cluster.asked.join(one, ALIVE)
     await cluster.asked.replica.durable()
-    found, left = [], AskPage([Place(0, LASTING, 0, 1 << 14), Place(0, LASTING, 1 << 14, 1 << 14)])
+    found, left = (
+        [],
+        PageRequest([TreeRange(0, LASTING, 0, 1 << 14), TreeRange(0, LASTING, 1 << 14, 1 << 14)]),
+    )
     while left.places:
         answer = await cluster.reading.handle(msgspec.msgpack.encode(left))
         rows = msgspec.msgpack.decode(answer, type=Rows)
-        found, left = found + [row.id for row in rows.rows], AskPage(rows.places, rows.after)
+        found, left = found + [row.id for row in rows.rows], PageRequest(rows.places, rows.after)
     assert found == DOCUMENTS[:-1]
     # To look into an empty place costs something as well.
-    answer = await cluster.reading.query(AskPage([Place(0, LASTING, 9 + n) for n in range(300)]))
+    answer = await cluster.reading.query(
+        PageRequest([TreeRange(0, LASTING, 9 + n) for n in range(300)])
+    )
     assert len(answer.places) == 300 - page
 
 
@@ -151,11 +156,11 @@ async def test_hints_for_others_are_told_though_the_first_target_got_its_own_mea
     for one in DOCUMENTS[1:3]:
         await cluster.hint(A2, one, ALIVE)
     await cluster.hint(A3, DOCUMENTS[0], ALIVE)
-    answer = await cluster.reading.query(AskHinted(0))
+    answer = await cluster.reading.query(HintedRequest(0))
     for one, value in store.page_after(A2, b"", 9):
         assert store.release(A2, one, value, "delivered")
     await cluster.asked.replica.durable()
-    then = await cluster.reading.query(AskHinted(0, answer.target, answer.after))
+    then = await cluster.reading.query(HintedRequest(0, answer.target, answer.after))
     assert [row.id for row in then.rows] == [DOCUMENTS[0]]
 
 
@@ -167,7 +172,7 @@ async def test_what_nobody_has_is_lost_if_the_backup_would_know_of_its_deletion(
     for owner in cluster.owners.values():
         owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=5_000))
     sure_ms = 5_000 + cluster.asked.replica.lifecycle.skew_ms + REQUEST_MS
-    answer = await cluster.reading.query(AskRecords(DOCUMENTS[:1], sure_ms + spare_ms))
+    answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1], sure_ms + spare_ms))
     purged, lost = ([], DOCUMENTS[:1]) if spare_ms else (DOCUMENTS[:1], [])
     assert (answer.absent, answer.lost) == (purged, lost)
 
@@ -186,7 +191,7 @@ async def test_a_document_is_absent_if_most_owners_say_so(silent, is_sure, absen
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     cluster.asked.replica.fenced[0] = not is_sure
     asked = [DOCUMENTS[0], DOCUMENTS[-1]]
-    answer = await cluster.reading.query(AskRecords(asked))
+    answer = await cluster.reading.query(RecordsRequest(asked))
     assert (answer.rows, answer.absent, answer.lost) == ([], asked[:absent], [])
 
 
@@ -200,13 +205,13 @@ async def test_what_a_node_has_counts_for_as_much_as_it_can_vouch_for(believes, 
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
     replica.fenced[0], replica._owned = not believes, lambda _: owns
-    (tree,) = (await cluster.reading.query(AskTrees([0], leaves=False))).trees
+    (tree,) = (await cluster.reading.query(TreesRequest([0], leaves=False))).trees
     has_some = owns or hinted
     assert (tree.serves, tree.doubted) == (believes and owns, has_some and not believes)
     assert tree.hinted == (hinted and believes)
     if not tree.serves:
         with pytest.raises(ValueError, match="does not serve partition 0"):
-            await cluster.reading.query(AskPage([Place(0, LASTING, 0)]))
+            await cluster.reading.query(PageRequest([TreeRange(0, LASTING, 0)]))
 
 
 @pytest.mark.parametrize("leaves", [False, True])
@@ -221,7 +226,7 @@ async def test_an_owner_tells_digests_and_where_those_of_its_buckets_begin(leave
     digest = digest_of(DOCUMENTS[0], encode(DOCUMENTS[0], GONE))
     buckets = [(DELETED, 10**9 // replica.lifecycle.bucket_ms, digest)]
     tree = Tree(0, True, False, False, bytes(leaves << 18), buckets, 9, 3)
-    assert await cluster.reading.query(AskTrees([0], leaves)) == Trees([tree])
+    assert await cluster.reading.query(TreesRequest([0], leaves)) == Trees([tree])
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
@@ -232,24 +237,24 @@ async def test_a_region_that_was_given_up_need_not_say_that_it_has_nothing(is_go
     cluster.wire.fates[b1] = Fate.DOWN
     if is_gone:
         cluster.asked.replica.region_states.take({"b": 1})
-    answer = await cluster.reading.query(AskRecords(DOCUMENTS[:1]))
+    answer = await cluster.reading.query(RecordsRequest(DOCUMENTS[:1]))
     assert answer.absent == DOCUMENTS[:is_gone]
 
 
 @pytest.mark.parametrize(
     "question",
     [
-        AskTrees([0] * (TREES_MAX + 1), leaves=False),
-        AskTrees([2], leaves=False),
-        AskRecords([bytes(16)] * (IDS_MAX + 1)),
-        AskRecords([b"short"]),
-        AskHinted(0, after=b"short"),
-        AskPage([], after=b"short"),
-        AskPage([Place(0, DELETED, -1)]),
-        AskPage([Place(2, LASTING, 0)]),
-        AskPage([Place(0, LASTING, 1 << 15)]),
-        AskPage([Place(1, LASTING, (1 << 15) - 1, 2)]),
-        AskPage([Place(0, DELETED, 1 << 48)]),
+        TreesRequest([0] * (TREES_MAX + 1), leaves=False),
+        TreesRequest([2], leaves=False),
+        RecordsRequest([bytes(16)] * (IDS_MAX + 1)),
+        RecordsRequest([b"short"]),
+        HintedRequest(0, after=b"short"),
+        PageRequest([], after=b"short"),
+        PageRequest([TreeRange(0, DELETED, -1)]),
+        PageRequest([TreeRange(2, LASTING, 0)]),
+        PageRequest([TreeRange(0, LASTING, 1 << 15)]),
+        PageRequest([TreeRange(1, LASTING, (1 << 15) - 1, 2)]),
+        PageRequest([TreeRange(0, DELETED, 1 << 48)]),
     ],
 )
 @virtually
@@ -320,7 +325,7 @@ def test_a_line_that_no_record_has_made_is_refused(line, why):
         record_of(line)
 
 
-ABOUT = msgspec.json.encode(About("a1", "a", "", 1, 1, 2, 0, {}, "", 0))
+ABOUT = msgspec.json.encode(BackupInfo("a1", "a", "", 1, 1, 2, 0, {}, "", 0))
 TREES = msgspec.msgpack.encode(Trees([]))
 
 
@@ -375,7 +380,7 @@ async def test_a_node_that_hangs_is_named_with_words(a1, monkeypatch):
     connections += [[answer(ABOUT)], [b""]]
     with Nodes(settings) as nodes:
         with pytest.raises(NodeFailed, match=r"a1: no response within 0\.1 s"):
-            await nodes.ask("a1", AskTrees([0], leaves=False), Trees)
+            await nodes.ask("a1", TreesRequest([0], leaves=False), Trees)
         assert nodes.failed == {"a1": "no response within 0.1 s"}
         assert nodes.up() == []
 
@@ -386,6 +391,6 @@ async def test_a_connection_that_the_node_has_closed_meanwhile_costs_no_answer(a
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]
     with Nodes(settings) as nodes:
         for _ in range(3):
-            assert await nodes.ask("a1", AskTrees([0], leaves=False), Trees) == Trees([])
+            assert await nodes.ask("a1", TreesRequest([0], leaves=False), Trees) == Trees([])
         assert nodes.failed == {}
     assert connections == []

@@ -24,7 +24,7 @@ from kvnode.errors import Refused
 from kvnode.record import CONTENT_BYTES_MAX, Create, Record, Tombstone
 from kvnode.services.backup import reading
 from kvnode.services.backup.lines import line_of, record_of
-from kvnode.views.backup import REQUEST_BYTES_MAX, AskRecords, Rows
+from kvnode.views.backup import REQUEST_BYTES_MAX, RecordsRequest, Rows
 from tests.support.owners import virtually
 from tests.unit.test_backup_reading import A2, ALIVE, DOCUMENTS, Cluster
 
@@ -95,7 +95,7 @@ async def test_node_limits_records_in_bytes_and_rejects_an_old_command(monkeypat
     monkeypatch.setattr(reading, "PAGE_BYTES", 1)
 
     async def ask(*fields):
-        response = await cluster.reading.handle(msgspec.msgpack.encode(AskRecords(*fields)))
+        response = await cluster.reading.handle(msgspec.msgpack.encode(RecordsRequest(*fields)))
         return msgspec.msgpack.decode(response, type=Rows)
 
     page = await ask(DOCUMENTS[:2], 0, 2)

@@ -26,7 +26,7 @@ from kvnode.capacity.limits import (
 )
 from kvnode.errors import CannotStart
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.findings import describe, found
+from kvnode.views.findings import describe, make_finding
 
 MIB = 1024 * 1024
 
@@ -54,7 +54,7 @@ def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
     capacity.refuse(Resource.CONNECTIONS)
     ((missing, why),) = capacity.troubles.items()
     assert why == "recently rejected new clients: all 7 connections were in use"
-    assert "connections_max" in describe(found(missing.value, "a1", why=why)).do
+    assert "connections_max" in describe(make_finding(missing.value, "a1", why=why)).do
     now_s[0] += WARNING_TTL_S
     assert capacity.trouble == ""
     assert capacity.view().refused == {"connections": 1, "memory": 0}

@@ -32,7 +32,7 @@ from kvnode.topology.layout import advanced, changed
 from kvnode.topology.rings import rings_of
 from kvnode.views import nodes
 from kvnode.views.cluster import NodeState
-from kvnode.views.findings import found
+from kvnode.views.findings import make_finding
 from kvnode.views.nodes import Address
 from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
 from kvnode.views.rates import Traffic
@@ -52,7 +52,7 @@ def snapshot_of(status):
         vetoes=[],
         vetoed_partitions=0,
         fenced=[],
-        comparisons={"a2": nodes.Comparison(1.0, 0, 256)},
+        comparisons={"a2": nodes.RepairProgress(1.0, 0, 256)},
         scrub={},
         up_s=1000.0,
     )
@@ -146,7 +146,7 @@ def test_escapes_untrusted_text(name, node, fields):
     event = Event("2026-01-01T00:00:00.000000Z", node, name, name, fields)
     for html in (
         sections.render_event(event),
-        sections.render_findings([found("provider", node, why=" ".join(texts))]),
+        sections.render_findings([make_finding("provider", node, why=" ".join(texts))]),
     ):
         page = Page(html)
         assert page.tags <= TAGS
@@ -204,13 +204,13 @@ def test_screen_reader_text_changes_only_with_the_findings():
     shown = []
     for for_s in (400.0, 500.0):
         views = sound()
-        says(views, "a1", findings=[found("purge", "a3", kind="hints", for_s=for_s)])
+        says(views, "a1", findings=[make_finding("purge", "a3", kind="hints", for_s=for_s)])
         shown.append(look(views))
     assert [sections.render_screen_reader_status(one) for one in shown] == ["warning: a3"] * 2
     assert sections.render_headline(shown[0]) != sections.render_headline(shown[1])
-    shown[0].findings.append(found("conflicts", "a2", count=1))
+    shown[0].findings.append(make_finding("conflicts", "a2", count=1))
     assert "1 more" not in sections.render_headline(shown[0])
-    shown[0].findings.insert(0, found("down", "a2"))
+    shown[0].findings.insert(0, make_finding("down", "a2"))
     assert Page(sections.render_headline(shown[0])).text == "a2 is down; 1 more"
     assert sections.render_screen_reader_status(shown[0]) == "critical: a2; warning: a3"
     views = sound()
@@ -413,7 +413,7 @@ def test_large_cluster_is_polled_in_rotation():
 def test_large_cluster_has_tiles_only_for_unhealthy_nodes():
     """The others have their names, and a page may go on at some of them."""
     watch = crowd()
-    watch._poller.nodes["a7"].failure = found("down", "a7")
+    watch._poller.nodes["a7"].failure = make_finding("down", "a7")
     watch._update_overview()
     shown = sections.render_nodes(watch.overview)
     assert re.findall(r'data-node="(\w+)"', shown) == ["a7"]

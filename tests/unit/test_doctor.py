@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster.planner import plan_cluster
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
-from kvnode.views.cluster import NodeState, NodeView, answered
+from kvnode.views.cluster import NodeState, NodeView, view_from_status
 from kvnode.views.doctor import (
     ClusterState,
     cluster_state,
@@ -19,9 +19,9 @@ from kvnode.views.doctor import (
     diagnose_subset,
     settings_findings,
 )
-from kvnode.views.findings import Severity, describe, found
+from kvnode.views.findings import Severity, describe, make_finding
 from kvnode.views.layout import LayoutView, MemberShare, RegionLayout
-from kvnode.views.nodes import DrainState, HintsKept, MemberView, RegionSeen
+from kvnode.views.nodes import DrainState, MemberView, PendingHints, RegionLinkView
 from tests.support.statuses import status_of
 
 SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
@@ -37,7 +37,9 @@ def sound(settings=SETTINGS):
     for node in settings.node:
         nodes = settings.region_nodes(node.region)
         members = [MemberView(one.id, "alive", zone=one.zone) for one in nodes]
-        views[node.id] = answered(node, status_of(node, members=members, findings=[], apart={}))
+        views[node.id] = view_from_status(
+            node, status_of(node, members=members, findings=[], apart={})
+        )
     return views
 
 
@@ -45,12 +47,12 @@ def says(views, *names, **changes):
     for name in names:
         status = views[name].status
         assert status
-        views[name] = answered(views[name].node, replace(status, **changes))
+        views[name] = view_from_status(views[name].node, replace(status, **changes))
 
 
 def test_advice_for_a_wrong_clock_is_to_correct_it():
     views = sound()
-    clock = found("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
+    clock = make_finding("clock", "a1", severity=CRITICAL, apart_s=60.0, others=["a2"], most_s=5.0)
     says(views, "a1", ready=False, reasons=["its clock is wrong"], findings=[clock])
     assert "its clock is corrected" in describe(views["a1"].trouble).do
 
@@ -60,7 +62,7 @@ def silent(views, *names, code="unreachable"):
         node = views[name].node
         state = NodeState.DOWN if code == "down" else NodeState.SILENT
         views[name] = NodeView(
-            node, state, None, found(code, name, host=node.host, port=node.ops_port)
+            node, state, None, make_finding(code, name, host=node.host, port=node.ops_port)
         )
 
 
@@ -79,7 +81,7 @@ def test_healthy_cluster_has_no_findings():
 
 
 #: Nothing is wrong with it.
-SEEN = RegionSeen(["b1", "b2", "b3"], 0.3, "b1", 0, 0, watermark_ms=1_767_225_600_000)
+SEEN = RegionLinkView(["b1", "b2", "b3"], 0.3, "b1", 0, 0, watermark_ms=1_767_225_600_000)
 CUT = replace(SEEN, connected=[], waiting=400, lag_s=99.0, cut_off_since_ms=1_767_225_600_000)
 
 
@@ -121,7 +123,7 @@ ALL = ("a1", "a2", "a3")
         ),
         (unready("draining", stage=DrainState.STOPPING), NOTE, "stopping", "a2", {}),
         (
-            lambda views: says(views, "a1", "a2", hints={"a3": HintsKept(5, 100)}),
+            lambda views: says(views, "a1", "a2", hints={"a3": PendingHints(5, 100)}),
             *(NOTE, "hints", "a3", {"count": 10, "others": ["a1", "a2"]}),
         ),
         (
@@ -277,9 +279,9 @@ OLD = {"findings": UNSET, "apart": UNSET, "warnings": ["is low on disk"]}
 STORIES = {
     "what nodes find of each other is told once, and the worst first": (
         {
-            "a1": {"findings": [found("purge", "a3", **PURGE, for_s=310.0)]},
-            "a2": {"findings": [found("purge", "a3", **PURGE, for_s=305.0)]},
-            "a3": {"findings": [found("disk", "a3")]},
+            "a1": {"findings": [make_finding("purge", "a3", **PURGE, for_s=310.0)]},
+            "a2": {"findings": [make_finding("purge", "a3", **PURGE, for_s=305.0)]},
+            "a3": {"findings": [make_finding("disk", "a3")]},
         },
         ["disk a3", "purge a3"],
     ),
@@ -415,10 +417,13 @@ def state(views, settings=SETTINGS):
     ("changes", "expected"),
     [
         ({}, ClusterState.OK),
-        ({"findings": [found("disk", "a1")]}, ClusterState.DEGRADED),
+        ({"findings": [make_finding("disk", "a1")]}, ClusterState.DEGRADED),
         ({"findings": UNSET, "warnings": ["is low on disk"]}, ClusterState.DEGRADED),
-        ({"findings": [found("damage", "a1", count=1)]}, ClusterState.OK),
-        ({"findings": [found("damage-left", "a1", count=2, replaced=1)]}, ClusterState.DEGRADED),
+        ({"findings": [make_finding("damage", "a1", count=1)]}, ClusterState.OK),
+        (
+            {"findings": [make_finding("damage-left", "a1", count=2, replaced=1)]},
+            ClusterState.DEGRADED,
+        ),
         ({"members": [MemberView("a2", "dead")]}, ClusterState.DEGRADED),
         (
             {"ready": False, "reasons": ["draining"], "stage": DrainState.STOPPING},
@@ -434,7 +439,7 @@ def test_cluster_state_follows_from_the_findings(changes, expected):
 
 def test_problems_of_a_non_member_do_not_degrade_the_cluster():
     views = sound()
-    says(views, "a1", findings=[found("disk", "a1")], members=[MemberView("a2", "dead")])
+    says(views, "a1", findings=[make_finding("disk", "a1")], members=[MemberView("a2", "dead")])
     views["a1"] = replace(views["a1"], state=NodeState.OUTSIDE)
     assert state(views) is ClusterState.OK
     silent(views, *views)
@@ -444,7 +449,9 @@ def test_problems_of_a_non_member_do_not_degrade_the_cluster():
 def test_reports_a_dead_member_that_is_missing_from_the_cluster_file():
     views = sound()
     says(views, "a1", "a2", members=[MemberView("a4", "dead")])
-    assert findings(views) == [found("suspected", "a4", severity=WARNING, others=["a1", "a2"])]
+    assert findings(views) == [
+        make_finding("suspected", "a4", severity=WARNING, others=["a1", "a2"])
+    ]
 
 
 def test_suspicion_of_a_node_that_is_down_is_not_reported_twice():

@@ -19,10 +19,10 @@ from kvnode.security import listener
 from kvnode.security.authority import CREDENTIALS_DAYS
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.catalog import CATALOG, SECTIONS, Code
-from kvnode.views.expiry import EndingCertificate, certificate_findings
-from kvnode.views.findings import Finding, Message, Severity, describe, found, grouped
+from kvnode.views.expiry import CertificateWarning, certificate_findings
+from kvnode.views.findings import Finding, Message, Severity, describe, group_findings, make_finding
 from kvnode.views.formatting import LISTED_MAX
-from kvnode.views.pasting import RemoteTyping, pasteable
+from kvnode.views.pasting import RemoteCommandStyle, adapt_commands
 from kvnode.views.rejections import remedy
 from kvnode.views.templates import Values
 
@@ -166,42 +166,44 @@ def sample_values(seed):
 def test_every_finding_has_a_symptom_and_advice_alone_and_merged(code):
     for kind in ["", *CATALOG[code].advice_by_kind]:
         findings = [
-            found(code, f"a{seed}", **sample_values(seed) | {"kind": kind})
+            make_finding(code, f"a{seed}", **sample_values(seed) | {"kind": kind})
             for seed in range(1, LISTED_MAX + 2)
         ]
-        for message in map(describe, (findings[0], *grouped(findings))):
+        for message in map(describe, (findings[0], *group_findings(findings))):
             assert not re.search(r"[{}]|\['|\.$|^reports", message.what + message.do), message
             assert message.do or code in ("begun", "repaired")
 
 
 def test_merges_the_same_finding_of_many_nodes():
     """Of few it is said of each, unless not even a number differs."""
-    lacking = [found("hints", name, count=10 * at, others=["b1"]) for at, name in enumerate(NAMES)]
-    assert grouped(lacking[:LISTED_MAX]) == lacking[:LISTED_MAX]
-    (one,) = grouped(lacking)
+    lacking = [
+        make_finding("hints", name, count=10 * at, others=["b1"]) for at, name in enumerate(NAMES)
+    ]
+    assert group_findings(lacking[:LISTED_MAX]) == lacking[:LISTED_MAX]
+    (one,) = group_findings(lacking)
     assert describe(one).found == (
         "a1, a2, a3 and 296 more: each is missing 0 to 2,980 writes that other nodes hold as hints"
     )
-    down = [found("down", name) for name in NAMES]
-    assert str(describe(grouped(down[:2])[0])) == (
+    down = [make_finding("down", name) for name in NAMES]
+    assert str(describe(group_findings(down[:2])[0])) == (
         "a1, a2: each is down; start it with `stele start a1 a2`; if it crashed, "
         "`stele logs a1 a2` shows why"
     )
-    assert "`stele start a1 a2 a3 a4 a5 a6`" in describe(grouped(down[:6])[0]).do
-    assert describe(grouped(down)[0]).do.endswith(
+    assert "`stele start a1 a2 a3 a4 a5 a6`" in describe(group_findings(down[:6])[0]).do
+    assert describe(group_findings(down)[0]).do.endswith(
         "`stele logs a1` shows why; repeat for the others"
     )
 
 
 def test_does_not_merge_different_findings():
     """Other codes, other severities, and what is said of several nodes together."""
-    apart = [found("links", "a1", name, ports=[1], hosts=["h"]) for name in NAMES[1:9]]
+    apart = [make_finding("links", "a1", name, ports=[1], hosts=["h"]) for name in NAMES[1:9]]
     clocks = [
-        found("clock", name, severity=severity, apart_s=9.0, others=["b1"], most_s=5.0)
+        make_finding("clock", name, severity=severity, apart_s=9.0, others=["b1"], most_s=5.0)
         for name, severity in (("a1", Severity.CRITICAL), ("a2", Severity.WARNING))
     ]
-    mixed = [*apart, *clocks, found("down", "a1")]
-    assert grouped(mixed) == mixed
+    mixed = [*apart, *clocks, make_finding("down", "a1")]
+    assert group_findings(mixed) == mixed
 
 
 def test_describes_an_unknown_finding_from_another_release():
@@ -215,18 +217,18 @@ def test_describes_an_unknown_finding_from_another_release():
 
 def test_rewrites_commands_for_the_chosen_cluster():
     """Those that name one, and those of other programs, stay as they are."""
-    said = describe(found("copy", "a1", "a2", at_ms=0), OfProd())
+    said = describe(make_finding("copy", "a1", "a2", at_ms=0), OfProd())
     assert "`stele restore BACKUP --var prod` replays" in said.do
     assert said.command == "stele restore BACKUP --var prod"
     kept = "`stele stop a2 --var y`, `make fast`, `tail x`, ``, `stele`"
-    assert pasteable(kept, OfProd()) == kept
-    assert pasteable("a `stele status", OfProd()) == "a `stele status"
+    assert adapt_commands(kept, OfProd()) == kept
+    assert adapt_commands("a `stele status", OfProd()) == "a `stele status"
 
 
 @given(st.text("`stele up\n"))
 def test_rewriting_commands_preserves_any_text(text):
     """Messages hold what others have written."""
-    assert pasteable(text, OfProd()).replace(" --var prod", "").split() == text.split()
+    assert adapt_commands(text, OfProd()).replace(" --var prod", "").split() == text.split()
 
 
 @pytest.mark.parametrize(
@@ -251,7 +253,7 @@ def test_rewriting_commands_preserves_any_text(text):
 def test_each_rejection_has_its_fix(reason, helps):
     """It was said that a node without any peer "should pass by itself"."""
     assert helps in remedy(reason)
-    said = describe(found("hellos", "a3", others=["a1", "a2"], why=reason))
+    said = describe(make_finding("hellos", "a3", others=["a1", "a2"], why=reason))
     assert said == Message("a3", f"cannot connect to a1, a2: {reason}", remedy(reason))
 
 
@@ -268,7 +270,7 @@ def test_a_pod_is_started_by_kubernetes_and_a_host_by_systemd():
         "stele doctor": "stele --cluster prod doctor",
         "stele start a1": "ssh root@a1.shop.example systemctl start stele",
     }.items():
-        assert RemoteTyping("stele", "prod", nodes).command(words) == f"`{typed}`"
+        assert RemoteCommandStyle("stele", "prod", nodes).command(words) == f"`{typed}`"
 
 
 def test_each_certificate_has_its_own_remedy_and_the_authority_is_named_once():
@@ -278,10 +280,10 @@ def test_each_certificate_has_its_own_remedy_and_the_authority_is_named_once():
         ("authority", False, Severity.WARNING, "a new cluster"),
         ("clients", True, Severity.CRITICAL, "[tls]"),
     ):
-        its = [EndingCertificate(of, "has a certificate that ends in 9 days", has_ended)]
+        its = [CertificateWarning(of, "has a certificate that ends in 9 days", has_ended)]
         (one,), (other,) = (list(certificate_findings(name, its)) for name in ("a1", "a2"))
         assert (one.severity, one.nodes, do in describe(one).do) == (severity, ["a1"], True)
-        assert [together.nodes for together in grouped([one, other])] == [["a1", "a2"]]
+        assert [together.nodes for together in group_findings([one, other])] == [["a1", "a2"]]
 
 
 def test_warns_before_the_operator_file_expires(tmp_path):

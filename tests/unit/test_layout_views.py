@@ -19,8 +19,16 @@ from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Phase, advanced, changed, first_layout
 from kvnode.topology.rings import rings_of
 from kvnode.views.cluster import region_pairs
-from kvnode.views.layout import LayoutView, Staged, in_words, moved, planned, shown, unrelieved
-from kvnode.views.nodes import RegionSeen
+from kvnode.views.layout import (
+    LayoutView,
+    Staged,
+    describe_phase,
+    load_relief_note,
+    plan_change,
+    replicas_moved,
+    to_region_layout,
+)
+from kvnode.views.nodes import RegionLinkView
 from tests.support.layouts import some_changes
 from tests.support.rings import member
 
@@ -41,7 +49,7 @@ def test_a_region_grows_past_its_block_of_ports():
 def test_plan_predicts_the_result_of_the_change(layouts):
     """What nodes take is what others give; its steps are as many as there will be."""
     before, first, *_, last = [*layouts, layouts[-1]]
-    plan = planned(before, first)
+    plan = plan_change(before, first)
 
     assert sum(node.gained for node in plan.nodes) == plan.moves
     assert sum(node.lost for node in plan.nodes) == plan.moves
@@ -60,28 +68,28 @@ def test_a_plan_says_why_a_new_node_relieves_only_some_and_what_relieves_the_oth
 
     def plan(**zones):
         add = [member(name, zone=zone, number=9) for name, zone in zones.items()]
-        return planned(before, changed(before, add=add, remove=[]))
+        return plan_change(before, changed(before, add=add, remove=[]))
 
-    told = unrelieved(plan(a4="z1"))
+    told = load_relief_note(plan(a4="z1"))
     assert told.startswith("a4 relieves only a1, in the same zone: there are as many zones as")
     assert told.endswith("To relieve a2, a3 too, add a node in z2, z3 or in a new zone")
     for advice in (plan(a4="z1", a5="z2", a6="z3"), plan(a4="z4")):
-        assert unrelieved(advice) == ""
+        assert load_relief_note(advice) == ""
         assert all(node.lost for node in advice.nodes if not node.joining), "it is true"
 
 
 @pytest.mark.parametrize("layouts", some_changes(10), ids=len)
 def test_progress_is_monotonic_and_reaches_the_total(layouts):
     """A bar that goes back is believed by nobody."""
-    total = planned(layouts[0], layouts[1]).moves
-    told = [moved([_view(layout, total, NodeId("a1"))]) for layout in layouts[1:]]
+    total = plan_change(layouts[0], layouts[1]).moves
+    told = [replicas_moved([_view(layout, total, NodeId("a1"))]) for layout in layouts[1:]]
 
     assert told == sorted(told)
     assert told[-1] == total
 
 
 def _view(layout, total, node):
-    own = {"a": shown(layout)}
+    own = {"a": to_region_layout(layout)}
     return LayoutView(node, "a", layout.ids[0], "", own, total, 1.0, 0, 0, {}, [], [], 0.0)
 
 
@@ -96,9 +104,9 @@ def test_the_filled_replicas_of_a_step_count_before_it_is_over():
     all_of_it.done = all_of_it.total = len(first.gained_by(NodeId("a4")))
     half.waits_for = {"a2": "to settle", "a3": "to settle"}
 
-    assert moved([half]) == 0
-    assert moved([half, all_of_it]) == all_of_it.done > 0
-    assert in_words(half) == "copying data to the new replicas (to settle: a2, a3)"
+    assert replicas_moved([half]) == 0
+    assert replicas_moved([half, all_of_it]) == all_of_it.done > 0
+    assert describe_phase(half) == "copying data to the new replicas (to settle: a2, a3)"
 
 
 wishes = st.builds(
@@ -213,7 +221,7 @@ def pairs(nodes, said):
 
 
 seen = st.builds(
-    RegionSeen,
+    RegionLinkView,
     connected=st.just([]),
     lag_s=st.none() | st.integers(0, 9),
     slowest=st.sampled_from(["b1", "b2"]),

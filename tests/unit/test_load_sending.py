@@ -29,7 +29,7 @@ from cluster.loading.sending import Loader
 from cluster.zstd import zstd
 from docservice.client.errors import Deleted, NotFound, refusal
 from kvnode.topology.ids import format_document_id, parse_document_id, partition_of
-from kvnode.views.backup import LINES_MAX, Line, Restored
+from kvnode.views.backup import LINES_MAX, Line, RestoreResult
 from tests.support.backups import write_backup
 
 MADE = datetime(2026, 1, 1, tzinfo=UTC)
@@ -159,13 +159,13 @@ class Nodes:
         if self.refusals and (refusal := self.refusals.pop()):
             return refusal
         self.taken.update((line.id, batch.complete_to_ms) for line in batch.lines)
-        return Restored(restored=len(batch.lines))
+        return RestoreResult(restored=len(batch.lines))
 
 
 @settings(max_examples=30, deadline=None)
 @given(
     st.integers(0, 1500),
-    st.lists(st.sampled_from([None, Restored(restored=1, missed=1)]), max_size=20),
+    st.lists(st.sampled_from([None, RestoreResult(restored=1, missed=1)]), max_size=20),
 )
 def test_each_document_arrives_once_at_an_owner_whoever_refuses(count, refusals):
     """With the time until which the backup is sure of it, which its neighbours need not share."""
@@ -174,14 +174,14 @@ def test_each_document_arrives_once_at_an_owner_whoever_refuses(count, refusals)
     found = [Item(line, number // 9 % 2) for number, line in enumerate(lines_of(count))]
     asyncio.run(sending.run(found))
     assert nodes.taken == Counter((one.line.id, one.complete_to_ms) for one in found)
-    assert sending.total == Restored(restored=count)
+    assert sending.total == RestoreResult(restored=count)
     assert sum(advanced) == count
 
 
 def test_a_restore_that_gets_nowhere_ends_with_the_reason():
     """Without space on the disk that is at once."""
     for is_full, patience_s in ((False, 0.0), (True, 60.0)):
-        nodes = Nodes([Restored(missed=1, reason="a1 is low on disk", is_full=is_full)] * 99)
+        nodes = Nodes([RestoreResult(missed=1, reason="a1 is low on disk", is_full=is_full)] * 99)
         sending = Restorer(OWNERS, nodes.send, print, retry_for_s=patience_s)
         reason = "a1 is low on disk" + ": free some space" * is_full
         with pytest.raises(RestoreError, match=reason):

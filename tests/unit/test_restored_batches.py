@@ -17,7 +17,7 @@ from kvnode.storage import commit
 from kvnode.storage.keys import RECORD_PREFIX, record_key
 from kvnode.topology.ids import NodeId, format_document_id
 from kvnode.topology.settings import HttpSettings
-from kvnode.views.backup import LINES_MAX, Batch, Line, Restored
+from kvnode.views.backup import LINES_MAX, Batch, Line, RestoreResult
 from tests.support.context import context_of
 from tests.support.owners import Fate, LoopClock, Owner, Wire, virtually
 from tests.support.rings import rings_with
@@ -90,7 +90,7 @@ async def test_each_document_is_counted_as_what_it_is_and_all_owners_know_the_sa
     for node, record in ((A1, here), (A3, there)):
         if record is not None:
             cluster.owners[node].join(DOCUMENT, record)
-    assert await cluster.take(brought) == Restored(**{outcome: 1})
+    assert await cluster.take(brought) == RestoreResult(**{outcome: 1})
     expected = brought
     for record in (here, there):
         expected = merge(expected, record) if record is not None else expected
@@ -109,9 +109,9 @@ async def test_a_document_has_arrived_once_a_majority_in_each_region_has_it(down
     found = await cluster.take(ALIVE, GONE)
     if region:
         why = f"too few replicas in region {region} stored them ({down[0]}: it is gone)"
-        assert found == Restored(missed=2, reason=why)
+        assert found == RestoreResult(missed=2, reason=why)
     else:
-        assert found == Restored(restored=1, deletions=1)
+        assert found == RestoreResult(restored=1, deletions=1)
     assert {one.target for one in cluster.replica.hints.pending_repairs()} == {*down}
     assert [cluster.wire.sent.count((node, Op.MERGE)) for node in down] == [1] * len(down)
 
@@ -127,7 +127,7 @@ async def test_a_region_that_was_given_up_is_not_waited_for(after_s):
         asyncio.get_running_loop().call_later(after_s, give_up)
     else:
         give_up()
-    assert await cluster.take(ALIVE) == Restored(restored=1)
+    assert await cluster.take(ALIVE) == RestoreResult(restored=1)
     assert ((B1, Op.MERGE) in cluster.wire.sent) == bool(after_s)
 
 
@@ -137,11 +137,11 @@ async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing
     cluster = Cluster()
     cluster.replica.set_fenced(0, True)
     why = "a1 is not a replica of these documents, or is still joining or fenced"
-    assert await cluster.take(ALIVE, GONE) == Restored(missed=2, reason=why)
+    assert await cluster.take(ALIVE, GONE) == RestoreResult(missed=2, reason=why)
     cluster.replica.serves = [True, False].__getitem__
     assert cluster.restoring._unavailable_reason({0, 1}) == why, "it must be sure of all"
     cluster.replica.disk_low = True  # others would send it the same documents
-    full = Restored(missed=1, reason="a1 is low on disk", is_full=True)
+    full = RestoreResult(missed=1, reason="a1 is low on disk", is_full=True)
     assert await cluster.take(ALIVE) == full
     assert cluster.wire.sent == []
 
@@ -196,7 +196,7 @@ async def test_a_document_comes_back_only_if_the_backup_would_know_of_its_purged
         owner.replica.set_purge_state(0, PurgeState(1, 1, newest_deleted_ms=EARLY_MS))
     sure_ms = EARLY_MS + cluster.replica.lifecycle.skew_ms + REQUEST_MS
     found = await cluster.take(brought, complete_to_ms=sure_ms + spare_ms)
-    assert found == Restored(**{outcome: 1})
+    assert found == RestoreResult(**{outcome: 1})
     expected = brought if outcome in {"restored", "known"} else None
     assert [owner.stored(DOCUMENT) for owner in cluster.owners.values()] == [expected] * len(NODES)
     assert cluster.replica.quarantine.state_of(DOCUMENT) is None
@@ -210,7 +210,7 @@ async def test_owners_that_have_purged_more_ask_before_they_serve_a_document():
         cluster.owners[node].replica.set_purge_state(
             0, PurgeState(1, 1, newest_deleted_ms=EARLY_MS)
         )
-    assert await cluster.take(ALIVE) == Restored(restored=1)
+    assert await cluster.take(ALIVE) == RestoreResult(restored=1)
     for node in (A2, A3):
         assert cluster.owners[node].replica.quarantine.state_of(DOCUMENT) is not None
 
@@ -230,7 +230,7 @@ async def test_disks_keep_up_with_a_restore(monkeypatch):
         apply(changes)
 
     disk.apply = count
-    assert await cluster.take(*[ALIVE] * 200) == Restored(restored=200)
+    assert await cluster.take(*[ALIVE] * 200) == RestoreResult(restored=200)
     assert sum(written) == 200
     assert max(written) <= restoring._UNIT_RECORDS
 
@@ -246,7 +246,7 @@ async def test_a_record_that_no_owner_can_read_comes_back(how):
             owner.disk.damaged.add(key)
         else:
             owner.disk.values[key] = owner.disk.values[key][:-1]
-    assert await cluster.take(ALIVE) == Restored(restored=1)
+    assert await cluster.take(ALIVE) == RestoreResult(restored=1)
     assert [owner.stored(DOCUMENT) for owner in cluster.owners.values()] == [ALIVE] * len(NODES)
 
 
@@ -256,7 +256,7 @@ async def test_what_is_damaged_on_its_way_back_changes_nothing():
     cluster.owners[A2]._handlers[Op.MERGE] = lambda answers, *_: answers.reply(
         0, [[[0, b"damaged", None, None]]], 0
     )
-    assert await cluster.take(ALIVE) == Restored(restored=1)
+    assert await cluster.take(ALIVE) == RestoreResult(restored=1)
     assert cluster.owners[A1].stored(DOCUMENT) == ALIVE
 
 
@@ -282,6 +282,6 @@ async def test_a_batch_that_is_too_long_or_no_part_of_a_backup_is_refused_whole(
 
     cluster.replica.merge_verified = counted
     longest = Batch([line] * LINES_MAX)
-    assert await cluster.restoring.handle(longest) == Restored(restored=1, known=LINES_MAX - 1)
+    assert await cluster.restoring.handle(longest) == RestoreResult(restored=1, known=LINES_MAX - 1)
     assert max(at_once) <= 2 * restoring._UNIT_RECORDS
     assert loop.time() < 1.0

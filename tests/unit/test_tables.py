@@ -24,10 +24,10 @@ from cluster.terminal import create_console
 from kvnode.config.template import render_cluster_file
 from kvnode.topology.rings import rings_of
 from kvnode.views import tables
-from kvnode.views.cluster import EdgeView, NodeState, NodeView, RegionSeen, answered
-from kvnode.views.findings import describe, found
-from kvnode.views.layout import LayoutView, shown
-from kvnode.views.nodes import HintsKept, HintsView, RingShare
+from kvnode.views.cluster import EdgeView, NodeState, NodeView, view_from_status
+from kvnode.views.findings import describe, make_finding
+from kvnode.views.layout import LayoutView, to_region_layout
+from kvnode.views.nodes import HintsView, PendingHints, RegionLinkView, RingShare
 from kvnode.views.poller import LARGE_CLUSTER_NODES, Poller
 from kvnode.views.rates import Traffic
 from tests.support.statuses import status_of
@@ -81,7 +81,7 @@ def test_findings_are_wrapped_between_words_and_commands_are_not(width):
 
     In a pipe, a finding is two lines, for whatever looks for them.
     """
-    down = found("down", "a2")
+    down = make_finding("down", "a2")
     said, screen, pipe = describe(down, VAR), io.StringIO(), io.StringIO()
     terminal = Console(file=screen, width=width, force_terminal=True, no_color=True)
     print_findings([down], VAR, terminal)
@@ -99,18 +99,18 @@ def known_of(settings, node):
     return status_of(
         node,
         ring=RingShare(1, 4096, 12),
-        hints={"a1": HintsKept(3, 100)},
+        hints={"a1": PendingHints(3, 100)},
         documents_estimate=1000,
-        regions={one: RegionSeen([], 0.4, "a1", 0, 0, watermark_ms=1) for one in others},
+        regions={one: RegionLinkView([], 0.4, "a1", 0, 0, watermark_ms=1) for one in others},
     )
 
 
 def status_lines(settings, down, count=None, **options):
     """What ``stele status`` shows on a terminal, while these nodes are down."""
     views = [
-        NodeView(node, NodeState.DOWN, None, found("down", node.id))
+        NodeView(node, NodeState.DOWN, None, make_finding("down", node.id))
         if node.id in down
-        else answered(node, known_of(settings, node))
+        else view_from_status(node, known_of(settings, node))
         for node in settings.node[:count]
     ]
     ready = [view.node.id for view in views if view.status]
@@ -134,7 +134,7 @@ def test_the_status_of_a_thousand_nodes_fits_a_screen():
     assert any(line.startswith(first) for line in lines)
     assert any("990 of 1000 nodes are ready" in line for line in lines)
     assert "sends requests to a2, a3, a4 and 987 more" in lines[-1]
-    every = status_lines(SMALL, ["a7"], every=True)
+    every = status_lines(SMALL, ["a7"], show_all=True)
     assert [line.split()[0] for line in every[2:42]] == [node.id for node in SMALL.node]
     assert status_lines(SMALL, ["a7"], count=LARGE_CLUSTER_NODES)[2].startswith("a1 ")
     assert not any(line.startswith("a5 ") for line in status_lines(SMALL, ["a7"]))
@@ -153,7 +153,7 @@ def test_nodes_are_chosen_by_region_zone_and_name(tmp_path):
 
 def test_large_cluster_fetches_one_full_status_per_region(monkeypatch, tmp_path):
     """It says who has left, which no other node is asked."""
-    known = shown(rings_of(SMALL).layouts["a"])
+    known = to_region_layout(rings_of(SMALL).layouts["a"])
     known = replace(known, members=[one for one in known.members if one.id != "a9"])
     whole = []
 
@@ -183,7 +183,7 @@ def test_hints_table_keeps_the_largest_backlogs(capsys):
     def ask(node, _):
         if node.region == "h":
             raise NoResponse("nothing listens there")
-        return HintsView({f"h{n}": HintsKept(n, 100, 3.0) for n in range(1, 126)}, {"h1": 2})
+        return HintsView({f"h{n}": PendingHints(n, 100, 3.0) for n in range(1, 126)}, {"h1": 2})
 
     kept = tables.hints(Responses(LARGE.node, ask).received)
     assert kept.rows[0] == ("a1", "h125", "125", "100 B", "3 s", "now")

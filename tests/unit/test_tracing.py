@@ -31,7 +31,7 @@ from kvnode.tracing import (
     spans_from_wire,
     spans_to_wire,
 )
-from kvnode.views.traces import SpanView, TracesView, by_cause, together
+from kvnode.views.traces import SpanView, TracesView, merge_traces, walk_spans
 
 #: A document, as bytes and as text.
 DOCUMENT = bytes(range(16))
@@ -250,7 +250,7 @@ def test_every_span_is_shown_once_and_behind_its_cause(parents):
         for number, parent in enumerate(parents)
         if parent < number or parent >= len(parents)
     ]  # fmt: skip
-    order = list(by_cause(spans))
+    order = list(walk_spans(spans))
     assert sorted(int(one.span_id) for _, one in order) == [int(one.span_id) for one in spans]
     depths = {}
     for depth, one in order:
@@ -269,7 +269,7 @@ def test_whoever_knows_a_part_of_a_trace_it_is_put_together_again(known):
             tracer.store.add(span(5, one, name=name, started_us=one), keep=False)
         answers.append(shown(asyncio.run(views(tracer).trace(span(5, 1).trace_id.hex()))))
     expected = sorted({one for ids in known for one in ids})
-    traces = together(answers)
+    traces = merge_traces(answers)
     assert [one.span_count for one in traces] == ([len(expected)] if expected else [])
     for trace in traces:
         assert [one.started_us for one in trace.spans] == expected

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from kvnode.topology.settings import NodeSettings
 from kvnode.views.nodes import Step
 from kvnode.views.poller import LARGE_CLUSTER_NODES
-from kvnode.views.rates import Rates, Traffic, together
+from kvnode.views.rates import Rates, Traffic, sum_traffic
 
 STEP_S: Final = 10
 STEPS_KEPT: Final = 360
@@ -41,7 +41,7 @@ def cluster_point(
     if parts:
         share = len(parts) / node_count if node_count > LARGE_CLUSTER_NODES else 1.0
         mean_interval_s = sum(interval_s for _, interval_s in parts) / len(parts)
-        rates = together(traffic for traffic, _ in parts).over(mean_interval_s * share)
+        rates = sum_traffic(traffic for traffic, _ in parts).over(mean_interval_s * share)
     return Point(at_s, rates, max(lags_s, default=None))
 
 

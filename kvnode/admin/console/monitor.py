@@ -27,7 +27,7 @@ from kvnode.security.contexts import NodeContexts
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings
 from kvnode.views.catalog import Code
-from kvnode.views.findings import found
+from kvnode.views.findings import make_finding
 from kvnode.views.nodes import LogLine, Snapshot
 from kvnode.views.poller import PolledNode, Poller
 
@@ -173,7 +173,7 @@ class ClusterMonitor:
         except (aiohttp.ClientError, ValueError) as error:
             # The response or the node's address may be invalid.
             why = str(error)
-        polled.clear(found(code, polled.node.id, why=why))
+        polled.clear(make_finding(code, polled.node.id, why=why))
 
     def _record(self, polled: PolledNode, snapshot: Snapshot) -> None:
         """Store a node's snapshot. Raises ValueError, storing nothing, if an event is malformed."""

@@ -7,7 +7,7 @@ import msgspec
 
 from kvnode.topology.rings import Rings
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
-from kvnode.views.cluster import NodeState, NodeView, Pair, region_pairs
+from kvnode.views.cluster import NodeState, NodeView, RegionPair, region_pairs
 from kvnode.views.doctor import diagnose
 from kvnode.views.findings import Finding, Severity, describe
 from kvnode.views.nodes import Snapshot
@@ -42,7 +42,7 @@ class Overview(msgspec.Struct, frozen=True):
     replicas_up: dict[str, list[int]]
     #: The replication factor.
     copies: int
-    pairs: list[Pair]
+    pairs: list[RegionPair]
     findings: list[Finding]
 
     @property

@@ -32,8 +32,8 @@ from kvnode.admin.console.overview import Overview
 from kvnode.admin.console.sections import render_inspection, render_sections
 from kvnode.admin.events import STALLED_S, EventRing, Streams
 from kvnode.admin.listener import OPERATOR
-from kvnode.admin.operators import COOKIE, SIGN_IN, NotAdmitted, Operators
-from kvnode.admin.traces import TraceViews, summary
+from kvnode.admin.operators import COOKIE, SIGN_IN, AuthError, Operators
+from kvnode.admin.traces import TraceViews, trace_view
 from kvnode.node import Node
 from kvnode.topology.ids import format_document_id, parse_document_id
 from kvnode.topology.settings import host_and_port
@@ -116,7 +116,7 @@ class SignIn:
         token = str(form.get("token", "")).strip()
         try:
             session, lifetime_s = self._operators.begin_session(token, request.remote or "")
-        except NotAdmitted as error:
+        except AuthError as error:
             return await self._show_form(request, str(error), error.status)
         response = web.HTTPSeeOther("/ui")
         response.set_cookie(
@@ -328,7 +328,7 @@ def snapshot(
         "conflicts": reports.conflicts(node),
         "traffic": traffic,
         "joining": len(node.checkin.joining),
-        "traces": list(map(summary, {spans[0].trace_id: spans for spans in chosen}.values())),
+        "traces": list(map(trace_view, {spans[0].trace_id: spans for spans in chosen}.values())),
         "events": [
             {"id": events.id_of(event), "line": event.line}
             for event in events.after(position, EVENTS_MAX)

@@ -17,13 +17,13 @@ from kvnode.admin.console.overview import NodeSummary, Overview
 from kvnode.admin.console.plots import MISSING_VALUE, render_plots
 from kvnode.views import tables
 from kvnode.views.cluster import NodeState
-from kvnode.views.findings import Finding, describe, grouped
+from kvnode.views.findings import Finding, describe, group_findings
 from kvnode.views.formatting import duration, size
 from kvnode.views.nodes import OwnersView
 from kvnode.views.pasting import CommandStyle
 from kvnode.views.poller import LARGE_CLUSTER_NODES
 from kvnode.views.tables import ROWS_MAX, Table
-from kvnode.views.traces import TracesView, TraceView, together
+from kvnode.views.traces import TracesView, TraceView, merge_traces
 
 #: Marks an empty cell, which narrow screens hide.
 _EMPTY_CELL_CLASS: Final = ' class="none"'
@@ -57,7 +57,7 @@ def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) 
 
 def render_headline(overview: Overview) -> str:
     """Render the worst finding in one sentence, without its advice."""
-    problems = grouped(overview.problems)
+    problems = group_findings(overview.problems)
     if not problems:
         return f'<span class="dot well"></span>{_all_healthy(overview)}'
     more = f"; {len(problems) - 1} more" if len(problems) > 1 else ""
@@ -70,7 +70,7 @@ def render_screen_reader_status(overview: Overview) -> str:
 
     They read this text aloud whenever it changes, so a problem's running counts are omitted.
     """
-    problems = grouped(overview.problems)
+    problems = group_findings(overview.problems)
     texts = (f"{finding.severity.value}: {describe(finding).about}" for finding in problems)
     return escape("; ".join(texts)) or _all_healthy(overview)
 
@@ -87,7 +87,7 @@ def render_findings(findings: Sequence[Finding], style: CommandStyle | None = No
         f'<li class="{finding.severity.value}"><span class="badge">{finding.severity.value}</span>'
         f"<p><strong>{escape(message.about)}</strong> {escape(message.what)}."
         f' <span class="do">{_with_code(message.do[:1].upper() + message.do[1:])}.</span></p></li>'
-        for finding in grouped(findings)
+        for finding in group_findings(findings)
         for message in [describe(finding, style)]
     )
     return f'<ul class="findings">{"".join(rows)}</ul>' if findings else ""
@@ -197,7 +197,7 @@ def render_antientropy(overview: Overview) -> str:
             left = sum(repair.partitions_left for repair in repairs.values())
             rows.append((age_s, (name, peer, when, f"{left:,}" if left else "")))
     head = ("node", "oldest repair with", "finished", "partitions left")
-    return _table(tables.most(head, rows))
+    return _table(tables.top_rows(head, rows))
 
 
 def render_lifecycle(overview: Overview) -> str:
@@ -217,7 +217,7 @@ def render_lifecycle(overview: Overview) -> str:
         (max(times_s), (node, reason, f"{len(times_s):,}", duration(max(times_s))))
         for (node, reason), times_s in blocked_s.items()
     ]
-    blockers = tables.most(("blocked by", "reason", "partitions", "for"), rows)
+    blockers = tables.top_rows(("blocked by", "reason", "partitions", "for"), rows)
     facts = ((name, f"{total:,}") for name, total in totals.items())
     return _definition_list(facts) + _table(blockers, "No purge is blocked.")
 
@@ -245,7 +245,7 @@ def render_inspection(
 def render_traces(overview: Overview) -> str:
     """Render the latest and the slowest traces of client requests."""
     parts = (TracesView(name, snapshot.traces) for name, snapshot in overview.snapshots.items())
-    traces = [trace for trace in together(parts) if not trace.name.startswith("rpc.")]
+    traces = [trace for trace in merge_traces(parts) if not trace.name.startswith("rpc.")]
     newest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.started_us)
     slowest = nlargest(TRACES_SHOWN, traces, key=lambda trace: trace.duration_us)
     return "".join(

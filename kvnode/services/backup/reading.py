@@ -32,17 +32,17 @@ from kvnode.storage.keys import Bucket
 from kvnode.topology.ids import DocumentId, NodeId, partition_of
 from kvnode.views.backup import (
     LASTING,
-    AskHinted,
-    AskPage,
-    AskRecords,
-    AskTrees,
+    BackupRequest,
+    HintedRequest,
     Line,
-    Place,
-    Question,
+    PageRequest,
+    RecordsRequest,
     Row,
     Rows,
     Tree,
+    TreeRange,
     Trees,
+    TreesRequest,
 )
 
 #: Records read for one page, which takes a few milliseconds.
@@ -66,28 +66,28 @@ class BackupReader(Component):
     async def handle(self, body: bytes) -> bytes:
         """Serve a msgpack request, and return the msgpack response. Raises Malformed, Refused."""
         try:
-            request = msgspec.msgpack.decode(body, type=Question)
+            request = msgspec.msgpack.decode(body, type=BackupRequest)
             response = await self.query(request)
-            if isinstance(request, AskPage | AskRecords) and isinstance(response, Rows):
+            if isinstance(request, PageRequest | RecordsRequest) and isinstance(response, Rows):
                 _check_record_version(response, request.record_version)
             return msgspec.msgpack.encode(response)
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
             raise Malformed(f"invalid backup request: {error}") from error
 
-    async def query(self, request: Question) -> Trees | Rows:
+    async def query(self, request: BackupRequest) -> Trees | Rows:
         """Serve a decoded backup request. Raises ValueError if its arguments are invalid."""
         match request:
-            case AskTrees(partitions, leaves):
+            case TreesRequest(partitions, leaves):
                 return await self._paced(
                     lambda: Trees(
                         [self._tree(partition, leaves=leaves) for partition in partitions]
                     )
                 )
-            case AskPage():
+            case PageRequest():
                 return await self._paced(lambda: self._page(request))
-            case AskHinted():
+            case HintedRequest():
                 return await self._paced(lambda: self._hinted_page(request))
-            case AskRecords(raw_ids, alive_ms, record_version):
+            case RecordsRequest(raw_ids, alive_ms, record_version):
                 ids = [DocumentId(check_id(raw)) for raw in raw_ids]
                 count = self._count_fitting(ids) if record_version > 1 else len(ids)
                 rows = await self._merge_from_replicas(ids[:count], alive_ms)
@@ -124,7 +124,7 @@ class BackupReader(Component):
             first_deleted=replica.lifecycle.purge_state(partition).purged_up_to,
         )
 
-    def _page(self, request: AskPage) -> Rows:
+    def _page(self, request: PageRequest) -> Rows:
         after = request.after
         if after:
             check_id(after)
@@ -147,7 +147,7 @@ class BackupReader(Component):
                 places.popleft()
         return Rows(rows, places=list(places), after=after)
 
-    def _segment_of(self, place: Place) -> Span | Bucket:
+    def _segment_of(self, place: TreeRange) -> Span | Bucket:
         """Validate a requested place, and return the span or bucket that it refers to."""
         partition = place.partition
         check_partition(partition, self._reader.partitions)
@@ -164,7 +164,7 @@ class BackupReader(Component):
             )
         return Span(place.number, place.count)
 
-    def _hinted_page(self, request: AskHinted) -> Rows:
+    def _hinted_page(self, request: HintedRequest) -> Rows:
         """Return the next page of a partition's documents for which this node holds hints."""
         partition, after, left = request.partition, request.after, PAGE_RECORDS
         check_partition(partition, self._reader.partitions)

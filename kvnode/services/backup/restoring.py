@@ -41,7 +41,7 @@ from kvnode.services.backup.lines import record_of
 from kvnode.services.context import Component
 from kvnode.services.delivery import deliver
 from kvnode.topology.ids import DocumentId, NodeId, PartitionId, partition_of
-from kvnode.views.backup import LINES_MAX, Batch, Restored
+from kvnode.views.backup import LINES_MAX, Batch, RestoreResult
 
 #: How long the other replicas have to store a batch.
 DELIVERY_TIMEOUT_S: Final = 5.0
@@ -59,7 +59,7 @@ class _StoredRecord(msgspec.Struct):
     encoded: bytes
     #: The bucket up to which this node had purged when it vouched for the record.
     purged_up_to: int
-    #: The name of the counter in ``Restored`` that this record increments.
+    #: The name of the counter in ``RestoreResult`` that this record increments.
     outcome: str
     #: The replicas that did not store the record, with the error from each.
     missing: dict[NodeId, Lost]
@@ -68,7 +68,7 @@ class _StoredRecord(msgspec.Struct):
 class Restorer(Component):
     """Restores the batches that ``stele restore`` sends to this node."""
 
-    async def handle(self, batch: Batch) -> Restored:
+    async def handle(self, batch: Batch) -> RestoreResult:
         """Restore one batch, and return the number of records per outcome.
 
         Raises Malformed or Refused if the batch can't be accepted.
@@ -79,9 +79,9 @@ class Restorer(Component):
         }
         if self._replica.disk_low:
             reason = f"{self._node} is low on disk"
-            return Restored(missed=len(records), reason=reason, is_full=True)
+            return RestoreResult(missed=len(records), reason=reason, is_full=True)
         if reason := self._unavailable_reason(partitions):
-            return Restored(missed=len(records), reason=reason)
+            return RestoreResult(missed=len(records), reason=reason)
         alive_ms = batch.complete_to_ms - self._settings.http.request_timeout_ms
         stored: list[_StoredRecord] = []
         counts: Counter[str] = Counter()
@@ -104,7 +104,7 @@ class Restorer(Component):
             reason = (
                 self._unavailable_reason(partitions) or f"{self._node} could not store every record"
             )
-        return replace(Restored(reason=reason), **counts)
+        return replace(RestoreResult(reason=reason), **counts)
 
     def _records_of(self, batch: Batch) -> list[tuple[DocumentId, bytes]]:
         """Return the ids and encoded records of a batch. Raises Malformed, Refused."""

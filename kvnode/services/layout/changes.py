@@ -25,7 +25,7 @@ from kvnode.services.service import Work
 from kvnode.topology.ids import NodeId
 from kvnode.topology.layout import Layout, changed
 from kvnode.topology.settings import WEIGHT_MAX, NodeSettings, is_loopback
-from kvnode.views.layout import IN_WORDS, CommitRequest, PlanView, Staged, planned
+from kvnode.views.layout import PHASE_DESCRIPTIONS, CommitRequest, PlanView, Staged, plan_change
 
 INTERVAL_S: Final = 0.25
 #: The errors for attempts to cancel the two kinds of job.
@@ -91,7 +91,7 @@ class LayoutChanges(Component):
 
     def plan(self) -> PlanView:
         """Return what a commit would do. Raises Refused if the change is empty or invalid."""
-        return planned(self._layouts.own, self._first_layout(self._require_staged()))
+        return plan_change(self._layouts.own, self._first_layout(self._require_staged()))
 
     def commit(self, request: CommitRequest) -> Job:
         """Start the staged change if the layout is unchanged since the plan. Raises Refused."""
@@ -214,7 +214,7 @@ class LayoutChanges(Component):
             "region": own.region,
             "epoch": own.epoch,
             "phase": own.phase.name.lower(),
-            "in_words": IN_WORDS[own.phase],
+            "in_words": PHASE_DESCRIPTIONS[own.phase],
             "waits_for": self._layouts.waits_for(),
         }
         if own.is_stable:

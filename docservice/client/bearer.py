@@ -74,21 +74,21 @@ class TokenSource(ABC):
                 self._start_call()
         return await self._result(within_s)
 
-    async def replace(self, rejected: str, within_s: float) -> Bearer | None:
+    async def replace(self, refused: str, within_s: float) -> Bearer | None:
         """Try to renew a rejected token. Returns the new header, or None if it is unchanged."""
         if self._path is not None:
             self._reload(self._path)
         elif self._function is not None:
             with STATE_LOCK:
-                if self._header == rejected and not self._is_calling():
+                if self._header == refused and not self._is_calling():
                     if self._now() < self._next_s:
                         return None
                     self._next_s = self._now() + RENEW_S
                     self._start_call()
-                is_pending = self._header == rejected
+                is_pending = self._header == refused
             if is_pending:
                 await self._result(within_s)
-        return self._header if self._header != rejected else None
+        return self._header if self._header != refused else None
 
     def _reload(self, path: Path) -> None:
         self._next_s = self._now() + LOOK_S

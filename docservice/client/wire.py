@@ -166,15 +166,15 @@ class _BulkResponse(msgspec.Struct, frozen=True):
     results: list[_BulkResult]
 
 
-def creating(document: NewDocument, rejected: type[ProblemError] = InvalidDocument) -> Operation:
+def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocument) -> Operation:
     """Build the operation that creates a document, with a random key if it has none.
 
-    ``rejected`` is the server's error for an invalid key. Raises ProblemError.
+    ``refused`` is the server's error for an invalid key. Raises ProblemError.
     """
     ttl_seconds = document.ttl_seconds
     content = _content_fields(document.content)
     key = document.key or token_hex(_KEY_BYTES)
-    _check_key(key, rejected)
+    _check_key(key, refused)
     operation: Operation = {"op": "create", **content, "idempotency_key": key}
     if document.attributes:
         operation["attributes"] = document.attributes

@@ -81,7 +81,7 @@ def content(book):
     return book.page(), book.digest, book.revoked, book.quotas, book.addresses, book.issued
 
 
-def test_a_book_knows_until_when_there_are_tokens_of_a_name(monkeypatch):
+def test_registry_tracks_the_expiry_of_issued_tokens_by_name(monkeypatch):
     book, heard = AccessRegistry(), AccessRegistry()
     told = []
     book.changed.append(lambda: told.append("changed"))
@@ -108,7 +108,7 @@ def test_a_book_knows_until_when_there_are_tokens_of_a_name(monkeypatch):
 
 
 @given(entries, entries, entries)
-def test_the_order_and_the_number_of_messages_make_no_difference(one, other, third):
+def test_registry_merge_is_commutative_associative_and_idempotent(one, other, third):
     together = content(book_of([*one, *other, *third]))
     assert content(book_of(third, one, other)) == together
     assert content(book_of(one, book_of(other, third).page())) == together
@@ -116,7 +116,7 @@ def test_the_order_and_the_number_of_messages_make_no_difference(one, other, thi
 
 
 @given(entries, entries)
-def test_only_news_is_reported_and_told_on(one, other):
+def test_only_new_entries_are_returned_for_forwarding(one, other):
     """Otherwise nodes would tell one another the same for ever."""
     book, calls = book_of(one), []
     book.changed.append(lambda: calls.append(book.digest))
@@ -130,7 +130,7 @@ def test_only_news_is_reported_and_told_on(one, other):
 
 
 @given(entries, st.lists(st.tuples(names, times, bounds), max_size=5))
-def test_what_an_operator_says_last_holds_whatever_the_clocks_say(told, said):
+def test_latest_operator_change_wins_despite_clock_skew(told, said):
     """The clock of the node may be behind the one that made the entry before."""
     book = book_of(told)
     for name, at_s, number in said:
@@ -147,7 +147,7 @@ def test_what_an_operator_says_last_holds_whatever_the_clocks_say(told, said):
         assert book.addresses == {"a1": moved}
 
 
-def test_a_revocation_is_kept_until_the_last_of_its_tokens_has_expired():
+def test_revocation_is_kept_until_its_last_token_expires():
     book = AccessRegistry()
     book.revoke("shop", NOW_S, SKEW_S)
     book.set_address("a1", Address("a1.example", 1, 2, 3), NOW_S)
@@ -168,7 +168,7 @@ def test_a_revocation_is_kept_until_the_last_of_its_tokens_has_expired():
     assert not book.is_revoked("shop", NOW_S)
 
 
-def test_operators_are_refused_when_the_book_is_full_and_peers_are_not(monkeypatch):
+def test_full_registry_rejects_operators_but_accepts_peer_entries(monkeypatch):
     monkeypatch.setattr(access, "REVOKED_MAX", 2)
     monkeypatch.setattr(access, "QUOTAS_MAX", 1)
     monkeypatch.setattr(access, "ADDRESSES_MAX", 1)
@@ -190,13 +190,13 @@ def test_operators_are_refused_when_the_book_is_full_and_peers_are_not(monkeypat
     assert list(book.revoked) == ["a", "d"]
 
 
-def test_a_name_that_is_too_long_is_refused():
+def test_rejects_a_name_over_the_byte_limit():
     """By its bytes, for these are stored."""
     with pytest.raises(ValueError, match="at most 128 bytes"):
         AccessRegistry().revoke("ä" * 64 + "x", NOW_S, SKEW_S)
 
 
-def test_the_largest_entries_are_taken():
+def test_accepts_entries_of_maximum_size():
     told = [
         (b"i" + b"x" * 2 * NAME_BYTES_MAX, struct.pack(">QQB", NOW_S, 1 << 41, 31)),
         (b"na1", struct.pack(">QHHH", NOW_S, 1, 2, 3) + b"x" * 253),
@@ -227,7 +227,7 @@ def test_the_largest_entries_are_taken():
         (b"q", struct.pack(">Qdd", 1, 0, -1)),
     ],
 )
-def test_a_malformed_entry_is_refused_with_all_that_came_with_it(entry):
+def test_malformed_entry_rejects_the_whole_message(entry):
     """Such a peer has a bug. The connection ends, and nothing of the message is kept."""
     book = AccessRegistry()
     with pytest.raises((ValueError, TypeError)):
@@ -235,7 +235,7 @@ def test_a_malformed_entry_is_refused_with_all_that_came_with_it(entry):
     assert book.page() == []
 
 
-def test_pages_have_every_entry_once(monkeypatch):
+def test_pagination_returns_every_entry_once(monkeypatch):
     """In the order of their keys, so that one can go on behind the last."""
     monkeypatch.setattr(access, "PAGE", 3)
     book, found, after = AccessRegistry(), [], b""
@@ -256,7 +256,7 @@ def started(disk, now_s=NOW_S):
     return book, loop.run_all
 
 
-def test_entries_of_a_later_release_are_left_alone():
+def test_unknown_entries_from_a_newer_release_stay_on_disk():
     later = b"\xeeshop", b"something new"
     book = AccessRegistry()
     assert book.take([later, (b"tshop", struct.pack(">Q", NOW_S))], NOW_S) == book.page()
@@ -270,7 +270,7 @@ def test_entries_of_a_later_release_are_left_alone():
     assert disk.values == {ACCESS_PREFIX + later[0]: later[1]}
 
 
-def test_a_book_survives_restarts_and_gives_back_what_it_forgets():
+def test_registry_survives_restarts_and_deletes_expired_rows():
     disk = MemoryDisk()
     book, commit = started(disk)
     assert book.backed_up_s == 0
@@ -290,7 +290,7 @@ def test_a_book_survives_restarts_and_gives_back_what_it_forgets():
     assert list(disk.values) == [ACCESS_PREFIX + b"q"]
 
 
-def test_a_damaged_row_is_reported_as_such():
+def test_corrupt_row_is_reported_as_corruption():
     """The node then puts its database aside, as for any other damage."""
     disk = MemoryDisk()
     disk.apply({ACCESS_PREFIX + b"tshop": b"short"})
@@ -361,7 +361,7 @@ class Nodes:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_what_is_said_to_one_node_reaches_all(shape, monkeypatch):
+def test_registry_change_propagates_to_all_nodes(shape, monkeypatch):
     """Each tells it on once, so that two nodes need no link with each other."""
     monkeypatch.setattr(access_news, "PAGE", 1)
     nodes = Nodes()
@@ -381,7 +381,7 @@ def test_what_is_said_to_one_node_reaches_all(shape, monkeypatch):
     assert nodes.reviewed == {*NODES}
 
 
-def test_who_comes_later_is_told_all_that_was_said(monkeypatch):
+def test_late_peer_receives_all_earlier_entries(monkeypatch):
     monkeypatch.setattr(access, "PAGE", 2)
     nodes = Nodes()
     for link in (LINE[0], LINE[2]):
@@ -408,7 +408,7 @@ def test_who_comes_later_is_told_all_that_was_said(monkeypatch):
     ],
 )
 @virtually
-async def test_a_node_that_starts_waits_for_what_it_has_missed(count, linked, is_known, waits_s):
+async def test_starting_node_waits_for_missed_registry_entries(count, linked, is_known, waits_s):
     """Rule 2: one that has caught up knows it, or else all others do. It can't wait for ever."""
     loop = asyncio.get_running_loop()
     nodes = Nodes(NODES[:count])
@@ -437,7 +437,7 @@ async def test_a_node_that_starts_waits_for_what_it_has_missed(count, linked, is
         assert await waited_s(others[-1]) == 0.0, "one is enough for the next"
 
 
-def test_a_host_that_was_replaced_is_told_where_its_node_is_now(monkeypatch):
+def test_replaced_host_is_sent_the_new_address_of_its_node(monkeypatch):
     monkeypatch.setattr(access_news, "place_of", lambda certificate: certificate)
     news, sent = Nodes().news[NODES[0]], []
     connection = SimpleNamespace(certificate=None, request=lambda *asked: sent.append(asked))
@@ -458,14 +458,14 @@ def test_a_host_that_was_replaced_is_told_where_its_node_is_now(monkeypatch):
     ("host", "since_s", "was_replaced"),
     [("10.0.0.1", NOW_S - 1, True), ("10.0.0.1", NOW_S, False), ("10.0.0.7", 0, False)],
 )
-def test_an_address_says_nothing_of_a_later_certificate(host, since_s, was_replaced):
+def test_new_address_does_not_supersede_a_later_certificate(host, since_s, was_replaced):
     """The node may have been replaced once more."""
     book, now = AccessRegistry(), Address("10.0.0.7", 1, 2, 3)
     book.set_address("a1", now, NOW_S)
     assert book.successor("a1", Place((host,), since_s)) == (now if was_replaced else None)
 
 
-def test_a_document_service_revokes_nothing():
+def test_document_service_cannot_revoke_tokens():
     nodes = Nodes()
     (entry,) = AccessRegistry().revoke("shop", 1, 0)
     hear = nodes.news[NODES[0]].handlers()[Op.ACCESS]

@@ -80,7 +80,7 @@ async def said(client, method, path, **body):
         return answer.status, await (answer.json() if answer.status == 200 else answer.text())
 
 
-async def test_a_token_is_what_was_asked_for_and_listed_until_it_is_revoked():
+async def test_issued_token_matches_the_request_and_is_listed_until_revoked():
     """A new one of the same name counts at once, though clocks may differ. None is kept."""
     node = StubNode()
     now_s, verifier = node.access_sync.now_s, Verifier(SECRET, CLUSTER)
@@ -116,7 +116,7 @@ async def test_a_token_is_what_was_asked_for_and_listed_until_it_is_revoked():
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_exactly_the_name_that_was_typed_is_revoked(name):
+async def test_revocation_matches_the_exact_name(name):
     """An identity provider may give people any names; `ann` is somebody else than `ann#2`."""
     node = StubNode()
     async with listening(node) as client:
@@ -130,7 +130,7 @@ async def test_exactly_the_name_that_was_typed_is_revoked(name):
     assert not node.access.quotas
 
 
-async def test_a_token_that_cannot_be_is_refused_with_a_sentence():
+async def test_invalid_token_request_is_rejected_with_a_reason():
     node = StubNode()
     # Otherwise the operator would get a token that counts for nobody yet.
     node.access.revoke("late", node.access_sync.now_s + DAY_S, 5)
@@ -153,7 +153,7 @@ async def test_a_token_that_cannot_be_is_refused_with_a_sentence():
     assert log == []
 
 
-async def test_tenants_get_quotas_and_nodes_new_addresses():
+async def test_sets_tenant_quotas_and_node_addresses():
     """The default tenant has a name here that no tenant can have."""
     node = StubNode()
     async with listening(node) as client:
@@ -182,7 +182,7 @@ async def test_tenants_get_quotas_and_nodes_new_addresses():
     assert node.access.addresses == dict.fromkeys(("a2", "a9"), Address(**ADDRESS))
 
 
-async def test_a_cluster_without_tokens_says_how_to_get_them():
+async def test_insecure_cluster_explains_how_to_enable_tokens():
     async with listening(StubNode(secure=False)) as client:
         for method, path, body in [
             ("POST", "/admin/tokens", {"name": "shop", "allow": ["read"]}),
@@ -197,7 +197,7 @@ async def test_a_cluster_without_tokens_says_how_to_get_them():
 
 
 @pytest.mark.parametrize("secure", [True, False])
-async def test_what_a_backup_says_is_taken_over_once(secure):
+async def test_restoring_access_entries_from_a_backup_is_idempotent(secure):
     """Also by an insecure cluster, which may become a secure one. Addresses are not in a backup."""
     told, node = StubNode(), StubNode(secure=secure)
     told.access_sync.revoke("ann#2")

@@ -68,14 +68,14 @@ def test_every_node_verifies_a_signed_token(grant):
 
 
 @given(st.integers(0, len(TOKEN) - 1), st.characters(max_codepoint=0x7E))
-def test_no_character_of_a_token_can_be_changed(at, other):
+def test_changing_any_character_invalidates_the_token(at, other):
     changed = TOKEN[:at] + other + TOKEN[at + 1 :]
     if changed != TOKEN:
         reason(changed)
 
 
 @given(st.text(max_size=80) | st.binary(max_size=80).map(lambda raw: raw.decode("latin-1")))
-def test_any_text_is_refused_as_malformed(text):
+def test_arbitrary_text_is_rejected_as_malformed(text):
     assert reason(text) is Reason.MALFORMED
 
 
@@ -87,14 +87,14 @@ def test_token_is_valid_until_it_expires():
     assert reason(TOKEN, GRANT.issued_s - CLOCK_SKEW_S - 1) is Reason.NOT_YET_VALID
 
 
-def test_tokens_of_others_are_refused():
+def test_rejects_tokens_of_another_cluster_or_secret():
     assert reason(Signer(SECRET, "f0" * 16).sign(GRANT)) is Reason.OTHER_CLUSTER
     assert reason(Signer(bytes(32), CLUSTER_ID).sign(GRANT)) is Reason.SIGNATURE
     assert reason(forged({})) is Reason.SIGNATURE
 
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "", "HS256", "RS256", None, 7, ["EdDSA"]])
-def test_the_token_does_not_choose_its_algorithm(algorithm):
+def test_rejects_tokens_with_another_algorithm(algorithm):
     """Least of all none, or one that takes the public key for a password."""
     _, claims, signature = TOKEN.split(".")
     kid = jwt.get_unverified_header(TOKEN)["kid"]
@@ -102,7 +102,7 @@ def test_the_token_does_not_choose_its_algorithm(algorithm):
         assert reason(f"{part({'alg': algorithm, 'kid': kid})}.{claims}.{end}") is Reason.ALGORITHM
 
 
-def test_a_long_token_is_refused_before_it_is_parsed():
+def test_oversized_token_is_rejected_before_parsing():
     """It would not even have to be a token."""
     assert reason("." * TOKEN_LENGTH_MAX) is Reason.MALFORMED
     assert reason("." * (TOKEN_LENGTH_MAX + 1)) is Reason.TOO_LONG

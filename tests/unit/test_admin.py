@@ -158,7 +158,7 @@ SENDERS = {
 }
 
 
-async def test_pages_of_other_sites_change_nothing():
+async def test_cross_origin_requests_cannot_change_state():
     """Whatever a browser on this machine shows can send to loopback; reading does no harm."""
     async with listening() as (offered, client):
         own = f"127.0.0.1:{offered.address[1]}"
@@ -202,7 +202,7 @@ async def test_rejects_dns_rebinding():
             assert (await client.get("/admin/status", headers={"Host": host})).status == status
 
 
-async def test_a_request_meant_for_another_cluster_is_refused_before_anything_is_done():
+async def test_request_for_another_cluster_is_rejected_without_side_effects():
     """Two clusters may have the same ports. Older commands don't say whom they mean."""
     async with listening() as (offered, client):
         for meant, status in (("cd" * 16, 421), ("ab" * 16, 202), (None, 202)):
@@ -277,7 +277,7 @@ async def test_disconnects_a_lagging_reader():
     assert reader.taken == [f"{event(1)}\n\n"]
 
 
-async def test_a_reader_that_takes_nothing_is_cut_off_and_counted(monkeypatch):
+async def test_stalled_event_reader_is_disconnected_and_counted(monkeypatch):
     """Also when nothing more happens that it could fall behind."""
     monkeypatch.setattr(events, "STALLED_S", 0.05)
     async with listening() as (offered, _), asyncio.timeout(PATIENCE_S):
@@ -316,7 +316,7 @@ async def ended(writer):
         await writer.wait_closed()
 
 
-async def test_old_connections_make_way_and_new_ones_are_refused_when_all_are_busy(monkeypatch):
+async def test_connection_limit_evicts_idle_connections_then_rejects_new_ones(monkeypatch):
     """A listener full of connections that nobody uses must still answer a balancer's probe."""
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 3)
     monkeypatch.setattr(listener, "CONNECTIONS_HARD_MAX", 5)
@@ -354,7 +354,7 @@ _steps = st.lists(
 
 
 @given(_steps)
-def test_a_reader_gets_every_event_once_in_order_or_knows_how_many_it_missed(steps):
+def test_reader_gets_each_event_once_in_order_or_a_missed_count(steps):
     """What it has seen, and what it was told it missed, add up to all that happened before."""
     ring = EventRing("b00t", KEPT)
     positions, seen, missed = [0, 0, 0], [0, 0, 0], [0, 0, 0]
@@ -390,7 +390,7 @@ def test_ignores_an_invalid_event_id(last_id):
     assert missed in (0, 6)
 
 
-def test_ids_of_another_incarnation_mean_that_all_of_this_one_was_missed():
+def test_event_id_from_before_a_restart_resumes_from_the_start():
     """A restarted node counts from 1 again: its 7th event is not the one that the reader saw."""
     before, ring = EventRing("b00t", KEPT), EventRing("0ther", KEPT)
     for _ in range(10):

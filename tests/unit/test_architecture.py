@@ -163,7 +163,7 @@ def test_no_module_imports_a_higher_layer(imports):
     assert [(a, b) for a, b in ours if a not in PACKAGES and layer(b) > layer(a)] == []
 
 
-def test_nodes_and_document_services_do_not_import_the_command(imports):
+def test_nodes_and_document_services_do_not_import_the_cli(imports):
     """This holds for their entry points too, which the layers do not restrict."""
     command = ["cluster"]
     assert [(a, b) for a, b in imports if within(b, command) and not within(a, command)] == []

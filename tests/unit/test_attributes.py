@@ -15,7 +15,7 @@ from kvnode.errors import CorruptRecord
     st.none() | st.text(max_size=255),
     st.binary(max_size=8),
 )
-def test_attributes_round_trip_and_clients_see_only_their_own(media_type, binary, key, nonce):
+def test_attributes_round_trip_and_internal_fields_stay_hidden(media_type, binary, key, nonce):
     given = Attributes(media_type)
     stored = StoredAttributes.of(given, binary=binary, key=key, nonce=nonce)
     decoded = decode_attributes(encode_attributes(stored))
@@ -34,7 +34,7 @@ def test_ignores_the_fields_of_a_later_release():
 
 
 @pytest.mark.parametrize("encoded", [b"\xc1", b"\x01", b"\x81\xa3key\xa1\xff"])
-def test_invalid_attributes_are_corruption(encoded):
+def test_invalid_attributes_raise_corrupt_record(encoded):
     with pytest.raises(CorruptRecord):
         decode_attributes(encoded)
 

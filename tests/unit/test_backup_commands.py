@@ -69,7 +69,7 @@ def place(tmp_path_factory):
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(lines=_LINES)
-def test_files_are_read_back_to_equal_documents(place, lines):
+def test_exported_files_load_as_the_same_documents(place, lines):
     for form, marked in (
         (InputFormat.JSONL, False),
         (InputFormat.CSV, False),
@@ -86,7 +86,7 @@ def test_files_are_read_back_to_equal_documents(place, lines):
 
 @settings(max_examples=50, deadline=None)
 @given(line=_LINE)
-def test_a_file_of_its_own_has_the_text_alone(place, line):
+def test_text_export_writes_only_the_content_to_each_file(place, line):
     directory = place / line.id
     with open_export(directory, Written.TEXT, NOW_MS) as write:
         written = write(line)
@@ -96,7 +96,7 @@ def test_a_file_of_its_own_has_the_text_alone(place, line):
     shutil.rmtree(directory)
 
 
-def test_with_ids_a_line_comes_back_as_it_was(place):
+def test_export_with_ids_round_trips(place):
     path, line = place / "with-ids", Line(format_document_id(bytes(16)), "Grüße\n", 7, 8, "ab")
     with open_export(path, Written.JSONL, NOW_MS, with_ids=True) as write:
         assert write(line)
@@ -104,14 +104,14 @@ def test_with_ids_a_line_comes_back_as_it_was(place):
 
 
 @pytest.mark.parametrize("text", ["{", '{"content": "x"}', '{"id": "x", "content": "x"}'])
-def test_another_line_is_refused_by_its_place(place, text):
+def test_invalid_export_line_is_rejected_with_file_and_line_number(place, text):
     path = place / "other"
     path.write_text(f"\n{text}\n")
     with pytest.raises(Unreadable, match=r"other:2 is not a line from `stele export --with-ids`"):
         list(read_exported_lines([Source(path)]))
 
 
-def test_a_time_without_a_zone_is_in_utc(monkeypatch):
+def test_time_without_a_zone_is_parsed_as_utc(monkeypatch):
     """Wherever the host is."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "XYZ-9")
@@ -121,7 +121,7 @@ def test_a_time_without_a_zone_is_in_utc(monkeypatch):
     assert times == [86_400_000] * 2
 
 
-def test_only_documents_that_exist_are_chosen_and_by_their_time():
+def test_export_selects_live_documents_by_creation_time():
     alive = [Line("a", "1", 10), Line("b", "2", 20, NOW_MS + 1), Line("c", "3", 30)]
     gone = [Line("d", "4", 20, NOW_MS), Line("e", "5", 20, deleted_at_ms=30), Line("f")]
     assert [line.id for line in live_documents([*gone, *alive], NOW_MS)] == ["a", "b", "c"]
@@ -158,7 +158,7 @@ def brought(monkeypatch):
     return told
 
 
-def test_an_incomplete_backup_is_not_called_whole(tmp_path, capsys, brought):
+def test_incomplete_backup_is_reported_as_incomplete(tmp_path, capsys, brought):
     """Regression: a region was cut off, and both commands said that all was there."""
     backup = str(backup_with(tmp_path, unread=UNREAD, doubtful=[3, 4]))
     for command in (("backup", "verify"), ("restore",)):
@@ -176,7 +176,7 @@ def test_an_incomplete_backup_is_not_called_whole(tmp_path, capsys, brought):
     assert "no complete backup" in err
 
 
-def test_a_node_that_was_down_is_named_though_the_others_had_all(tmp_path, capsys, brought):
+def test_complete_backup_still_reports_an_unread_node(tmp_path, capsys, brought):
     backup = str(backup_with(tmp_path, unread=UNREAD))
     for command in (("backup", "verify"), ("restore",)):
         out, err = stele(capsys, *command, backup)
@@ -185,7 +185,7 @@ def test_a_node_that_was_down_is_named_though_the_others_had_all(tmp_path, capsy
         assert "incomplete" not in err
 
 
-def test_what_has_expired_does_not_count(tmp_path, capsys):
+def test_verify_does_not_count_expired_documents(tmp_path, capsys):
     now_ms = time.time_ns() // 1_000_000
     ends = (0, now_ms - 1_000, now_ms + 900_000)
     lines = [Line(format_document_id(bytes([n]) * 16), "x", 1, end) for n, end in enumerate(ends)]
@@ -193,7 +193,9 @@ def test_what_has_expired_does_not_count(tmp_path, capsys):
     assert "with 2 documents" in out
 
 
-def test_revocations_come_before_documents_and_in_parts(tmp_path, capsys, brought, monkeypatch):
+def test_restore_sends_revocations_in_batches_before_documents(
+    tmp_path, capsys, brought, monkeypatch
+):
     entries = [(b"t%04d" % number, bytes(8)) for number in range(1001)]
     backup = backup_with(tmp_path, access=entries)
 
@@ -206,14 +208,14 @@ def test_revocations_come_before_documents_and_in_parts(tmp_path, capsys, brough
     stele(capsys, "restore", str(backup))
 
 
-def test_a_backup_of_an_older_release_says_what_it_lacks(tmp_path, capsys, brought):
+def test_restore_warns_that_an_old_backup_has_no_revocations(tmp_path, capsys, brought):
     _, err = stele(capsys, "restore", str(backup_with(tmp_path, access=None)))
     assert "has no token revocations" in err
     assert brought == []
 
 
 @pytest.mark.parametrize("refusal", [Unreachable("no node answers."), Rejected("it is damaged")])
-def test_nodes_that_take_no_revocations_still_get_the_documents(
+def test_restore_sends_documents_even_if_nodes_reject_revocations(
     tmp_path, capsys, brought, monkeypatch, refusal
 ):
     """Those of an older release answer 404. The exit code says that something is missing."""
@@ -232,13 +234,13 @@ def test_nodes_that_take_no_revocations_still_get_the_documents(
 
 
 @pytest.mark.parametrize("filename", [None, "/backup/stele/manifest.json.new"])
-def test_an_error_of_a_disk_names_the_file_and_what_to_do(tmp_path, filename):
+def test_write_error_names_the_file_and_the_fix(tmp_path, filename):
     with pytest.raises(CommandError) as caught, taking.explain_write_errors(tmp_path, "go on"):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), filename)
     assert str(caught.value) == f"{filename or tmp_path}: No space left on device; go on."
 
 
-def test_the_service_lets_everybody_read_how_old_the_backup_is(tmp_path):
+def test_systemd_unit_writes_a_world_readable_backup_age_metric(tmp_path):
     """Regression: the unit's user could not write there, and nobody else read what it wrote."""
     unit = (ROOT / "deploy/backup/stele-backup.service").read_text()
     (line,) = [line for line in unit.splitlines() if line.startswith("ExecStartPost=")]
@@ -253,7 +255,7 @@ def test_the_service_lets_everybody_read_how_old_the_backup_is(tmp_path):
     assert written.read_text() == "prometheus backup /backup/stele\n"
 
 
-def test_a_table_for_excel_begins_with_a_byte_order_mark(tmp_path, capsys):
+def test_excel_csv_starts_with_a_byte_order_mark(tmp_path, capsys):
     """Without it Excel shows "Grüße" as "GrÃ¼ÃŸe"."""
     line = Line(format_document_id(bytes(16)), "Grüße", 1)
     backup, table = str(backup_with(tmp_path, line)), tmp_path / "docs.csv"

@@ -89,7 +89,7 @@ def page_reader():
 @given(
     st.lists(st.lists(lines, max_size=12), min_size=1, max_size=4), st.sampled_from([1, 60, 9999])
 )
-def test_the_last_line_of_an_id_counts(layers, size):
+def test_latest_line_for_an_id_wins(layers, size):
     """However the lines were divided into frames and parts, also for the code on the page."""
     newest = {}
     with TemporaryDirectory() as place, pytest.MonkeyPatch.context() as patch:
@@ -116,7 +116,7 @@ def test_the_last_line_of_an_id_counts(layers, size):
 
 @settings(max_examples=30)
 @given(st.lists(st.lists(lines, max_size=6), min_size=2, max_size=5), st.data())
-def test_merged_layers_say_the_same(layers, data):
+def test_merging_layers_preserves_their_content(layers, data):
     with TemporaryDirectory() as place:
         directory, manifest = Path(place), EMPTY
         for found in layers:
@@ -133,7 +133,7 @@ def test_merged_layers_say_the_same(layers, data):
 
 
 @pytest.mark.parametrize("grows", [0, 1, 7])
-def test_a_thousand_runs_leave_few_layers(grows):
+def test_layer_count_stays_bounded_over_a_thousand_runs(grows):
     layers, written = [sized(1_000_000, 0)], 0
     for number in range(1, 1000):
         layers.append(sized(100 + grows * number, number))
@@ -151,7 +151,7 @@ def sized(size, number):
 
 
 @pytest.mark.parametrize("doubt", [{"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_no_number_of_doubtful_layers_hides_the_last_sure_one(doubt):
+def test_merging_incomplete_layers_keeps_the_last_complete_time(doubt):
     """Regression: after 128 runs with a region cut off, nothing was sure any more."""
     layers = [sized(1, number) for number in range(1, LAYERS_MAX)]
     for number in range(LAYERS_MAX, 20 * LAYERS_MAX):
@@ -164,7 +164,7 @@ def test_no_number_of_doubtful_layers_hides_the_last_sure_one(doubt):
     assert len(layers) <= 2 * LAYERS_MAX
 
 
-def test_a_damaged_file_is_named(tmp_path):
+def test_corrupt_file_is_reported_by_name(tmp_path):
     add_layer(tmp_path, EMPTY, [Line(IDS[0], "x")])
     data, index = open_backup(tmp_path).manifest.files()
     path = tmp_path / data.name
@@ -189,7 +189,7 @@ def test_a_damaged_file_is_named(tmp_path):
         ),
     ],
 )
-def test_a_manifest_that_cannot_be_used_is_refused(tmp_path, change, why):
+def test_rejects_an_invalid_manifest(tmp_path, change, why):
     write_manifest(Directory(tmp_path), EMPTY)
     path = tmp_path / "manifest.json"
     path.write_bytes(msgspec.json.encode(msgspec.json.decode(path.read_bytes()) | change))
@@ -197,7 +197,7 @@ def test_a_manifest_that_cannot_be_used_is_refused(tmp_path, change, why):
         read_manifest(Directory(tmp_path))
 
 
-def test_no_manifest_leads_out_of_its_directory(tmp_path):
+def test_rejects_manifest_paths_outside_the_backup_directory(tmp_path):
     manifest = add_layer(tmp_path, EMPTY, [Line(IDS[0], "x")])
     text = msgspec.json.encode(manifest).decode()
     for name in ("../elsewhere", "/elsewhere"):
@@ -219,7 +219,7 @@ places = st.dictionaries(
 
 @settings(max_examples=50)
 @given(st.lists(places, max_size=4))
-def test_the_newest_entry_of_a_place_counts(layers):
+def test_latest_index_entry_wins_across_layers(layers):
     known = {}
     with TemporaryDirectory() as place:
         directory, manifest = Path(place), EMPTY
@@ -238,7 +238,7 @@ def test_the_newest_entry_of_a_place_counts(layers):
             assert again.places(range(PARTITIONS)) == index.places(range(PARTITIONS)) == known
 
 
-def test_nothing_is_added_to_an_index_that_was_cut_short(tmp_path):
+def test_truncated_index_prevents_incremental_backup(tmp_path):
     (layer,) = add_layer(tmp_path, EMPTY, [], {TreeRange(0, 0, 0): {bytes(16): 7}}).layers
     path = tmp_path / layer.parts[0].index.name
     whole = path.read_bytes()
@@ -248,12 +248,12 @@ def test_nothing_is_added_to_an_index_that_was_cut_short(tmp_path):
             Index(Directory(tmp_path), [layer])
 
 
-def test_an_empty_index_is_a_whole_file():
+def test_empty_index_encodes_as_four_zero_bytes():
     assert IndexWriter().content() == bytes(4)
 
 
 @pytest.mark.parametrize("doubt", [{}, {"unread": {"a1": "it is down"}}, {"doubtful": [7]}])
-def test_a_journal_of_an_older_release_counts_until_a_run_has_read_everything(tmp_path, doubt):
+def test_legacy_deletion_journal_applies_until_a_complete_run(tmp_path, doubt):
     """It has deletions that nobody may have told the runs since."""
     manifest = add_layer(tmp_path, EMPTY, [Line(IDS[0], "a secret", 1)])
     manifest = add_layer(tmp_path, manifest, [Line(IDS[0], deleted_at_ms=9, delete_at_ms=10**14)])

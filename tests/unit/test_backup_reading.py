@@ -99,7 +99,7 @@ class Cluster:
 
 @pytest.mark.parametrize("page", [1, 2, 7, 256])
 @virtually
-async def test_each_hint_is_told_once_however_small_the_pages_are(page, monkeypatch):
+async def test_each_hint_is_listed_once_at_any_page_size(page, monkeypatch):
     monkeypatch.setattr(reading, "PAGE_RECORDS", page)
     cluster = Cluster()
     hints = [(A2, one) for one in DOCUMENTS] + [(A3, one) for one in DOCUMENTS[::2]]
@@ -127,7 +127,7 @@ async def test_each_hint_is_told_once_however_small_the_pages_are(page, monkeypa
 
 
 @virtually
-async def test_the_node_rests_after_each_page(monkeypatch):
+async def test_node_throttles_after_each_page(monkeypatch):
     told = []
     monkeypatch.setattr(Budget, "rest_s", lambda *_, more: told.append(more) or 5.0 * more)
     cluster, loop = Cluster(), asyncio.get_running_loop()
@@ -137,7 +137,7 @@ async def test_the_node_rests_after_each_page(monkeypatch):
 
 
 @virtually
-async def test_a_hint_counts_if_it_says_more_than_the_own_copy():
+async def test_hint_is_listed_only_if_newer_than_the_local_copy():
     """The backup must notice that copies differ."""
     cluster = Cluster()
     first, second = DOCUMENTS[:2]
@@ -149,7 +149,7 @@ async def test_a_hint_counts_if_it_says_more_than_the_own_copy():
 
 
 @virtually
-async def test_hints_for_others_are_told_though_the_first_target_got_its_own_meanwhile(monkeypatch):
+async def test_hint_paging_survives_delivery_between_pages(monkeypatch):
     monkeypatch.setattr(reading, "PAGE_RECORDS", 2)
     cluster = Cluster()
     store = cluster.asked.replica.hints
@@ -166,7 +166,7 @@ async def test_hints_for_others_are_told_though_the_first_target_got_its_own_mea
 
 @pytest.mark.parametrize("spare_ms", [0, 1])
 @virtually
-async def test_what_nobody_has_is_lost_if_the_backup_would_know_of_its_deletion(spare_ms):
+async def test_missing_document_is_classified_as_purged_or_lost(spare_ms):
     """The deletion may have been under way while the backup was taken, on a clock that is ahead."""
     cluster = Cluster()
     for owner in cluster.owners.values():
@@ -182,7 +182,7 @@ async def test_what_nobody_has_is_lost_if_the_backup_would_know_of_its_deletion(
     [([], True, 2), ([A2], True, 1), ([A2, A3], True, 0), ([A2], False, 0)],
 )
 @virtually
-async def test_a_document_is_absent_if_most_owners_say_so(silent, is_sure, absent):
+async def test_document_is_absent_only_if_a_majority_lacks_it(silent, is_sure, absent):
     """One that does not answer or doubts its own disk may have it."""
     cluster = Cluster()
     cluster.wire.fates = dict.fromkeys(silent, Fate.DOWN)
@@ -199,7 +199,7 @@ async def test_a_document_is_absent_if_most_owners_say_so(silent, is_sure, absen
 @pytest.mark.parametrize("owns", [False, True])
 @pytest.mark.parametrize("is_readable", [False, True])
 @virtually
-async def test_what_a_node_has_counts_for_as_much_as_it_can_vouch_for(believes, owns, hinted):
+async def test_tree_response_reflects_fencing_ownership_and_hints(believes, owns, hinted):
     cluster = Cluster()
     if hinted:
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
@@ -216,7 +216,7 @@ async def test_what_a_node_has_counts_for_as_much_as_it_can_vouch_for(believes, 
 
 @pytest.mark.parametrize("leaves", [False, True])
 @virtually
-async def test_an_owner_tells_digests_and_where_those_of_its_buckets_begin(leaves):
+async def test_replica_reports_digests_and_first_bucket_numbers(leaves):
     cluster = Cluster()
     replica = cluster.asked.replica
     replica._clock.began_ms = 9 * replica.lifecycle.bucket_ms
@@ -231,7 +231,7 @@ async def test_an_owner_tells_digests_and_where_those_of_its_buckets_begin(leave
 
 @pytest.mark.parametrize("is_gone", [False, True])
 @virtually
-async def test_a_region_that_was_given_up_need_not_say_that_it_has_nothing(is_gone):
+async def test_absence_needs_no_response_from_a_region_declared_gone(is_gone):
     cluster, b1 = Cluster(), NodeId("b1")
     cluster.reading._rings = rings_with({"a": [(A1, A2, A3), (A1, A2)], "b": [(b1,)] * 2})
     cluster.wire.fates[b1] = Fate.DOWN
@@ -258,7 +258,7 @@ async def test_a_region_that_was_given_up_need_not_say_that_it_has_nothing(is_go
     ],
 )
 @virtually
-async def test_a_question_that_asks_for_too_much_or_what_can_not_exist_is_refused(question):
+async def test_rejects_oversized_or_invalid_backup_requests(question):
     with pytest.raises(Malformed, match="invalid backup request"):
         await Cluster().reading.handle(msgspec.msgpack.encode(question))
 
@@ -275,13 +275,13 @@ def with_text(record, content, *, summed):
 
 
 @given(document_ids, any_records, texts, st.booleans())
-def test_a_record_survives_the_way_through_json(document_id, record, content, summed):
+def test_record_round_trips_through_json(document_id, record, content, summed):
     encoded = encode(document_id, with_text(record, content, summed=summed))
     text = msgspec.json.encode(line_of(document_id, encoded))
     assert record_of(msgspec.json.decode(text, type=Line)) == (document_id, encoded)
 
 
-def test_a_line_has_only_what_there_is():
+def test_json_line_omits_unset_fields():
     content = "Grüße".encode()
     create = Create(content, 1_000, 0, hashlib.sha256(content).digest())
     alive = line_of(ID, encode(ID, Record(create)))
@@ -320,7 +320,7 @@ def test_a_line_has_only_what_there_is():
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", delete_at_ms=1 << 64), "not a time"),
     ],
 )
-def test_a_line_that_no_record_has_made_is_refused(line, why):
+def test_rejects_a_line_that_is_not_a_valid_record(line, why):
     with pytest.raises(ValueError, match=why):
         record_of(line)
 
@@ -373,7 +373,7 @@ def a1():
         connection.close()
 
 
-async def test_a_node_that_hangs_is_named_with_words(a1, monkeypatch):
+async def test_unresponsive_node_gets_a_readable_timeout_error(a1, monkeypatch):
     """Regression: a backup said "TimeoutError" of it."""
     monkeypatch.setattr(asking, "_TIMEOUT_S", 0.1)
     settings, connections = a1
@@ -385,7 +385,7 @@ async def test_a_node_that_hangs_is_named_with_words(a1, monkeypatch):
         assert nodes.up() == []
 
 
-async def test_a_connection_that_the_node_has_closed_meanwhile_costs_no_answer(a1):
+async def test_reconnects_after_the_node_closes_an_idle_connection(a1):
     """Servers close what is idle for long, and a backup may rest between two questions."""
     settings, connections = a1
     connections += [[answer(ABOUT)], [answer(TREES), answer(TREES)], [answer(TREES)]]

@@ -40,7 +40,7 @@ class Writes:
 
 
 @virtually
-async def test_a_full_batch_starts_at_once_and_the_rest_in_the_next_iteration():
+async def test_full_batch_starts_at_once_and_the_remainder_on_the_next_tick():
     writes = Writes()
     futures = [writes.add(f"a{number}") for number in range(TOGETHER_MAX + 6)]
     assert writes.sizes == [TOGETHER_MAX]
@@ -86,7 +86,7 @@ async def test_records_whose_options_differ_in_any_field_do_not_share_a_write():
 
 
 @virtually
-async def test_a_repeated_name_starts_the_next_batch():
+async def test_duplicate_key_starts_a_new_batch():
     writes = Writes()
     await asyncio.gather(*[writes.add(item, named=True) for item in ["a1", "a2", "a1", "a3"]])
     assert [ids for ids, _ in writes.batches] == [["a1", "a2"], ["a1", "a3"]]

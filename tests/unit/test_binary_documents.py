@@ -88,7 +88,7 @@ def test_restore_batches_of_the_largest_documents_fit_a_request(byte):
 
 
 @virtually
-async def test_node_limits_records_in_bytes_and_rejects_an_old_command(monkeypatch):
+async def test_node_limits_responses_in_bytes_and_rejects_an_old_cli(monkeypatch):
     cluster = Cluster()
     await cluster.hint(A2, DOCUMENTS[0], Record(tombstone=Tombstone(2_000, 10**9, erased=True)))
     await cluster.hint(A2, DOCUMENTS[1], ALIVE)
@@ -107,7 +107,7 @@ async def test_node_limits_records_in_bytes_and_rejects_an_old_command(monkeypat
 
 @pytest.mark.parametrize("terminal", [False, True])
 @pytest.mark.parametrize("content", [b"\xff", b"a\0", b"\x1b[1mbold"])
-def test_pipes_get_exact_bytes_and_terminals_no_binary(
+def test_pipes_get_exact_bytes_and_binary_is_not_printed_to_terminals(
     capsysbinary, monkeypatch, content, terminal
 ):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)

@@ -32,7 +32,7 @@ MIB = 1024 * 1024
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 12)), max_size=40))
-def test_clients_never_hold_more_than_they_may_together(steps):
+def test_total_client_memory_never_exceeds_the_limit(steps):
     """Whoever is refused keeps what it had, and all of it can be given back."""
     capacity = Capacity(HttpSettings(memory_bytes_max=20), lambda: 0.0)
     holdings = [MemoryReservation(capacity) for _ in range(4)]
@@ -47,7 +47,7 @@ def test_clients_never_hold_more_than_they_may_together(steps):
     assert capacity.held_bytes == 0
 
 
-def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
+def test_capacity_rejection_raises_a_temporary_warning_with_advice():
     now_s = [100.0]
     capacity = Capacity(HttpSettings(connections_max=7), lambda: now_s[0])
     assert capacity.troubles == {}
@@ -60,7 +60,7 @@ def test_a_refusal_is_told_for_a_while_and_the_doctor_says_what_helps():
     assert capacity.view().refused == {"connections": 1, "memory": 0}
 
 
-def test_little_memory_is_told_as_long_as_it_lasts():
+def test_low_memory_is_reported_until_it_clears():
     left = [SPARE_BYTES + MIB]
     capacity = Capacity(HttpSettings(), lambda: 0.0, lambda: left[0])
     capacity.measure_memory()
@@ -89,7 +89,7 @@ def test_little_memory_is_told_as_long_as_it_lasts():
         ),
     ],
 )
-def test_the_tightest_limit_counts(tmp_path, line, folder, limit, stat):
+def test_memory_monitor_uses_the_tightest_cgroup_limit(tmp_path, line, folder, limit, stat):
     """A group's own, or one above it; in a container the path may not be there."""
     proc, groups = tmp_path / "proc", tmp_path / "groups"
     (proc / "self").mkdir(parents=True)
@@ -106,7 +106,7 @@ def test_the_tightest_limit_counts(tmp_path, line, folder, limit, stat):
     assert MemoryMonitor(proc, groups).left() == 12 * MIB
 
 
-def test_where_the_system_says_nothing_nothing_is_assumed(tmp_path):
+def test_free_memory_is_unknown_without_proc_or_cgroup_files(tmp_path):
     assert MemoryMonitor(tmp_path, tmp_path).left() is None
 
 
@@ -119,7 +119,7 @@ def wanting(connections):
 
 @example(limit=170, wanted=1024, tables=True)
 @given(limit=st.integers(1, 2**31), wanted=st.integers(1, 100_000), tables=st.booleans())
-def test_what_fits_is_served_and_the_limit_that_is_named_is_enough(limit, wanted, tables):
+def test_connections_fit_the_file_limit_and_the_suggested_limit_suffices(limit, wanted, tables):
     """Whoever types the number from the message must not meet the message again.
 
     Clients are refused with files that nobody else needs.
@@ -148,13 +148,13 @@ def test_what_fits_is_served_and_the_limit_that_is_named_is_enough(limit, wanted
     assert connections_within(needed - 3, len(PLAN.node), tables=tables) < wanted
 
 
-def test_the_usual_limits_fit_the_usual_settings():
+def test_default_settings_fit_the_default_file_limit():
     """1,024 clients, and as many to refuse, with the hard limit that Linux has by itself."""
     assert connections_within(4096, len(PLAN.node), tables=True) > HttpSettings().connections_max
     assert refusals_within(PLAN, 4096, tables=True) == 1024
 
 
-def test_the_soft_limit_is_raised_to_the_hard_one():
+def test_soft_file_limit_is_raised_to_the_hard_limit():
     """In a process of its own: nobody could lower it again for the other tests."""
     program = (
         "import resource; from kvnode.capacity.limits import raise_file_limit;"

@@ -73,7 +73,7 @@ def found(create, answered):
     return Found(create, Fetched(Record(create), answered, answered, 3))
 
 
-def test_a_document_is_lost_if_one_disk_lacks_it(told, monkeypatch):
+def test_detects_a_document_missing_from_one_replica(told, monkeypatch):
     """Once healed, each has everything, but what a strike has destroyed."""
     whole = Record(told.of("of one")[READ].answer.create)
     assert told.broken_if_left("of one", whole, whole, whole) == set()
@@ -82,7 +82,7 @@ def test_a_document_is_lost_if_one_disk_lacks_it(told, monkeypatch):
     assert told.broken_if_left("of one", None, None, None) == set()
 
 
-def test_a_deleted_document_is_deleted_on_all_disks_until_it_is_purged(told, monkeypatch):
+def test_detects_a_tombstone_missing_before_the_purge(told, monkeypatch):
     """One that has it alive would bring it back to the others."""
     its = told.of("deleted")
     alive = Record(its[CREATE].answer.create)
@@ -94,7 +94,7 @@ def test_a_deleted_document_is_deleted_on_all_disks_until_it_is_purged(told, mon
     assert told.broken_if_left("deleted", None, None, None) == set()
 
 
-def test_who_misses_what_a_quorum_has_has_lost_it(told, monkeypatch):
+def test_detects_a_read_that_misses_a_quorum_write(told, monkeypatch):
     """W + R > N; and after healing it is on all disks, whoever says that it is absent."""
     read = told.of("of one")[READ]
     read.answer = DocumentNotFound(acked=2, required=2)
@@ -106,7 +106,7 @@ def test_who_misses_what_a_quorum_has_has_lost_it(told, monkeypatch):
     assert "I1" in told.broken()
 
 
-def test_a_read_after_an_acknowledged_delete_is_a_resurrection(told, monkeypatch):
+def test_detects_a_read_that_resurrects_a_deleted_document(told, monkeypatch):
     """Strictly during the run, and at any level once it has begun to be purged.
 
     But what a stuck create begins after the purge is another life of its key.
@@ -126,7 +126,7 @@ def test_a_read_after_an_acknowledged_delete_is_a_resurrection(told, monkeypatch
     assert told.broken() == set()
 
 
-def test_a_key_can_be_used_again_only_after_the_purge(told, monkeypatch):
+def test_detects_key_reuse_before_the_purge(told, monkeypatch):
     its = told.of("deleted")
     again = copy(its[CREATE])
     again.invoked_s = its[DELETE].answered_s + 60.0
@@ -139,7 +139,7 @@ def test_a_key_can_be_used_again_only_after_the_purge(told, monkeypatch):
     assert told.broken() == set()
 
 
-def test_a_session_may_take_only_what_is_much_later_for_another_life(told):
+def test_session_accepts_a_recreated_key_only_after_the_retention(told):
     """Within the retention no purge can have come between: the later create is the older state."""
     first = told.of("of two")[READ]
     second = copy(first)
@@ -154,7 +154,7 @@ def test_a_session_may_take_only_what_is_much_later_for_another_life(told):
         assert told.broken() == broken
 
 
-def test_two_bodies_under_one_key_in_the_strong_mode_are_a_duplicate(told):
+def test_detects_two_bodies_under_one_key_in_strong_mode(told):
     """Both were acknowledged, and one of the clients holds what is not stored."""
     second = copy(told.of("of two")[CREATE])
     second.content = "another"
@@ -162,13 +162,13 @@ def test_two_bodies_under_one_key_in_the_strong_mode_are_a_duplicate(told):
     assert "I9" in told.broken()
 
 
-def test_wrong_bytes_are_found(told):
+def test_detects_a_read_with_wrong_content(told):
     read = told.of("of two")[READ]
     read.answer = found(replace(read.answer.create, content=b"of twp"), 2)
     assert {"I8", "I11"} <= told.broken()
 
 
-def test_a_refusal_that_took_effect_is_found(told):
+def test_detects_a_rejected_write_that_took_effect(told):
     """A client that was told "nothing was written" writes again, and has two."""
     create = told.of("of two")[CREATE]
     create.answer = Unavailable("too few")
@@ -177,7 +177,7 @@ def test_a_refusal_that_took_effect_is_found(told):
     assert told.broken() == set()
 
 
-def test_silence_of_a_node_that_nobody_disturbed_is_found(told):
+def test_detects_a_missing_response_from_a_healthy_node(told):
     """Whatever befalls the others, an answer comes by the deadline."""
     read = told.of("of two")[READ]
     read.answer = NoAnswer("nothing")
@@ -187,7 +187,7 @@ def test_silence_of_a_node_that_nobody_disturbed_is_found(told):
 
 
 @pytest.mark.parametrize("via", ["a1", "b1"])
-def test_less_is_promised_by_and_of_a_region_that_was_given_up(told, via, monkeypatch):
+def test_invariants_are_relaxed_for_a_region_declared_gone(told, via, monkeypatch):
     """Its machines serve what others have purged until they hear of it.
 
     A quorum in each region is none in this one.

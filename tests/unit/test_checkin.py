@@ -120,7 +120,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_a_partition_is_believed_while_enough_owners_have_answered(seed):
+async def test_partition_is_served_while_enough_replicas_confirm_the_lease(seed):
     random, node = Random(seed), Node()
     model = Model(node)
     times = []
@@ -168,7 +168,7 @@ async def test_a_partition_is_believed_while_enough_owners_have_answered(seed):
     assert node.events == []
 
 
-def test_a_partition_that_is_new_to_this_node_gets_a_lease_of_its_own():
+def test_newly_gained_partition_gets_its_own_lease():
     node = Node()
     for peer in (A2, A3, B1):
         node.up.add(peer)
@@ -187,7 +187,7 @@ def test_a_partition_that_is_new_to_this_node_gets_a_lease_of_its_own():
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-def test_an_incarnation_that_this_disk_does_not_know_makes_it_doubt_all_it_has(is_known):
+def test_unknown_own_incarnation_fences_all_partitions(is_known):
     node = Node()
     node.up.add(A2)
     if is_known:
@@ -219,7 +219,7 @@ def test_an_incarnation_that_this_disk_does_not_know_makes_it_doubt_all_it_has(i
     assert node.checkin.unconfirmed_peers == [A2]
 
 
-def test_a_purge_that_this_node_never_promised_makes_it_distrust_what_it_owns():
+def test_purge_that_the_node_never_promised_fences_the_partition():
     """It is told once; and what can't be an answer changes nothing."""
     node = Node()
     node.up.add(A2)
@@ -241,7 +241,7 @@ def test_a_purge_that_this_node_never_promised_makes_it_distrust_what_it_owns():
     assert len(node.events) == 1
 
 
-async def test_an_owner_without_a_link_is_asked_all_the_same():
+async def test_checks_in_with_a_replica_that_has_no_direct_link():
     """Others say that b1 is there, and it may know of a later incarnation."""
     node = Node()
     node.up |= {A2, A3, B1}
@@ -256,7 +256,7 @@ async def test_an_owner_without_a_link_is_asked_all_the_same():
     assert node.checkin.joining == []
 
 
-def test_in_a_large_cluster_few_peers_tell_of_all_others(monkeypatch):
+def test_only_some_peers_list_all_incarnations_in_a_large_cluster(monkeypatch):
     node = Node()
     replies = []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
@@ -278,7 +278,7 @@ def test_in_a_large_cluster_few_peers_tell_of_all_others(monkeypatch):
     assert told == [everybody, [A3, B1], everybody, everybody]
 
 
-def test_a_peer_that_checks_in_is_told_what_is_remembered_and_purged():
+def test_checkin_reply_lists_known_incarnations_and_purges():
     node, replies = Node(), []
     connection = SimpleNamespace(reply=lambda _, fields, __: replies.append(fields))
     node.replica.learn_purge(0, 5, 100)
@@ -299,7 +299,7 @@ times = st.none() | st.floats(min_value=0.0, max_value=1000.0)
 
 
 @given(heard_s=st.lists(times, max_size=8), kept_s=st.floats(min_value=1.0, max_value=100.0))
-def test_while_a_lease_runs_no_majority_can_be_without_this_node(heard_s, kept_s):
+def test_no_majority_can_purge_without_this_node_during_its_lease(heard_s, kept_s):
     """Whoever heard it within the time for which tombstones are kept does not purge without it."""
     end_s = lease_end_s(heard_s, LEASE_SHARE * kept_s)
     if end_s == -inf:
@@ -312,7 +312,7 @@ def test_while_a_lease_runs_no_majority_can_be_without_this_node(heard_s, kept_s
 
 
 @given(heard_s=st.lists(times, max_size=8))
-def test_a_lease_lasts_as_long_as_that_is_so(heard_s):
+def test_lease_is_as_long_as_is_safe(heard_s):
     """It is no shorter than need be: one owner less that minds it, and there is a majority."""
     end_s = lease_end_s(heard_s, 10.0)
     if end_s in (inf, -inf):
@@ -324,6 +324,6 @@ def test_a_lease_lasts_as_long_as_that_is_so(heard_s):
 @pytest.mark.parametrize(
     ("heard_s", "end_s"), [([], inf), ([None], -inf), ([None] * 5, -inf), ([7.0], inf)]
 )
-def test_a_first_answer_says_whose_disk_this_is(heard_s, end_s):
+def test_lease_end_depends_on_which_peers_have_responded(heard_s, end_s):
     """An owner without others needs none, and of two neither purges without the other."""
     assert lease_end_s(heard_s, 10.0) == end_s

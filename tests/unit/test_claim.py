@@ -102,7 +102,7 @@ def fewest_moves(candidates, copies, before, after):
 
 @settings(max_examples=20)
 @given(histories())
-def test_owners_are_as_far_apart_as_the_nodes_allow(history):
+def test_replicas_are_spread_over_zones_and_hosts(history):
     """Distinct zones where there are enough, else hosts, else nodes; after any changes."""
     owners = None
     for candidates, copies in history:
@@ -118,7 +118,7 @@ def test_owners_are_as_far_apart_as_the_nodes_allow(history):
 
 @settings(max_examples=20)
 @given(histories(), st.sampled_from([16, 64]))
-def test_no_assignment_loads_the_most_loaded_node_less(history, partitions):
+def test_maximum_load_per_weight_is_optimal(history, partitions):
     """Most loaded per weight is the optimum under the zones, so within 1.05 where that can be."""
     owners = None
     for candidates, copies in history:
@@ -136,7 +136,7 @@ def test_no_assignment_loads_the_most_loaded_node_less(history, partitions):
         assert not can_hold_all(candidates, partitions, copies, less)
 
 
-def test_a_region_of_hundreds_of_nodes_is_as_balanced_and_moves_as_little(monkeypatch):
+def test_large_region_stays_balanced_with_minimal_moves(monkeypatch):
     """Each node that starts computes this, so it must be quick as well."""
     calls = Counter[str]()
 
@@ -157,7 +157,7 @@ def test_a_region_of_hundreds_of_nodes_is_as_balanced_and_moves_as_little(monkey
 
 @settings(max_examples=20)
 @given(histories())
-def test_every_node_is_first_in_its_share_of_its_partitions(history):
+def test_first_replica_role_is_spread_evenly(history):
     """Work that the first owner does is spread like the data, to less than one partition."""
     owners = None
     for candidates, copies in history:
@@ -181,7 +181,7 @@ def test_the_order_of_candidates_does_not_matter(history, random):
 
 @settings(max_examples=30)
 @given(st.data())
-def test_no_assignment_of_this_balance_moves_less(data):
+def test_rebalancing_moves_the_fewest_replicas_possible(data):
     """Exact, against brute force, for any change at all of nodes, zones, weights and copies."""
     few_candidates, few_copies = candidates_of_a_region(nodes_max=5), st.integers(1, 3)
     before = claim(data.draw(few_candidates), 4, data.draw(few_copies))

@@ -146,7 +146,7 @@ def play(servers, call, client=None, seed=0):
 
 
 @pytest.mark.parametrize("code", CATALOGUE)
-def test_each_problem_has_its_class_and_is_retried_if_transient(code):
+def test_each_problem_code_maps_to_its_exception_and_retry_policy(code):
     kind = CATALOGUE[code]
     servers = Servers(a=always(problem(code)))
     with pytest.raises(PROBLEM_CLASSES[code]) as caught:
@@ -301,7 +301,7 @@ def test_an_unknown_outcome_survives_later_transient_errors(call, first, last):
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_final_rejection_settles_the_outcome_of_all_tries(call):
+def test_permanent_rejection_makes_the_outcome_not_applied(call):
     """Whoever refuses it has looked, so no earlier try had an effect."""
 
     async def outcomes(client):
@@ -563,7 +563,7 @@ def test_a_session_sends_the_latest_token_of_a_document():
     assert sent == [None, "one", "two", "three", "three", None, "four", None]
 
 
-def test_concurrent_requests_keep_each_others_tokens():
+def test_concurrent_requests_do_not_overwrite_session_tokens():
     """A read that ends after a deletion undoes nothing. Of very many, the latest are remembered."""
     session = Session()
     session.note([ID], "created", brought="")
@@ -613,7 +613,7 @@ def test_the_session_header_stays_within_its_limits(notes):
 
 
 @pytest.mark.parametrize("over", [0, 1])
-def test_tokens_fill_a_header_to_the_last_character(over):
+def test_session_tokens_may_fill_the_header_exactly_to_its_limit(over):
     session = Session()
     session.note(["one"], "x" * 2999, brought="")
     session.note(["other"], "y" * (HEADER_CHARS_MAX - 3000 - 1 + over), brought="")
@@ -751,7 +751,7 @@ def test_an_exception_of_the_progress_function_reaches_the_caller():
 # What a program is told.
 
 
-def test_the_suspect_time_does_not_overflow():
+def test_endpoint_backoff_does_not_overflow():
     """The pause that grows with each failure has a bound before it is computed."""
     endpoints = Endpoints({"": [A]}, None, Random(0))
     for _ in range(3000):

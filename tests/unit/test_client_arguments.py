@@ -202,7 +202,7 @@ def test_untrusted_session_tokens_and_trace_headers_are_checked(transport):
         (lambda c: c.delete(ID, if_match=""), ValueError, "neither '*' nor a checksum"),
     ],
 )
-def test_an_invalid_argument_sends_nothing(transport, call, error, said):
+def test_invalid_argument_is_rejected_before_sending(transport, call, error, said):
     with pytest.raises(error) as caught:
         transport.run(call)
     assert said in str(caught.value)
@@ -282,7 +282,7 @@ def test_invalid_client_options_are_rejected(endpoints, options, error, said):
 
 
 @pytest.mark.parametrize("url", ["http://me:secret@a/gateway", "http://me:sec@ret@a/gateway"])
-def test_url_passwords_are_not_shown(url):
+def test_url_passwords_are_redacted(url):
     """A gateway in front may ask for one, and add a path; errors end in logs."""
     AsyncClient(url, connections_max=0)
     assert without_password(url) == "http://a/gateway"
@@ -309,7 +309,7 @@ def test_endpoint_spellings_are_normalised(endpoints):
         (lambda: Retrying(backoff_s_min=-1), ValueError, "is -1, but must be 0 or more"),
     ],
 )
-def test_how_and_retrying_validate_their_fields(make, error, said):
+def test_how_and_retrying_option_classes_validate_their_fields(make, error, said):
     with pytest.raises(error) as caught:
         make()
     assert said in str(caught.value)

@@ -53,7 +53,7 @@ _wrong_ms = st.integers(60_000, 10**11) | st.integers(-(10**11), -60_000)
 
 
 @given(st.lists(st.tuples(_wrong_ms, st.integers(0, 59), st.booleans()), max_size=5))
-def test_no_passing_jump_is_confirmed_even_across_restarts(faults):
+def test_temporary_clock_jump_is_never_confirmed_even_across_restarts(faults):
     machine = Machine()
     for ahead_ms, lasts_s, restarts in faults:
         machine.ahead_ms = ahead_ms
@@ -69,7 +69,7 @@ def test_no_passing_jump_is_confirmed_even_across_restarts(faults):
 
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize(("size_ms", "wait_s"), [(20_000, 20), (10**10, CONFIRMATION_S)])
-def test_a_jump_is_confirmed_after_its_size_or_a_day(sign, size_ms, wait_s):
+def test_jump_is_confirmed_after_waiting_its_length_or_one_day(sign, size_ms, wait_s):
     machine = Machine()
     machine.ahead_ms = sign * size_ms
     machine.guard.check()
@@ -81,7 +81,7 @@ def test_a_jump_is_confirmed_after_its_size_or_a_day(sign, size_ms, wait_s):
     assert machine.guard.jump_ms == 0
 
 
-def test_a_second_jump_does_not_profit_from_the_wait_of_the_first():
+def test_second_jump_restarts_the_confirmation_wait():
     machine = Machine()
     machine.ahead_ms = 20_000
     machine.run(19_000)
@@ -90,7 +90,7 @@ def test_a_second_jump_does_not_profit_from_the_wait_of_the_first():
     assert machine.guard.jump_ms == HOUR_MS
 
 
-def test_a_pause_confirms_no_jump():
+def test_process_pause_does_not_confirm_a_jump():
     machine = Machine()
     machine.ahead_ms = HOUR_MS
     machine.run(1000)
@@ -98,7 +98,7 @@ def test_a_pause_confirms_no_jump():
     assert machine.guard.jump_ms == HOUR_MS
 
 
-def test_drift_is_absorbed():
+def test_slow_drift_is_not_treated_as_a_jump():
     machine = Machine()
     for _ in range(2000):
         machine.ahead_ms += 10
@@ -126,7 +126,7 @@ def test_a_clock_is_wrong_when_most_peers_disagree(peers_ahead_ms, is_wrong):
     assert machine.guard.confirmed_ms() == (0 if is_wrong else machine.true_ms)
 
 
-def test_a_node_that_jumps_alone_knows_without_a_message_and_never_confirms_it():
+def test_jump_on_one_node_is_detected_at_once_and_never_confirmed():
     machine = Machine()
     machine.hear(0, 0)
     machine.ahead_ms = 20_000
@@ -144,7 +144,7 @@ def test_a_tiny_skew_setting_takes_no_node_out_of_service():
     assert (len(machine.guard.far), machine.guard.is_wrong) == (2, False)
 
 
-def test_only_a_peer_with_the_same_time_and_a_smaller_jump_vouches():
+def test_only_a_peer_with_matching_time_and_a_smaller_jump_confirms_a_jump():
     machine = Machine()
     machine.restart(HOUR_MS)
     machine.hear(0, 0, 0)
@@ -158,7 +158,7 @@ def test_only_a_peer_with_the_same_time_and_a_smaller_jump_vouches():
     assert machine.guard.jump_ms == 0, "an older release vouches for downtime"
 
 
-def test_a_new_disk_vouches_and_stores_nothing_before_peers_agree():
+def test_new_disk_does_not_trust_its_clock_until_peers_agree():
     machine = Machine()
     machine.restart(wiped=True)
     machine.run(2 * SETTLE_MS)

@@ -46,7 +46,7 @@ TOMBSTONE = Tombstone(5, 9)
 
 
 @given(both, both, both)
-def test_merge_is_a_join(a, b, c):
+def test_merge_is_commutative_associative_and_idempotent(a, b, c):
     """Commutative, associative, idempotent: order and repetition of delivery cannot matter."""
     assert merge(a, b) == merge(b, a)
     assert merge(merge(a, b), c) == merge(a, merge(b, c))
@@ -62,7 +62,7 @@ def test_merge_returns_its_first_argument_itself_when_the_second_adds_nothing(a,
 
 
 @given(records, records)
-def test_merge_invents_nothing(a, b):
+def test_merge_takes_create_and_tombstone_unchanged_from_its_inputs(a, b):
     """No mixture of two creates. And deletion is final: no join lacks a tombstone of one side."""
     joined = merge(a, b)
     assert joined.create in (a.create, b.create)
@@ -84,7 +84,7 @@ def test_an_erasing_tombstone_drops_the_create_even_if_another_tombstone_wins(re
 
 
 @given(creates, creates)
-def test_the_create_with_the_smaller_time_and_then_checksum_wins(a, b):
+def test_earliest_create_wins_with_checksum_as_tiebreaker(a, b):
     """Rule 2, in its own words."""
     wins = merge(Record(a), Record(b)).create
     assert (wins.created_at_ms, wins.checksum) == min(
@@ -93,7 +93,7 @@ def test_the_create_with_the_smaller_time_and_then_checksum_wins(a, b):
 
 
 @given(tombstones, tombstones)
-def test_the_tombstone_with_the_larger_delete_at_wins(a, b):
+def test_tombstone_with_the_later_purge_time_wins(a, b):
     """Rule 3: the row stays for as long as anybody was promised."""
     wins = merge(Record(tombstone=a), Record(tombstone=b)).tombstone
     assert wins.purge_at_ms == max(a.purge_at_ms, b.purge_at_ms)
@@ -103,7 +103,7 @@ def test_the_tombstone_with_the_larger_delete_at_wins(a, b):
     ("one", "field"),
     [(part, field) for part in (CREATE, TOMBSTONE) for field in part.__struct_fields__],
 )
-def test_parts_that_differ_in_one_field_only_still_have_one_winner(one, field):
+def test_every_field_takes_part_in_the_merge_order(one, field):
     """Rule 4: a field that takes no part in the order would leave replicas different for ever."""
     value = getattr(one, field)
     more = 10 if isinstance(value, int) else b"z" * max(1, len(value))
@@ -114,7 +114,7 @@ def test_parts_that_differ_in_one_field_only_still_have_one_winner(one, field):
     assert merge(this, that) == merge(that, this) == (this if part == "create" else that)
 
 
-def test_a_document_is_gone_at_the_very_moment_it_expires():
+def test_document_is_deleted_exactly_at_its_expiry_time():
     """One moment for all replicas, and for good. Zero is "never", not the year 1970."""
     record = Record(msgspec.structs.replace(CREATE, expires_at_ms=1000))
     assert record.status(999) is Status.ACTIVE
@@ -153,7 +153,7 @@ def with_crc(document_id, body):
 
 @given(document_ids, any_records | both)
 @example(ID, FULL)
-def test_a_record_comes_back_as_it_went(document_id, record):
+def test_record_round_trips(document_id, record):
     encoded = encode(document_id, record)
     assert HEADER_BYTES <= len(encoded) <= RECORD_BYTES_MAX
     verify(document_id, encoded)
@@ -170,7 +170,7 @@ def test_a_record_comes_back_as_it_went(document_id, record):
 
 
 @given(both, both)
-def test_equal_records_have_equal_bytes_and_headers_and_different_ones_have_not(a, b):
+def test_encodings_and_headers_are_equal_only_for_equal_records(a, b):
     """Replicas compare both, and don't decode or send what the other side holds already."""
     one, other = encode(ID, a), encode(ID, b)
     assert (one == other) == (header_of(one) == header_of(other)) == (a == b)
@@ -178,7 +178,7 @@ def test_equal_records_have_equal_bytes_and_headers_and_different_ones_have_not(
 
 @given(document_ids, any_records)
 @settings(max_examples=15, deadline=None)
-def test_every_flipped_bit_is_noticed(document_id, record):
+def test_detects_every_flipped_bit(document_id, record):
     """A damaged record is never served or merged, whichever bit it is."""
     encoded = bytearray(encode(document_id, record))
     for bit in range(8 * len(encoded)):
@@ -189,7 +189,7 @@ def test_every_flipped_bit_is_noticed(document_id, record):
 
 @given(document_ids, any_records, st.binary(min_size=1, max_size=3))
 @settings(max_examples=25, deadline=None)
-def test_every_other_length_is_noticed(document_id, record, more):
+def test_detects_truncated_or_extended_records(document_id, record, more):
     encoded = encode(document_id, record)
     for size in range(len(encoded)):
         assert refused(document_id, encoded[:size]), f"{size} bytes pass for the whole"
@@ -197,14 +197,14 @@ def test_every_other_length_is_noticed(document_id, record, more):
 
 
 @given(document_ids, document_ids, any_records)
-def test_bytes_under_another_document_are_noticed(a, b, record):
+def test_detects_a_record_stored_under_the_wrong_id(a, b, record):
     """Rule 2: a fault that moves a record to another key must not make it that document."""
     if a != b:
         assert refused(b, encode(a, record))
 
 
 @given(st.binary(max_size=2 * HEADER_BYTES))
-def test_arbitrary_bytes_are_refused_without_any_other_error(stored):
+def test_arbitrary_bytes_are_rejected_without_crashing(stored):
     """What lies on a broken disk is anything."""
     assert refused(ID, stored)
     assert refused(ID, with_crc(ID, stored)) or 1 <= stored[0] <= VERSION
@@ -214,7 +214,7 @@ def test_arbitrary_bytes_are_refused_without_any_other_error(stored):
     ("size", "attributes", "version"),
     [(0, b"", 1), (V1_CONTENT_BYTES_MAX, b"", 1), (V1_CONTENT_BYTES_MAX + 1, b"", 2), (0, b"a", 2)],
 )
-def test_a_record_has_version_1_if_it_fits(size, attributes, version):
+def test_record_uses_format_version_1_when_possible(size, attributes, version):
     create = msgspec.structs.replace(CREATE, content=bytes(size), attributes=attributes)
     for tombstone in (None, TOMBSTONE):
         assert codec.version_of(encode(ID, Record(create, tombstone))) == version
@@ -253,7 +253,7 @@ def test_a_record_of_a_later_version_is_not_corrupt_whatever_its_size(version, s
 
 
 @given(document_ids, nodes, nodes)
-def test_a_scan_meets_one_kind_of_keys_and_of_hints_those_of_one_target(document_id, target, other):
+def test_key_prefixes_separate_row_kinds_and_hint_targets(document_id, target, other):
     """Also when one name starts with the other. It has only keys to tell what it has found."""
     hint, record, vote = (
         hint_key(target, document_id),
@@ -278,7 +278,7 @@ def test_a_partition_is_exactly_one_range_of_keys(document_id, bits, data):
     assert (start <= record_key(document_id) < stop) == (partition == own)
 
 
-def test_the_example_of_the_format_page_is_what_the_code_writes():
+def test_format_doc_example_matches_the_encoder():
     """Whoever reads a hex dump with the page in hand must not be misled."""
     document_id = parse_document_id("019b76da-a800-7abc-9def-0123456789ab")
     content = b"Hello, stele!"

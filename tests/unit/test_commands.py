@@ -163,7 +163,7 @@ def test_put_rejects_invalid_content(capsys, content, said):
     assert said in stele(capsys, "put", content=content, exit_code=2)[1]
 
 
-def test_a_dry_run_prints_what_would_be_stored_and_can_be_loaded_itself(capsys):
+def test_load_dry_run_output_can_itself_be_loaded(capsys):
     """A second run on its output gives the same documents under the same keys."""
     table = 'content,ttl_seconds\n"Größe, in m",60\nzwei,\nzwei,\n'.encode()
     out, said = stele(capsys, "load", "-", "--format", "csv", "--dry-run", content=table)
@@ -182,7 +182,7 @@ def test_a_dry_run_prints_what_would_be_stored_and_can_be_loaded_itself(capsys):
         (b"", 2, "stele: there is no document to store"),
     ],
 )
-def test_exit_codes_say_whether_everything_would_be_stored(capsys, content, code, said):
+def test_dry_run_exit_code_shows_whether_all_would_be_stored(capsys, content, code, said):
     """0 is for all of it, and never for nothing."""
     dry = ("load", "-", "--dry-run")
     assert said in stele(capsys, *dry, content=content, exit_code=code)[1]
@@ -207,7 +207,7 @@ def test_config_check_names_the_invalid_key(tmp_path, capsys):
     assert (said, found["sound"], reason in found["reason"]) == ("", False, True)
 
 
-def test_a_shell_completes_the_nodes_of_the_cluster_that_was_named(tmp_path):
+def test_shell_completion_lists_nodes_of_the_selected_cluster(tmp_path):
     context = SimpleNamespace(params={"var": tmp_path})
     assert complete_node(context, "") == []
     (tmp_path / "cluster.toml").write_text(render_cluster_file(SETTINGS))
@@ -239,7 +239,7 @@ def test_names_the_unreachable_node_that_holds_the_staged_change(tmp_path, capsy
         assert "regions a, b have staged changes" in stele(capsys, *plan, exit_code=2)[1]
 
 
-def test_a_stopped_node_is_outside_when_no_member_counts_it(tmp_path):
+def test_stopped_node_missing_from_the_layout_is_shown_as_outside(tmp_path):
     """The newest layout that any node knows says so; where none answers, it is just down."""
     var = ClusterDirectory(tmp_path)
     var.pid_file("a2").parent.mkdir()
@@ -296,7 +296,7 @@ def run(*arguments, shell, out=None, var=ROOT / "var"):
     return done.returncode, done.stderr
 
 
-def test_output_that_nobody_can_read_changes_no_exit_code(tmp_path):
+def test_closed_output_stream_does_not_change_the_exit_code(tmp_path):
     """`stele status | grep -q zone` under `pipefail` failed where `stele status` did not.
 
     Closed streams are like the null device; they were a traceback. A full disk is told once, and
@@ -341,11 +341,11 @@ def broken_links(page):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_the_links_of_a_page_lead_somewhere(page):
+def test_docs_have_no_broken_links(page):
     assert broken_links(page) == []
 
 
-def test_the_commands_on_the_pages_exist():
+def test_documented_commands_exist():
     """With their subcommands: whoever types what stands there must not be refused."""
     program = typer.main.get_command(entry.app)
     unknown = set()

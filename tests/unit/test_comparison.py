@@ -46,7 +46,7 @@ async def _filled(seed):
 
 @pytest.mark.parametrize("page", [1, 2, 5, 2000])
 @pytest.mark.parametrize("seed", range(3))
-async def test_a_place_lists_its_sound_records_in_the_order_of_their_keys(seed, page, monkeypatch):
+async def test_page_lists_intact_records_in_key_order(seed, page, monkeypatch):
     monkeypatch.setattr(tree_reader, "PAGE_ENTRIES", page)
     owner, sound = await _filled(seed)
     reader, random = TreeReader(owner.replica), Random(seed)
@@ -88,7 +88,7 @@ async def _ask(owner, op, *fields):
     return answer
 
 
-async def test_partitions_are_reported_that_differ_or_are_in_doubt():
+async def test_compare_reports_differing_and_fenced_partitions():
     owner, _ = await _filled(1)
     replica, reader = owner.replica, TreeReader(owner.replica)
     replica.set_purge_state(2, PurgeState(5, 5, 99))
@@ -122,7 +122,7 @@ async def test_partitions_are_reported_that_differ_or_are_in_doubt():
     assert (state.purged_up_to, state.newest_deleted_ms, state.fenced) == (6, 77, True)
 
 
-async def test_digests_are_told_of_the_children_asked_for_and_of_buckets_that_count():
+async def test_returns_digests_of_requested_children_and_active_buckets():
     owner, _ = await _filled(2)
     forest = owner.replica.records.forest
     span = forest.span_of(0)
@@ -160,13 +160,13 @@ async def test_digests_are_told_of_the_children_asked_for_and_of_buckets_that_co
         (Op.PAGE, ["abc", b""]),
     ],
 )
-async def test_what_no_replica_can_have_asked_is_refused(op, fields):
+async def test_rejects_malformed_requests(op, fields):
     handlers = TreeReader(Owner(LoopClock(), PARTITIONS).replica).handlers()
     with pytest.raises((TypeError, ValueError), match=r"."):
         handlers[op](SimpleNamespace(), 1, 1.0, fields)
 
 
-async def test_exactly_the_nodes_of_the_tree_are_spans():
+async def test_only_tree_nodes_are_accepted_as_spans():
     widths = [1 << power for power in range(LEAVES.bit_length())]
     ends = range(LEAVES - 2, LEAVES + 2)
     parts = [*range(-2, 9), LEAVES // 2, *ends, None, "1", 2.0]

@@ -47,7 +47,7 @@ async def observe(held, fates, *, confirms_first):
 
 @pytest.mark.parametrize("held", [*product([LIVE, None, DELETED, FIRST], [LIVE, None])])
 @virtually
-async def test_result_duration_messages_and_repairs_equal_those_of_an_ordinary_read(held):
+async def test_confirmed_read_behaves_like_an_ordinary_read(held):
     for fates in product(Fate, repeat=2):
         expected = await observe(held, fates, confirms_first=False)
         assert await observe(held, fates, confirms_first=True) == expected, fates
@@ -88,7 +88,7 @@ async def test_a_node_without_peers_falls_back_to_an_ordinary_read():
 
 
 @virtually
-async def test_a_moving_partition_is_never_confirmed():
+async def test_confirmation_is_not_used_for_a_moving_partition():
     """Such a read must first store its result on the future owners too."""
     region = Region(A1)
     await region.hold(LIVE, LIVE, LIVE)

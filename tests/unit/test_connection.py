@@ -117,7 +117,7 @@ class Writes:
 # Requests and answers
 
 
-async def test_answers_find_their_requests_in_whatever_order_they_come(connected):
+async def test_out_of_order_responses_are_matched_to_their_requests(connected):
     """Multiplexed: a slow answer holds up no other."""
     dialler, acceptor = connected
     acceptor.answer = None
@@ -159,7 +159,7 @@ def test_a_dial_that_times_out_as_it_connects_logs_no_traceback(run, monkeypatch
         assert thread.submit(run, dial()).result() == []
 
 
-async def test_what_is_sent_in_one_tick_arrives_in_one_frame(connected):
+async def test_messages_sent_in_one_tick_share_a_frame(connected):
     """A write is a system call, and a frame is a CRC: a tick pays for one of each."""
     dialler, acceptor = connected
     requests = Writes(dialler.connection("a2"))
@@ -171,7 +171,7 @@ async def test_what_is_sent_in_one_tick_arrives_in_one_frame(connected):
     assert len(replies.sizes) == 1
 
 
-async def test_a_tick_that_sends_very_much_is_cut_into_several_frames(connected):
+async def test_large_burst_is_split_into_several_frames(connected):
     """No frame may come near its cap."""
     dialler, _ = connected
     writes = Writes(dialler.connection("a2"))
@@ -183,7 +183,7 @@ async def test_a_tick_that_sends_very_much_is_cut_into_several_frames(connected)
     assert max(writes.sizes) < FRAME_BYTES_MAX / 2
 
 
-async def test_what_is_left_of_a_deadline_travels_along(connected):
+async def test_remaining_deadline_is_sent_with_the_request(connected):
     """Deadlines are passed on, never restarted."""
     dialler, acceptor = connected
     await dialler.ask("a2", timeout_s=60.0).outcome()
@@ -193,7 +193,7 @@ async def test_what_is_left_of_a_deadline_travels_along(connected):
     assert timeouts_ms[1] == 0
 
 
-async def test_a_failure_is_an_answer_with_its_code_and_counts(connected):
+async def test_failure_response_carries_its_code_and_counts(connected):
     """Replica failures are values; and what has answered is known to have been reached."""
     dialler, acceptor = connected
     acceptor.answer = lambda connection, message: connection.fail(
@@ -204,7 +204,7 @@ async def test_a_failure_is_an_answer_with_its_code_and_counts(connected):
     assert not outcome.sent
 
 
-async def test_how_long_answers_took_is_counted_over_all_connections_with_a_peer(connected):
+async def test_latency_stats_per_peer_persist_across_reconnects(connected):
     """A counter that began anew with each connection would be none; what is lost took no time."""
     dialler, acceptor = connected
     began_s = SystemClock().monotonic_s()
@@ -225,7 +225,7 @@ async def test_how_long_answers_took_is_counted_over_all_connections_with_a_peer
 # Exactly one outcome
 
 
-async def test_a_request_to_nobody_is_lost_at_once_but_not_within_the_call():
+async def test_request_to_an_unconnected_peer_fails_asynchronously():
     """Callers count what they have asked before they hear of it."""
     peer = Peer("a1")
     asked = peer.ask("a2")
@@ -234,7 +234,7 @@ async def test_a_request_to_nobody_is_lost_at_once_but_not_within_the_call():
     await peer.transport.close()
 
 
-async def test_a_request_expires_and_its_late_answer_is_dropped(connected):
+async def test_request_times_out_and_its_late_response_is_dropped(connected):
     """The caller was told; a second outcome would count the replica twice."""
     dialler, acceptor = connected
     acceptor.answer = None
@@ -248,7 +248,7 @@ async def test_a_request_expires_and_its_late_answer_is_dropped(connected):
     assert len(asked.outcomes) == 1
 
 
-async def test_a_peer_that_does_not_read_makes_requests_fail_at_once(connected, monkeypatch):
+async def test_requests_fail_fast_when_the_send_buffer_is_full(connected, monkeypatch):
     """A bounded buffer instead of a queue without end; and what was accepted still arrives."""
     monkeypatch.setattr(connection_module, "UNSENT_BYTES_MAX", 100_000)
     dialler, acceptor = connected
@@ -280,7 +280,7 @@ async def test_requests_in_flight_are_bounded_in_number(connected, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_whatever_happens_each_request_gets_one_outcome(connected, seed):
+async def test_each_request_gets_exactly_one_outcome_under_faults(connected, seed):
     rng = Random(seed)
     dialler, acceptor = connected
 
@@ -312,7 +312,7 @@ def document_service(rings, address, **options):
     return ClusterClient(cluster_id=CLUSTER, rings=rings, **known, **ports, **options)
 
 
-async def test_a_call_that_was_given_up_leaves_the_connection_to_the_others():
+async def test_cancelled_call_does_not_close_the_connection():
     """Regression: the answer to a cancelled call ended the connection, and all that was on it."""
     acceptor = Peer("a1")
     address = await acceptor.listen()
@@ -344,7 +344,7 @@ async def test_a_call_that_was_given_up_leaves_the_connection_to_the_others():
     await acceptor.transport.close()
 
 
-async def test_a_faulty_answer_does_not_end_what_a_document_service_follows(monkeypatch):
+async def test_document_service_keeps_polling_after_a_malformed_response(monkeypatch):
     """Layouts, and what operators have said. It asks again, and uses the next good answer."""
     for name in ("_POLL_INTERVAL_S", "_INITIAL_POLL_INTERVAL_S"):
         monkeypatch.setattr(client_module, name, 0.01)
@@ -375,7 +375,7 @@ async def test_a_faulty_answer_does_not_end_what_a_document_service_follows(monk
     await acceptor.transport.close()
 
 
-async def test_a_document_service_looks_for_a_new_node_where_it_has_moved_since():
+async def test_document_service_dials_a_new_node_at_its_updated_address():
     acceptor = Peer("a1")
     address = await acceptor.listen()
     rings = rings_with({"a": [(A1,)]})
@@ -412,7 +412,9 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("garbage", GARBAGE.values(), ids=GARBAGE.keys())
-async def test_garbage_from_a_stranger_ends_its_connection_and_is_counted(listening, garbage):
+async def test_garbage_before_the_handshake_closes_the_connection_and_is_counted(
+    listening, garbage
+):
     """It is told why, and nothing else; others are not disturbed."""
     peer = listening.peer
     friend = await listening.introduce("a1")
@@ -439,9 +441,7 @@ AFTER_HANDSHAKE = {
 
 
 @pytest.mark.parametrize("message", AFTER_HANDSHAKE.values(), ids=AFTER_HANDSHAKE.keys())
-async def test_a_broken_message_ends_a_proven_connection_and_leaves_no_request_open(
-    listening, message
-):
+async def test_malformed_message_closes_the_connection_and_fails_open_requests(listening, message):
     """Regression: half an answer took its request out and then raised, so nobody was told."""
     peer = listening.peer
     friend = await listening.introduce("a1")
@@ -455,7 +455,7 @@ async def test_a_broken_message_ends_a_proven_connection_and_leaves_no_request_o
     assert peer.transport.protocol_errors == 1
 
 
-async def test_a_request_that_its_handler_refuses_ends_the_connection(listening):
+async def test_protocol_error_in_a_handler_closes_the_connection(listening):
     """The sender has a bug, or is no peer: what follows in the frame is not looked at."""
     peer = listening.peer
 
@@ -471,7 +471,7 @@ async def test_a_request_that_its_handler_refuses_ends_the_connection(listening)
 
 
 @pytest.mark.parametrize("says_hello", [False, True])
-async def test_whoever_does_not_finish_the_handshake_is_cut_off(listening, monkeypatch, says_hello):
+async def test_unfinished_handshake_times_out(listening, monkeypatch, says_hello):
     """A port scanner, or somebody who would like to hold all our sockets."""
     monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.3)
     stranger = await listening.connect()
@@ -492,9 +492,7 @@ async def test_whoever_does_not_finish_the_handshake_is_cut_off(listening, monke
         ({"addresses": {NodeId("a3"): (HOST, 1)}}, "a1 is no node that is known here"),
     ],
 )
-async def test_both_sides_of_a_refused_hello_say_why_and_not_at_every_try(
-    other, reason, monkeypatch
-):
+async def test_both_sides_log_a_rejected_handshake_with_rate_limiting(other, reason, monkeypatch):
     """Without a word a node would only seem to be alone, for ever."""
     monkeypatch.setattr(links_module, "DIAL_BACKOFF_MIN_S", 0.001)
     monkeypatch.setattr(links_module, "DIAL_BACKOFF_MAX_S", 0.002)
@@ -519,7 +517,7 @@ async def test_both_sides_of_a_refused_hello_say_why_and_not_at_every_try(
     await acceptor.transport.close()
 
 
-async def test_a_later_protocol_version_is_named_whatever_else_it_changed(listening):
+async def test_newer_protocol_version_is_reported_despite_unknown_fields(listening):
     """Regression: one field more, and all that the other side heard was "not a hello"."""
     stranger = await listening.connect()
     hello = handshake_of("a1", dialer=True).hello()
@@ -531,7 +529,7 @@ async def test_a_later_protocol_version_is_named_whatever_else_it_changed(listen
     await eventually(lambda: listening.peer.refusals == [("a1", refused)])
 
 
-async def test_a_proven_peer_that_no_file_names_is_sent_away_unheard(listening):
+async def test_unknown_node_is_rejected_before_its_requests_run(listening):
     """Regression: requests that came in the same bytes as its proof were still carried out."""
     peer = listening.peer
     request = encode_frame([[Op.MERGE, 1, 1000, bytes(16), b"", None]])
@@ -579,7 +577,7 @@ async def test_a_rejection_is_classified_by_its_code_or_else_by_its_text(listeni
     assert listening.peer.transport.refused == {"a1": (fields[0], code)}
 
 
-async def test_a_client_is_served_and_is_no_peer(listening):
+async def test_client_is_served_but_not_counted_as_a_peer(listening):
     """A document service asks; nobody sends it copies, or counts it as up."""
     peer = listening.peer
     peer.answer = echo
@@ -609,7 +607,7 @@ async def test_a_newer_connection_of_a_peer_replaces_the_older_one(listening):
     assert peer.transport.connected(A1), "the ghost's end is not the peer's"
 
 
-async def test_of_two_nodes_the_one_with_the_smaller_id_dials():
+async def test_node_with_the_smaller_id_dials():
     """Else every pair would have two connections, or none."""
     a3 = Peer("a3")
     a3_address = await a3.listen()
@@ -621,9 +619,7 @@ async def test_of_two_nodes_the_one_with_the_smaller_id_dials():
     await a3.transport.close()
 
 
-async def test_an_idle_side_gives_signs_of_life_and_one_that_hears_nothing_closes(
-    listening, monkeypatch
-):
+async def test_idle_connection_sends_heartbeats_and_closes_if_none_arrive(listening, monkeypatch):
     """Empty frames. So a blackholed link is noticed without a request on it."""
     monkeypatch.setattr(liveness, "HEARTBEAT_S", 0.01)
     monkeypatch.setattr(liveness, "SILENCE_S", 0.2)
@@ -658,7 +654,7 @@ async def test_closing_does_not_wait_for_a_dial_that_hangs(monkeypatch):
         UnicodeError("encoding with 'idna' codec failed: label empty or too long"),
     ],
 )
-async def test_the_name_of_a_host_is_looked_up_for_each_call(unknown, monkeypatch):
+async def test_hostname_is_resolved_on_every_dial(unknown, monkeypatch):
     """A host that got another address is found again, and a name that nobody knows is reported.
 
     Regression: after a name such as ``a..b`` the node was not dialled again at its new address.
@@ -683,7 +679,7 @@ async def test_the_name_of_a_host_is_looked_up_for_each_call(unknown, monkeypatc
     await acceptor.transport.close()
 
 
-async def test_strangers_who_say_nothing_keep_no_peer_out(monkeypatch):
+async def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch):
     """Of those whom nobody knows yet the oldest goes: a peer is known within a moment."""
     monkeypatch.setattr(transport_module, "UNAUTHENTICATED_MAX", 3)
     acceptor = Peer("a2")

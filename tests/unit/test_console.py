@@ -96,7 +96,7 @@ class Page(HTMLParser):
         self.text += data
 
 
-def test_each_node_has_its_state_and_the_reason():
+def test_shows_the_state_and_reason_of_each_node():
     """In the same words as on the command line; the others are not blamed for it."""
     well = look(sound())
     assert ([one.view.state for one in well.regions["a"]], well.findings) == (
@@ -155,7 +155,7 @@ def test_escapes_untrusted_text(name, node, fields):
 
 
 @given(st.lists(st.one_of(st.none(), st.floats(0, 1e9)), max_size=20), st.floats(0.001, 1e6))
-def test_no_curve_leaves_its_plot(values, least):
+def test_curves_stay_within_the_plot_area(values, least):
     """Whatever was measured, the top of the scale is above it, and not ten times as high."""
     curves = {"p50": [(float(at), value) for at, value in enumerate(values)]}
     top = plots.axis_top(curves, least)
@@ -283,7 +283,7 @@ async def test_page_is_fully_rendered_with_a_strict_csp():
         assert (await client.get(f"/ui/inspect/{ID.upper()}")).status == 200
 
 
-async def test_only_what_has_changed_is_sent_again():
+async def test_update_stream_sends_only_changed_sections():
     """A page that is open all day should not cost more than what happens."""
 
     async def read(stream):
@@ -325,7 +325,7 @@ async def test_history_is_limited_to_an_hour():
     assert point.lag_s == 0.5, "what one node of a region knows, the region has"
 
 
-async def test_the_plots_are_full_when_a_page_is_opened():
+async def test_plots_show_history_as_soon_as_the_page_opens():
     """Nobody had looked: they began empty, and were of no use to whoever was woken by an alert."""
     now = round(SystemClock().wall_ms() / 1000 / STEP_S)
     steps = [step(now - ago) for ago in range(STEPS_KEPT - 1, 0, -1)]

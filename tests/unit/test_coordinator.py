@@ -218,7 +218,7 @@ def many(check):
 
 @heres
 @many
-async def test_a_write_says_what_it_has_done(region, random):
+async def test_write_result_matches_the_replicas_and_hints_stored(region, random):
     """Who has it when the answer comes; and in the end every owner has it, or somebody owes it."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     stored, failed, took_s = await region.create(quorum, sloppy=sloppy)
@@ -251,7 +251,7 @@ async def test_a_write_says_what_it_has_done(region, random):
 
 @pytest.mark.parametrize("here", [A1])
 @many
-async def test_documents_that_are_created_together_fare_like_others(region, random):
+async def test_batched_creates_behave_like_single_creates(region, random):
     """Each has its own result: one owner may hold something else of one of them, or refuse it."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     ids = [region.id[:15] + bytes([number]) for number in range(random.randint(1, 4))]
@@ -282,7 +282,7 @@ async def test_documents_that_are_created_together_fare_like_others(region, rand
 
 @pytest.mark.parametrize("here", [A1])
 @many
-async def test_keys_that_are_written_together_fare_like_others(region, random):
+async def test_batched_keyed_creates_behave_like_single_creates(region, random):
     """One of them may be refused, because an owner has another body under its key."""
     ids = [region.id[:15] + bytes([number]) for number in range(random.randint(2, 4))]
     held = {one: random.choice([None, None, LIVE, FIRST, LATER]) for one in ids}
@@ -308,7 +308,7 @@ async def test_keys_that_are_written_together_fare_like_others(region, random):
 
 
 @virtually
-async def test_keys_of_several_owners_are_created_together():
+async def test_batch_across_partitions_stores_each_key_on_its_own_replicas():
     """Each document is with its own owners, and only there."""
     region = Region(A3)
     ids = [region.id[:14] + bytes([128 * (number % 2), number]) for number in range(4)]
@@ -321,7 +321,7 @@ async def test_keys_of_several_owners_are_created_together():
 
 
 @virtually
-async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
+async def test_concurrent_deletes_are_batched_into_one_write(monkeypatch):
     """Unless one is of the same document or has less time. Each client has its own answer."""
     monkeypatch.setattr(batching, "_QUEUES_MAX", 3)
     region, sizes = Region(A1), []
@@ -350,7 +350,7 @@ async def test_deletes_that_arrive_together_are_one_write(monkeypatch):
 
 
 @virtually
-async def test_deletes_that_arrive_together_fail_together():
+async def test_error_in_a_delete_batch_reaches_every_caller():
     """Whatever was wrong, no client waits for an answer that never comes."""
     region = Region(A1)
     region.coordinator.writes.start = lambda *_: 1 / 0
@@ -367,7 +367,7 @@ async def test_deletes_that_arrive_together_fail_together():
 
 @heres
 @many
-async def test_a_read_shows_what_a_quorum_has(region, random):
+async def test_read_returns_a_record_only_once_a_quorum_has_it(region, random):
     """And absence only if a majority says so. What it has shown, a quorum has on disk."""
     quorum = random.randint(1, 3)
     holding = random.choices([None, LIVE, FIRST, DELETED], [4, 4, 2, 1], k=3)
@@ -414,7 +414,7 @@ async def test_a_read_shows_what_a_quorum_has(region, random):
 
 @heres
 @virtually
-async def test_what_one_slow_owner_has_is_not_absent(here):
+async def test_read_finds_a_document_held_only_by_a_slow_replica(here):
     """A majority has nothing, and says so first, perhaps after a while."""
     region = Region(here)
     first_s = [0.001] if here in OWNERS else [0.001, PROBE_RESPONSE_S + 0.1]
@@ -430,7 +430,7 @@ async def test_what_one_slow_owner_has_is_not_absent(here):
 
 @heres
 @many
-async def test_a_delete_is_answered_when_every_owner_that_is_well_has_it(region, random):
+async def test_delete_is_acknowledged_once_every_healthy_replica_has_it(region, random):
     """Whatever level was asked for. One that hangs costs no more than a well one's time."""
     quorum, sloppy = random.randint(1, 3), random.random() < 0.5
     region.wire.under_way_s = {node: random.choice([0.001, 0.2]) for node in NODES}
@@ -444,7 +444,7 @@ async def test_a_delete_is_answered_when_every_owner_that_is_well_has_it(region,
 
 @heres
 @many
-async def test_a_read_shows_what_its_client_has_seen(region, random):
+async def test_session_read_never_returns_less_than_the_client_has_seen(region, random):
     """If one owner has it, that one is found; less is shown only when all owners have answered."""
     assert LIVE.create is not None
     seen = SeenCreate(LIVE.create.created_at_ms, LIVE.create.checksum[: SeenCreate.HEAD_BYTES])
@@ -465,7 +465,7 @@ async def test_a_read_shows_what_its_client_has_seen(region, random):
 @pytest.mark.parametrize("down", [1, 2, 3])
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_a_sloppy_read_counts_what_fallbacks_have(here, down, quorum):
+async def test_sloppy_read_counts_fallback_copies_but_not_their_absence(here, down, quorum):
     """But not what they lack: they are no owners."""
     region = Region(here)
     random = Random(down)
@@ -529,7 +529,7 @@ async def test_a_write_for_other_regions_is_in_the_outbox_before_it_is_acknowled
 @heres
 @pytest.mark.parametrize("gone", [0, 1, 2])
 @virtually
-async def test_a_write_of_another_region_is_taken_in_by_a_majority(here, gone):
+async def test_write_from_another_region_is_stored_by_a_majority(here, gone):
     """Without fallback nodes, and it is not sent back."""
     region = Region(here, regions=["b"])
     region.begin(**dict.fromkeys([A2, A3][:gone], Fate.GONE))
@@ -556,7 +556,7 @@ async def test_a_write_of_another_region_is_taken_in_by_a_majority(here, gone):
 
 @pytest.mark.parametrize(("copies", "majority"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
 @virtually
-async def test_more_than_half_of_all_copies_are_a_majority(copies, majority):
+async def test_majority_is_more_than_half_of_the_replication_factor(copies, majority):
     """Of two copies, both: else a quorum here could miss what another region was told is here."""
     region = Region(A1)
     region.context.copies = copies
@@ -567,7 +567,7 @@ async def test_more_than_half_of_all_copies_are_a_majority(copies, majority):
 
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_nobody_waits_for_a_disk_beyond_the_deadline(quorum):
+async def test_stalled_local_disk_does_not_delay_past_the_deadline(quorum):
     """Peers are lost by then, and this node's own disk may hang."""
     region = Region(A1)
     await region.hold(FIRST, LIVE, FIRST)
@@ -599,7 +599,7 @@ async def test_nobody_waits_for_a_disk_beyond_the_deadline(quorum):
 )
 @pytest.mark.parametrize("commit_s", [0.0, 0.1])
 @virtually
-async def test_a_write_is_unavailable_only_if_it_leaves_nothing(
+async def test_write_fails_as_unavailable_only_if_nothing_was_stored(
     sloppy, room_bytes, regions, error, commit_s
 ):
     """No owner takes it. There may be room for the first hint, or another region that gets it."""
@@ -614,7 +614,7 @@ async def test_a_write_is_unavailable_only_if_it_leaves_nothing(
 
 
 @virtually
-async def test_an_owner_that_is_lost_after_the_answer_is_owed_the_write_by_this_node():
+async def test_coordinator_keeps_a_hint_for_a_replica_lost_after_the_ack():
     """The client waits no more, so no fallback node is asked to keep it."""
     region = Region(A1)
     region.begin(a3=Fate.HANGS, a5=Fate.DOWN)
@@ -626,7 +626,7 @@ async def test_an_owner_that_is_lost_after_the_answer_is_owed_the_write_by_this_
 
 @pytest.mark.parametrize("fate", [Fate.ANSWERS, Fate.DOWN, Fate.GONE, Fate.HANGS])
 @virtually
-async def test_what_is_over_needs_no_garbage_collector(fate):
+async def test_finished_requests_leave_no_reference_cycles(fate):
     """It would hold up other requests for a tenth of a second when a node has been down."""
     region = Region(A1)
     gc.collect()  # earlier tests may have left some
@@ -645,7 +645,7 @@ async def test_what_is_over_needs_no_garbage_collector(fate):
 
 
 @virtually
-async def test_what_an_owner_has_does_not_count_while_it_is_being_filled():
+async def test_rebuilding_replica_does_not_count_towards_the_quorum():
     """It may lack what was there before."""
     region = Region(A4)
     for gone, in_time in ((A5, True), (A2, False)):
@@ -662,7 +662,7 @@ async def test_what_an_owner_has_does_not_count_while_it_is_being_filled():
 
 
 @virtually
-async def test_a_copy_that_is_damaged_on_its_way_is_no_answer():
+async def test_response_corrupted_in_transit_does_not_count_towards_the_quorum():
     """The next owner is asked. A write is not on that disk, as far as anybody knows."""
     region = Region(A4)
     await region.hold(LIVE, LIVE, LIVE)
@@ -695,7 +695,7 @@ async def test_a_copy_that_is_damaged_on_its_way_is_no_answer():
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_a_request_asks_and_hurries_as_many_as_it_needs(here, quorum):
+async def test_only_replicas_needed_for_the_quorum_get_urgent_requests(here, quorum):
     """The others' disks may wait for more. All have been sent it when the client is answered."""
     region, others = Region(here), {*OWNERS} - {here}
     needed = quorum - (here in OWNERS)
@@ -717,7 +717,7 @@ async def test_a_request_asks_and_hurries_as_many_as_it_needs(here, quorum):
 
 
 @virtually
-async def test_what_goes_as_usual_takes_the_short_way(monkeypatch):
+async def test_healthy_requests_take_the_fast_path(monkeypatch):
     """This node answers alone if one replica is enough."""
     monkeypatch.setattr(coordinator, "Read", None)
     monkeypatch.setattr(write, "DocumentWrite", None)
@@ -742,7 +742,7 @@ async def test_what_goes_as_usual_takes_the_short_way(monkeypatch):
 
 @heres
 @many
-async def test_a_write_goes_on_when_its_client_has_gone(region, random):
+async def test_write_continues_after_the_client_cancels(region, random):
     """At whatever moment: each owner has it in the end, or is owed it."""
     create = asyncio.ensure_future(region.create(random.randint(1, 3), sloppy=False))
     await asyncio.sleep(random.choice([0.0, 0.0005, 0.0015, 0.5, 3.0]))
@@ -754,7 +754,7 @@ async def test_a_write_goes_on_when_its_client_has_gone(region, random):
 
 @heres
 @many
-async def test_a_read_that_nobody_waits_for_asks_nobody_else(region, random):
+async def test_cancelled_read_sends_no_further_fetches(region, random):
     """Neither when a replica is slow, nor when one has to be repaired first."""
     await region.hold(*random.choices([None, LIVE, FIRST], k=3))
     read = asyncio.ensure_future(region.read(random.randint(1, 3), sloppy=True))
@@ -766,7 +766,7 @@ async def test_a_read_that_nobody_waits_for_asks_nobody_else(region, random):
 
 
 @virtually
-async def test_a_slow_replica_is_not_waited_for():
+async def test_read_is_hedged_when_a_replica_is_slow():
     """After its usual time another one is asked, which is counted."""
     region = Region(A4)
     for node in (A2, A3):
@@ -822,7 +822,7 @@ async def test_a_stale_replica_is_repaired_once():
 @pytest.mark.parametrize("held", [None, LIVE, DELETED])
 @pytest.mark.parametrize("quorum", [1, 2])
 @virtually
-async def test_what_a_quorum_read_shows_is_stored_for_readers_to_come(quorum, held):
+async def test_quorum_read_of_a_moving_partition_writes_its_result_back(quorum, held):
     """While a partition moves."""
     region = Region(A4)
     moving = Ring(2, 2, 3, ((*OWNERS, A4), PARTITIONS[1]), {0: Move(OWNERS, ())})
@@ -835,7 +835,7 @@ async def test_what_a_quorum_read_shows_is_stored_for_readers_to_come(quorum, he
 
 @heres
 @virtually
-async def test_if_a_replica_can_not_be_repaired_another_one_is_asked(here):
+async def test_read_tries_another_replica_when_read_repair_fails(here):
     """It may have the document, so that a quorum has it when it is shown."""
     region = Region(here)
     for full in OWNERS:
@@ -849,7 +849,7 @@ async def test_if_a_replica_can_not_be_repaired_another_one_is_asked(here):
 
 
 @virtually
-async def test_a_repair_that_this_nodes_disk_refuses_is_none():
+async def test_read_repair_rejected_by_a_low_local_disk_does_not_count():
     """It is low on space: the next read finds the difference again, and no read waits for it."""
     region = Region(A1)
     await region.hold(None, LIVE, None)
@@ -869,7 +869,7 @@ async def test_a_repair_that_this_nodes_disk_refuses_is_none():
 @heres
 @pytest.mark.parametrize("quorum", [1, 2, 3])
 @virtually
-async def test_a_key_belongs_to_its_first_body(here, quorum):
+async def test_key_replays_its_first_body_and_rejects_a_different_one(here, quorum):
     """Repeated, it is the same document; another body is refused. Only a quorum needs votes."""
     other = Record(Create(b"z", 4, 0, b"e" * 32, b"h" * 16))
     region = Region(here)
@@ -913,7 +913,7 @@ async def test_a_key_belongs_to_its_first_body(here, quorum):
 @pytest.mark.parametrize(("held", "refusal"), [(FIRST, KeyReused), (DELETED, KeyDeleted)])
 @pytest.mark.parametrize("is_sure", [True, False])
 @virtually
-async def test_a_key_of_which_other_owners_know_more_is_refused_alike(
+async def test_key_conflict_known_only_to_other_replicas_is_rejected(
     here, held, refusal, quorum, is_sure
 ):
     """Their answers come before this disk is done; or too late, but this node asks them first."""
@@ -928,7 +928,7 @@ async def test_a_key_of_which_other_owners_know_more_is_refused_alike(
 
 
 @virtually
-async def test_a_node_refuses_writes_that_it_can_not_coordinate(monkeypatch):
+async def test_coordinator_rejects_writes_when_overloaded_or_unhealthy(monkeypatch):
     """It says why, and another one may take them."""
     monkeypatch.setattr(writes, "WRITES_MAX", 2)
     region = Region(A1)
@@ -968,7 +968,7 @@ async def test_a_node_refuses_writes_that_it_can_not_coordinate(monkeypatch):
 
 
 @virtually
-async def test_every_partition_of_a_node_gets_new_documents():
+async def test_new_ids_are_spread_over_all_local_partitions():
     """Also when there are many; a node without any leaves it to chance."""
     region = Region(A1)
     numbers = iter(range(1 << 16))
@@ -982,7 +982,7 @@ async def test_every_partition_of_a_node_gets_new_documents():
 
 
 @virtually
-async def test_a_batch_of_deletes_is_split_if_their_owners_have_changed_meanwhile():
+async def test_delete_batch_is_split_when_its_replicas_change():
     region = Region(A3)
     plan_of = region.coordinator.writes.plan_of
     region.coordinator.writes.plan_of = lambda _, sloppy: plan_of(region.id, sloppy=sloppy)
@@ -999,7 +999,7 @@ async def test_a_batch_of_deletes_is_split_if_their_owners_have_changed_meanwhil
 
 @pytest.mark.parametrize("here", NODES)
 @virtually
-async def test_a_node_answers_alone_for_what_it_owns_and_believes(here):
+async def test_node_reads_locally_only_for_owned_and_leased_partitions(here):
     """The native core asks this before it answers."""
     region = Region(here)
     replica = region.nodes[here].replica
@@ -1015,7 +1015,7 @@ async def test_a_node_answers_alone_for_what_it_owns_and_believes(here):
 @pytest.mark.parametrize("seen", [None, SeenCreate(5, b"ccc")])
 @pytest.mark.parametrize("regions", [[], ["b"]])
 @virtually
-async def test_other_regions_are_asked_for_what_may_be_missing_here(
+async def test_read_falls_back_to_other_regions_for_possibly_missing_documents(
     here, there, possible_origins, seen, regions
 ):
     """None, if all of them were given up."""

@@ -94,7 +94,7 @@ class Region:
 
 
 @virtually
-async def test_a_target_that_hangs_is_left_alone_for_longer_each_time():
+async def test_unresponsive_target_is_retried_with_growing_backoff():
     """Others get their hints meanwhile; and it gets them at once when it has come back."""
     region = Region()
     lost, others = await region.miss(A2, 5), await region.miss(A3, 5)
@@ -141,7 +141,7 @@ async def test_an_expired_hint_stays_until_an_owner_has_the_document(owner_is_up
 
 
 @virtually
-async def test_a_target_that_came_back_for_a_moment_does_not_make_its_hints_younger():
+async def test_brief_return_of_the_target_does_not_reset_hint_age():
     """Those that did not reach it then expire by their own age."""
     region = Region(rate_bytes_per_s=2000)
     region.wire.fates = {A2: Fate.DOWN}
@@ -162,7 +162,7 @@ async def test_a_target_that_came_back_for_a_moment_does_not_make_its_hints_youn
 
 
 @virtually
-async def test_a_hint_whose_target_owns_the_document_no_more_goes_to_one_who_does(monkeypatch):
+async def test_hint_is_redirected_when_its_target_is_no_longer_a_replica(monkeypatch):
     """Also if that is this node itself, which needs no message then, unless it lacks a document."""
     monkeypatch.setattr(handoff, "BATCH_HINTS", 1)
     region = Region()
@@ -184,7 +184,7 @@ async def test_a_hint_whose_target_owns_the_document_no_more_goes_to_one_who_doe
     ids=["owner", "old", "former owner"],
 )
 @virtually
-async def test_a_damaged_hint_is_dropped_and_all_others_arrive(target, is_old):
+async def test_corrupt_hint_is_dropped_and_the_others_are_delivered(target, is_old):
     """No owner takes it, so it would stay for ever, and hold up every purge of its partition."""
     region = Region()
     region.wire.fates = {target: Fate.DOWN} if is_old else {}
@@ -204,7 +204,7 @@ async def test_a_damaged_hint_is_dropped_and_all_others_arrive(target, is_old):
 
 @pytest.mark.parametrize(("rate", "batch"), [(2000, 128), (1 << 40, 5)])
 @virtually
-async def test_hints_that_their_target_refuses_hold_up_no_others(rate, batch, monkeypatch):
+async def test_rejected_hints_do_not_block_the_others(rate, batch, monkeypatch):
     """However small the budget is, which ends a batch after few of them."""
     monkeypatch.setattr(handoff, "BATCH_HINTS", batch)
     region = Region(rate_bytes_per_s=rate)
@@ -218,7 +218,7 @@ async def test_hints_that_their_target_refuses_hold_up_no_others(rate, batch, mo
 
 
 @virtually
-async def test_a_hint_is_delivered_if_its_target_asks_about_the_document():
+async def test_hint_counts_as_delivered_when_the_target_quarantines_it():
     """The copy is durable there, in quarantine."""
     region = Region()
     target = region.nodes[A2].replica
@@ -230,7 +230,7 @@ async def test_a_hint_is_delivered_if_its_target_asks_about_the_document():
 
 
 @virtually
-async def test_delivery_keeps_to_its_budget():
+async def test_delivery_respects_the_rate_limit():
     region = Region(rate_bytes_per_s=20_000)
     ids = await region.miss(A2, 1000)
     size_bytes = region.book.held_bytes / 1000
@@ -241,7 +241,7 @@ async def test_delivery_keeps_to_its_budget():
 
 
 @virtually
-async def test_a_node_that_stops_hands_on_what_it_can_in_time():
+async def test_shutdown_delivers_hints_until_its_deadline():
     """What hangs stays on its disk."""
     region = Region()
     stuck, others = await region.miss(A2, 3), await region.miss(A3, 3)
@@ -264,9 +264,7 @@ async def test_a_node_that_stops_hands_on_what_it_can_in_time():
 @pytest.mark.parametrize("batch", [1, 2, 7])
 @pytest.mark.parametrize("seed", range(3))
 @virtually
-async def test_no_hint_goes_before_its_document_is_safe_and_all_go_in_the_end(
-    seed, batch, monkeypatch
-):
+async def test_hints_are_dropped_only_when_safe_and_all_drain_eventually(seed, batch, monkeypatch):
     """Whoever is down, whatever expires, and whoever owns the documents by then."""
     monkeypatch.setattr(handoff, "BATCH_HINTS", batch)
     random = Random(seed)
@@ -311,7 +309,7 @@ async def test_no_hint_goes_before_its_document_is_safe_and_all_go_in_the_end(
 
 
 @virtually
-async def test_hints_of_a_node_that_is_down_go_to_a_new_owner_when_owners_change():
+async def test_layout_change_redirects_hints_of_a_down_node():
     """They are looked through once more, though nothing of them has expired."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN}
@@ -324,7 +322,7 @@ async def test_hints_of_a_node_that_is_down_go_to_a_new_owner_when_owners_change
 
 
 @virtually
-async def test_targets_share_the_budget_and_have_their_turns():
+async def test_targets_share_the_rate_limit_fairly():
     region = Region(rate_bytes_per_s=2000)
     ids = {node: await region.miss(node, 100, tail) for node, tail in SHARES.items()}
     await region.run(5.0)
@@ -351,7 +349,7 @@ async def test_every_hint_is_delivered_to_its_target(count):
 
 
 @virtually
-async def test_a_node_that_stops_keeps_to_its_budget():
+async def test_delivery_at_shutdown_respects_the_rate_limit():
     """It waits for it, within the time that it has."""
     region = Region(rate_bytes_per_s=2000)
     ids = await region.miss(A2, 100)
@@ -377,7 +375,7 @@ DELETED = Record(CREATE, Tombstone(2, 10**9))
         (None, DELETED, False),
     ],
 )
-async def test_a_hint_is_here_if_this_owner_knows_all_that_it_says(held, hinted, is_here):
+async def test_hint_is_redundant_only_if_a_trusted_local_record_covers_it(held, hinted, is_here):
     """Unless it is no owner, or in doubt about what it has: the hint may be the last sound one."""
     region, document_id = Region(), DocumentId(bytes(14) + SECOND)
     hint = encode(document_id, hinted)
@@ -394,7 +392,7 @@ async def test_a_hint_is_here_if_this_owner_knows_all_that_it_says(held, hinted,
 
 
 @virtually
-async def test_of_expired_hints_only_those_stay_that_no_owner_takes():
+async def test_expired_hints_are_kept_only_if_no_replica_accepts_them():
     """Each is told, and one that is refused holds up no others."""
     region = Region()
     region.wire.fates = {A2: Fate.DOWN}
@@ -412,7 +410,7 @@ async def test_of_expired_hints_only_those_stay_that_no_owner_takes():
 
 
 @virtually
-async def test_a_bug_in_a_delivery_ends_the_node():
+async def test_unexpected_error_in_delivery_crashes_the_node():
     """Otherwise it would go on, and never deliver anything."""
     region = Region()
     await region.miss(A2, 1)
@@ -426,7 +424,7 @@ async def test_a_bug_in_a_delivery_ends_the_node():
 
 
 @virtually
-async def test_a_target_whose_hints_have_moved_is_left_alone_while_no_owner_can_take_them():
+async def test_redirected_hints_back_off_while_no_replica_is_available():
     region = Region()
     region.wire.fates = {A2: Fate.DOWN, A3: Fate.DOWN, A4: Fate.DOWN}
     ids = await region.miss(A4, 3)
@@ -442,7 +440,7 @@ async def test_a_target_whose_hints_have_moved_is_left_alone_while_no_owner_can_
 
 
 @virtually
-async def test_hints_of_a_node_that_has_left_go_to_the_owners_whenever_they_are_found():
+async def test_hints_for_a_removed_node_go_to_the_current_replicas():
     """Also those that came after all hints had been looked through."""
     region, left = Region(), NodeId("a9")
     region.wire.fates = {left: Fate.DOWN}
@@ -454,7 +452,7 @@ async def test_hints_of_a_node_that_has_left_go_to_the_owners_whenever_they_are_
 
 @pytest.mark.parametrize("fate", [Fate.DOWN, Fate.GONE])
 @virtually
-async def test_a_hint_that_has_moved_does_not_wait_with_those_that_have_expired(fate):
+async def test_redirected_hint_is_not_delayed_by_expired_hints(fate):
     """Its new owner may be up soon, while nobody can take the others."""
     region = Region()
     region.wire.fates = dict.fromkeys([A2, A3, A4], fate)
@@ -470,6 +468,6 @@ async def test_a_hint_that_has_moved_does_not_wait_with_those_that_have_expired(
     assert (region.having(A4, moved), region.book.held) == (1, 1)
 
 
-def test_a_record_counts_only_if_its_owner_vouches_for_it():
+def test_fetched_record_is_used_only_if_its_status_is_found():
     assert record_in([FetchResult.FOUND, b"record"]) == b"record"
     assert record_in([FetchResult.UNKNOWN, b"record"]) is None

@@ -46,7 +46,7 @@ units = st.integers(0, 12).map(lambda count: count * UNIT)
 
 @given(ballast=units, low=units, usage=st.lists(units, min_size=1, max_size=8))
 @settings(max_examples=60, deadline=None)
-def test_the_rules_hold_however_the_disk_fills_and_empties(ballast, low, usage):
+def test_ballast_invariants_hold_as_the_disk_fills_and_empties(ballast, low, usage):
     with tempfile.TemporaryDirectory() as directory:
         disk = SmallDisk(Path(directory), 12 * UNIT, ballast_bytes=ballast, low_bytes=low)
         for disk.others_bytes in usage:
@@ -65,7 +65,7 @@ def test_the_rules_hold_however_the_disk_fills_and_empties(ballast, low, usage):
 
 @given(ballast=units, low=units, others=units)
 @settings(max_examples=60, deadline=None)
-def test_a_disk_that_does_not_change_is_left_alone_after_one_check(ballast, low, others):
+def test_ballast_is_stable_while_disk_usage_is_constant(ballast, low, others):
     """Regression: with a low mark below half of the ballast it was taken and released in turns."""
     with tempfile.TemporaryDirectory() as directory:
         disk = SmallDisk(Path(directory), 12 * UNIT, ballast_bytes=ballast, low_bytes=low)
@@ -77,7 +77,7 @@ def test_a_disk_that_does_not_change_is_left_alone_after_one_check(ballast, low,
             assert (disk.ballast_held_bytes, disk.low) == (held_bytes, was_low)
 
 
-def test_the_ballast_is_given_back_at_once_when_a_write_has_met_a_full_disk(tmp_path):
+def test_ballast_release_is_immediate_and_idempotent(tmp_path):
     """The next check may be a second away; and there may be none left to give."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
     disk.check()
@@ -86,7 +86,7 @@ def test_the_ballast_is_given_back_at_once_when_a_write_has_met_a_full_disk(tmp_
     assert disk.ballast_held_bytes == 0
 
 
-def test_the_ballast_gives_a_full_disk_room_for_deletes(tmp_path):
+def test_releasing_the_ballast_frees_space_for_deletes(tmp_path):
     """What it is there for: others fill the disk to the last byte, and tombstones still fit."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=4 * UNIT)
     disk.check()
@@ -100,7 +100,7 @@ def test_the_ballast_gives_a_full_disk_room_for_deletes(tmp_path):
     assert (disk.ballast_held_bytes, disk.low) == (2 * UNIT, False)
 
 
-def test_the_ballast_is_allocated_and_not_only_as_long(tmp_path):
+def test_ballast_file_is_not_sparse(tmp_path):
     """A sparse file would give back nothing."""
     guard = DiskGuard(tmp_path, ballast_bytes=64 * UNIT, low_bytes=0)
     guard.check()
@@ -109,7 +109,7 @@ def test_the_ballast_is_allocated_and_not_only_as_long(tmp_path):
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG])
-def test_a_ballast_that_does_not_fit_is_done_without(tmp_path, monkeypatch, number):
+def test_ballast_is_skipped_when_allocation_fails(tmp_path, monkeypatch, number):
     """Not only disks are full: quotas are, and no file may be larger than its process's limit."""
 
     def refuse(*_):
@@ -124,7 +124,7 @@ def test_a_ballast_that_does_not_fit_is_done_without(tmp_path, monkeypatch, numb
     assert (tmp_path / BALLAST_NAME).exists(), "it is taken when there is room again"
 
 
-def test_a_disk_on_which_the_database_cannot_write_is_low_and_gets_no_ballast(tmp_path):
+def test_exhausted_disk_is_low_and_gets_no_ballast(tmp_path):
     """A quota may be used up while the file system reports free space."""
     disk = SmallDisk(tmp_path, 12 * UNIT, ballast_bytes=2 * UNIT, low_bytes=0)
     disk.exhausted = True
@@ -132,19 +132,19 @@ def test_a_disk_on_which_the_database_cannot_write_is_low_and_gets_no_ballast(tm
     assert (disk.ballast_held_bytes, disk.low) == (0, True)
 
 
-def test_no_ballast_is_made_when_none_is_wanted(tmp_path):
+def test_zero_ballast_creates_no_file(tmp_path):
     """An empty file would look like one."""
     DiskGuard(tmp_path, ballast_bytes=0, low_bytes=0).check()
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_directory_that_is_gone_is_one_sentence(tmp_path):
+def test_missing_directory_raises_a_clear_error(tmp_path):
     """Somebody unmounted the disk: the node must not go on as if all were well."""
     with pytest.raises(CannotStart, match="cannot check the free space"):
         DiskGuard(tmp_path / "gone", ballast_bytes=UNIT, low_bytes=0).check()
 
 
-def test_files_have_a_place_that_only_a_copy_does_not_keep(tmp_path):
+def test_file_identity_changes_only_when_the_database_is_copied(tmp_path):
     """A copy in the same place too, whose files often get the numbers of those that were there."""
     node, backup = tmp_path / "a1", tmp_path / "backup"
     create_database(node, {})
@@ -164,7 +164,7 @@ def test_files_have_a_place_that_only_a_copy_does_not_keep(tmp_path):
         place_of(tmp_path / "nowhere")
 
 
-def test_a_backup_that_is_put_back_over_the_files_replaces_the_one_that_tells(tmp_path):
+def test_lock_file_is_touched_so_that_rsync_restores_replace_it(tmp_path):
     """``rsync`` leaves files alone whose size and time are those of the backup."""
     create_database(tmp_path, {})
     lock = tmp_path / "LOCK"
@@ -174,7 +174,7 @@ def test_a_backup_that_is_put_back_over_the_files_replaces_the_one_that_tells(tm
     assert lock.stat().st_mtime > 1, "a backup from before this start has another time"
 
 
-def test_a_sandbox_that_forbids_the_question_has_no_birth_times(tmp_path, monkeypatch):
+def test_file_identity_is_empty_when_statx_is_forbidden(tmp_path, monkeypatch):
     """Containers of older versions of Docker do; a node that ran there must go on to run."""
     create_database(tmp_path, {})
 
@@ -212,13 +212,13 @@ class NotYetDurable:
         pass
 
 
-def test_a_database_without_an_identity_is_refused():
+def test_rejects_a_database_without_an_identity():
     """Somebody else's LevelDB, or a half-made one."""
     with pytest.raises(CannotStart, match=r"not created by 'python -m kvnode\.storage'"):
         decode_identity(None)
 
 
-def test_a_later_format_is_refused_by_name_whatever_its_fields_are():
+def test_newer_format_is_rejected_by_version_despite_unknown_fields():
     """An old build on a new disk must say so, not fail on the first unknown field."""
     stored = msgpack.packb([NEWEST_FORMAT + 1, {"more": True}])
     with pytest.raises(CannotStart, match=f"version {NEWEST_FORMAT + 1}, this build reads 4 to"):
@@ -233,7 +233,7 @@ def test_a_later_format_is_refused_by_name_whatever_its_fields_are():
         ("partitions", 512, "the database has partitions 256, the cluster file says 512"),
     ],
 )
-def test_a_disk_of_another_cluster_node_or_layout_is_refused(field, value, message):
+def test_rejects_a_disk_from_another_cluster_node_or_layout(field, value, message):
     """Serving another node's records would count copies that do not exist."""
     engine = NotYetDurable(IDENTITY.encode())
     expected = msgspec.structs.replace(IDENTITY, **{field: value})
@@ -242,7 +242,7 @@ def test_a_disk_of_another_cluster_node_or_layout_is_refused(field, value, messa
     assert not engine.gathered, "a refused incarnation is not counted on a stranger's disk"
 
 
-def test_each_incarnation_is_counted_durably_before_it_is_announced():
+def test_incarnation_number_is_durable_before_it_is_announced():
     """Two lives with one incarnation would be one to their peers."""
     engine = NotYetDurable(IDENTITY.encode())
     announced = []

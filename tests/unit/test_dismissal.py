@@ -28,7 +28,7 @@ def refusal(reason):
 
 
 @given(tries=st.lists(st.tuples(st.floats(0, 3), st.sampled_from(["x", "y"])), max_size=200))
-def test_a_reason_is_told_when_it_is_new_and_then_once_a_minute(tries):
+def test_rejection_is_logged_when_new_and_then_once_a_minute(tries):
     refusals, now_s = RecentRejections(), 0.0
     told = []
     for after_s, reason in tries:
@@ -45,7 +45,7 @@ def test_a_reason_is_told_when_it_is_new_and_then_once_a_minute(tries):
     assert refusals.current(now_s + REJECTION_TTL_S + 1) == {}
 
 
-def test_whoever_knocks_under_ever_new_names_fills_neither_memory_nor_log():
+def test_rejections_under_many_names_use_bounded_memory_and_logging():
     """A scanner, or a program that has the wrong port."""
     refusals = RecentRejections()
     lines = sum(
@@ -96,7 +96,7 @@ class Node:
         (f"a1 {UNKNOWN}", [], EXIT_DELAY_S),
     ],
 )
-def test_a_node_that_was_replaced_ends_soon_after_it_could_say_so(reason, linked, after_s):
+def test_replaced_node_exits_after_a_grace_period(reason, linked, after_s):
     """What it hears meanwhile puts that off no further, unless it is back."""
     node = Node(reason, linked=linked, issued_at_s=5)
     there = Address("10.0.0.9", 1, 2, 3)
@@ -112,7 +112,7 @@ def test_a_node_that_was_replaced_ends_soon_after_it_could_say_so(reason, linked
 
 
 @pytest.mark.parametrize("reason", [f"a1 {UNKNOWN}", f"a1 {TAKEN}"])
-def test_a_node_that_all_refuse_for_its_name_ends_after_a_while(reason):
+def test_node_exits_when_all_peers_keep_rejecting_its_name(reason):
     """It was forgotten, or runs twice. It acknowledged what nobody could find."""
     node = Node(reason)
     node.look_at(0.0)
@@ -123,7 +123,7 @@ def test_a_node_that_all_refuse_for_its_name_ends_after_a_while(reason):
     assert (node.allowed, node.distrusted) == (False, 1)
 
 
-def test_a_node_goes_on_that_somebody_takes_or_that_is_refused_for_something_else():
+def test_node_keeps_running_if_connected_or_rejected_for_other_reasons():
     """Or that is yet to become a member, whom the others need not know."""
     for node in (
         Node(f"a1 {UNKNOWN}", linked=("a3",)),
@@ -137,7 +137,7 @@ def test_a_node_goes_on_that_somebody_takes_or_that_is_refused_for_something_els
         assert (node.allowed, node.distrusted) == (True, 0)
 
 
-def test_a_link_in_between_begins_the_time_anew():
+def test_successful_connection_resets_the_exit_timer():
     """After a power cut, peers may believe for a while in links with the process before."""
     node = Node(f"a1 {TAKEN}")
     node.look_at(0.0)

@@ -214,7 +214,7 @@ _operations = st.sampled_from([*(int(op) for op in Op if op > Op.PULSE), 5, 99])
 @example(int(Op.READ), [ID, 1, True, [1]])
 @example(int(Op.CREATE), [ID, ENCODED, True, "2", True])
 @settings(max_examples=300, deadline=None)
-def test_any_fields_are_answered_or_end_the_connection(operation, fields):
+def test_arbitrary_fields_get_a_response_or_close_the_connection(operation, fields):
     """Rule 1. Regression: no fields at all, or an infinite quorum, ended in a traceback."""
     answers = serve([operation, 7, 1000, *fields])
     assert len(answers.sent) + len(answers.aborted) + len(answers.ended) == 1
@@ -225,7 +225,7 @@ def test_any_fields_are_answered_or_end_the_connection(operation, fields):
 @pytest.mark.parametrize(
     "header", [[Op.FETCH], [Op.FETCH, 1], [Op.FETCH, "1", 1000], [Op.FETCH, 1, None], [77, 1, 1]]
 )
-def test_a_request_without_its_header_ends_the_connection(header):
+def test_request_without_a_header_closes_the_connection(header):
     """There is nobody to answer to."""
     assert len(serve(header).ended) == 1
 
@@ -289,7 +289,7 @@ RECORDED = {
 @pytest.mark.parametrize(
     "op", [op for op in Op if op > Op.PULSE and op is not Op.REST], ids=lambda op: op.name
 )
-def test_the_bytes_of_each_answer_are_those_of_other_releases(op, monkeypatch):
+def test_response_bytes_match_those_of_other_releases(op, monkeypatch):
     """Bytes are compared, because in Python 1 is equal to True."""
     monkeypatch.setattr(SystemClock, "wall_ms", lambda _: NOW_MS)
     asked, answered = RECORDED[op]
@@ -331,7 +331,7 @@ def with_another(field):
 
 
 @pytest.mark.parametrize("op", CHECKED, ids=lambda op: op.name)
-def test_a_field_of_another_type_gets_no_answer(op):
+def test_field_of_the_wrong_type_is_rejected(op):
     """Whoever sends it has a bug. It must not end in a database, nor in an answer to a client."""
     fields, _ = RECORDED[op]
     for at, field in enumerate(fields):
@@ -360,7 +360,7 @@ STORED_NUMBERS = {
 
 
 @pytest.mark.parametrize("op", RECORDED, ids=lambda op: op.name)
-def test_a_number_that_does_not_fit_is_refused(op):
+def test_out_of_range_numbers_are_rejected_without_crashing(op):
     """Regression: a bucket that was no whole number ended in a ``struct.error``."""
     compare = [Op.COMPARE, 8, 1000, *RECORDED[Op.COMPARE][0]]
     for asked in (RECORDED[op][0], STORED_NUMBERS.get(op, [])):
@@ -370,7 +370,7 @@ def test_a_number_that_does_not_fit_is_refused(op):
             assert encode_frame(served.sent), "whatever was believed can be told"
 
 
-def test_a_client_understands_the_answers_of_other_releases():
+def test_client_parses_responses_of_other_releases():
     created, read = RECORDED[Op.CREATE][1], RECORDED[Op.READ][1]
     assert stored_from_wire(ID, created) == Stored(RECORD, acked=2, required=2, copies=3, hints=1)
     assert fetched_from_wire(ID, read) == Fetched(RECORD, answered=1, required=1, copies=3)
@@ -388,7 +388,7 @@ OPTIONAL |= {Op.RESERVE: [1], Op.TAKE: [0, 1]}
 
 
 @pytest.mark.parametrize("op", RESPONSE_TYPES, ids=lambda op: op.name)
-def test_an_answer_with_other_fields_is_none(op):
+def test_response_with_wrong_fields_fails_validation(op):
     """Those who asked would fail by it, and a service that fails ends its node."""
     _, answer = RECORDED[op]
     assert not validate_response(op, answer)
@@ -403,7 +403,7 @@ def test_an_answer_with_other_fields_is_none(op):
         assert validate_response(op, fields).startswith("the response is malformed: "), fields
 
 
-def test_an_inspection_is_answered_at_once_with_what_is_durable():
+def test_inspect_responds_at_once_with_the_durable_state():
     ((_, _, *fields), merged) = serve(merge(1, None, ID, ENCODED), [Op.INSPECT, 2, 1000, ID]).sent
     assert from_wire(fields) == Inspection(
         owner=True, doubt=None, record=None, damaged=False, hints_for=(), quarantined=None
@@ -411,7 +411,7 @@ def test_an_inspection_is_answered_at_once_with_what_is_durable():
     assert merged == [Op.REPLY, 1, None]
 
 
-def test_hints_are_acknowledged_or_refused_one_by_one():
+def test_hints_are_acknowledged_or_rejected_individually():
     """The coordinator of the one counts it, that of the other does not."""
     hints = merge(1, "a3", ID, ENCODED, OTHER_ID, encode(OTHER_ID, RECORD))
     assert serve(hints).sent == [[Op.REPLY, 1, None]]
@@ -419,7 +419,7 @@ def test_hints_are_acknowledged_or_refused_one_by_one():
     assert answer == [Op.REPLY, 1, [[1, None, "hints-full", "no room for a hint"]]]
 
 
-def test_a_damaged_record_is_refused_and_its_neighbours_are_stored():
+def test_corrupt_record_is_rejected_and_the_rest_of_its_batch_is_stored():
     """What the wire's CRC let through was damaged before it was sent: its sender drops it."""
     batch = merge(1, None, ID, ENCODED[:-1] + b"y", OTHER_ID, encode(OTHER_ID, RECORD))
     again = merge(2, None, ID, TOMBSTONE, OTHER_ID, encode(OTHER_ID, DELETED), sender_purged=0)
@@ -431,14 +431,14 @@ def test_a_damaged_record_is_refused_and_its_neighbours_are_stored():
     assert held == encode(OTHER_ID, Record(RECORD.create, DELETED.tombstone))
 
 
-def test_of_a_batch_with_a_broken_field_nothing_is_stored():
+def test_batch_with_a_malformed_field_stores_nothing():
     """Whoever sent it has a bug; what else it says is not to be trusted either."""
     answers = serve(merge(1, None, ID, ENCODED, ID[:15], ENCODED), merge(2, None, ID, TOMBSTONE))
     assert len(answers.ended) == 1
     assert answers.sent == [[Op.REPLY, 2, None]], "the tombstone found no create"
 
 
-def test_the_answer_to_the_greatest_merge_fits_in_a_frame():
+def test_response_to_the_largest_merge_fits_in_a_frame():
     """Regression: a thousand deletes in one tick were answered with a thousand whole documents."""
     whole = Record(Create(bytes(V1_CONTENT_BYTES_MAX), 1, 0, b"c" * 32))
     ids = [number.to_bytes(16, "big") for number in range(MERGE_RECORDS_MAX + 1)]
@@ -459,7 +459,7 @@ def test_a_client_gets_the_coordinators_error_with_its_counts():
 
 
 @pytest.mark.parametrize("flags", [*product((False, True), repeat=3)])
-def test_options_arrive_as_they_were_sent(flags, monkeypatch):
+def test_request_options_reach_the_coordinator_unchanged(flags, monkeypatch):
     """Three flags of one type are easily mistaken for each other."""
     asked = []
     monkeypatch.setattr(StubCoordinator, "_fail", lambda _, options: asked.append(options))
@@ -480,7 +480,7 @@ def test_options_arrive_as_they_were_sent(flags, monkeypatch):
 
 
 @pytest.mark.parametrize("fates", [*product(("stored", "refused", "lost"), repeat=3)])
-async def test_a_batch_of_another_region_is_taken_in_whole(fates):
+async def test_shipped_batch_fails_if_any_of_its_records_fails(fates):
     """All its records are tried, and waited for; if one fails, the batch comes again."""
     results = {
         "stored": Stored(RECORD, 2, 2, 3, 0),
@@ -507,7 +507,7 @@ async def test_a_batch_of_another_region_is_taken_in_whole(fates):
     assert len(waited_for) == 3
 
 
-def test_only_owners_with_the_same_purge_vouch_for_records():
+def test_merge_trusts_records_only_from_replicas_with_the_same_purge_state():
     """Later the document may have been purged. A replica that is behind takes nothing at all."""
     loop, answers = HandCrankedLoop(), Answers()
     engine = memory_engine(loop)

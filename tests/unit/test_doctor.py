@@ -148,7 +148,7 @@ ALL = ("a1", "a2", "a3")
         ),
     ],
 )
-def test_a_fault_is_one_finding(fault, severity, code, about, values):
+def test_each_fault_produces_exactly_one_finding(fault, severity, code, about, values):
     views = sound(TWO if code.startswith("region-") else SETTINGS)
     fault(views)
     (one,) = findings(views, TWO if code.startswith("region-") else SETTINGS)
@@ -187,7 +187,7 @@ def test_a_closed_port_is_the_first_finding():
     assert [one.code for one in effects] == ["not-ready"] * 3
 
 
-def test_the_node_that_all_others_refuse_is_named_once():
+def test_node_rejected_by_all_peers_is_reported_once():
     """And nobody is sent to look at the network."""
     views = sound()
     why = "cluster secret differs"
@@ -360,7 +360,7 @@ def tables(settings):
     return {name: one for name, one in named if isinstance(one, dict)}
 
 
-def test_a_node_that_does_not_know_the_identity_provider_is_named():
+def test_reports_a_node_without_the_identity_provider_settings():
     """Its users got 401 at every third request, and nothing was found."""
     told = {"a1": tables(WHOLE), "a2": tables(WHOLE), "a3": tables(SETTINGS)}
     (one,) = settings_findings(told)

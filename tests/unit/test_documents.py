@@ -85,7 +85,7 @@ def done(coroutine):
     return asyncio.run(coroutine)
 
 
-def test_a_keyed_id_comes_from_the_key_alone():
+def test_keyed_id_depends_only_on_the_key():
     """A retry on another node, at another time, finds the same record."""
     here, there = World(partition=1), World(partition=2)
     there.clock.now_ms += 1000
@@ -95,7 +95,7 @@ def test_a_keyed_id_comes_from_the_key_alone():
 
 
 @given(texts, ttls_s)
-def test_what_is_stored_is_the_content_its_hash_and_its_times(content, ttl_s):
+def test_create_stores_content_checksum_and_timestamps(content, ttl_s):
     """Byte for byte; a time to live becomes one absolute time, fixed now."""
     created = World().create(content, ttl_s=ttl_s)
     assert created.create == Create(
@@ -110,7 +110,7 @@ def test_what_is_stored_is_the_content_its_hash_and_its_times(content, ttl_s):
 
 
 @given(texts, ttls_s, texts, ttls_s)
-def test_a_key_is_replayed_for_the_same_body_and_refused_for_another(
+def test_key_is_replayed_for_the_same_body_and_rejected_for_another(
     content, ttl_s, other, other_ttl_s
 ):
     """The body is content and time to live; a retry may differ in neither."""
@@ -152,7 +152,7 @@ def test_a_deleted_key_stays_deleted(content, create_is_known):
 
 
 @given(st.integers(1, TTL_SECONDS_MAX), st.integers(-2, 2))
-def test_a_document_and_its_key_live_until_the_millisecond_of_its_expiry(ttl_s, late_ms):
+def test_document_and_key_expire_at_the_exact_millisecond(ttl_s, late_ms):
     """Whatever a sweep has done. Before it, a retry is a replay; from then on the key is spent."""
     world = World()
     document_id = world.create("x", ttl_s=ttl_s, key="k").document_id
@@ -172,7 +172,7 @@ def test_a_document_and_its_key_live_until_the_millisecond_of_its_expiry(ttl_s, 
     st.lists(st.tuples(texts, ttls_s), min_size=1, max_size=5),
     st.none() | st.integers(0, PARTITIONS - 1),
 )
-def test_documents_that_are_created_together_are_in_one_partition(wanted, partition):
+def test_batched_creates_share_one_partition(wanted, partition):
     """That which the store names, so that the first durable copy needs no network hop.
 
     Their ids are UUIDv7, which say when they were made (RFC 9562, section 5.7).
@@ -191,7 +191,7 @@ def test_documents_that_are_created_together_are_in_one_partition(wanted, partit
     assert partition in (None, shared)
 
 
-def test_each_document_has_a_result_of_its_own():
+def test_each_document_in_a_batch_gets_its_own_result():
     world = World()
     world.create("first", key="3")
     contents = ["a", "x" * 2049, "x" * 2049, "b"]
@@ -200,7 +200,7 @@ def test_each_document_has_a_result_of_its_own():
 
 
 @pytest.mark.parametrize(("quorum", "asked"), [(1, 2), (3, 3)])
-def test_a_condition_is_checked_with_a_majority_or_more(quorum, asked):
+def test_conditional_delete_reads_from_at_least_a_majority(quorum, asked):
     """One replica may lack the document, and who asks for all gets all."""
     world = World()
     document_id, quorums = world.create("text").document_id, world.service.default_quorums
@@ -244,7 +244,7 @@ def test_no_tenant_can_read_or_delete_a_document_of_another(names, key):
     assert answer(owner, created.document_id) == "deleted"
 
 
-def test_a_document_is_in_the_partition_of_the_id_that_its_client_has():
+def test_tenant_masking_keeps_the_partition_of_an_id():
     """So a node that mints an id in a partition of its own still has the first copy."""
     world = World(partition=7)
     created = Tenant(world, "shop").create("text")
@@ -254,7 +254,7 @@ def test_a_document_is_in_the_partition_of_the_id_that_its_client_has():
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_a_session_with_one_tenant_changes_nothing_with_another(*, deleted):
+def test_session_token_of_one_tenant_does_not_affect_another(*, deleted):
     """Clients may pass on all that they have seen, to whomever they talk to."""
     world = World()
     shop, bank, session = Tenant(world, "shop"), Tenant(world, "bank"), Session()
@@ -271,7 +271,7 @@ def test_a_session_with_one_tenant_changes_nothing_with_another(*, deleted):
     assert answer(shop, seen.document_id, sent) == ("deleted" if deleted else "shop's")
 
 
-def test_services_are_remembered_within_a_bound(monkeypatch):
+def test_per_tenant_service_cache_is_bounded(monkeypatch):
     """Names come from tokens, of which there may be any number."""
     monkeypatch.setattr("docservice.documents._TENANTS_MAX", 2)
     world = World()

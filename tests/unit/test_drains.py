@@ -21,7 +21,7 @@ def never():
     raise AssertionError
 
 
-def test_what_is_left_is_judged_by_what_was_done():
+def test_job_eta_is_estimated_from_progress():
     """Unknown before the first step, and nothing when it has ended. More digits would be noise."""
     now_s = [100.0]
     jobs = Jobs(SimpleNamespace(monotonic_s=lambda: now_s[0]))
@@ -36,7 +36,7 @@ def test_what_is_left_is_judged_by_what_was_done():
     assert (view["state"], view["elapsed_s"], view["eta_s"]) == ("done", 4.123, None)
 
 
-def test_jobs_are_called_off_once_and_the_last_ones_remembered():
+def test_job_cancellation_is_idempotent_and_history_is_bounded():
     """DELETE may be repeated. Memory is bounded, however often a script asks for a repair."""
     called, ended = [], []
     jobs = Jobs(SimpleNamespace(monotonic_s=lambda: 0.0))
@@ -95,7 +95,7 @@ class Node:
         return self.drain.stage
 
 
-async def test_a_node_is_drained_once():
+async def test_drain_is_idempotent_and_completes_once_the_node_is_idle():
     """When clients have been away for long enough, and what can be handed on is gone."""
     node = Node()
     assert await node.after(1.0) is DrainState.SERVING
@@ -121,7 +121,7 @@ async def test_a_node_is_drained_once():
     assert node.drain.stage is DrainState.SERVING
 
 
-async def test_a_drain_names_the_clients_that_stay():
+async def test_drain_lists_clients_that_still_send_requests():
     """Otherwise it would go on for ever, and nobody knew why."""
     node = Node()
     node.drain.clients = lambda within_s: ["10.0.0.7"] if within_s == QUIET_S else []
@@ -133,7 +133,7 @@ async def test_a_drain_names_the_clients_that_stay():
     )
 
 
-async def test_an_operator_takes_a_drain_back_at_any_time():
+async def test_drain_can_be_cancelled_at_any_time():
     """The next one begins anew: clients may have come back."""
     node = Node()
     node.drain.end()
@@ -151,7 +151,7 @@ async def test_an_operator_takes_a_drain_back_at_any_time():
     assert node.events == ["node.draining", "node.drain_ended", "node.draining", "node.drained"]
 
 
-async def test_writes_that_come_meanwhile_count_as_well():
+async def test_writes_arriving_during_a_drain_increase_its_total():
     """Otherwise more would be done than there was. What no node of a region can take does not."""
     node = Node()
     node.up.discard(B1)
@@ -164,7 +164,7 @@ async def test_writes_that_come_meanwhile_count_as_well():
     assert (job.total, job.done, job.detail["quiet_s"]) == (12, 0, 1.235)
 
 
-async def test_a_process_that_stops_does_not_go_back_into_service():
+async def test_stopping_node_cannot_return_to_service():
     """Load balancers must not send anything to it."""
     node = Node()
     node.drain.mark_stopping()

@@ -65,7 +65,7 @@ clusters = st.builds(
 
 
 @given(clusters)
-def test_envoy_knows_every_node_in_every_region_its_own_first(settings):
+def test_envoy_lists_all_nodes_with_the_local_region_first(settings):
     """A node that is missing would be idle; one at the wrong place would pay an ocean.
 
     Nodes from a file are the same. The one is for a balancer that somebody else runs, the other for
@@ -112,7 +112,7 @@ def test_envoy_knows_every_node_in_every_region_its_own_first(settings):
     assert policy.idle_upstream_s(settings) < settings.http.idle_timeout_s
 
 
-def test_an_edge_that_runs_is_told_of_new_nodes_by_a_whole_file(tmp_path):
+def test_envoy_node_list_is_replaced_atomically(tmp_path):
     """Envoy looks when another file takes the place of the last; half a file would be refused."""
     var = ClusterDirectory(tmp_path)
     balancer.update_edge(var, planned({"a": 3, "b": 1}))
@@ -140,7 +140,7 @@ def sections_of(text):
     return sections
 
 
-def test_nodes_with_names_are_looked_up_again_and_again():
+def test_node_hostnames_are_resolved_periodically():
     """They move; and a name that is unknown for a while keeps neither balancer from the others."""
     settings = planned({"a": 2, "b": 1})
     first, *others = settings.node
@@ -157,7 +157,7 @@ def test_nodes_with_names_are_looked_up_again_and_again():
     assert "resolvers" not in haproxy_configuration(settings)
 
 
-def test_the_example_for_haproxy_is_what_is_rendered():
+def test_haproxy_example_matches_the_generated_config():
     """And what it says can be quoted: it stands in single quotes, and is a log format in one place.
 
     From 3.3 on HAProxy would send the host of the client's request as SNI, and expect that.
@@ -179,7 +179,7 @@ def test_the_example_for_haproxy_is_what_is_rendered():
         (None, 8080, [], "no edge: Envoy is not installed"),
     ],
 )
-def test_a_machine_without_envoy_gets_a_cluster_without_an_edge_and_one_line(
+def test_cluster_starts_without_a_load_balancer_if_envoy_is_missing(
     monkeypatch, envoy, port, started, said
 ):
     """It must not keep anyone from a first cluster; and nothing is said where none was wanted."""
@@ -193,7 +193,7 @@ def test_a_machine_without_envoy_gets_a_cluster_without_an_edge_and_one_line(
 
 @pytest.mark.parametrize("state", list(NodeState))
 @pytest.mark.parametrize("regions", [{"a": 1}, {"b": 1, "a": 1, "c": 1}])
-def test_only_an_edge_that_serves_is_shown_to_newcomers(state, regions):
+def test_load_balancer_url_is_shown_only_when_it_is_ready(state, regions):
     """The first URL that is printed is the first that is tried. Several regions have one each."""
     lines = io.StringIO()
     view = EdgeView("http://127.0.0.1:8080", state)
@@ -223,7 +223,7 @@ def test_only_an_edge_that_serves_is_shown_to_newcomers(state, regions):
         ("--certificate api.pem --listen a:0", "--listen a:0 is not an address"),
     ],
 )
-def test_a_secure_edge_is_told_its_files(tmp_path, options, said):
+def test_haproxy_config_for_a_secure_cluster_validates_tls_options(tmp_path, options, said):
     file, settings = tmp_path / "operator.stele", replace(planned({"a": 3}), secure=True)
     authority = new_authority(settings.cluster_id, "prod", now_s=time.time())
     own = authority.credentials("operator", settings.cluster_id, "me", now_s=time.time())

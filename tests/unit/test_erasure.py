@@ -135,7 +135,7 @@ async def test_the_votes_of_a_partition_that_moved_away_are_dropped():
     assert node.holds(SECRET.fingerprint) == ""
 
 
-async def test_the_records_of_a_partition_that_moved_away_leave_the_files():
+async def test_records_of_a_moved_partition_are_erased_from_disk():
     node = Node()
     await node.merge(SECRET)
     node.replica.records.forget([ID])
@@ -145,7 +145,7 @@ async def test_the_records_of_a_partition_that_moved_away_leave_the_files():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_a_losing_create_leaves_the_files_and_its_conflict_stays_known():
+async def test_losing_create_is_erased_from_disk_but_its_conflict_is_kept():
     node = Node()
     for create in (OTHER, SECRET):
         await node.merge(create)
@@ -190,7 +190,7 @@ async def test_a_jump_of_the_clock_does_not_end_a_recovery_window():
     assert node.holds(SECRET.content) == ""
 
 
-async def test_a_drop_during_a_rewrite_keeps_its_mark_and_a_crash_keeps_the_older_one():
+async def test_residue_marks_survive_concurrent_drops_and_crashes():
     node = Node()
     residue = node.replica.residue
     residue.mark(HINT_PREFIX)
@@ -209,7 +209,7 @@ async def test_a_drop_during_a_rewrite_keeps_its_mark_and_a_crash_keeps_the_olde
     assert node.replica.residue.oldest_ms() == NOW_MS
 
 
-async def test_a_start_after_a_rollback_marks_every_key_that_can_hold_content():
+async def test_startup_after_a_rollback_marks_all_content_keys_for_erasure():
     node = Node()
     await node.replica.durable()
     node.start(2)
@@ -272,7 +272,7 @@ async def test_erase_reports_a_full_disk_and_limits_its_queue(monkeypatch):
 
 
 @pytest.mark.parametrize(("deadline_s", "rest_s"), [(DAY_S, 32), (160, 20), (1, 0.125)])
-async def test_a_pass_rests_to_keep_its_rate_unless_the_deadline_is_near(deadline_s, rest_s):
+async def test_erasure_pass_is_throttled_unless_the_deadline_is_near(deadline_s, rest_s):
     node = Node(erasure_deadline_s=deadline_s)
     node.engine.size_bytes = lambda *_: STEP_BYTES
     for slot in ROW_SLOTS[:2]:
@@ -284,7 +284,7 @@ async def test_a_pass_rests_to_keep_its_rate_unless_the_deadline_is_near(deadlin
 
 
 @given(st.lists(st.sampled_from([0, 1, GAP_BYTES, GAP_BYTES + 1, STEP_BYTES]), min_size=1))
-def test_a_step_is_as_long_as_its_limits_allow(sizes):
+def test_erasure_step_covers_as_many_ranges_as_its_limits_allow(sizes):
     """Even positions are marked ranges, and odd ones are the gaps between them."""
     ranges = [(at, at + 1) for at in range(0, len(sizes), 2)]
 

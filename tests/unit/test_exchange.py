@@ -102,7 +102,7 @@ def _join(one, other):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_both_have_all_that_one_of_them_had(seed, page):
+async def test_one_exchange_makes_both_replicas_equal(seed, page):
     """No record is sent that need not be, and nothing is left for the next comparison."""
     documents = drawn(Random(seed), 300)
     two = Two(documents)
@@ -119,7 +119,7 @@ async def test_both_have_all_that_one_of_them_had(seed, page):
     assert two.wire.sent == [(THERE, Op.COMPARE)], "one request says that all is equal"
 
 
-async def test_a_comparison_ends_when_its_allowance_is_used_up():
+async def test_exchange_stops_when_its_budget_is_used_up():
     two = Two(drawn(Random(1), 600))
     left = 1
 
@@ -139,7 +139,7 @@ async def test_a_comparison_ends_when_its_allowance_is_used_up():
     assert rounds > 2
 
 
-async def test_what_is_older_than_the_last_purge_is_exchanged_as_well():
+async def test_records_older_than_the_last_purge_are_exchanged_too():
     """Both are owners: what one of them has was not purged, and is no stale copy."""
     two = Two(drawn(Random(3), 200))
     for owner in (two.here, two.there):
@@ -149,7 +149,7 @@ async def test_what_is_older_than_the_last_purge_is_exchanged_as_well():
     assert not any(two.there.replica.quarantine.counts.values())
 
 
-async def test_a_purge_that_one_side_lacks_is_taken_over_without_more_questions():
+async def test_missed_purge_is_adopted_without_further_requests():
     """If all else is equal. This side had promised it, so it need not doubt what it has."""
     two = Two({})
     two.there.replica.set_purge_state(0, PurgeState(5, 5, 99))
@@ -161,7 +161,7 @@ async def test_a_purge_that_one_side_lacks_is_taken_over_without_more_questions(
     assert found._compare_root([0, 4, 99, 0, False], 0) == (0, False), "both must be purged alike"
 
 
-async def test_a_former_owner_gives_what_it_has_and_takes_nothing():
+async def test_former_replica_pushes_records_and_pulls_none():
     two = Two({ID: (ALONE, None), DocumentId(b"\x01" * 16): (None, ALONE)})
     two.here.replica._owned = lambda _: False
     found = await two.compare()
@@ -169,7 +169,7 @@ async def test_a_former_owner_gives_what_it_has_and_takes_nothing():
 
 
 @pytest.mark.parametrize("mine", [True, False])
-async def test_a_bounded_number_is_under_way_and_then_the_allowance_counts(mine, monkeypatch):
+async def test_in_flight_requests_are_limited_and_respect_the_budget(mine, monkeypatch):
     monkeypatch.setattr(exchange, "_BATCH_RECORDS", 4)
     monkeypatch.setattr(exchange, "_PAGES_AHEAD", 3)
     ids = [DocumentId(bytes(15) + bytes([number])) for number in range(10)]
@@ -193,7 +193,7 @@ async def test_a_bounded_number_is_under_way_and_then_the_allowance_counts(mine,
 
 
 @pytest.mark.parametrize("deleted_ms", [None, 3])
-async def test_what_the_other_side_knew_is_on_the_disk_when_the_comparison_ends(deleted_ms):
+async def test_received_records_are_durable_when_the_exchange_completes(deleted_ms):
     """Whether it was fetched, or came as the answer to what this side knew."""
     mine, other = (Record(tombstone=Tombstone(ms, LATER_MS)) for ms in (2, deleted_ms or 2))
     two = Two({ID: (mine, other) if deleted_ms else (None, ALONE)})
@@ -202,7 +202,7 @@ async def test_what_the_other_side_knew_is_on_the_disk_when_the_comparison_ends(
     assert two.wrong() == []
 
 
-async def test_what_ends_counts_until_it_is_over():
+async def test_expiring_buckets_are_compared_only_until_they_expire():
     """Nothing is asked for it then, nor for a bucket in which all is the same."""
     ending = Record(Create(b"", 1, LATER_MS, b"c" * 32, b"f" * 16))
     deleted = Record(tombstone=Tombstone(2, LATER_MS))
@@ -218,7 +218,7 @@ async def test_what_ends_counts_until_it_is_over():
         found._compare_root([-1, 9, 9, 0, False], 0)
 
 
-async def test_what_an_untrusted_side_alone_has_is_off_its_disk_before_it_is_trusted():
+async def test_records_held_only_by_a_fenced_replica_are_quarantined():
     """It may have been purged. What is too new for that stays, and is believed again then."""
     new = Record(Create(b"", 10**8, 0, b"c" * 32, b"f" * 16))
     late, later = DocumentId(bytes(16)), DocumentId(b"\x01" * 16)
@@ -233,7 +233,7 @@ async def test_what_an_untrusted_side_alone_has_is_off_its_disk_before_it_is_tru
 
 
 @pytest.mark.parametrize("what", ["purge", "fence"])
-async def test_what_a_purge_or_a_doubt_overtakes_does_not_count(what):
+async def test_concurrent_purge_or_fence_invalidates_the_exchange(what):
     """A record that was asked for before may be of a purged document."""
     two = Two({DocumentId(bytes([number]) * 16): (None, ALONE) for number in range(3)})
     fetch, replica = two.there._handlers[Op.FETCH], two.here.replica
@@ -257,7 +257,7 @@ async def test_what_a_purge_or_a_doubt_overtakes_does_not_count(what):
     assert (found.complete, found.outcomes.pulled) == ([1], 0)
 
 
-async def test_a_damaged_answer_is_left_for_the_next_comparison():
+async def test_corrupt_response_is_left_for_the_next_exchange():
     ids = [DocumentId(bytes([number]) * 16) for number in range(5)]
     mine = [DocumentId(bytes([number]) * 16) for number in (6, 7, 8)]
     deleted = Record(tombstone=Tombstone(2, LATER_MS))
@@ -286,7 +286,7 @@ async def test_a_damaged_answer_is_left_for_the_next_comparison():
 
 
 @pytest.mark.parametrize("lost", [Op.MERGE, Op.FETCH])
-async def test_a_partition_of_which_something_was_lost_does_not_count(lost, monkeypatch):
+async def test_partition_is_incomplete_if_a_message_was_lost(lost, monkeypatch):
     """Otherwise a node that is rebuilt would believe that it has all."""
     monkeypatch.setattr(exchange, "_BATCH_RECORDS", 1)
     mine = {DocumentId(bytes(16)): (ALONE, None)}
@@ -315,7 +315,7 @@ def with_another(random, answer):
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("op", [Op.COMPARE, Op.BUCKETS, Op.TREE, Op.PAGE, Op.FETCH])
-async def test_a_peer_that_answers_anything_is_lost_at_most(op, seed):
+async def test_malformed_responses_raise_only_peer_lost(op, seed):
     """Any other error would end the node; a question that can't be would end the connection."""
     random, refused = Random(seed), []
     two = Two(drawn(random, 6))
@@ -338,7 +338,7 @@ async def test_a_peer_that_answers_anything_is_lost_at_most(op, seed):
 
 
 @pytest.mark.parametrize("fenced", [HERE, THERE])
-async def test_an_untrusted_side_only_receives(fenced):
+async def test_fenced_replica_only_receives_records(fenced):
     """Its records may be deleted everywhere else, so nobody believes them."""
     documents = drawn(Random(2), 100)
     two = Two(documents)

@@ -33,7 +33,7 @@ async def vote_for_another_body(region, *owners):
 
 @pytest.mark.parametrize("here", [A1])
 @many
-async def test_a_body_is_stored_only_if_it_has_won_whatever_fails(region, random):
+async def test_body_is_stored_only_if_it_wins_the_election_under_any_fault(region, random):
     await vote_for_another_body(region, *(owner for owner in OWNERS if random.random() < 0.3))
     options = WriteOptions(random.choice([2, 3]), random.random() < 0.5, keyed=True)
     (result,) = await region.coordinator.create([(region.id, LIVE)], options, region._deadline_s)
@@ -83,7 +83,7 @@ async def test_a_contested_key_does_not_fail_the_rest_of_its_batch(contested_at)
 
 
 @virtually
-async def test_nodes_of_the_last_release_get_a_full_election():
+async def test_falls_back_to_a_full_election_with_older_nodes():
     region = Region(A1)
     region.wire.outdated = {A3}
     stored, _, _ = await region.create(2, sloppy=True, keyed=True)

@@ -163,7 +163,7 @@ def sample_values(seed):
 
 
 @pytest.mark.parametrize("code", CATALOG)
-def test_every_finding_has_a_symptom_and_advice_alone_and_merged(code):
+def test_every_finding_renders_a_symptom_and_advice(code):
     for kind in ["", *CATALOG[code].advice_by_kind]:
         findings = [
             make_finding(code, f"a{seed}", **sample_values(seed) | {"kind": kind})
@@ -250,14 +250,14 @@ def test_rewriting_commands_preserves_any_text(text):
         (listener.UNKNOWN_HOST, "DNS"),
     ],
 )
-def test_each_rejection_has_its_fix(reason, helps):
+def test_each_handshake_rejection_has_specific_advice(reason, helps):
     """It was said that a node without any peer "should pass by itself"."""
     assert helps in remedy(reason)
     said = describe(make_finding("hellos", "a3", others=["a1", "a2"], why=reason))
     assert said == Message("a3", f"cannot connect to a1, a2: {reason}", remedy(reason))
 
 
-def test_a_pod_is_started_by_kubernetes_and_a_host_by_systemd():
+def test_start_advice_uses_kubernetes_for_pods_and_systemd_for_hosts():
     """The name of its host tells which of them runs a node."""
     hosts = {"shop-0": "shop-0.shop-nodes.corp.svc", "a1": "a1.shop.example"}
     nodes = [
@@ -273,7 +273,7 @@ def test_a_pod_is_started_by_kubernetes_and_a_host_by_systemd():
         assert RemoteCommandStyle("stele", "prod", nodes).command(words) == f"`{typed}`"
 
 
-def test_each_certificate_has_its_own_remedy_and_the_authority_is_named_once():
+def test_each_certificate_kind_has_its_own_advice_and_findings_merge():
     """Whoever reads it on a Sunday has to do nothing but paste."""
     for of, has_ended, severity, do in (
         ("node", False, Severity.WARNING, "stele renew a1"),

@@ -81,7 +81,7 @@ class Leaver:
 @pytest.mark.parametrize("unit", [1, 2, 500])
 @pytest.mark.parametrize("seed", range(3))
 @virtually
-async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
+async def test_lost_partitions_are_handed_over_without_data_loss(seed, unit, monkeypatch):
     monkeypatch.setattr(transfer, "_UNIT_SIZE", unit)
     random = Random(seed)
     leaver = Leaver()
@@ -135,7 +135,7 @@ async def test_all_is_given_away_and_nothing_is_lost(seed, unit, monkeypatch):
 
 @pytest.mark.parametrize("unit", [1, 2, 3, 500])
 @virtually
-async def test_stale_copies_go_to_those_who_decide_about_them(unit, monkeypatch):
+async def test_quarantined_copies_are_handed_to_the_new_replicas(unit, monkeypatch):
     monkeypatch.setattr(transfer, "_UNIT_SIZE", unit)
     leaver = Leaver(Phase.SWITCH)
     quarantine, held = leaver.replica.quarantine, []
@@ -165,7 +165,7 @@ async def test_stale_copies_go_to_those_who_decide_about_them(unit, monkeypatch)
 
 
 @virtually
-async def test_a_record_stays_until_some_owner_has_a_hint():
+async def test_record_is_kept_until_a_hint_is_stored_for_some_replica():
     """A hint that can't be read can't take it in; and what is damaged itself is no loss."""
     leaver, partition = Leaver(), FOREIGN[0]
     ids = [leaver.put(partition, number) for number in range(3)]
@@ -190,7 +190,7 @@ async def test_a_record_stays_until_some_owner_has_a_hint():
 
 
 @virtually
-async def test_a_node_that_leaves_the_region_first_hands_on_what_it_keeps_for_others():
+async def test_leaving_node_first_delivers_data_held_for_other_nodes():
     """Each kind is told in words, and the phase waits for it."""
     leaver = Leaver()
     leaver.settled = True
@@ -216,7 +216,7 @@ async def test_a_node_that_leaves_the_region_first_hands_on_what_it_keeps_for_ot
 
 
 @virtually
-async def test_a_new_owner_is_done_once_it_was_rebuilt_and_then_compared():
+async def test_new_replica_is_done_after_rebuild_and_repair():
     leaver = Leaver(Phase.FILL)
     layout = msgspec.structs.replace(leaver.rings.layouts["a"], old=NEW, new=OLD, target=OLD)
     leaver.rings.adopt(layout)
@@ -256,7 +256,7 @@ async def test_a_new_owner_is_done_once_it_was_rebuilt_and_then_compared():
 
 
 @virtually
-async def test_a_partition_that_was_removed_as_owners_changed_is_not_counted_for_the_next_phase():
+async def test_handover_progress_does_not_carry_over_to_the_next_phase():
     """It may be the one that the next change takes away, with records in it again."""
     leaver = Leaver()
     leaver.settled = True

@@ -193,7 +193,7 @@ class Node:
 
 
 @pytest.mark.parametrize("size", [3, 9, 40])
-async def test_at_rest_a_node_compares_a_hash_with_one_peer_a_second(size):
+async def test_idle_node_compares_one_hash_with_one_peer_per_second(size):
     """However many there are. Nothing else is sent, and all know the same."""
     world = World(size)
     await world.run(ROUNDS_S)
@@ -217,7 +217,7 @@ async def test_at_rest_a_node_compares_a_hash_with_one_peer_a_second(size):
         assert known.count(node.gossip.membership.members()) == knowing
 
 
-async def test_each_change_is_told_once():
+async def test_each_status_change_is_logged_once():
     world = World(3)
     await world.run(10)
     world.kill(A3)
@@ -232,7 +232,7 @@ async def test_each_change_is_told_once():
 
 
 @pytest.mark.parametrize(("size", "other"), [(2, 0), (3, 3), (9, 0), (20, 10)])
-async def test_who_hangs_is_given_up_by_all_at_about_the_same_time(size, other):
+async def test_hung_node_is_declared_dead_by_all_at_about_the_same_time(size, other):
     """Also in other regions, though few nodes watch it. Nobody else is doubted for it."""
     world = World(size, other)
     await world.run(ROUNDS_S)
@@ -246,7 +246,7 @@ async def test_who_hangs_is_given_up_by_all_at_about_the_same_time(size, other):
 
 
 @pytest.mark.parametrize("size", [3, 12])
-async def test_who_can_be_reached_by_others_is_never_suspected(size):
+async def test_indirectly_reachable_node_is_never_suspected(size):
     world = World(size)
     await world.run(ROUNDS_S)
     world.cut.add(frozenset((A1, A2)))
@@ -258,7 +258,7 @@ async def test_who_can_be_reached_by_others_is_never_suspected(size):
 
 
 @pytest.mark.parametrize("size", [3, 9, 20])
-async def test_lost_messages_make_nobody_dead_and_keep_nobody_alive(size):
+async def test_message_loss_causes_no_false_positives_or_negatives(size):
     world = World(size, loss=1 / 3)
     await world.run(60)
     assert not world.events()
@@ -271,7 +271,7 @@ async def test_lost_messages_make_nobody_dead_and_keep_nobody_alive(size):
     assert {member for node in world.nodes.values() for _, member in node.events} == {A1}
 
 
-async def test_a_doubt_is_refuted_before_all_neighbours():
+async def test_refutation_is_sent_to_all_neighbours():
     """Whoever has asked may be gone by then."""
     world = World(3)
     await world.run(1.0)
@@ -284,7 +284,7 @@ async def test_a_doubt_is_refuted_before_all_neighbours():
     assert node.doubted >= {A2, A3}, "it may be this node that was cut off"
 
 
-async def test_two_halves_find_each_other_after_a_long_cut():
+async def test_cluster_reconverges_after_a_long_network_partition():
     world = World(6)
     await world.run(ROUNDS_S)
     halves = sorted(world.nodes)[:3], sorted(world.nodes)[3:]
@@ -303,7 +303,7 @@ async def test_two_halves_find_each_other_after_a_long_cut():
         assert node.gossip.neighbours.local == neighbours(node.name, node.linked)
 
 
-async def test_a_clock_that_is_far_away_is_told_once_and_again_when_it_is_near():
+async def test_clock_divergence_and_convergence_are_each_logged_once():
     world = World(3)
     await world.run(ROUNDS_S)
     world.nodes[A3].ahead_ms = 600
@@ -317,7 +317,7 @@ async def test_a_clock_that_is_far_away_is_told_once_and_again_when_it_is_near()
     assert world.nodes[A1].events == [("clock.diverged", A3), ("clock.converged", A3)]
 
 
-async def test_times_are_told_to_the_millisecond():
+async def test_logged_times_are_rounded_to_milliseconds():
     node = World(3).nodes[A1]
     node.gossip._log_changes([MemberChanged(A2, Status.ALIVE, Status.SUSPECT, 1.2345678)])
     assert (node.fields["silent_s"], node.changes) == (1.235, 1)
@@ -334,7 +334,7 @@ async def test_times_are_told_to_the_millisecond():
 
 
 @pytest.mark.parametrize("answer", [[], [[], []], [[], [], None], [[["a3", 1]], [], 5], [[], 7, 5]])
-async def test_an_answer_that_makes_no_sense_changes_nothing(answer):
+async def test_malformed_response_changes_nothing(answer):
     node = World(3).nodes[A1]
     before = node.gossip.membership.members()
     node.sent.clear()

@@ -59,14 +59,14 @@ def var(idle, monkeypatch):
     return idle
 
 
-def test_a_member_whose_disk_is_missing_gets_no_empty_one(var):
+def test_adding_an_existing_member_does_not_create_an_empty_database(var):
     """It is down because its disk is not mounted; only ``replace`` may give it another."""
     with pytest.raises(CommandError, match="a2 is already a member of region a"):
         members.add_local_nodes(var, [HostSpec("a2", "")], Console())
 
 
 @pytest.mark.parametrize("prepare", [Path.mkdir, lambda _: None], ids=["empty", "missing"])
-def test_a_new_node_gets_a_database_also_where_its_directory_is_ready(var, prepare):
+def test_new_node_gets_a_database_even_if_its_directory_exists(var, prepare):
     """Whoever mounts a disk for it makes the directory first."""
     prepare(var.node_directory("a4"))
     with pytest.raises(Made, match="a4"):
@@ -78,7 +78,7 @@ def test_a_new_node_gets_a_database_also_where_its_directory_is_ready(var, prepa
     [(["a5"], ["b1"], UsageError), (["a5", "x1"], [], UsageError)],
     ids=["two regions", "no region"],
 )
-def test_what_cannot_be_staged_adds_no_node(var, add, remove, error):
+def test_failed_staging_leaves_the_cluster_file_unchanged(var, add, remove, error):
     """Or a node that nobody asked for any more would run, and stand in the cluster file."""
     before = var.cluster_file.read_text()
     with pytest.raises(error):
@@ -86,7 +86,7 @@ def test_what_cannot_be_staged_adds_no_node(var, add, remove, error):
     assert var.cluster_file.read_text() == before
 
 
-def test_a_node_that_is_forgotten_is_staged_no_more(var, monkeypatch):
+def test_forget_removes_the_node_from_the_staged_change(var, monkeypatch):
     """Or the next commit would ask to start a node that is not there."""
     a4 = var.settings().node[3]
     own = SimpleNamespace(ids=["a1", "a2", "a3"], epoch=1, members=[])
@@ -104,7 +104,7 @@ def test_a_node_that_is_forgotten_is_staged_no_more(var, monkeypatch):
     assert "a4" not in [node.id for node in var.settings().node]
 
 
-def test_a_region_that_is_lost_for_good_can_be_taken_out(var, monkeypatch):
+def test_permanently_lost_region_can_be_forgotten(var, monkeypatch):
     """None of its nodes is there to say who its members are. That was refused for ever."""
     known = members.layout_views
 
@@ -132,7 +132,7 @@ def test_a_region_that_is_lost_for_good_can_be_taken_out(var, monkeypatch):
     ],
     ids=["leaving", "has left"],
 )
-def test_leave_goes_on_when_it_is_typed_again(var, monkeypatch, capsys, shares, says):
+def test_leave_resumes_when_run_again(var, monkeypatch, capsys, shares, says):
     """The nodes went on after an interruption, and the command was refused."""
     own = RegionLayout("a", 5, "fill", "", 3, shares)
     followed = []
@@ -157,7 +157,7 @@ def stopping(idle, monkeypatch):
     return idle
 
 
-def test_a_restart_says_what_it_leaves_stopped(stopping):
+def test_interrupted_restart_names_the_nodes_left_stopped(stopping):
     """Or a node is missing, and nobody knows it."""
     with pytest.raises(Interrupted, match="`stele start a1` to start"):
         nodes.restart(Invocation(stopping.root), ["a1"])
@@ -181,7 +181,7 @@ def play(monkeypatch, answer):
     monkeypatch.setattr(api, "post", post)
 
 
-def test_a_repair_is_over_when_each_node_is_done_or_silent(idle, monkeypatch, capsys):
+def test_repair_finishes_when_each_node_is_done_or_unresponsive(idle, monkeypatch, capsys):
     """One that dies on the way must not hold up the command for ever."""
 
     def answer(node):
@@ -197,7 +197,7 @@ def test_a_repair_is_over_when_each_node_is_done_or_silent(idle, monkeypatch, ca
     assert [repaired["nodes"][name]["state"] for name in ("a1", "a3")] == ["done", "done"]
 
 
-def test_who_interrupts_the_watching_is_told_what_goes_on(idle, monkeypatch):
+def test_interrupted_repair_reports_that_nodes_continue(idle, monkeypatch):
     """Ctrl-C ends the command, not the repair."""
 
     def answer(_):

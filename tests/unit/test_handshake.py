@@ -60,7 +60,7 @@ def refused(payload):
 
 
 @given(st.lists(batches, max_size=4), st.data())
-def test_any_split_of_the_bytes_gives_the_same_messages(sent, data):
+def test_frames_decode_the_same_for_any_chunking(sent, data):
     """The network cuts where it likes, also within the length."""
     stream = b"".join(map(encode_frame, sent))
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=8)))
@@ -87,7 +87,7 @@ def test_a_flipped_bit_never_yields_other_messages(sent):
 @given(st.integers(0, (1 << 32) - 1))
 @example(HELLO_BYTES_MAX)
 @example(HELLO_BYTES_MAX + 1)
-def test_a_length_above_the_cap_is_refused_from_the_header_alone(size):
+def test_oversized_frame_is_rejected_from_its_header_alone(size):
     """Not one byte of the payload has come, so nothing can have been allocated for it."""
     decoder = FrameDecoder()
     decoder.feed(struct.pack(">II", size, 0))
@@ -100,7 +100,7 @@ def test_a_length_above_the_cap_is_refused_from_the_header_alone(size):
         assert decoder.next_frame() is None
 
 
-def test_the_cap_may_be_raised_between_two_frames():
+def test_frame_size_limit_can_be_raised_between_frames():
     """What follows the handshake may stand in the same bytes as its end."""
     small, large = encode_frame([[3]]), encode_frame([[16, b"x" * (2 * HELLO_BYTES_MAX)]])
     decoder = FrameDecoder()
@@ -135,7 +135,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_payload_that_no_node_sends_is_refused(case):
+def test_rejects_malformed_payloads(case):
     """An operation is looked up by a number: nothing else may arrive there."""
     assert refused(REFUSED[case])
 
@@ -143,7 +143,7 @@ def test_a_payload_that_no_node_sends_is_refused(case):
 @pytest.mark.parametrize(
     "bomb", [b"\xdc\xff\xff" * 341, b"\xdd\x00\x00\xff\xff" * 204, b"\xdd\xff\xff\xff\xff"]
 )
-def test_an_array_that_claims_more_elements_than_it_has_bytes_allocates_nothing(bomb):
+def test_oversized_array_header_causes_no_large_allocation(bomb):
     """Regression: a hello of 1 KiB made a stranger's claims cost tens of megabytes."""
     assert len(bomb) <= HELLO_BYTES_MAX
     tracemalloc.start()
@@ -194,7 +194,7 @@ names = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=1, 
 
 
 @given(names, names, st.integers(1, 9), st.integers(1, 9))
-def test_two_sides_that_know_the_secret_learn_each_others_names(one, other, one_epoch, other_epoch):
+def test_peers_with_the_same_secret_authenticate_each_other(one, other, one_epoch, other_epoch):
     """Also while one of them has a newer ring: gossip brings the other up to date."""
     dialer = dialing(one, layouts=[("a", one_epoch, bytes([one_epoch]))])
     acceptor = accepting(other, layouts=[("a", other_epoch, bytes([other_epoch]))])
@@ -210,7 +210,7 @@ releases = st.sampled_from(["", "1.4.0"])
 
 
 @given(releases, releases, st.lists(_anything, max_size=3), st.lists(_anything, max_size=3))
-def test_releases_that_say_more_and_less_understand_each_other(one, other, one_more, other_more):
+def test_handshake_works_between_older_and_newer_releases(one, other, one_more, other_more):
     """What a later release adds is ignored. It can only stand behind what this one says."""
     dialer = dialing(release=one, process=b"x" if one_more else b"", more=one_more if one else [])
     acceptor = accepting(release=other, process=b"y", more=other_more if other else [])
@@ -220,7 +220,7 @@ def test_releases_that_say_more_and_less_understand_each_other(one, other, one_m
     assert dialer.peer_process == (b"y" if other else b"")
 
 
-def test_a_wrong_secret_is_refused_by_both_sides():
+def test_wrong_secret_is_rejected_by_both_sides():
     """Each for itself: a side that lies about having checked gains nothing."""
     dialer, acceptor = dialing(secret=b"x" * 32), accepting()
     proofs = proof_of(dialer, hello_of(acceptor)), proof_of(acceptor, hello_of(dialer))
@@ -230,7 +230,7 @@ def test_a_wrong_secret_is_refused_by_both_sides():
 
 
 @given(st.integers(3, 1 << 64), st.binary(max_size=40))
-def test_a_proof_counts_for_what_it_was_made_for(fresh, made_up):
+def test_proof_cannot_be_replayed_or_used_with_a_modified_hello(fresh, made_up):
     """Whoever is between two sides can neither use it again nor change what they say."""
     dialer, acceptor = dialing(release="1.4.0", more=["new"]), accepting(release="1.4.0")
     hello, proof = hello_of(dialer), proof_of(dialer, hello_of(acceptor))
@@ -265,7 +265,7 @@ def test_a_proof_counts_for_what_it_was_made_for(fresh, made_up):
         ("", [3, 0, "a1", 0, 0, ["no text"]], "a2 speaks 2, a1 speaks 3"),
     ],
 )
-def test_another_protocol_version_is_refused_with_what_helps(own, theirs, reason):
+def test_protocol_version_mismatch_is_rejected_with_upgrade_advice(own, theirs, reason):
     """A later version may have changed all but the places of version, name and release."""
     with pytest.raises(ProtocolError) as refused:
         accepting(release=own).receive_hello([Op.HELLO, *theirs])
@@ -281,12 +281,12 @@ def test_another_protocol_version_is_refused_with_what_helps(own, theirs, reason
         ({"name": "ä" * 33}, "name is not a short string"),
     ],
 )
-def test_who_does_not_fit_is_refused_before_a_proof_is_made(changed, reason):
+def test_incompatible_peer_is_rejected_before_the_proof(changed, reason):
     with pytest.raises(ProtocolError, match=reason):
         accepting().receive_hello(hello_of(dialing(**changed)))
 
 
-def test_each_message_has_its_turn():
+def test_rejects_handshake_messages_out_of_order():
     """A proof needs a challenge, which a second hello would replace."""
     acceptor, hello = accepting(), hello_of(dialing())
     with pytest.raises(ProtocolError, match="not a proof"):
@@ -296,7 +296,7 @@ def test_each_message_has_its_turn():
         acceptor.receive_hello(hello)
 
 
-def test_the_example_of_the_protocol_page_is_what_the_code_sends():
+def test_protocol_doc_example_matches_the_encoder():
     """Whoever reads a capture with the page in hand must not be misled."""
     same = {"cluster_id": "0" * 31 + "1", "layouts": [("a", 1, bytes(range(8)))]}
     dialer, acceptor = dialing(**same), accepting(**same)

@@ -75,7 +75,7 @@ QUESTIONS = [
 
 @given(st.lists(st.tuples(ids, records), max_size=12))
 @settings(max_examples=30, deadline=None)
-def test_a_forest_says_what_follows_from_its_records(told):
+def test_forest_digests_match_its_records(told):
     """Each record that is told twice is gone again."""
     forest = forest_of(told)
     digests = {}
@@ -137,12 +137,12 @@ def test_a_forest_says_what_follows_from_its_records(told):
 
 
 #: As where the native core was not built.
-test_so_it_does_in_python = patch.object(hashtree, "add_leaves", hashtree._add_leaves)(
-    test_a_forest_says_what_follows_from_its_records
-)
+test_forest_digests_match_without_the_native_core = patch.object(
+    hashtree, "add_leaves", hashtree._add_leaves
+)(test_forest_digests_match_its_records)
 
 
-def test_a_large_batch_is_summed_in_parts(monkeypatch):
+def test_large_batch_is_hashed_in_chunks(monkeypatch):
     """Its records would all wait in memory, and then hold everything up."""
     monkeypatch.setattr(hashtree, "_UNSUMMED_MAX", 3)
     forest = HashForest(PARTITIONS, BUCKET_MS)
@@ -153,7 +153,7 @@ def test_a_large_batch_is_summed_in_parts(monkeypatch):
     assert waiting == [1, 2, 0, 1, 2]
 
 
-def test_the_children_of_a_span_share_it_out():
+def test_children_split_their_span_evenly():
     for width in (1, 2, FANOUT // 2, FANOUT, 2 * FANOUT, LEAVES):
         span = Span(3, width)
         children = span.children()
@@ -190,7 +190,7 @@ class Rows(dict[bytes, bytes]):
 
 @settings(max_examples=30)
 @given(lives=st.lists(_batches, min_size=1, max_size=4))
-def test_leaves_are_restored_after_any_batches_and_starts(lives):
+def test_leaves_are_restored_after_any_batches_and_restarts(lives):
     """Slots are used again and again, also across starts; no old change may win."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(hashtree, "SLOTS", _SLOTS)
@@ -210,7 +210,7 @@ def test_leaves_are_restored_after_any_batches_and_starts(lives):
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("slots", "counts"), [(3, (1, 1)), (9, (2047, 2048))])
-def test_all_leaves_are_written_when_slots_run_out_or_after_as_many_changes(
+def test_leaves_are_checkpointed_when_the_change_log_grows_too_large(
     slots, counts, restarts, monkeypatch
 ):
     """A start reads all changes, so they must not take more time than the leaves themselves."""

@@ -78,7 +78,7 @@ class Disk:
         return [(debt.target, debt.partition) for debt in self.store.pending_repairs()]
 
 
-def test_a_damaged_hint_that_is_written_to_again_is_lost_once():
+def test_overwritten_corrupt_hint_is_counted_as_lost_once():
     """Regression: a node ended with a count below zero, or a leaving one never finished."""
     disk, key = Disk(), hint_key(A2, document(0))
     disk.hold(A2, document(0))
@@ -91,7 +91,7 @@ def test_a_damaged_hint_that_is_written_to_again_is_lost_once():
 
 
 @given(st.lists(st.integers(0, 65_535), max_size=40, unique=True), st.integers(1, 50))
-def test_hints_are_read_in_turn_each_once_in_pages_of_any_size(tails, limit):
+def test_paging_returns_each_hint_once_in_order(tails, limit):
     disk = Disk()
     for tail in tails:
         for target in (A2, A3):
@@ -105,7 +105,7 @@ def test_hints_are_read_in_turn_each_once_in_pages_of_any_size(tails, limit):
 
 
 @pytest.mark.parametrize("loss", ["expired", "corrupt"])
-def test_the_debt_for_a_lost_hint_is_in_the_batch_that_takes_it_away(loss):
+def test_dropping_a_hint_records_a_pending_repair_atomically(loss):
     """Rule 3: a crash between the two would lose the hint and the knowledge of it."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -126,7 +126,7 @@ def test_the_debt_for_a_lost_hint_is_in_the_batch_that_takes_it_away(loss):
     assert disk.owed() == [(A2, 0)]
 
 
-def test_a_debt_outlasts_restarts_until_it_is_repaid():
+def test_pending_repair_survives_restarts_until_completed():
     """It may take longer than this process lives until its target can be compared with."""
     disk = Disk(hint_bytes_max=10)
     assert disk.hold(A2, document(65_535)) == [False]
@@ -139,7 +139,7 @@ def test_a_debt_outlasts_restarts_until_it_is_repaid():
     assert disk.debts() == disk.owed() == [(A3, 0)]
 
 
-def test_a_debt_that_grew_during_its_comparison_stays_on_disk():
+def test_pending_repair_renewed_during_its_repair_stays_on_disk():
     """Repaying the older one must not take away the row of the newer."""
     disk = Disk(hint_bytes_max=10)
     disk.hold(A2, document(0))
@@ -153,7 +153,7 @@ def test_a_debt_that_grew_during_its_comparison_stays_on_disk():
     assert not disk.store.complete_repair(debt), "it is another debt, though it looks like that"
 
 
-def test_a_delivered_hint_owes_nothing():
+def test_delivered_hint_leaves_no_pending_repair():
     """Its target has it, unless more was held in the meantime."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -167,7 +167,7 @@ def test_a_delivered_hint_owes_nothing():
     assert (disk.debts(), disk.store.delivered) == ([], 1)
 
 
-def test_hints_behind_an_unreadable_one_are_read_and_its_partition_is_owed_once():
+def test_unreadable_hint_is_skipped_and_records_one_pending_repair():
     """A damaged block must neither end the node nor hold up the others, at a start or later."""
     disk = Disk()
     for tail in (0, 1, 40_000):
@@ -191,7 +191,7 @@ def test_hints_behind_an_unreadable_one_are_read_and_its_partition_is_owed_once(
     kept=st.dictionaries(targets, st.tuples(st.integers(0, 2), records)), after_ms=st.integers(0, 3)
 )
 @settings(deadline=None)
-def test_hints_are_joined_that_are_young_enough(kept, after_ms):
+def test_only_recent_hints_are_merged(kept, after_ms):
     disk = Disk()
     for target, (at_ms, record) in kept.items():
         value = encode_hint(at_ms, encode(document(0), record))
@@ -205,7 +205,7 @@ def test_hints_are_joined_that_are_young_enough(kept, after_ms):
     assert disk.store.targets_with(document(1)) == []
 
 
-def test_a_hint_that_can_not_be_joined_to_an_unreadable_one_is_lost_and_owed():
+def test_failed_merge_with_an_unreadable_hint_records_a_pending_repair():
     """The write goes on; what its target missed is left to anti-entropy."""
     disk = Disk()
     disk.hold(A2, document(0))
@@ -220,7 +220,7 @@ steps = st.sampled_from(["create", "delete", "damage", "deliver", "expire", "res
 
 
 @given(st.lists(st.tuples(steps, st.sampled_from(TARGETS[:2]), st.integers(0, 2)), max_size=12))
-def test_what_is_counted_is_on_the_disk(happens):
+def test_hint_counters_match_the_disk(happens):
     disk = Disk()
     for step, target, number in happens:
         key, values = hint_key(target, document(number)), disk.disk.values
@@ -251,7 +251,7 @@ def test_what_is_counted_is_on_the_disk(happens):
         assert disk.debts() or not any(store.dropped.values())
 
 
-def test_the_caps_are_kept_and_leave_room_for_other_targets():
+def test_size_limits_hold_and_leave_space_for_other_targets():
     """A node that is down for long must not cost the others their hints."""
     size_bytes = len(encode_hint(0, encode(document(0), LIVE)))
     disk = Disk(2 * size_bytes, 3 * size_bytes)
@@ -263,7 +263,7 @@ def test_the_caps_are_kept_and_leave_room_for_other_targets():
     assert disk.store.hold(*hint, capped=False), "its record is removed for it"
 
 
-def test_hints_are_looked_through_when_the_oldest_may_have_expired():
+def test_age_check_is_due_when_the_oldest_hint_may_have_expired():
     disk = Disk()
     disk.hold(A2, document(0))
     store = disk.store
@@ -284,9 +284,7 @@ def test_hints_are_looked_through_when_the_oldest_may_have_expired():
 
 
 @given(targets, st.integers(0, 65_535), st.integers(0, 65_535), st.integers(0, 65_535))
-def test_every_hint_between_two_keys_has_one_of_the_tails_that_may_be_there(
-    target, first, last, tail
-):
+def test_hint_tails_cover_every_hint_in_a_key_range(target, first, last, tail):
     bounds = [hint_key(each, document(at, 5)) for each in TARGETS for at in (first, last)]
     bounds += [hint_prefix(target), prefix_stop(hint_prefix(target)), b"h", b"i"]
     key = hint_key(target, document(tail, 5))
@@ -300,7 +298,7 @@ def test_every_hint_between_two_keys_has_one_of_the_tails_that_may_be_there(
     assert not hint_tails(other, hint_prefix(target), prefix_stop(hint_prefix(target)))
 
 
-def test_a_fallback_owes_no_comparison_for_what_it_could_not_keep():
+def test_fallback_node_records_no_pending_repair_for_a_dropped_hint():
     """It has nothing to compare, so the debt would stand for ever; the loss is counted."""
     disk = Disk(hint_bytes_max=10, owned=lambda partition: partition == 1)
     for tail in (0, 65_535):

@@ -57,7 +57,7 @@ THREE = [parse_host_spec(f"a{number}=10.0.0.{number}") for number in (1, 2, 3)]
         ("a1=node1.example.", HostSpec("a1", "node1.example", "0.0.0.0")),
     ],
 )
-def test_a_host_is_typed_in_one_word(typed, place):
+def test_parses_host_specs(typed, place):
     assert parse_host_spec(typed) == place
 
 
@@ -74,7 +74,7 @@ def test_a_host_is_typed_in_one_word(typed, place):
         ("a1=node1..example", "is not an IP address or a host name"),
     ],
 )
-def test_a_host_that_is_typed_wrong_is_refused_with_the_remedy(typed, why):
+def test_invalid_host_spec_is_rejected_with_a_fix(typed, why):
     with pytest.raises(UsageError, match=why):
         parse_host_spec(typed)
 
@@ -100,7 +100,7 @@ def test_every_host_has_the_same_ports(hosts, per_host, regions):
     assert len({node.id for node in settings.node}) == len(places) * per_host
 
 
-def test_bounds_of_a_plan_are_told():
+def test_plan_rejects_invalid_names_and_out_of_range_numbers():
     """A mistyped number makes no files, nor does a name that no node can have."""
     with pytest.raises(ConfigError, match="id must be 1 to 32 lower-case letters"):
         plan(ID, [parse_host_spec("A1=10.0.0.1")])
@@ -127,7 +127,7 @@ def test_each_host_gets_a_file_of_its_own(prod):
         assert read_cluster_file(path) == prod.settings()
 
 
-def test_an_operators_file_opens_the_cluster_and_holds_no_secret(prod):
+def test_operator_file_grants_access_without_the_cluster_secret(prod):
     """Its loss doesn't cost the documents. The directory and the file name the same cluster."""
     trust = read_trust_bundle(prod.cluster_file)
     assert (trust.secret, trust.credentials[0].kind) == ("", "operator")
@@ -139,7 +139,7 @@ def test_an_operators_file_opens_the_cluster_and_holds_no_secret(prod):
         ClusterDirectory(prod.root / "a1.stele").settings()
 
 
-def test_nothing_is_made_over_what_is_there_nor_without_the_key(prod):
+def test_refuses_to_overwrite_a_cluster_or_issue_without_the_ca_key(prod):
     """A second cluster of the same name would cost the key of the first."""
     before = (prod.root / "ca.key").read_text()
     with pytest.raises(UsageError, match="already exists"):
@@ -150,7 +150,7 @@ def test_nothing_is_made_over_what_is_there_nor_without_the_key(prod):
         ClusterFiles(prod).new_operator("ann")
 
 
-def test_all_nodes_answer_to_the_names_of_the_cluster(tmp_path):
+def test_node_certificates_include_the_cluster_hostnames(tmp_path):
     """Such as that of a load balancer. Later certificates have them too, until others are given."""
     settings, hosts = plan(ID, THREE)
     names = parse_certificate_names(["stele.example.", "*.stele.svc", "[fd00::9]"])
@@ -171,7 +171,7 @@ def test_all_nodes_answer_to_the_names_of_the_cluster(tmp_path):
             assert renewed.listen == (ANY_IPV4 if renewed.name == "a4" else "")
 
 
-def test_what_is_set_on_the_hosts_comes_into_all_files(prod, monkeypatch, capsys):
+def test_sync_copies_shared_host_settings_into_all_files(prod, monkeypatch, capsys):
     """A host that is added has to take the same tokens. What one host has of its own stays."""
     a3 = prod.root / "a3.stele"
     a3.write_text(a3.read_text().replace("ballast_bytes = 167772160", "ballast_bytes = 7"))
@@ -207,7 +207,7 @@ def test_a_new_host_is_written_into_every_file(prod):
         plan_new_host(prod.settings(), parse_host_spec("a4=10.0.0.5"))
 
 
-def test_a_local_cluster_goes_on_as_a_secure_one(tmp_path):
+def test_local_cluster_converts_to_a_secure_cluster(tmp_path):
     """With its id, secret, settings and names, or its databases would be refused."""
     old = plan_cluster(cluster_id=ID, nodes=3, regions=2, port_base=8000, config=None)
     there, _ = plan_conversion(old, [])
@@ -222,7 +222,7 @@ def test_a_local_cluster_goes_on_as_a_secure_one(tmp_path):
         plan_conversion(old, places[:-1])
 
 
-def test_files_are_made_by_one_command(tmp_path, capsys, monkeypatch):
+def test_cluster_new_creates_the_files_and_prints_next_steps(tmp_path, capsys, monkeypatch):
     """What it says fits 80 columns, and names the lines that are to be typed."""
     monkeypatch.chdir(tmp_path)
     hosts = [word for n in (1, 2, 3) for word in ("--node", f"a{n}=10.0.0.{n}")]
@@ -259,13 +259,13 @@ def test_files_are_made_by_one_command(tmp_path, capsys, monkeypatch):
         (("layout", "stage", "--add", "a4"), "add a4=HOST`."),
     ],
 )
-def test_processes_of_other_hosts_are_left_to_systemd(prod, capsys, typed, says):
+def test_process_commands_for_remote_hosts_point_to_systemd(prod, capsys, typed, says):
     """A command that can't do it from here says how. ``--cluster`` may stand anywhere."""
     for words in ((*typed, "--cluster", str(prod.root)), ("--cluster", str(prod.root), *typed)):
         assert says in stele(capsys, *words, exit_code=2)[1]
 
 
-def test_only_the_file_of_a_host_runs_nodes(prod, tmp_path, capsys):
+def test_run_rejects_an_operator_file(prod, tmp_path, capsys):
     """An operator's file is refused before a directory is made."""
     disk = tmp_path / "disk"
     run = ("run", str(prod.cluster_file), "--directory", str(disk))
@@ -273,14 +273,14 @@ def test_only_the_file_of_a_host_runs_nodes(prod, tmp_path, capsys):
     assert not disk.exists()
 
 
-def test_the_unit_for_systemd_is_the_one_in_deploy(capsys):
+def test_generated_systemd_unit_matches_the_one_in_deploy(capsys):
     """People read that file before they install anything."""
     assert (ROOT / "deploy" / "stele.service").read_text() == unit_text("/opt/stele/bin/stele")
     assert "ExecStart=" in stele(capsys, "unit")[0]
     assert "takes ownership of that" in stele(capsys, "unit", "/home/ann/a1.stele", exit_code=2)[1]
 
 
-def test_the_service_waits_for_the_disks_that_are_mounted(tmp_path, monkeypatch, capsys):
+def test_systemd_unit_requires_the_data_disks_to_be_mounted(tmp_path, monkeypatch, capsys):
     """Or it would fill the disk of the system with what it gets from other nodes."""
     monkeypatch.setattr("cluster.commands.service.DATA_DIRECTORY", tmp_path)
     for name in ("a1-1", "a1-2"):
@@ -291,7 +291,7 @@ def test_the_service_waits_for_the_disks_that_are_mounted(tmp_path, monkeypatch,
     assert out.count(f"ExecStartPre=+mountpoint {tmp_path}/a1-2\n") == out.count("mountpoint") == 1
 
 
-def test_the_name_of_a_host_stands_for_all_its_nodes(tmp_path):
+def test_host_name_selects_all_of_its_nodes(tmp_path):
     """Whoever works on a host drains it as a whole."""
     settings, hosts = plan(ID, THREE, per_host=2)
     create(tmp_path / "prod", settings, hosts, SECRET)
@@ -307,7 +307,7 @@ def test_the_name_of_a_host_stands_for_all_its_nodes(tmp_path):
         nodes_by_name(var, ["a9"])
 
 
-def test_renewed_files_say_where_their_nodes_listen(tmp_path):
+def test_renewal_keeps_the_listen_addresses(tmp_path):
     """Behind NAT that is not where others reach them. A host may have several."""
     settings, hosts = plan(ID, [parse_host_spec(f"a1={ANY_IPV4},advertise=10.0.0.1")], per_host=2)
     create(tmp_path / "prod", settings, hosts, SECRET)
@@ -318,7 +318,7 @@ def test_renewed_files_say_where_their_nodes_listen(tmp_path):
     }
 
 
-def test_files_of_other_clusters_beside_an_operators_are_left_alone(prod, tmp_path):
+def test_rewrite_skips_files_of_other_clusters_in_the_directory(prod, tmp_path):
     """Somebody who operates two clusters has both files in one directory."""
     settings, hosts = plan("cd" * 16, THREE)
     create(tmp_path / "test", settings, hosts, SECRET)
@@ -332,7 +332,7 @@ def test_files_of_other_clusters_beside_an_operators_are_left_alone(prod, tmp_pa
     assert len(list(files.hosts())) == 3
 
 
-def test_an_operators_file_hears_of_hosts_that_others_added_or_moved(prod, monkeypatch, capsys):
+def test_operator_file_picks_up_added_and_moved_hosts(prod, monkeypatch, capsys):
     """``stele status`` asks a node, and a second time there is nothing to say."""
     ports = {"http_port": 8000, "rpc_port": 9000, "ops_port": 10000}
     told = {"a2": Address("10.0.0.9", **ports), "a4": Address("10.0.0.4", **ports)}
@@ -354,7 +354,7 @@ def test_an_operators_file_hears_of_hosts_that_others_added_or_moved(prod, monke
     assert capsys.readouterr().out == ""
 
 
-def test_an_operators_file_is_made_and_refused_by_name(prod, monkeypatch, capsys):
+def test_operators_are_created_and_revoked_by_validated_name(prod, monkeypatch, capsys):
     """The name stands in a certificate, where it must not mean anybody else."""
     there = ("--cluster", str(prod.root))
     for wrong in ("jörg", "../ann", "ann lee", ""):
@@ -370,7 +370,7 @@ def test_an_operators_file_is_made_and_refused_by_name(prod, monkeypatch, capsys
     assert revoked == ["operator:ann"]
 
 
-def test_settings_are_written_into_the_file_before_the_nodes_start(prod, tmp_path, monkeypatch):
+def test_run_writes_settings_to_the_node_file_before_starting(prod, tmp_path, monkeypatch):
     """What else the file has stays, and wrong settings change nothing."""
     file, settings = prod.root / "a1.stele", prod.settings()
     trust, config = read_trust_bundle(file), tmp_path / "config.toml"

@@ -33,7 +33,7 @@ keys = st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), max_size=2
 
 
 @pytest.mark.parametrize("partitions", [1, 2, 256, 4096])
-def test_each_partition_gets_the_same_share_of_all_tails(partitions):
+def test_id_suffixes_are_spread_evenly_over_partitions(partitions):
     """Balance of partitions is balance of documents only if no partition is larger."""
     head = bytes(14)
     shares = Counter(
@@ -51,7 +51,7 @@ def test_a_minted_id_is_a_uuid7_that_carries_its_time(wall_ms, random):
 
 
 @given(times_ms, randoms)
-def test_74_random_bits_reach_the_id(wall_ms, random):
+def test_id_contains_74_random_bits(wall_ms, random):
     """Each one less would double the chance that two nodes mint the same id."""
     number = int.from_bytes(random, "big")
     reaching = [
@@ -103,7 +103,7 @@ def test_different_cluster_tenant_or_key_give_different_ids(a, b):
 
 
 @given(document_ids)
-def test_parsing_undoes_formatting(document_id):
+def test_id_text_round_trips(document_id):
     """And the text is the one that every other UUID library writes."""
     text = format_document_id(document_id)
 
@@ -144,13 +144,15 @@ CANONICAL = "0190a5e4-7b1c-7def-8a2b-0123456789ab"
         ),
     ],
 )
-def test_other_spellings_of_an_id_are_refused(text):
+def test_rejects_non_canonical_id_spellings(text):
     """All of them are taken by some UUID parser, and none is what this API answers."""
     assert parse_document_id(text) is None
 
 
 @given(secrets, tenants, tenants, document_ids, counts)
-def test_a_masked_id_keeps_what_has_a_meaning(secret, tenant, other, document_id, partitions):
+def test_masking_preserves_time_version_and_partition(
+    secret, tenant, other, document_id, partitions
+):
     """The time, version and variant, and the place; and the same mask gives the id back."""
     mask = mask_of_tenant(secret, tenant)
     stored = masked(document_id, mask)

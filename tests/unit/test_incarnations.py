@@ -193,11 +193,11 @@ def _say_nothing(*_):
     raise structlog.DropEvent
 
 
-TestDisksThatAreLost = DisksThatAreLost.TestCase
-TestDisksThatAreLost.settings = settings(max_examples=60, stateful_step_count=30)
+TestLostDiskDetection = DisksThatAreLost.TestCase
+TestLostDiskDetection.settings = settings(max_examples=60, stateful_step_count=30)
 
 
-def test_an_incarnation_is_confirmed_once_it_is_said_which_one_is_remembered():
+def test_checkin_is_confirmed_once_it_names_the_stored_incarnation():
     incarnations = Incarnations(Disk({}).engine)
     first, later = Incarnation(1, b"the 1st."), Incarnation(9, b"another.")
     assert incarnations.check_in(NODE, first, []) == []
@@ -208,7 +208,7 @@ def test_an_incarnation_is_confirmed_once_it_is_said_which_one_is_remembered():
     assert incarnations.check_in(NODE, first, []) == [later]
 
 
-def test_an_incarnation_is_read_from_a_message_if_a_disk_can_hold_it():
+def test_incarnation_number_from_the_wire_must_fit_in_64_bits():
     for number in (0, (1 << 64) - 1):
         assert incarnation_from_wire([number, b"the 1st."]) == Incarnation(number, b"the 1st.")
     for number in (-1, 1 << 64):
@@ -218,7 +218,7 @@ def test_an_incarnation_is_read_from_a_message_if_a_disk_can_hold_it():
         decode_incarnations(b"")
 
 
-def test_what_was_heard_is_remembered_beside_what_was_met():
+def test_reported_incarnation_is_stored_beside_the_directly_seen_one():
     """It may be of a disk that is an old copy itself, and was believed by one who was away."""
     disk = Disk({})
     incarnations = Incarnations(disk.engine)
@@ -242,7 +242,7 @@ def test_what_was_heard_is_remembered_beside_what_was_met():
     assert incarnations.check_in(NODE, Incarnation(11, b"the 11th"), []) == [met, later]
 
 
-def test_a_copied_disk_is_in_doubt_until_a_peer_remembers_what_was_before():
+def test_copied_disk_is_suspect_until_a_peer_confirms_its_history():
     """Rule 5, over several starts, and with a copy of the copy."""
     disk = Disk({})
     known = [Incarnation(number, b"start%03d" % number) for number in range(7)]

@@ -43,7 +43,7 @@ async def test_a_record_is_shown_without_its_content():
         assert "secret" not in repr(inspection)
 
 
-async def test_what_a_node_keeps_for_others_or_has_set_aside_is_shown():
+async def test_shows_hints_and_quarantined_copies():
     """Also by one that is no owner: a fallback node."""
     replica, _ = await replica_with(None, owner=False)
     replica.hints.hold(NodeId("a3"), ID, encode(ID, LIVE), lambda _: None)
@@ -60,7 +60,7 @@ async def test_what_a_node_keeps_for_others_or_has_set_aside_is_shown():
     assert inspect(replica, OTHER, 0).quarantined is None
 
 
-async def test_what_is_not_believed_is_shown_with_the_reason():
+async def test_shows_why_a_record_is_untrusted():
     """An operator asks because something is wrong."""
     replica, disk = await replica_with(LIVE)
     replica.leased_until_s[0] = float("-inf")
@@ -87,11 +87,11 @@ _inspections = st.builds(
 
 
 @given(_inspections)
-def test_an_inspection_comes_back_from_the_wire_as_it_was(inspection):
+def test_inspection_round_trips_over_the_wire(inspection):
     assert from_wire(to_wire(inspection)) == inspection
 
 
 @pytest.mark.parametrize("raw", [None, [], [1], [True, "doubt", None, False, [], None], {}])
-def test_what_no_node_says_is_refused(raw):
+def test_rejects_a_malformed_inspection(raw):
     with pytest.raises(ValueError, match=r"Expected|Invalid"):
         from_wire(raw)

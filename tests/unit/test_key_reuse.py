@@ -62,7 +62,7 @@ async def test_a_voter_that_missed_the_write_drops_its_vote_when_the_hint_arrive
 
 
 @pytest.mark.parametrize("voted_before_the_end", [False, True])
-async def test_a_late_copy_of_the_old_document_frees_no_vote_on_the_next(voted_before_the_end):
+async def test_late_copy_of_the_old_document_keeps_the_vote_for_the_new_one(voted_before_the_end):
     """The replica could then help to elect a second body."""
     voter = Voter()
     if voted_before_the_end:

@@ -58,7 +58,7 @@ async def peers():
     await acceptor.transport.close()
 
 
-async def test_an_oversized_request_fails_alone(peers):
+async def test_oversized_request_fails_without_affecting_others(peers):
     dialler, _ = peers
     asked = [dialler.ask("a2", one) for one in (b"before", [bytes(FRAME_BYTES_MAX)], b"after")]
     assert await asked[1].lost() == ("too-large", False)

@@ -31,7 +31,7 @@ async def plant(owner, document_id):
 
 
 @virtually
-async def test_the_replica_neither_merges_serves_nor_removes_it():
+async def test_replica_does_not_merge_serve_or_remove_an_unsupported_record():
     owner = Owner(LoopClock(), 1)
     replica = owner.replica
     owner.join(ID, DELETED)
@@ -49,7 +49,7 @@ async def test_the_replica_neither_merges_serves_nor_removes_it():
 
 
 @virtually
-async def test_the_scrub_reports_it_and_heals_nothing(monkeypatch):
+async def test_scrub_reports_an_unsupported_record_and_leaves_it_unchanged(monkeypatch):
     monkeypatch.setattr(test_scrub, "COUNTS", [1] * len(test_scrub.TAILS))
     disks = test_scrub.Disks()
     are_kept = [await plant(disks.here, disks.ids[family][0]) for family in Family]
@@ -60,7 +60,7 @@ async def test_the_scrub_reports_it_and_heals_nothing(monkeypatch):
 
 @pytest.mark.parametrize("side", ["here", "there"])
 @virtually
-async def test_anti_entropy_completes_around_it(side):
+async def test_anti_entropy_skips_an_unsupported_record(side):
     other = DocumentId(b"\x01" + bytes(15))
     records = (DELETED, LIVE) if side == "here" else (LIVE, DELETED)
     two = test_exchange.Two({ID: records, other: (LIVE, None)})
@@ -71,7 +71,7 @@ async def test_anti_entropy_completes_around_it(side):
 
 
 @virtually
-async def test_as_a_hint_it_stays_and_the_others_are_delivered():
+async def test_unsupported_hint_is_kept_and_the_others_are_delivered():
     region, target = test_delivery.Region(), test_delivery.A2
     assert region.book.hold(target, ID, later(ID), lambda _: None)
     missed = await region.miss(target, 3)
@@ -82,7 +82,7 @@ async def test_as_a_hint_it_stays_and_the_others_are_delivered():
 
 
 @virtually
-async def test_in_the_outbox_it_is_set_aside_and_the_others_are_shipped():
+async def test_unsupported_outbox_record_is_quarantined_and_the_others_are_shipped():
     regions, other = test_shipping.Regions(), DocumentId(b"\x01" + bytes(15))
     regions.shipping._log.warning = regions.shipping._log.info
     regions.outbox.append(ID, later(ID))
@@ -96,7 +96,7 @@ async def test_in_the_outbox_it_is_set_aside_and_the_others_are_shipped():
 
 
 @virtually
-async def test_a_partition_is_handed_over_without_it(monkeypatch):
+async def test_handover_skips_an_unsupported_record(monkeypatch):
     monkeypatch.setattr(test_giving_away.transfer, "_UNIT_SIZE", 1)
     leaver, partition = test_giving_away.Leaver(), test_giving_away.LOST[0]
     leaver.transfer._log.warning = leaver.transfer._log.info

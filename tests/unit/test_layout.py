@@ -34,7 +34,7 @@ def _read(ring, partition, read):
     return [frozenset(nodes) for nodes in combinations(ring.readers(partition), read)]
 
 
-def test_a_change_ends_where_claim_says(changes):
+def test_layout_change_ends_at_the_assignment_computed_by_claim(changes):
     """With the members that stay, each owner in a place of its own, and nothing left to move."""
     for before, *between, after in changes:
         assert after.is_stable
@@ -48,7 +48,7 @@ def test_a_change_ends_where_claim_says(changes):
         assert epochs == list(range(1, 1 + len(epochs)))
 
 
-def test_whoever_reads_meets_what_a_neighbouring_phase_has_written(changes):
+def test_read_and_write_quorums_of_adjacent_phases_overlap(changes):
     """R + W > N stays the strong mode: requests of one phase and of the next are under way at once.
 
     What an older phase has written the new owners take over before they are asked.
@@ -63,7 +63,7 @@ def test_whoever_reads_meets_what_a_neighbouring_phase_has_written(changes):
                             assert written & read, (one.epoch, other.epoch, partition)
 
 
-def test_neighbouring_phases_never_elect_two_bodies(changes):
+def test_adjacent_phases_never_elect_two_bodies_for_one_key(changes):
     """A majority of those that count in one meets a majority of those that count in the other."""
     for one, other in (pair for through in changes for pair in pairwise(through)):
         ring, following = one.ring(), other.ring()
@@ -74,7 +74,7 @@ def test_neighbouring_phases_never_elect_two_bodies(changes):
                     assert set(mine) & set(theirs), (one.phase, other.phase)
 
 
-def test_a_step_moves_one_owner_of_a_partition_at_most(changes):
+def test_each_step_moves_at_most_one_replica_per_partition(changes):
     """N of them are believed at any time, and those that count are N or one more."""
     for layout in chain(*changes):
         ring = layout.ring()
@@ -87,7 +87,7 @@ def test_a_step_moves_one_owner_of_a_partition_at_most(changes):
             assert len(voters) == layout.copies + ring.extra_acks(partition)
 
 
-def test_partitions_are_counted_by_who_is_down(changes):
+def test_quorum_share_and_under_replication_follow_down_nodes(changes):
     """A read needs as many readers as it asks for, or all that there are; repair needs each."""
     random = Random(1)
     for ring in (layout.ring() for layout in chain(*changes)):
@@ -103,7 +103,7 @@ def test_partitions_are_counted_by_who_is_down(changes):
         assert ring.under_replicated(up.__contains__) == missing
 
 
-def test_who_gains_and_loses_what_is_told_of_each_member(changes):
+def test_gained_and_lost_partitions_are_reported_per_member(changes):
     """What a node must take over, and what it must give away."""
     for layout in chain(*changes):
         for node in layout.ids:
@@ -121,7 +121,7 @@ def test_a_phase_waits_for_every_member(changes):
                 assert advanced(layout, [one for one in layout.ids if one != absent]) is None
 
 
-def test_a_layout_survives_its_encoding_and_has_a_digest_of_its_own(changes):
+def test_layout_round_trips_and_has_a_unique_digest(changes):
     """It travels, and lies on disks; which one a peer knows is told by epoch and digest."""
     for through in changes:
         for layout in through:
@@ -129,7 +129,7 @@ def test_a_layout_survives_its_encoding_and_has_a_digest_of_its_own(changes):
         assert len({layout.order() for layout in through}) == len(through)
 
 
-def test_an_owner_that_is_no_member_is_refused():
+def test_rejects_an_owner_that_is_not_a_member():
     """Owners travel as places in the list of members; this one is just behind its end."""
     first = first_layout("a", [member(f"a{n}", number=n) for n in (1, 2, 3)], 8, 3)
     assert (first.epoch, first.is_stable) == (1, True)
@@ -153,12 +153,12 @@ THREE = first_layout("a", [A1, A2, A3], PARTITIONS, 3)
         ([member(f"a{n}", number=n) for n in range(10, 1008)], [], "at most 1000 nodes"),
     ],
 )
-def test_what_cannot_be_done_is_refused_in_words(add, remove, why):
+def test_impossible_change_is_rejected_with_a_reason(add, remove, why):
     with pytest.raises(ValueError, match=why):
         changed(THREE, add=add, remove=[NodeId(one) for one in remove])
 
 
-def test_a_layout_that_contradicts_itself_is_none():
+def test_rejects_an_inconsistent_layout():
     """Whoever sends one has a bug, and nobody may adopt it."""
     stranger = (*THREE.new[:-1], ("b1", *THREE.new[-1][1:]))
     wrongs = [
@@ -175,7 +175,7 @@ def test_a_layout_that_contradicts_itself_is_none():
     assert replace(THREE, phase=Phase.FILL, old=(THREE.old[0][:2], *THREE.old[1:]))
 
 
-def test_a_node_that_owns_nothing_leaves_after_it_has_handed_on_what_it_keeps_for_others(
+def test_node_without_partitions_joins_at_once_and_leaves_via_retire(
     monkeypatch,
 ):
     """And one that joins and gets nothing is a member at once."""
@@ -187,7 +187,7 @@ def test_a_node_that_owns_nothing_leaves_after_it_has_handed_on_what_it_keeps_fo
     assert (left.phase, left.epoch, left.ids) == (Phase.STABLE, 4, THREE.ids)
 
 
-def test_a_weight_is_changed_and_all_others_stay():
+def test_changing_weights_leaves_other_weights_unchanged():
     four = changed(THREE, add=[member("a4", zone="z1", number=4, weight=0.01)])
     *_, after = steps(changed(four, weights={NodeId("a1"): 0.01, NodeId("a4"): 2.0}))
     assert [one.weight for one in after.members] == [0.01, 1.0, 1.0, 2.0]

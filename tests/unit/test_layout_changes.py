@@ -110,7 +110,7 @@ class Changes:
         (newcomer(port=1), Refused, "port 1 of a9 is used by"),
     ],
 )
-def test_a_node_that_could_not_join_is_refused_when_it_is_staged(node, refusal, why):
+def test_staging_rejects_a_node_that_cannot_join(node, refusal, why):
     changes = Changes()
     with pytest.raises(refusal, match=why):
         changes.stage(node)
@@ -129,7 +129,7 @@ def test_a_cluster_that_has_moved_from_one_host_to_several_can_grow():
     ("weight", "fits"),
     [(0.0, False), (0.1, True), (-1.0, False), (WEIGHT_MAX, True), (1.01 * WEIGHT_MAX, False)],
 )
-def test_a_weight_is_above_zero_and_within_its_bound(weight, fits):
+def test_weight_must_be_positive_and_within_the_limit(weight, fits):
     changes = Changes()
     if fits:
         changes.stage(weights={"a2": weight})
@@ -139,7 +139,7 @@ def test_a_weight_is_above_zero_and_within_its_bound(weight, fits):
             changes.stage(weights={"a2": weight})
 
 
-def test_a_change_begins_as_it_was_planned_once_all_are_there():
+def test_commit_starts_the_planned_change_once_all_nodes_are_up():
     changes = Changes()
     with pytest.raises(Refused, match="nothing is staged"):
         changes.commit()
@@ -173,7 +173,7 @@ def test_a_change_begins_as_it_was_planned_once_all_are_there():
         (1, {B1}, False),
     ],
 )
-def test_a_node_is_rebuilt_only_while_others_can_give_all_back(copies, down, can):
+def test_rebuild_requires_enough_live_replicas(copies, down, can):
     """Enough of them to answer for it, and one that has it all."""
     changes = Changes(copies)
     changes.up -= down
@@ -187,7 +187,7 @@ def test_a_node_is_rebuilt_only_while_others_can_give_all_back(copies, down, can
         assert not changes.fenced
 
 
-async def test_a_rebuilt_node_ends_its_job():
+async def test_rebuild_job_finishes_when_the_node_is_rebuilt():
     changes = Changes()
     with pytest.raises(Refused, match="a1 can't rebuild a2; send the request to a2"):
         changes.changes.replace("a2")
@@ -205,7 +205,7 @@ async def test_a_rebuilt_node_ends_its_job():
     assert changes.changes.replace("a1") is not job, "an operator may doubt it again"
 
 
-def test_a_node_is_not_rebuilt_while_owners_change_nor_if_it_owns_nothing():
+def test_rebuild_is_rejected_during_a_layout_change_or_without_partitions():
     """Its peers would not know whom to give what."""
     changes = Changes()
     stable, changes.layout = changes.layout, replace(changes.layout, phase=Phase.FILL)
@@ -217,7 +217,7 @@ def test_a_node_is_not_rebuilt_while_owners_change_nor_if_it_owns_nothing():
         changes.changes.replace("a1")
 
 
-def test_a_node_that_leaves_coordinates_writes_until_its_last_step_is_retired():
+def test_leaving_node_coordinates_writes_until_the_change_completes():
     """It must have handed on all that it keeps for others when the change ends."""
     rings = rings_with({"a": [(A1, A2), (A3, A4)], "b": [(B1,), (B1,)]})
     layouts = LayoutProtocol(
@@ -244,7 +244,7 @@ def test_a_node_that_leaves_coordinates_writes_until_its_last_step_is_retired():
     assert takes_part == [True] * 7 + [False], "two steps have four phases each"
 
 
-async def test_a_change_is_followed_to_its_end():
+async def test_job_tracks_a_layout_change_to_completion():
     changes = Changes(2)
     first = changed(changes.layout, remove=(A2,))
     changes.layout = first
@@ -277,7 +277,7 @@ async def test_a_change_is_followed_to_its_end():
     assert job.ended_s == ended_s
 
 
-async def test_a_change_stands_still_since_its_progress_was_last_another():
+async def test_stall_time_is_measured_from_the_last_progress():
     changes = Changes()
     first = changed(changes.layout, remove=(A2,))
     changes.layout, changes.waiting = first, [A1]
@@ -300,7 +300,7 @@ async def test_a_change_stands_still_since_its_progress_was_last_another():
         assert changes.changes.stalled_s == still_s
 
 
-async def test_a_start_keeps_the_newer_of_two_layouts():
+async def test_startup_keeps_the_newer_of_stored_and_known_layouts():
     """The one on the disk, as a rule; but never an older one than is known."""
     changes = Changes()
     loop = asyncio.get_running_loop()
@@ -318,7 +318,7 @@ async def test_a_start_keeps_the_newer_of_two_layouts():
     assert changes.rings.layouts["a"] == later
 
 
-def test_what_is_staged_together_is_planned_together():
+def test_staged_changes_are_combined_into_one_plan():
     changes = Changes()
     assert changes.changes.moves_total == 0
     changes.stage(newcomer(), remove=["a2"], weights={"a3": 2.0})
@@ -339,7 +339,7 @@ def test_what_is_staged_together_is_planned_together():
 
 
 @pytest.mark.parametrize(("copies", "enough"), [(1, 0), (2, 1), (3, 2), (4, 3), (5, 3), (7, 4)])
-def test_so_many_others_must_be_up_to_rebuild_a_node(copies, enough):
+def test_live_replicas_needed_for_a_rebuild_depend_on_the_replication_factor(copies, enough):
     changes = Changes()
     owners = [A1, *(NodeId(f"x{number}") for number in range(1, copies))]
     changes.changes._rings = rings_with({"a": [tuple(owners)], "b": [(B1,)]})

@@ -36,7 +36,7 @@ SETTINGS = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000
 NAMES = [NodeId(f"a{number}") for number in range(1, 6)]
 
 
-def test_a_region_grows_past_its_block_of_ports():
+def test_new_node_gets_free_ports_when_its_regions_block_is_full():
     """The next ones belong to another region, so the node gets the next that are free."""
     settings = plan_cluster(cluster_id="0" * 32, nodes=99, regions=2, port_base=8000, config=None)
     for name, port in (("a100", 8200), ("a101", 8300)):
@@ -62,7 +62,7 @@ def test_plan_predicts_the_result_of_the_change(layouts):
     assert plan.steps == len([one for one in fills if any(map(one.gained_by, one.ids))])
 
 
-def test_a_plan_says_why_a_new_node_relieves_only_some_and_what_relieves_the_others():
+def test_plan_explains_uneven_rebalancing_and_suggests_a_fix():
     """A fourth node in three zones: one had half as much to do, and two wondered why."""
     before = rings_of(SETTINGS).layouts["a"]
 
@@ -93,7 +93,7 @@ def _view(layout, total, node):
     return LayoutView(node, "a", layout.ids[0], "", own, total, 1.0, 0, 0, {}, [], [], 0.0)
 
 
-def test_the_filled_replicas_of_a_step_count_before_it_is_over():
+def test_progress_includes_replicas_filled_in_the_current_step():
     """A step may take hours, and is one number until then."""
     members = [member(f"a{number}", zone=f"z{number}", number=number) for number in (1, 2, 3)]
     first = changed(first_layout("a", members, 8, 3), add=[member("a4", zone="z1", number=4)])
@@ -188,7 +188,7 @@ def test_rejects_a_new_node_with_ambiguous_placement(name, region, reason):
     assert plan_new_node(SETTINGS, "x1", region="b", zone=None, weight=2.0).region == "b"
 
 
-def test_a_node_that_joins_owns_nothing_in_the_file_s_own_layout():
+def test_joining_node_owns_nothing_in_the_initial_layout():
     """It would take what nobody has given it."""
     node = plan_new_node(SETTINGS, "a4", region=None, zone="z7", weight=1.0)
     settings = msgspec.structs.replace(SETTINGS, node=(*SETTINGS.node, node))
@@ -237,7 +237,7 @@ seen = st.builds(
     st.dictionaries(st.sampled_from(NODES["a"]), seen),
     st.dictionaries(st.sampled_from(NODES["b"]), seen),
 )
-def test_region_pair_combines_the_responding_nodes(of_b, of_a):
+def test_region_pair_view_aggregates_the_responding_nodes(of_b, of_a):
     """The latest watermark, all that waits, and cut off only if none gets through."""
     said = {node: {"b": one} for node, one in of_b.items()}
     said |= {node: {"a": one} for node, one in of_a.items()}

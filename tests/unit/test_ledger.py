@@ -27,7 +27,7 @@ def replica():
     return new_replica(engine, loop, hints=HintSettings(target_bytes_max=0))
 
 
-def test_another_region_is_level_once_each_owner_there_was_compared_since(replica):
+def test_region_is_in_sync_once_each_remote_replica_was_repaired_since_the_query(replica):
     """What began before it asked may have missed what it asks for."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(B1)
@@ -42,7 +42,7 @@ def test_another_region_is_level_once_each_owner_there_was_compared_since(replic
     assert ledger.repair_status("b", [[P, now]])[1] == [True]
 
 
-def test_what_is_untrusted_here_is_neither_compared_early_nor_complete(replica):
+def test_fenced_partition_is_not_prioritised_or_marked_complete(replica):
     """It has nothing that the peer may lack."""
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     ledger.request(P, A2)
@@ -56,7 +56,7 @@ def test_what_is_untrusted_here_is_neither_compared_early_nor_complete(replica):
     assert ledger.requested(A2) == [P]
 
 
-def test_a_lost_hint_is_made_up_for_by_any_comparison_that_began_later(replica):
+def test_pending_repair_is_cleared_by_any_repair_that_started_later(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     early = ledger.start_attempt(A2)
     replica.hints.hold(A2, DocumentId(bytes(16)), b"too large", lambda _: None)
@@ -69,7 +69,7 @@ def test_a_lost_hint_is_made_up_for_by_any_comparison_that_began_later(replica):
     assert not ledger.has_priority_work
 
 
-def test_nothing_is_compared_for_the_lost_hints_of_a_former_owner(replica):
+def test_lost_hints_for_a_former_replica_trigger_no_repair(replica):
     """It would refuse what it lacks, again and again."""
     ledger, former = RepairLedger(context_of(replica=replica, rings=TWO)), NodeId("a9")
     replica.hints.hold(former, DocumentId(bytes(16)), b"too large", lambda _: None)
@@ -101,14 +101,14 @@ def test_nothing_is_compared_for_the_lost_hints_of_a_former_owner(replica):
         ("b", [P]),
     ],
 )
-def test_a_question_that_no_node_can_have_asked_is_refused(replica, region, row):
+def test_rejects_malformed_queries(replica, region, row):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     with pytest.raises((TypeError, ValueError), match=r"."):
         ledger.repair_status(region, [row])
     assert not any(ledger.requested(peer) for peer in (A1, A2, B1, B2))
 
 
-def test_a_comparison_counts_from_the_next_number_on(replica):
+def test_repair_counts_only_for_requests_made_before_it_started(replica):
     ledger = RepairLedger(context_of(replica=replica, rings=TWO))
     for number in (1, 2, 3):
         comparison = ledger.start_attempt(A2)
@@ -126,7 +126,7 @@ def test_a_comparison_counts_from_the_next_number_on(replica):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(seed):
+def test_partitions_are_unfenced_after_the_required_repairs(seed):
     random, up, moved = Random(seed), {A2, A3}, set()
     loop = HandCrankedLoop()
     engine = memory_engine(loop)
@@ -204,7 +204,7 @@ def test_partitions_are_trusted_by_the_rules_and_each_peer_is_asked_in_passes(se
     assert rebuilt > 3
 
 
-def test_an_operator_may_trust_a_node_unless_its_region_is_gone(replica):
+def test_operator_can_unfence_a_node_unless_its_region_is_gone(replica):
     ledger = RepairLedger(context_of(A1, replica=replica, rings=TWO, jobs=Jobs(HandCrankedLoop())))
     ledger.fence_all()
     states, trusted = replica.region_states, []

@@ -38,7 +38,9 @@ def _met(created_ms, tombstone):
 @given(
     st.integers(-1, 1) | st.integers(-90_000, 90_000), st.integers(0, 90_000), st.integers(0, 2**14)
 )
-def test_a_deletion_is_never_stored_below_what_was_agreed(later_ms, deleted_ms, delete_at_ms):
+def test_tombstone_purge_time_is_never_before_the_promised_bucket(
+    later_ms, deleted_ms, delete_at_ms
+):
     """It would leave this disk at once, while the document lives on with the other owners."""
     created_ms = max(0, deleted_ms + SKEW_MS + later_ms)
     held, joined, made = _met(created_ms, Tombstone(deleted_ms, delete_at_ms))
@@ -53,7 +55,7 @@ def test_a_deletion_is_never_stored_below_what_was_agreed(later_ms, deleted_ms, 
         assert merge(joined, made) == merge(made, joined) == made, "the old date comes back"
 
 
-def test_a_deletion_that_comes_late_is_kept_for_as_long_as_a_new_one():
+def test_late_tombstone_gets_the_full_retention():
     """So that all owners have heard of it before it is purged."""
     _, _, made = _met(5_000, Tombstone(6_000, 7_000))
     assert made.tombstone == Tombstone(6_000, int(NOW_S * 1000) + RETENTION_MS)
@@ -64,9 +66,7 @@ _states = st.builds(PurgeState, _few, _few, _few, st.booleans())
 
 
 @given(_states, _few, _few)
-def test_a_purge_only_grows_and_one_that_was_never_promised_is_doubted(
-    state, bucket, newest_deleted_ms
-):
+def test_purge_state_is_monotonic_and_an_unpromised_purge_fences(state, bucket, newest_deleted_ms):
     """Rules 5 to 7, by what each number has to be afterwards."""
     assert decode_purge_state(state.encode()) == state
     promised = state.promise(bucket)
@@ -94,7 +94,7 @@ def test_a_purge_only_grows_and_one_that_was_never_promised_is_doubted(
     after_ms=st.integers(-1, 1),
     vouched=st.booleans(),
 )
-def test_what_is_new_is_stored_unless_it_is_over_or_late(
+def test_new_record_is_stored_unless_expired_or_older_than_the_last_purge(
     purges, family, ends_at_ms, after_ms, vouched
 ):
     """Rules 1 and 2. A document is late up to the newest purged deletion, as clocks may differ."""
@@ -117,7 +117,7 @@ def test_what_is_new_is_stored_unless_it_is_over_or_late(
     assert lifecycle.purged_partitions() == [*enumerate(purges)]
 
 
-def test_before_the_first_purge_no_record_is_late():
+def test_no_record_is_too_old_before_the_first_purge():
     """Not even one that says that it was created in 1970."""
     assert _lifecycle().late_before_ms < 0
 

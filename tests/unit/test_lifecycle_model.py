@@ -407,7 +407,7 @@ def _expires(record):
 
 
 Lives.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
-TestLives = Lives.TestCase
+TestDocumentLifecycleModel = Lives.TestCase
 
 
 def _last_of(a, b):
@@ -451,7 +451,7 @@ FIRST, *OTHERS = ABLATIONS
 @pytest.mark.parametrize(
     "missing", [FIRST, *(pytest.param(one, marks=pytest.mark.long) for one in OTHERS)]
 )
-def test_the_model_notices_that_a_safeguard_is_missing(missing, monkeypatch):
+def test_model_fails_when_a_safeguard_is_removed(missing, monkeypatch):
     """Within its budget of examples, and without looking for the smallest one."""
     for (owner, name), instead in ABLATIONS[missing].items():
         monkeypatch.setattr(owner, name, instead)

@@ -70,7 +70,7 @@ def at(node, port):
     return api.copy_node(node, ops_port=port)
 
 
-def test_a_node_is_reached_by_its_certificate(node):
+def test_secure_node_is_reached_over_tls(node):
     assert api.url(node, 8101) == "https://127.0.0.1:8101"
     with listener(contexts("a1").operations) as port:
         assert readiness(at(node, port), 5.0).ready
@@ -79,7 +79,7 @@ def test_a_node_is_reached_by_its_certificate(node):
     assert not api.is_secure(replace(node))
 
 
-def test_another_node_at_its_address_is_not_taken_for_it(node):
+def test_detects_a_different_node_at_the_expected_address(node):
     """A drain of a1 must not reach a2."""
     with (
         listener(contexts("a2").operations) as port,
@@ -101,7 +101,7 @@ def test_another_node_at_its_address_is_not_taken_for_it(node):
         ("0" * 32, Refusing, "does not accept this operator: show", "`stele operator new NAME`"),
     ],
 )
-def test_a_lack_of_trust_is_told_with_its_remedy(node, cluster_id, answers, why, remedy):
+def test_tls_trust_failure_is_reported_with_a_fix(node, cluster_id, answers, why, remedy):
     """Else it looks as if the node were down, and is started again in vain."""
     context = cluster_id and contexts("a1", cluster_id=cluster_id).operations
     with (
@@ -112,7 +112,7 @@ def test_a_lack_of_trust_is_told_with_its_remedy(node, cluster_id, answers, why,
     assert remedy in str(unreachable_error([node], barred.value))
 
 
-def test_a_plain_clusters_file_for_nodes_that_are_secure_now_is_told(node):
+def test_reports_a_non_tls_cluster_file_used_with_tls_nodes(node):
     """After ``stele cluster new --from var``, commands for VAR reach them."""
     with (
         listener(None, Secure) as port,
@@ -135,12 +135,12 @@ def test_a_plain_clusters_file_for_nodes_that_are_secure_now_is_told(node):
         (None, "silent"),
     ],
 )
-def test_what_is_in_the_way_of_a_node_is_told_apart(node, error, code):
+def test_connection_errors_map_to_distinct_findings(node, error, code):
     """To start a process that runs helps nobody whose network drops packets."""
     assert findings.connection_finding(node, error).code == code
 
 
-def test_a_node_that_takes_a_connection_and_falls_silent_does_not_count_as_down(node):
+def test_node_that_accepts_but_never_responds_times_out_instead_of_being_down(node):
     """As behind a network that drops long packets: TCP connects, and no handshake arrives."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         silent = at(node, server.getsockname()[1])
@@ -169,7 +169,7 @@ def other(monkeypatch):
     return found
 
 
-def test_only_nodes_of_the_cluster_that_answer_get_documents(other):
+def test_only_responsive_nodes_of_this_cluster_are_used(other):
     """Not another cluster on the port of one, nor one that hangs: a request would wait for it."""
     var = directory(2)
     a1 = var.settings().node[0]
@@ -178,7 +178,7 @@ def test_only_nodes_of_the_cluster_that_answer_get_documents(other):
     assert nodes == {"http://127.0.0.1:8201": "b1", "http://127.0.0.1:8202": "b2"}
 
 
-def test_without_any_node_of_the_cluster_it_is_said_who_answers(other):
+def test_error_names_the_other_cluster_when_only_its_nodes_respond(other):
     """Else the ports of a forgotten cluster look like a broken one."""
     var = directory(1)
     other |= {one.id: WrongCluster(one, "cd" * 16) for one in var.settings().node}
@@ -187,13 +187,13 @@ def test_without_any_node_of_the_cluster_it_is_said_who_answers(other):
 
 
 @pytest.mark.usefixtures("other")
-def test_of_a_large_cluster_nodes_of_each_region_are_asked():
+def test_large_cluster_is_probed_by_sampling_each_region():
     """A region may be down, and a thousand questions cost more than a document."""
     nodes, _ = access.find_usable_nodes(directory(100), "", 1.0)
     assert len(nodes) <= 30
     assert {name[0] for name in nodes.values()} == {"a", "b"}
 
 
-def test_a_plain_cluster_has_no_tenants():
+def test_insecure_cluster_rejects_the_tenant_option():
     with pytest.raises(UsageError, match="Omit --tenant"):
         access.find_usable_nodes(directory(1), "shop", 1.0)

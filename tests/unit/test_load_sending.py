@@ -91,7 +91,7 @@ def load(cluster, found=None, patience_s=0.0):
     return loaded
 
 
-def test_a_document_that_does_not_come_back_is_named_by_its_place(monkeypatch):
+def test_verification_failure_reports_the_input_line(monkeypatch):
     cluster = Cluster(read={3: "text 3 ", 299: MISSING, COUNT - 1: GONE})
     loaded = load(cluster)
     assert (loaded.created, loaded.verified) == (COUNT, COUNT - 3)
@@ -105,7 +105,7 @@ def test_a_document_that_does_not_come_back_is_named_by_its_place(monkeypatch):
     assert (loaded.lost.count, len(loaded.lost.first)) == (3, 2)
 
 
-def test_what_is_missing_for_a_moment_is_read_again(monkeypatch):
+def test_verification_retries_a_temporarily_missing_document(monkeypatch):
     """Its copies may be on a node that was killed, and is about to come back."""
     monkeypatch.setattr(sending, "_RETRY_DELAY_S", 0.0)
     cluster = Cluster()
@@ -113,7 +113,7 @@ def test_what_is_missing_for_a_moment_is_read_again(monkeypatch):
     assert load(cluster, patience_s=60.0).verified == COUNT
 
 
-def test_what_expires_during_a_load_is_not_missing():
+def test_document_expiring_during_a_load_is_not_reported_as_lost():
     """Only what had a time to live that is over by now; a second run meets it as deleted."""
     ends = {3: MADE, 4: datetime(2999, 1, 1, tzinfo=UTC)}
     loaded = load(Cluster(read=dict.fromkeys((3, 4, 5), GONE), ends=ends))
@@ -122,7 +122,7 @@ def test_what_expires_during_a_load_is_not_missing():
     assert (again.expired, again.refused.count, again.verified) == (1, 1, COUNT - 2)
 
 
-def test_each_text_that_is_stored_is_given_its_id():
+def test_load_reports_the_id_of_each_stored_document():
     found = documents()
     loaded = load(Cluster(refused={1: GONE}), found)
     assert [loaded.id_of(one.idempotency_key) for one in found[:3]] == [id_of(0), None, id_of(2)]
@@ -167,7 +167,7 @@ class Nodes:
     st.integers(0, 1500),
     st.lists(st.sampled_from([None, RestoreResult(restored=1, missed=1)]), max_size=20),
 )
-def test_each_document_arrives_once_at_an_owner_whoever_refuses(count, refusals):
+def test_restore_delivers_each_document_once_despite_rejections(count, refusals):
     """With the time until which the backup is sure of it, which its neighbours need not share."""
     nodes, advanced = Nodes(refusals), []
     sending = Restorer(OWNERS, nodes.send, advanced.append, retry_for_s=60.0)
@@ -178,7 +178,7 @@ def test_each_document_arrives_once_at_an_owner_whoever_refuses(count, refusals)
     assert sum(advanced) == count
 
 
-def test_a_restore_that_gets_nowhere_ends_with_the_reason():
+def test_stalled_restore_fails_with_the_reason():
     """Without space on the disk that is at once."""
     for is_full, patience_s in ((False, 0.0), (True, 60.0)):
         nodes = Nodes([RestoreResult(missed=1, reason="a1 is low on disk", is_full=is_full)] * 99)
@@ -188,7 +188,7 @@ def test_a_restore_that_gets_nowhere_ends_with_the_reason():
             asyncio.run(sending.run(Item(line, 0) for line in lines_of(3)))
 
 
-def test_living_documents_go_first_and_each_knows_until_when_the_backup_is_sure():
+def test_restore_sends_live_documents_first_with_their_completeness_time():
     """A layer without some node vouches for nothing, and none vouches for a doubtful partition."""
     alive, deleted = lines_of(40), lines_of(5, seed=1, deleted_at_ms=2)
     layers = [
@@ -218,7 +218,7 @@ def test_a_batch_is_never_longer_than_a_node_accepts():
     assert max(len(msgspec.json.encode(batch)) for batch in made) < 1024 * 1024
 
 
-def test_of_a_damaged_backup_nothing_is_restored(tmp_path):
+def test_nothing_is_restored_from_a_corrupt_backup(tmp_path):
     backup = open_backup(write_backup(tmp_path / "backup", lines_of(3), lines_of(3, seed=1)))
     check_intact(backup)
     (backup.storage.path / "1.index").write_bytes(b"not needed here")
@@ -268,12 +268,12 @@ def archive(path, *names):
         (["holiday.jpeg"], "is not a backup"),
     ],
 )
-def test_another_archive_is_refused_with_the_reason(tmp_path, names, reason):
+def test_archive_that_is_not_a_backup_is_rejected_with_a_reason(tmp_path, names, reason):
     with pytest.raises(BackupError, match=reason), open_source(archive(tmp_path / "x", *names)):
         pass
 
 
-def test_an_archive_that_was_cut_short_is_no_whole_backup(tmp_path):
+def test_rejects_a_truncated_archive(tmp_path):
     path = archive(tmp_path / "x", *"abc", "manifest.json")
     path.write_bytes(path.read_bytes()[:20])
     with (

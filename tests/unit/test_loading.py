@@ -80,7 +80,7 @@ def _reason(items):
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_a_file_means_the_same_however_it_is_saved(name):
+def test_encoding_and_compression_do_not_change_the_documents(name):
     clean = SAMPLES[name]
     wanted = _texts(_read(clean, name))
     assert wanted == ["Größe in m" if name == "a.tsv" else "Größe, in m", "zwei"]
@@ -111,7 +111,7 @@ def test_a_file_means_the_same_however_it_is_saved(name):
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_a_legacy_code_page_is_asked_for_and_never_guessed(name):
+def test_legacy_encoding_must_be_specified_and_is_never_guessed(name):
     """Any bytes are valid in Latin-1, as whatever text."""
     raw = SAMPLES[name].encode("cp1252")
 
@@ -130,7 +130,7 @@ def test_a_legacy_code_page_is_asked_for_and_never_guessed(name):
         '"content","ttl_seconds"\n"Größe, in m","60",\n"zwei","",\n',
     ],
 )
-def test_tables_are_read_as_spreadsheets_write_them(content):
+def test_reads_csv_as_spreadsheets_write_it(content):
     found = [one for one in _read(content, "a.csv") if not isinstance(one, Skipped)]
     assert [(one.content, one.ttl_seconds) for one in found] == [
         ("Größe, in m", 60),
@@ -155,7 +155,7 @@ def test_tables_are_read_as_spreadsheets_write_them(content):
         ('content,ttl_seconds\n"Type:\n```\nmake up\n```",\n', ["Type:\n```\nmake up\n```"]),
     ],
 )
-def test_what_has_only_one_meaning_is_read(content, texts):
+def test_unambiguous_format_is_detected(content, texts):
     assert _texts(_read(content)) == texts
 
 
@@ -169,7 +169,7 @@ def test_what_has_only_one_meaning_is_read(content, texts):
         ("plot.m", "x = 1;\n%\ny = 2;\n"),
     ],
 )
-def test_comments_of_a_program_separate_no_fortunes(name, content):
+def test_percent_comments_are_not_taken_for_fortune_separators(name, content):
     """Such a file would be cut into pieces."""
     assert "--format fortune" in _reason(_read(content, name))
     assert len(_texts(_read(content, name, form=InputFormat.FORTUNE))) == 2
@@ -210,12 +210,12 @@ def test_comments_of_a_program_separate_no_fortunes(name, content):
         ("a.csv", "```csv\ncontent\na\n```\n", "a.csv: the file has a Markdown code fence"),
     ],
 )
-def test_what_may_mean_several_things_is_refused_with_what_to_type(name, content, said):
+def test_ambiguous_format_is_rejected_with_the_option_to_pass(name, content, said):
     """No file ever becomes one document, and no text a name, by a guess."""
     assert said in _reason(_read(content, name))
 
 
-def test_what_is_cut_short_says_so_after_what_was_read():
+def test_truncated_file_is_reported_after_its_valid_documents():
     """A download that broke off must not look like a whole file."""
     for content in ('[{"content": "a"},', '[{"content": "a"}, {"content": "b', '{"content": "a"}]'):
         first, last = _read(content, "a.json")
@@ -232,11 +232,11 @@ def test_what_is_cut_short_says_so_after_what_was_read():
         (InputFormat.FORTUNE, ["one\n\ntwo"]),
     ],
 )
-def test_plain_text_is_what_the_user_says_it_is(form, texts):
+def test_plain_text_is_split_according_to_the_given_format(form, texts):
     assert _texts(_read("one\n\ntwo\n", form=form)) == texts
 
 
-def test_an_empty_file_holds_nothing_and_is_no_document():
+def test_empty_file_yields_no_document():
     """Not even where each file is one: that it is empty is an accident as a rule."""
     for content in ("", "\n \n", "\ufeff"):
         (item,) = _read(content, "a.jsonl")
@@ -261,7 +261,7 @@ fortunes = (
 
 
 @given(st.lists(fortunes, min_size=1, unique=True), st.booleans())
-def test_fortunes_come_back_as_they_were_written(texts, closed):
+def test_fortune_files_round_trip(texts, closed):
     """A text keeps its own line breaks and spaces, and is found at the line that is named."""
     written = "\n%\n".join(texts) + ("\n%\n" if closed else "\n")
 
@@ -289,7 +289,7 @@ def test_fortunes_come_back_as_they_were_written(texts, closed):
     st.booleans(),
     st.sampled_from([None, 1]),
 )
-def test_json_is_read_in_full_and_each_key_belongs_to_one_body(written, ascii_only, indent):
+def test_repeated_json_key_is_a_duplicate_or_a_rejection(written, ascii_only, indent):
     """First use of a key: a document. Again with the same body: a duplicate. Else: a refusal."""
     text = "\n\n".join(json.dumps(one, ensure_ascii=ascii_only, indent=indent) for one in written)
     items = _read(text, "docs.jsonl")
@@ -308,7 +308,7 @@ def test_json_is_read_in_full_and_each_key_belongs_to_one_body(written, ascii_on
 
 
 @given(st.integers(CONTENT_BYTES_MAX - 3, CONTENT_BYTES_MAX + 3), st.sampled_from("aé€😀"))
-def test_the_bound_is_in_bytes_of_utf_8(length, character):
+def test_content_limit_is_measured_in_utf_8_bytes(length, character):
     count = length // len(character.encode())
     text = character * count + "a" * (length - count * len(character.encode()))
 
@@ -324,13 +324,13 @@ def test_the_bound_is_in_bytes_of_utf_8(length, character):
             assert item.reason == f"{length:,} bytes, more than 2,048"
 
 
-def test_the_limits_are_those_of_the_server():
+def test_loader_limits_match_the_server_limits():
     """What is refused here names the line; the server could only name the document."""
     here = (InputOptions().content_bytes_max, limits.TTL_SECONDS_MAX)
     assert here == (CONTENT_BYTES_MAX, TTL_SECONDS_MAX)
 
 
-def test_a_key_follows_from_content_and_time_to_live():
+def test_key_is_derived_from_content_and_ttl():
     """So a second run, another form and a later version meet the document and do not double it."""
     digest = hashlib.sha256("Größe, in m".encode()).hexdigest()
     for name in ("a.jsonl", "a.json", "a.csv"):
@@ -362,7 +362,7 @@ def test_a_key_follows_from_content_and_time_to_live():
         (b'{"content": "%s"}' % (b"a" * 70_000), "is longer than 65,536 bytes"),
     ],
 )
-def test_a_line_that_is_no_document_is_refused_with_the_reason(line, reason):
+def test_invalid_line_is_rejected_with_a_reason(line, reason):
     """The good line after it is still read, and the number is that of the bad one."""
     bad, good = _read(b'\n%b\n{"content": "good"}' % line, "docs.jsonl")
 
@@ -379,7 +379,7 @@ MESSAGES = [{"id": 7, "text": "hi", "by": {"text": "ann"}}, {"text": "ho", "ttl_
     "content",
     ["".join(f"{json.dumps(one)},\n" for one in MESSAGES), json.dumps(MESSAGES, indent=1)],
 )
-def test_texts_are_taken_from_the_field_that_the_user_names(content):
+def test_column_option_selects_the_json_field(content):
     """As from a column of a table; without its name the refusal says what to type."""
     *ignored, first, second = _read(content, "a.json", column="text")
     assert [item.description for item in ignored] == [
@@ -440,7 +440,7 @@ def test_the_number_of_reported_fields_is_limited():
     assert "and perhaps others" in ignored[-1].description
 
 
-def test_equal_texts_are_kept_apart_on_request():
+def test_duplicate_texts_can_be_kept_as_separate_documents():
     """Under the same keys in each run. A key that was given still belongs to one document."""
     chat = '{"content": "ok"}\n' * 3 + '{"content": "ok", "idempotency_key": "a b"}\n' * 2
     assert [type(one) for one in _read(chat)] == [Document, *[Duplicate] * 2, Document, Duplicate]
@@ -450,7 +450,7 @@ def test_equal_texts_are_kept_apart_on_request():
     assert (keys, type(last)) == ([made, f"{made}-2", f"{made}-3", "a b"], Duplicate)
 
 
-def test_numbers_are_taken_however_they_are_written():
+def test_ttl_accepts_integer_float_and_string_notation():
     """Spreadsheets and converters write 86400 as 86400.0 or as text."""
     for written in ("86400", "86400.0", "8.64e4", '"86400"', '"86400.0"'):
         (item,) = _read(f'{{"content": "a", "ttl_seconds": {written}}}')
@@ -472,7 +472,7 @@ anything = st.binary(max_size=30) | st.lists(pieces, max_size=30).map(b"".join)
     st.sampled_from([b"", *MARKS]),
     st.sampled_from([None, "cp1252", "utf-16", "shift_jis", "utf-16-le"]),
 )
-def test_any_bytes_in_any_form_give_documents_or_refusals(content, form, mark, encoding):
+def test_arbitrary_bytes_never_crash_the_reader(content, form, mark, encoding):
     """Never an exception, and no document without a text that stands in the file."""
     for packed in (mark + content, gzip.compress(content)):
         for item in _read(packed, form=form, encoding=encoding):
@@ -495,7 +495,7 @@ ENDLESS = {
 
 
 @pytest.mark.parametrize("name", ENDLESS)
-def test_time_and_memory_follow_the_length_of_the_input(name):
+def test_time_and_memory_stay_bounded_on_unterminated_input(name):
     """What never ends costs its bound. A cost that grew with the square would take minutes here."""
     form, begin = ENDLESS[name]
     content = begin + begin[-4:] * 10_000
@@ -512,7 +512,7 @@ def test_time_and_memory_follow_the_length_of_the_input(name):
     assert peak_bytes < 1_000_000
 
 
-def test_a_bomb_and_an_endless_pipe_cost_their_bound(monkeypatch):
+def test_gzip_bomb_and_endless_pipe_are_rejected_at_the_size_limit(monkeypatch):
     """Refused with a sentence as soon as the bound is met."""
     bomb = gzip.compress(b"\n%\na" * 100_000)
     monkeypatch.setattr(files, "_SPOOL_BYTES_MAX", 1_000_000)
@@ -533,7 +533,7 @@ def test_a_bomb_and_an_endless_pipe_cost_their_bound(monkeypatch):
 # Files and directories
 
 
-def test_a_directory_gives_each_text_file_once(tmp_path):
+def test_directory_scan_lists_each_text_file_once(tmp_path):
     """Fortune directories hold indexes and second names beside the texts."""
     for name in ("art", "art.dat", "log", "log.dat", "lone.dat", "off/zippy", "docs.jsonl"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -546,7 +546,7 @@ def test_a_directory_gives_each_text_file_once(tmp_path):
     assert [one.name for one in find_sources([tmp_path / "art.dat"])] == [str(tmp_path / "art.dat")]
 
 
-def test_of_a_directory_each_part_is_read_or_named(tmp_path, monkeypatch):
+def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
     """Links may lead in circles, and out of the directory."""
     top, archive = tmp_path / "texts", tmp_path / "archive"
     for file in (top / "one.txt", top / "private/two.txt", archive / "three.txt", top / ".git/x"):
@@ -578,7 +578,7 @@ def test_of_a_directory_each_part_is_read_or_named(tmp_path, monkeypatch):
     assert "(.git)" in str(items)
 
 
-def test_many_files_cost_as_much_each_as_a_few(tmp_path):
+def test_directory_scan_is_linear_in_the_number_of_files(tmp_path):
     """Names that end as those of indexes do were compared with all others."""
 
     def calls(count):
@@ -611,7 +611,7 @@ def test_an_input_that_is_named_twice_is_read_once(tmp_path):
         assert _texts(_read_all(found)) == ["piped", "Größe, in m", "zwei"]
 
 
-def test_nothing_to_read_is_an_error(tmp_path):
+def test_missing_path_or_empty_directory_is_an_error(tmp_path):
     """A mistyped name must not look like a load of nothing that went well."""
     with pytest.raises(SourceError, match="does not exist"):
         find_sources([tmp_path / "none"])
@@ -631,7 +631,7 @@ def test_a_file_that_cannot_be_read_does_not_hide_the_others(tmp_path):
     assert len(found) == 2
 
 
-def test_a_place_in_a_file_is_shown_as_it_is(capsys):
+def test_file_position_is_not_rendered_as_an_emoji(capsys):
     """Between colons, some numbers are names of pictures."""
     print_text(create_console(), "refused docs.csv:100: no text")
     assert capsys.readouterr().out == "refused docs.csv:100: no text\n"

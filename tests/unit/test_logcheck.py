@@ -29,7 +29,7 @@ payloads = st.lists(st.binary(max_size=300), min_size=1, max_size=20)
 
 @given(payloads=payloads, cut=st.integers(0, 300))
 @settings(deadline=None)
-def test_a_log_that_ends_anywhere_is_torn_and_not_damaged(payloads, cut):
+def test_truncated_log_is_not_reported_as_corrupt(payloads, cut):
     """A node that lost power must start with what it has."""
     log = b"".join(map(record, payloads))
     assert not is_damaged(log[: max(0, len(log) - cut)])
@@ -37,7 +37,7 @@ def test_a_log_that_ends_anywhere_is_torn_and_not_damaged(payloads, cut):
 
 @given(payloads=payloads, which=st.integers(0, 19), length=st.integers(0, 0xFFFF))
 @settings(deadline=None)
-def test_a_length_that_leads_past_the_end_is_damaged(payloads, which, length):
+def test_wrong_record_length_is_corruption(payloads, which, length):
     """In any record, by any number of bits, also in the last one, behind which there is nothing.
 
     LevelDB would take it for a write that was under way.
@@ -51,7 +51,7 @@ def test_a_length_that_leads_past_the_end_is_damaged(payloads, which, length):
 
 @given(batches=st.lists(st.integers(1, 40_000), max_size=12))
 @settings(max_examples=20, deadline=None)
-def test_what_leveldb_writes_is_read_as_it_reads_it(batches):
+def test_manifest_parser_agrees_with_leveldb(batches):
     """Records that were split over blocks as well: the list always names a log that is there."""
     with memory_directory() as path:
         database = leveldb.DB(path, create_if_missing=True, write_buffer_size=1 << 16)
@@ -105,7 +105,7 @@ def tear(draw, whole, begun, other):
 
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32))
 @settings(max_examples=30, deadline=None)
-def test_a_torn_batch_is_cut_off_and_all_before_it_stay(sizes, seed):
+def test_torn_batch_is_truncated_and_earlier_batches_survive(sizes, seed):
     """A power cut in the middle of a write costs that write alone."""
     draw = random.Random(seed)
     with memory_directory() as path:
@@ -126,7 +126,7 @@ def test_a_torn_batch_is_cut_off_and_all_before_it_stay(sizes, seed):
 
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32), damaged_bytes=st.integers(1, 9000))
 @settings(max_examples=30, deadline=None)
-def test_damage_before_the_last_batch_is_not_cut_off(sizes, seed, damaged_bytes):
+def test_corruption_before_the_last_batch_is_not_truncated(sizes, seed, damaged_bytes):
     """What was acknowledged behind it would be lost without a word."""
     draw = random.Random(seed)
     with memory_directory() as path:
@@ -140,7 +140,7 @@ def test_damage_before_the_last_batch_is_not_cut_off(sizes, seed, damaged_bytes)
 
 @given(sizes=SIZES, seed=st.integers(0, 1 << 32))
 @settings(max_examples=20, deadline=None)
-def test_a_flipped_bit_is_damage_also_in_the_last_batch(sizes, seed):
+def test_flipped_bit_in_the_last_batch_is_corruption(sizes, seed):
     """That batch was whole, so it was acknowledged: only other nodes can say what was in it."""
     draw = random.Random(seed)
     with memory_directory() as path:
@@ -160,7 +160,7 @@ def test_a_record_with_a_wrong_checksum_and_mostly_zeros_is_torn():
     assert torn_at(log + torn + record(b"four")) is None
 
 
-def test_a_text_that_looks_like_a_log_is_no_later_batch():
+def test_payload_resembling_a_log_record_is_not_taken_for_a_batch():
     """Somebody's document may hold anything."""
     batches = [number.to_bytes(8, "little") + b"\1\0\0\0" + b"text" for number in (7, 8, 9)]
     log = b"".join(map(record, batches[:2]))
@@ -171,7 +171,7 @@ def test_a_text_that_looks_like_a_log_is_no_later_batch():
 
 
 @pytest.mark.parametrize("log", [b"", record(b"one"), record(b"one") + record(b"two")])
-def test_a_whole_log_has_nothing_to_cut_off(log):
+def test_intact_log_is_not_truncated(log):
     """Also an empty one: a node that was stopped and wrote nothing since."""
     assert torn_at(log) is None
 

@@ -54,7 +54,7 @@ def exchange(a, b, now_s):
 
 @settings(max_examples=30)
 @given(news_of_peers, st.randoms(use_true_random=False))
-def test_knowledge_does_not_depend_on_the_order_of_news(news, random):
+def test_membership_does_not_depend_on_message_order(news, random):
     """Late, doubled, reordered and regrouped messages end in the same knowledge."""
     at_once, piecemeal = member(A), member(A)
     at_once.receive(news, 1.0)
@@ -70,7 +70,7 @@ def test_knowledge_does_not_depend_on_the_order_of_news(news, random):
 
 @settings(max_examples=30)
 @given(news_of_peers, news_of_peers)
-def test_after_one_exchange_both_know_the_same(left, right):
+def test_one_exchange_synchronises_both_views(left, right):
     """Two messages there and one back are enough, whatever each knew alone."""
     a, b = member(A), member(B)
     a.receive([row for row in left if row.node != B], 1.0)
@@ -84,7 +84,7 @@ def test_after_one_exchange_both_know_the_same(left, right):
 
 @settings(max_examples=30)
 @given(st.integers(2, 5), st.randoms(use_true_random=False), st.lists(st.integers(0, 9)))
-def test_a_cluster_converges_from_any_confusion(size, random, steps):
+def test_membership_converges_after_arbitrary_faults(size, random, steps):
     """Lost legs, restarts, and hours in which some judged and others slept: then all is well."""
     names = "abcde"[:size]
     nodes = [member(NodeId(name), names) for name in names]
@@ -115,7 +115,7 @@ def test_a_cluster_converges_from_any_confusion(size, random, steps):
 
 @settings(max_examples=30)
 @given(news_of_peers)
-def test_rows_survive_the_wire(news):
+def test_rows_round_trip_over_the_wire(news):
     knower = member(A)
     knower.receive(news, 1.0)
     as_lists = [list(row) for row in to_wire(knower.members())]
@@ -138,7 +138,7 @@ almost_rows = st.lists(
 
 @settings(max_examples=30)
 @given(anything | almost_rows)
-def test_garbage_is_refused_with_a_value_error(raw):
+def test_garbage_raises_only_value_error(raw):
     """Whatever a broken peer sends, nothing else comes out than rows or that one error."""
     for kind in (News, Digest):
         try:
@@ -164,7 +164,7 @@ def test_garbage_is_refused_with_a_value_error(raw):
         {"node": "a", "incarnation": 1, "heartbeat": 2, "status": 0, "ring_epoch": 1},
     ],
 )
-def test_a_row_out_of_bounds_is_refused(row):
+def test_rejects_a_row_with_out_of_range_values(row):
     assert msgspec.convert([["a", 1, 2, 0, 1]], News) == (Member(A, 1, 2, ALIVE, 1),)
     with pytest.raises(ValueError, match=r"\$\[0\]"):
         msgspec.convert([row], News)
@@ -272,7 +272,7 @@ def _row(random, known):
 
 @pytest.mark.parametrize("interval_s", [0.0625, 1.0])
 @pytest.mark.parametrize("seed", range(8))
-def test_knowledge_follows_the_rules(seed, interval_s):
+def test_membership_matches_the_reference_model(seed, interval_s):
     """Through any news, silences that end exactly at a bound, and changes of the members."""
     random, now_s = Random(seed), 0.0
     membership = Membership(A, 1, [C, B], interval_s=interval_s, now_s=0.0)
@@ -337,7 +337,7 @@ def test_knowledge_follows_the_rules(seed, interval_s):
 
 
 @pytest.mark.parametrize(("alive", "doubted"), [*product(range(6), (0, 1, 4, 7))])
-def test_all_peers_have_the_same_chance_to_be_chosen(alive, doubted):
+def test_gossip_peer_selection_is_uniform(alive, doubted):
     """Exactly: every combination of choices is tried once. Each doubted one hears from somebody."""
     peers = [Member(NodeId(f"n{i}"), 1, 0, ALIVE, 1) for i in range(alive)]
     peers += [Member(NodeId(f"x{i}"), 1, 0, Status(1 + i % 2), 1) for i in range(doubted)]

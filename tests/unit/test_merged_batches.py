@@ -107,7 +107,7 @@ class Merged:
 @example(told=[WITH_TTL, WITH_TTL, [DELETION]], sender_purged=None)
 @given(told=st.lists(batches | damaged, max_size=3), sender_purged=st.none() | st.integers(0, 1))
 @settings(max_examples=30, deadline=None)
-def test_a_batch_does_what_its_records_would_do_one_by_one(condition, told, sender_purged):
+def test_batch_merge_equals_merging_records_one_by_one(condition, told, sender_purged):
     whole, single = Merged(condition), Merged(condition)
     for batch in told:
         pairs = []
@@ -130,16 +130,18 @@ def test_a_batch_does_what_its_records_would_do_one_by_one(condition, told, send
 
 
 #: As where the native core was not built.
-test_so_it_does_in_python = patch.multiple(stored, core=None, Presence=presence._Presence)(
+test_batch_merge_equals_single_merges_without_the_native_core = patch.multiple(
+    stored, core=None, Presence=presence._Presence
+)(
     patch.object(hashtree, "add_leaves", hashtree._add_leaves)(
-        test_a_batch_does_what_its_records_would_do_one_by_one
+        test_batch_merge_equals_merging_records_one_by_one
     )
 )
 
 
 @needs_core
 @pytest.mark.parametrize("is_sound", [False, True])
-def test_only_what_is_new_beyond_doubt_is_not_compared_with_the_disk(is_sound):
+def test_only_certainly_new_records_skip_the_disk_lookup(is_sound):
     """As nearly all creates are, which would take much longer otherwise."""
     new, late, ending, damaged = MINTED
     pairs = [
@@ -157,7 +159,7 @@ def test_only_what_is_new_beyond_doubt_is_not_compared_with_the_disk(is_sound):
 
 
 @needs_core
-def test_plain_deletions_and_creates_with_a_ttl_are_left_to_the_core():
+def test_simple_deletes_and_ttl_creates_take_the_fast_path():
     """It takes a third of the time."""
     merged = Merged(CONDITIONS[0])
     with patch.object(merged.replica, "merge_verified", None):
@@ -205,7 +207,7 @@ class Life:
 
 @given(stored=st.sets(st.sampled_from(IDS)), damaged=st.sets(st.sampled_from(IDS)))
 @settings(deadline=None)
-def test_what_may_be_where_the_disk_can_not_be_read_is_never_said_to_be_absent(stored, damaged):
+def test_record_in_an_unreadable_block_is_never_reported_absent(stored, damaged):
     """The index of stored ids answers without the disk, so it must know what it has not seen."""
     life = Life()
     for document_id in sorted(stored):
@@ -224,7 +226,7 @@ def test_what_may_be_where_the_disk_can_not_be_read_is_never_said_to_be_absent(s
             assert life.fetch(document_id) is expected
 
 
-def test_a_replica_that_is_low_on_disk_takes_no_new_document_and_every_delete():
+def test_low_disk_rejects_new_documents_but_accepts_deletes():
     """Whoever coordinates: its own clients get 507, those of others must not fill it either."""
     life = Life()
     life.join(IDS[0], LIVE)
@@ -244,7 +246,7 @@ def test_a_replica_that_is_low_on_disk_takes_no_new_document_and_every_delete():
 
 @given(was=STATES)
 @settings(deadline=None)
-def test_a_damaged_record_that_has_ended_goes_by_what_the_index_says(was):
+def test_corrupt_expired_record_is_removed_using_the_index(was):
     """Its own bytes can not, and once the others have purged theirs nobody has a sound copy."""
     life = Life()
     life.join(IDS[0], was)
@@ -262,9 +264,7 @@ def test_a_damaged_record_that_has_ended_goes_by_what_the_index_says(was):
 
 @given(was=STATES, becomes=STATES, others=st.lists(STATES, max_size=3))
 @settings(deadline=None)
-def test_deletions_are_counted_and_endings_indexed_once_whatever_a_damaged_record_was(
-    was, becomes, others
-):
+def test_counts_and_expiry_index_stay_correct_after_corruption(was, becomes, others):
     """A count that has lost one can fall below zero: that is no number to store."""
     life = Life()
     records = dict(zip(IDS[1:], others, strict=False))

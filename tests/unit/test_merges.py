@@ -62,7 +62,7 @@ records = st.binary(max_size=3)
 
 
 @given(st.lists(st.tuples(st.sampled_from(TARGETS), records, st.floats(0, 9)), max_size=12))
-def test_what_goes_to_one_target_in_one_tick_is_one_request_in_order(sent):
+def test_records_for_one_target_in_one_tick_share_an_ordered_request(sent):
     """For itself and as a hint are two: the receiver does different things with them."""
     sending = Sending()
     for target, record, deadline_s in sent:
@@ -81,7 +81,7 @@ def test_what_goes_to_one_target_in_one_tick_is_one_request_in_order(sent):
 
 
 @given(st.lists(st.none() | st.binary(max_size=3) | st.sampled_from(["code"]), min_size=1))
-def test_each_sender_is_told_once_how_its_own_record_went(rows):
+def test_each_sender_gets_the_outcome_of_its_record_once(rows):
     answer = [
         [index, None, row, "why"] if isinstance(row, str) else [index, row, None, None]
         for index, row in enumerate(rows)
@@ -101,7 +101,7 @@ def test_each_sender_is_told_once_how_its_own_record_went(rows):
     st.lists(st.tuples(st.integers(1, 4), st.booleans()), min_size=1, max_size=5),
     st.sets(st.integers(0, 19)),
 )
-def test_a_group_is_told_which_of_its_records_went_otherwise(groups, others):
+def test_group_sender_gets_only_the_exceptions_for_its_own_records(groups, others):
     """Groups and single records share a message, and no record is taken for another one."""
     sending, told, count = Sending(), [], 0
     for size, is_alone in groups:
@@ -133,14 +133,14 @@ _anything = st.recursive(
 
 
 @given(st.lists(_anything, max_size=3))
-def test_whatever_the_answer_is_every_sender_is_told(answer):
+def test_every_sender_gets_an_outcome_for_any_response(answer):
     """A write that nobody tells of its loss waits for its deadline."""
     assert list(map(len, Sending().outcomes(answer, 3))) == [1, 1, 1]
     lost = Lost("timeout", "no answer in time", sent=True)
     assert Sending().outcomes(lost, 2) == [[(TARGETS[0], {0: lost})]] * 2
 
 
-def test_a_batch_leaves_early_when_it_has_grown_enough():
+def test_batch_is_sent_early_when_it_reaches_its_size_limit():
     """In bytes, and in records, for each may be answered with a whole document."""
     sending = Sending()
     for _ in range(5):
@@ -156,7 +156,7 @@ def test_a_batch_leaves_early_when_it_has_grown_enough():
     assert sizes[A3] == [MERGE_RECORDS_MAX, MERGE_RECORDS_MAX, 1]
 
 
-def test_a_lone_record_leaves_at_once_and_what_follows_waits_for_company():
+def test_first_record_is_sent_at_once_and_later_ones_are_batched():
     """Ticks are short under load: a request a tick would be a request a record."""
     sending = Sending()
     sending.send(TARGETS[0], b"0")
@@ -177,7 +177,7 @@ def test_a_lone_record_leaves_at_once_and_what_follows_waits_for_company():
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=5))
-def test_a_batch_is_as_patient_as_its_least_patient_record(patience):
+def test_batch_is_deferrable_only_if_all_its_records_are(patience):
     """One create that needs this replica must not wait for those that don't."""
     sending = Sending()
     for deferrable in patience:
@@ -186,7 +186,7 @@ def test_a_batch_is_as_patient_as_its_least_patient_record(patience):
     assert sending.wire.patience == [all(patience)]
 
 
-def test_an_impatient_record_takes_the_waiting_ones_along():
+def test_urgent_record_flushes_deferred_records():
     """They are in its batch, or leave with it: nothing overtakes."""
     sending = Sending()
     sending.send(TARGETS[0])
@@ -197,7 +197,7 @@ def test_an_impatient_record_takes_the_waiting_ones_along():
     assert len(sending.wire.requests) == 3
 
 
-def test_what_waits_for_company_can_be_sent_at_once():
+def test_flush_sends_deferred_records_at_once():
     """Before a write is acknowledged: its coordinator may be killed right after."""
     sending = Sending()
     sending.merges.flush()

@@ -34,7 +34,7 @@ GONE = Record(tombstone=Tombstone(7, 10**12))
 
 
 @given(st.lists(st.floats(0, 10)), st.lists(st.floats(0, 10)))
-def test_a_histogram_counts_each_duration_in_every_bucket_that_holds_it(some, others):
+def test_histogram_buckets_are_cumulative(some, others):
     """As Prometheus reads it, over all levels together."""
     count, other = DurationHistogram(), DurationHistogram()
     for span_s in some:
@@ -51,7 +51,7 @@ def test_a_histogram_counts_each_duration_in_every_bucket_that_holds_it(some, ot
 
 
 @pytest.mark.parametrize("copies", range(1, 10))
-def test_every_quorum_has_one_name(copies):
+def test_each_quorum_size_has_a_distinct_label(copies):
     """A closed set: no client can make a series of its own."""
     calls = CoordinatorMetrics(copies)
     counts = [calls.own_region["read"][quorum] for quorum in range(1, copies + 1)]
@@ -104,7 +104,7 @@ def _peers(count):
 
 
 @given(st.lists(st.integers(0, 5), max_size=3 * PEERS_MAX))
-def test_nothing_is_lost_in_the_sum_and_the_largest_have_names(counts):
+def test_top_peers_names_the_largest_and_preserves_the_sum(counts):
     """Hints for example: `stele top` and the dashboard add them up."""
     values = dict(zip(_peers(len(counts)), counts, strict=True))
     shown = top_peers(values, sum)
@@ -119,7 +119,7 @@ def test_nothing_is_lost_in_the_sum_and_the_largest_have_names(counts):
     assert max(hidden) <= min(named.values(), default=0) or not any(hidden)
 
 
-def test_counts_of_requests_never_fall_when_peers_come():
+def test_rpc_counters_never_decrease_as_peers_are_added():
     """A counter that falls is taken for one of a process that has restarted."""
     by_peer = {}
     for number, peer in enumerate(_peers(PEERS_MAX + 20), start=1):
@@ -140,7 +140,7 @@ def buckets(durations):
 
 
 @given(_durations, st.floats(0.01, 1.0))
-def test_a_percentile_is_in_the_true_ones_bucket(durations, share):
+def test_estimated_percentile_is_in_the_same_bucket_as_the_true_one(durations, share):
     """That is all that buckets can tell."""
     rank = -(-share * len(durations) // 1)
     true = sorted(durations)[int(rank) - 1]
@@ -152,7 +152,7 @@ def test_a_percentile_is_in_the_true_ones_bucket(durations, share):
 
 
 @given(_durations, st.lists(st.floats(0.01, 1.0), min_size=2))
-def test_more_of_all_is_never_faster(durations, shares):
+def test_percentiles_are_monotonic_and_none_without_samples(durations, shares):
     """p99 is at least p50. Of nothing there is none, nor a zero, which would look good."""
     found = [percentile(buckets(durations), share) for share in sorted(shares)]
     assert found == sorted(found)
@@ -163,7 +163,7 @@ def served():
     return HttpMetrics(CollectorRegistry(), HandCrankedLoop())
 
 
-def test_rates_are_of_the_document_api_between_the_two_looks():
+def test_rates_cover_only_document_requests_between_two_snapshots():
     """Pages, and what was before, do not count; refusals for want of capacity are errors."""
     node = served()
     node.observe("GET", "/documents/{id}", 200, 3.0)
@@ -183,7 +183,7 @@ def test_rates_are_of_the_document_api_between_the_two_looks():
     assert 0.1 <= found.p99_s <= 0.25
 
 
-def test_a_node_that_was_restarted_in_between_has_not_served_less_than_nothing():
+def test_counter_reset_after_a_restart_gives_no_negative_rate():
     """Its counters began anew."""
     before, after = served(), served()
     for _ in range(100):

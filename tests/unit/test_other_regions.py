@@ -129,7 +129,7 @@ async def result_of(request):
 
 
 @in_each_case((None,), *[(None, NEW, OLD, *UNABLE)] * 2)
-async def test_a_miss_is_answered_by_any_region_that_has_the_document(world, case):
+async def test_local_miss_is_served_by_any_region_that_has_the_document(world, case):
     """Rule 5. Without one, each region has to say that it lacks it."""
     _, *others = case
     before = world.others.read_count, world.others.found_count
@@ -157,7 +157,7 @@ async def test_a_miss_is_answered_by_any_region_that_has_the_document(world, cas
 @in_each_case(
     (None, NEW, OLD, REFUSES, LATE), *[(None, NEW, OLD, DELETED, SILENT, GONE, REFUSES)] * 2
 )
-async def test_what_a_client_has_seen_is_looked_for_where_it_has_seen_it(world, case):
+async def test_session_read_searches_regions_for_the_state_the_client_has_seen(world, case):
     """Rule 7: here, there, and everywhere; less is shown only if all regions have answered."""
     before = world.others.read_count, world.others.found_count
     options = ReadOptions(2, sloppy=False, seen=SEEN)
@@ -186,7 +186,7 @@ async def test_what_a_client_has_seen_is_looked_for_where_it_has_seen_it(world, 
 
 
 @in_each_case((NEW, REFUSES), *[(None, OLD, DELETED, *UNABLE)] * 2)
-async def test_a_write_to_each_region_says_what_all_have(world, case):
+async def test_each_region_write_reports_the_combined_result(world, case):
     """Rules 8 and 9: if some region can't be reached, no other one has it either."""
     stored, failed = await result_of(world.each.write(ID, world.write_here, world.deadline_s))
     here, *others = case
@@ -213,7 +213,7 @@ async def test_a_write_to_each_region_says_what_all_have(world, case):
 
 
 @in_each_case((None, NEW, DELETED, REFUSES, LATE), *[(None, NEW, OLD, DELETED, *UNABLE)] * 2)
-async def test_a_read_of_each_region_joins_what_all_have(world, case):
+async def test_each_region_read_merges_the_records_of_all_regions(world, case):
     """Rule 10: a deletion in any of them is enough, and otherwise all have to answer."""
     options = ReadOptions(2, sloppy=True, each_region=True)
     found, failed = await result_of(world.each.read(ID, options, world.read_here, world.deadline_s))
@@ -245,7 +245,7 @@ def counted(case):
 
 @pytest.mark.parametrize("before_ms", [0, 1])
 @virtually
-async def test_a_region_is_in_question_until_its_watermark_has_passed_the_id(before_ms):
+async def test_region_is_queried_until_its_watermark_passes_the_id_timestamp(before_ms):
     """Rule 4. An id without a time says nothing of it."""
     world = World()
     for node in ("b1", "b2", "b3"):
@@ -255,7 +255,7 @@ async def test_a_region_is_in_question_until_its_watermark_has_passed_the_id(bef
 
 
 @virtually
-async def test_each_node_of_a_region_is_asked_until_one_answers():
+async def test_nodes_of_a_region_are_tried_until_one_responds():
     """Rule 1: whoever hangs gets a part of the time, and whoever refuses speaks for the region."""
     world = World()
     for says, times in ((SILENT, 3), (REFUSES, 1), (None, 1)):

@@ -170,7 +170,7 @@ TestOutbox = OutboxModel.TestCase
 TestOutbox.settings = settings(max_examples=75, stateful_step_count=40, deadline=None)
 
 
-def test_a_region_that_is_new_is_owed_everything():
+def test_new_region_gets_a_pending_repair_for_every_partition():
     """The documents that are there already were never logged for it."""
     disk, loop, wall = MemoryDisk(), HandCrankedLoop(), Wall()
     engine = memory_engine(loop, disk)
@@ -191,7 +191,7 @@ def test_a_region_that_is_new_is_owed_everything():
     assert not any(key.startswith(OUTBOX_PREFIX) for key in disk.values), "nobody wants them"
 
 
-def test_without_other_regions_nothing_is_ever_written():
+def test_nothing_is_written_without_other_regions():
     """A cluster of one region pays nothing for those that others have."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
@@ -207,7 +207,7 @@ def test_without_other_regions_nothing_is_ever_written():
     assert without_room.fullness("b") == without_room.held_bytes > 0
 
 
-def test_a_long_log_is_read_and_deleted_in_parts(monkeypatch):
+def test_long_outbox_is_read_and_trimmed_in_chunks(monkeypatch):
     monkeypatch.setattr(module, "_READ_MAX", 4)
     monkeypatch.setattr(module, "_TRIM_MAX", 3)
     disk, loop = MemoryDisk(), HandCrankedLoop()
@@ -244,7 +244,7 @@ def test_a_long_log_is_read_and_deleted_in_parts(monkeypatch):
     assert engine.settled(), "that is known"
 
 
-def test_what_was_dropped_and_repaid_is_counted():
+def test_dropped_writes_and_completed_repairs_are_counted():
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
     outbox = Outbox(engine, residue_of(engine), Wall(), REGIONS, PARTITIONS, BYTES_MAX)
@@ -269,7 +269,7 @@ def test_what_was_dropped_and_repaid_is_counted():
     ) == (1, [0])
 
 
-def test_no_write_is_older_than_what_was_told_before_a_restart():
+def test_watermark_does_not_regress_after_a_restart_with_the_clock_set_back():
     """Though the clock was set back meanwhile."""
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())
@@ -283,7 +283,7 @@ def test_no_write_is_older_than_what_was_told_before_a_restart():
     assert outbox.watermark_ms("b") == told_ms == wall.now_ms + 1000
 
 
-def test_a_debt_for_a_late_write_hides_no_earlier_one():
+def test_later_pending_repair_does_not_advance_the_watermark():
     """Regression: a region was told that all had arrived, and said that a document is not there."""
     loop, wall = HandCrankedLoop(), Wall()
     engine = memory_engine(loop, MemoryDisk())

@@ -216,7 +216,7 @@ def met(parser, given):
 
 
 @pytest.mark.parametrize("name", PARSERS)
-def test_any_bytes_have_a_value_or_are_refused(name):
+def test_arbitrary_bytes_are_parsed_or_rejected_cleanly(name):
     """Never another exception: it would end a connection's task, a start or a command."""
     parser, chance = PARSERS[name], Random(name)
     assert {met(parser, sample) for sample in parser.samples} == {"value"}
@@ -225,7 +225,7 @@ def test_any_bytes_have_a_value_or_are_refused(name):
 
 
 @pytest.mark.parametrize("name", PARSERS)
-def test_long_ones_take_time_and_memory_that_follow_their_length(name):
+def test_long_inputs_take_bounded_time_and_memory(name):
     """A few bytes that ask for gigabytes, or for hours, are refused for what they are."""
     parser, chance = PARSERS[name], Random(name)
     for _ in range(3):
@@ -244,7 +244,7 @@ def test_long_ones_take_time_and_memory_that_follow_their_length(name):
         assert peak_bytes < 100 * len(long)
 
 
-def test_any_cluster_file_is_read_or_refused(tmp_path):
+def test_arbitrary_cluster_file_is_parsed_or_rejected_cleanly(tmp_path):
     file, chance = tmp_path / "cluster.toml", Random(1)
     lines = CLUSTER_FILE.splitlines(keepends=True)
     deep = [b"a = " + 5000 * b"[", b"a = " + 5000 * b"{a=", b"a" + 5000 * b".a" + b" = 1"]

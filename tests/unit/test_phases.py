@@ -178,7 +178,7 @@ def _epoch_of(encoded):
 
 @pytest.mark.parametrize(("seed", "loss"), [(0, 0.0), (1, 0.5)])
 @virtually
-async def test_a_change_goes_through_all_phases_whatever_gets_lost(seed, loss):
+async def test_layout_change_completes_all_phases_despite_message_loss(seed, loss):
     """What must hold at each step is checked where it happens."""
     net = Net(loss, seed)
     await net.run(30)
@@ -207,7 +207,7 @@ async def test_a_change_goes_through_all_phases_whatever_gets_lost(seed, loss):
 
 
 @virtually
-async def test_a_phase_lasts_no_longer_than_it_must():
+async def test_phase_advances_as_soon_as_all_nodes_are_done():
     """As long as a request may, and what the nodes have to do; it is said who holds it up."""
     net = Net()
     await net.run(1)
@@ -234,7 +234,7 @@ async def test_a_phase_lasts_no_longer_than_it_must():
 
 
 @virtually
-async def test_a_region_that_is_cut_off_holds_up_only_the_end():
+async def test_unreachable_region_blocks_only_the_last_phase():
     """Its nodes must know who may still write to them when a member has left."""
     net = Net()
     await net.run(1)
@@ -251,7 +251,7 @@ async def test_a_region_that_is_cut_off_holds_up_only_the_end():
 
 
 @virtually
-async def test_a_change_begins_at_the_first_member_with_all_others():
+async def test_change_starts_on_the_first_member_and_needs_all_members_connected():
     """Each must be connected, and know what is to be changed."""
     net = Net()
     first, third = net.nodes[A1].layouts, net.nodes[A3].layouts
@@ -273,7 +273,7 @@ async def test_a_change_begins_at_the_first_member_with_all_others():
 
 @pytest.mark.parametrize(("teller", "listener"), [(A1, A3), (A3, A1)])
 @virtually
-async def test_a_node_does_not_talk_with_a_peer_that_knows_more_of_their_region(teller, listener):
+async def test_node_with_a_stale_layout_is_isolated_until_it_catches_up(teller, listener):
     """Its disk may be an old copy; it hears what it lacks, whoever speaks first."""
     net = Net()
     await net.run(1)
@@ -297,7 +297,7 @@ async def test_a_node_does_not_talk_with_a_peer_that_knows_more_of_their_region(
 
 
 @virtually
-async def test_who_is_unaware_of_a_layout_is_told_now_and_then():
+async def test_layout_is_resent_periodically_to_nodes_that_lack_it():
     net = Net()
     first = net.nodes[A1].layouts
     assert first.outdated_nodes() == [B1, B2]
@@ -327,7 +327,7 @@ async def test_who_is_unaware_of_a_layout_is_told_now_and_then():
 
 
 @virtually
-async def test_a_node_tells_the_same_number_of_others_however_many_there_are():
+async def test_messages_per_node_do_not_grow_with_cluster_size():
     net = Net(far=16)
     await net.run(30)
     before = [node.sent for node in net.nodes.values()]
@@ -349,7 +349,7 @@ async def test_a_node_tells_the_same_number_of_others_however_many_there_are():
 
 
 @virtually
-async def test_a_node_at_rest_does_the_same_work_however_many_others_there_are():
+async def test_idle_work_per_node_does_not_grow_with_cluster_size():
     """A call for each of a thousand nodes, again and again, was most of what they did."""
     counts = []
     for far in (40, 120):
@@ -384,9 +384,7 @@ async def test_a_node_at_rest_does_the_same_work_however_many_others_there_are()
 
 @pytest.mark.parametrize(("bytes_less", "at_once"), [(0, 2), (1, 1), (9999, 1)])
 @virtually
-async def test_layouts_that_are_too_large_for_one_message_go_in_several(
-    monkeypatch, bytes_less, at_once
-):
+async def test_large_layouts_are_split_across_messages(monkeypatch, bytes_less, at_once):
     """Eight regions of a large cluster have more to tell than a frame holds."""
     net = Net()
     knowing = net.nodes[A1]
@@ -403,7 +401,7 @@ async def test_layouts_that_are_too_large_for_one_message_go_in_several(
 
 
 @virtually
-async def test_a_layout_of_another_cluster_is_refused():
+async def test_rejects_a_layout_from_another_cluster():
     """And so is a peer that is kept apart; whoever refuses learns nothing of it."""
     net = Net()
     node = net.nodes[A1]

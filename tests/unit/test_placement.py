@@ -63,7 +63,7 @@ partitions = st.integers(0, PARTITIONS - 1).map(PartitionId)
 
 
 @given(regions, partitions, st.booleans())
-def test_a_write_goes_to_each_primary_or_to_a_stand_in_that_keeps_a_hint(region, partition, sloppy):
+def test_write_plan_covers_each_primary_directly_or_by_a_hinted_fallback(region, partition, sloppy):
     """What is neither a target nor stood in for nor uncovered would be forgotten."""
     primaries = region.ring.primaries(partition)
     plan = region.placement.write_plan(partition, sloppy=sloppy)
@@ -104,7 +104,7 @@ def test_plans_of_one_group_have_the_same_targets(region, sloppy):
 
 
 @given(regions, partitions, st.booleans())
-def test_a_read_may_ask_every_primary_once_and_the_reachable_ones_first(region, partition, sloppy):
+def test_read_plan_lists_every_primary_once_with_reachable_ones_first(region, partition, sloppy):
     """The down ones stay in: absence needs a majority of all owners, not of those at hand."""
     primaries = region.ring.primaries(partition)
     order = region.placement.read_plan(partition, sloppy=sloppy)
@@ -118,7 +118,7 @@ def test_a_read_may_ask_every_primary_once_and_the_reachable_ones_first(region, 
 
 
 @given(regions)
-def test_a_node_owns_what_the_ring_says(region):
+def test_ownership_matches_the_ring(region):
     """It vouches for the absence of exactly these; a client owns nothing."""
     every = [set(region.ring.primaries(PartitionId(p))) for p in range(PARTITIONS)]
     is_fully_replicated = region.placement.is_fully_replicated(region.ring.copies)
@@ -131,7 +131,7 @@ def test_a_node_owns_what_the_ring_says(region):
 
 
 @given(regions, st.lists(st.integers(0, 6)))
-def test_plans_change_when_it_is_told_that_nodes_have_come_or_gone(region, changes):
+def test_plans_change_only_after_a_membership_notification(region, changes):
     """One by one, for a large region is not looked through for each of its connections."""
     for change in changes:
         node, before = NodeId(f"a{change}"), plans_of(region.placement)
@@ -146,7 +146,7 @@ def test_plans_change_when_it_is_told_that_nodes_have_come_or_gone(region, chang
 
 
 @given(regions, st.integers(1, 7))
-def test_new_owners_leave_nothing_of_the_old_plans(region, nodes):
+def test_adopting_a_new_ring_discards_cached_plans(region, nodes):
     plans, region.placement.ring = plans_of(region.placement), None
     assert plans_of(region.placement) == plans, "each was made once"
     new = Region(nodes, 3, frozenset(range(nodes)), is_client=region.self_node is None)
@@ -155,7 +155,7 @@ def test_new_owners_leave_nothing_of_the_old_plans(region, nodes):
     assert plans_of(region.placement) == plans_of(region.new_placement())
 
 
-def test_the_nearest_is_asked_first():
+def test_read_plan_prefers_the_local_zone_then_low_latency():
     """The own zone, then what was measured to be fast; latencies are read when a plan is made."""
     region = Region(6, 3, frozenset(range(6)), is_client=False)
     partition = next(PartitionId(p) for p in range(PARTITIONS) if not region.placement.owns(p))
@@ -171,14 +171,14 @@ def test_the_nearest_is_asked_first():
     assert [target.node for target in order] == [near, slow, fast]
 
 
-def test_what_stands_for_a_node_that_is_being_filled_does_not_count():
+def test_rebuilding_replica_and_its_fallback_do_not_count_towards_the_quorum():
     a1, a2, a3, a4 = [NodeId(f"a{number}") for number in range(1, 5)]
     targets = (Target(a1), Target(a2), Target(a4, hint_for=a3))
     for filling, countable in (((), 3), ((a2,), 2), ((a3,), 2), ((a4,), 3), ((a1, a3), 1)):
         assert WritePlan(targets, (), (), filling=filling).countable == countable
 
 
-def test_reads_ask_a_node_only_once_it_has_taken_over():
+def test_reads_use_a_new_replica_only_after_it_has_its_data():
     """Until then it may lack documents, though it gets all writes."""
     old, new, other = [NodeId(f"a{number}") for number in range(1, 4)]
     zones = dict.fromkeys((old, new, other), "z1")
@@ -206,7 +206,7 @@ SHAPES = {
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("scale_s", [2e-4, 1e-2, 1.0])
-def test_the_estimate_rests_near_the_95th_percentile(shape, scale_s):
+def test_latency_estimate_converges_to_the_95th_percentile(shape, scale_s):
     """Over orders of magnitude: a hedge is to be sent for one read in twenty."""
     rng = Random(f"{shape}/{scale_s}")
     latencies = Latencies()
@@ -220,7 +220,7 @@ def test_the_estimate_rests_near_the_95th_percentile(shape, scale_s):
 
 
 @given(st.lists(st.floats(0, 1e6), max_size=200))
-def test_the_estimate_stays_a_time(samples_s):
+def test_latency_estimate_stays_positive_and_finite(samples_s):
     """Positive and finite, so that it can rise again after a thousand answers of zero."""
     latencies = Latencies()
     for sample_s in samples_s:
@@ -228,7 +228,7 @@ def test_the_estimate_stays_a_time(samples_s):
         assert 0 < latencies.estimate_s[PEER] <= max(FIRST_S, 1.05 * max(samples_s))
 
 
-def test_a_peer_that_became_slow_is_believed_to_be_slow_soon():
+def test_latency_estimate_adapts_quickly_when_a_peer_slows_down():
     """A hundredfold within a hundred answers: until then every read is hedged."""
     latencies = Latencies()
     for _ in range(1000):
@@ -239,7 +239,7 @@ def test_a_peer_that_became_slow_is_believed_to_be_slow_soon():
     assert latencies.hedge_delay_s(OTHER) == FIRST_S, "no other one looks slow"
 
 
-def test_a_hedge_is_never_sent_for_a_pause_of_this_process():
+def test_hedge_delay_has_a_lower_limit():
     """Below a few milliseconds, what is slow is more likely here than there."""
     latencies = Latencies()
     for _ in range(10_000):

@@ -93,13 +93,13 @@ class RememberingNatively(Remembering):
 
 for machine in (Remembering, RememberingNatively):
     machine.TestCase.settings = settings(max_examples=50)
-test_what_is_stored_is_never_called_absent = Remembering.TestCase
-test_nor_by_the_native_core = RememberingNatively.TestCase
+test_stored_id_is_never_reported_absent = Remembering.TestCase
+test_stored_id_is_never_reported_absent_by_the_native_core = RememberingNatively.TestCase
 
 
 @both
 @given(times_ms=st.lists(_times_ms, min_size=1))
-def test_an_id_minted_later_than_all_is_absent_without_a_look(make, times_ms):
+def test_id_newer_than_all_stored_ids_is_absent_without_a_lookup(make, times_ms):
     """Or every create would pay for a look-up on every replica."""
     presence = make(0, generation_ids=8)
     for number, time_ms in enumerate(times_ms):
@@ -108,7 +108,7 @@ def test_an_id_minted_later_than_all_is_absent_without_a_look(make, times_ms):
 
 
 @both
-def test_it_remembers_two_generations_at_most(make):
+def test_at_most_two_generations_of_ids_are_kept(make):
     """A bound on memory, however many are stored in one millisecond."""
     presence = make(0, generation_ids=8)
     ids = [uuid7(number, bytes(10)) for number in range(1, 200)]
@@ -123,7 +123,7 @@ def test_it_remembers_two_generations_at_most(make):
 
 @both
 @given(numbers=st.sets(st.integers(0, 2000), min_size=1, max_size=300))
-def test_few_keys_that_were_never_used_are_looked_up(make, numbers):
+def test_filter_has_few_false_positives_for_unused_keys(make, numbers):
     """A filter that says "maybe" to everything would be right, and of no use."""
     presence = make(0, filter_ids=64)
     presence.complete = True
@@ -135,7 +135,7 @@ def test_few_keys_that_were_never_used_are_looked_up(make, numbers):
 
 
 @both
-def test_a_key_is_looked_up_until_all_stored_ones_are_known(make):
+def test_keys_need_a_lookup_until_indexing_is_complete(make):
     """What was stored before the start may be among those not seen yet."""
     presence = make(0)
     assert not presence.surely_absent(uuid8_of_key(bytes(16), "", "key"))

@@ -46,7 +46,7 @@ class Process:
             await then.wait()
 
 
-async def test_a_process_that_is_asked_to_end_drains_and_then_stops():
+async def test_sigterm_drains_and_then_stops_the_process():
     """What a load balancer needs to hear about it."""
     process = Process(0.3)
     await process.receives(signal.SIGTERM, process.draining)
@@ -56,7 +56,7 @@ async def test_a_process_that_is_asked_to_end_drains_and_then_stops():
 
 
 @pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT])
-async def test_a_second_signal_ends_the_wait(second):
+async def test_second_signal_skips_the_drain(second):
     """Whoever asks twice means it."""
     process = Process(LONG_S)
     await process.receives(signal.SIGTERM, process.draining)
@@ -67,7 +67,7 @@ async def test_a_second_signal_ends_the_wait(second):
     ("drain_s", "number"),
     [(LONG_S, signal.SIGINT), (LONG_S, signal.SIGQUIT), (0.0, signal.SIGTERM)],
 )
-async def test_nothing_is_waited_for_when_nobody_needs_it(drain_s, number):
+async def test_process_stops_at_once_when_no_drain_is_needed(drain_s, number):
     """Ctrl-C, the end of a whole cluster, and one that has no load balancer."""
     process = Process(drain_s)
     await process.receives(number, process.stopped)
@@ -87,14 +87,14 @@ async def test_a_log_that_was_renamed_is_opened_again(tmp_path, number):
     os.close(descriptor)
 
 
-async def test_a_signal_that_means_nothing_is_told_and_ends_nothing():
+async def test_sigusr2_is_logged_and_ignored():
     """SIGUSR2 ends a process that says nothing about it."""
     process = Process(LONG_S)
     await process.receives(signal.SIGUSR2, process.told)
     assert not process.stopped.is_set()
 
 
-async def test_a_closed_terminal_ends_a_process_that_was_started_there():
+async def test_closing_the_terminal_stops_the_process_unless_under_nohup():
     """Nobody would see it any more. Under nohup it was told to live on."""
     terminal, descriptor = os.openpty()
     # The tests themselves may run under nohup.
@@ -109,7 +109,7 @@ async def test_a_closed_terminal_ends_a_process_that_was_started_there():
     os.close(descriptor)
 
 
-def test_a_process_that_does_not_serve_yet_ends_with_a_word():
+def test_only_stop_signals_terminate_a_starting_process():
     """While it opens its database; and a rotation then ends nothing."""
     ended = []
     file = LogFile()
@@ -129,7 +129,7 @@ print("ready")
 """
 
 
-def test_a_signal_waits_for_a_process_that_has_only_begun_to_start(tmp_path):
+def test_early_reopen_signals_do_not_kill_a_starting_process(tmp_path):
     """Logs are rotated at any time, and Python needs most of a second to begin."""
     log = tmp_path / "a1.log"
     with node_signals_blocked():
@@ -153,7 +153,7 @@ def test_a_signal_waits_for_a_process_that_has_only_begun_to_start(tmp_path):
         ),
     ],
 )
-def test_a_program_that_cannot_go_on_says_why(capfd, error, event, detail):
+def test_fatal_error_is_logged_as_one_line_without_a_traceback(capfd, error, event, detail):
     """One sentence for its operator, not a traceback."""
 
     async def serve(_):
@@ -164,7 +164,7 @@ def test_a_program_that_cannot_go_on_says_why(capfd, error, event, detail):
     assert (line["node"], line["event"], line["detail"]) == ("a1", event, detail)
 
 
-def test_a_bug_is_not_taken_for_a_refusal():
+def test_unexpected_exception_propagates_with_its_traceback():
     """Its traceback says where to look."""
 
     async def serve(_):
@@ -175,7 +175,7 @@ def test_a_bug_is_not_taken_for_a_refusal():
 
 
 @given(acts=st.lists(st.sampled_from(["write", "rename", "copytruncate", "reopen"]), max_size=30))
-def test_no_rotation_loses_a_line_or_leaves_a_hole(tmp_path_factory, acts):
+def test_log_rotation_loses_no_lines_and_leaves_no_holes(tmp_path_factory, acts):
     """Whoever opened the file, here without O_APPEND, as ``> a1.log`` in a shell does."""
     directory = tmp_path_factory.mktemp("log")
     path = directory / "a1.log"
@@ -198,7 +198,7 @@ def test_no_rotation_loses_a_line_or_leaves_a_hole(tmp_path_factory, acts):
     assert b"\0" not in copied
 
 
-def test_a_log_that_can_not_be_written_is_no_reason_to_fail(tmp_path):
+def test_unwritable_log_does_not_raise_and_lost_lines_are_reported(tmp_path):
     """Regression: a full disk raised an error in the middle of a request. What is lost is told."""
     path = tmp_path / "a1.log"
     descriptor = os.open("/dev/full", os.O_WRONLY)
@@ -218,7 +218,7 @@ def test_a_log_that_can_not_be_written_is_no_reason_to_fail(tmp_path):
     os.close(other)
 
 
-def test_a_reader_that_has_gone_is_no_reason_to_fail():
+def test_broken_log_pipe_does_not_raise():
     """``python -m kvnode run ... 2>&1 | head``."""
     reader, writer = os.pipe()
     log = LogFile(writer)
@@ -228,7 +228,7 @@ def test_a_reader_that_has_gone_is_no_reason_to_fail():
     os.close(writer)
 
 
-def test_a_log_whose_directory_has_gone_is_kept(tmp_path):
+def test_old_log_file_stays_open_if_reopening_fails(tmp_path):
     """VAR was moved: better a line in the old file than none."""
     (tmp_path / "log").mkdir()
     descriptor = os.open(tmp_path / "log" / "a1.log", os.O_WRONLY | os.O_CREAT)

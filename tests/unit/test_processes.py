@@ -84,7 +84,7 @@ def test_a_node_that_starts_is_found_by_its_pid_file(var, started, tmp_path_fact
 
 
 @pytest.mark.parametrize("whose", ["another program", "another node", "another VAR"])
-def test_a_process_that_is_not_the_node_is_never_found(var, started, whose):
+def test_reused_pid_is_not_taken_for_the_node(var, started, whose):
     """Pids are reused: after a reboot the file may name anyone's process."""
     arguments = {
         "another program": ["x"],
@@ -112,7 +112,7 @@ def test_finds_a_node_by_its_database_lock_but_not_by_a_copy(var, started, tmp_p
     assert processes.running(copy) == {}
 
 
-def test_a_node_whose_process_cannot_be_seen_does_not_count_as_stopped(var, monkeypatch):
+def test_node_locked_from_another_container_does_not_count_as_stopped(var, monkeypatch):
     """In another container: what would follow is a directory taken away from it."""
     (var.node_directory("a1") / "LOCK").touch()
     locked = processes._FLOCK.pack(1, 0, 0, 0, 0)
@@ -121,7 +121,7 @@ def test_a_node_whose_process_cannot_be_seen_does_not_count_as_stopped(var, monk
         processes.find(var, "a1")
 
 
-def test_a_supervisor_behind_an_emulator_is_of_this_installation(var, started, monkeypatch):
+def test_recognises_a_supervisor_running_under_an_emulator(var, started, monkeypatch):
     """In a container for another kind of processor, the kernel names the emulator first."""
     lock = LOCKED.format(str(var.supervisor_lock))
     pid = _sleeper(started, ["cluster.local.supervisor"], lock)
@@ -130,7 +130,7 @@ def test_a_supervisor_behind_an_emulator_is_of_this_installation(var, started, m
     assert processes.supervisor_pid(var) == pid
 
 
-def test_a_zombie_is_gone(var, started):
+def test_zombie_process_counts_as_stopped(var, started):
     """Its ports are free; a parent that never reaps it must not keep the node from starting."""
     pid = _sleeper(started, _as_node(var), noted=var.pid_file("a1"))
     assert processes.stop(var, ["a1"], 10) == {"a1": False}
@@ -189,7 +189,9 @@ lines = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\n\
 
 
 @given(before=st.lists(lines), after=st.lists(lines), detail=lines)
-def test_last_words_are_the_last_line_since_the_start(tmp_path_factory, before, after, detail):
+def test_last_log_message_ignores_lines_from_earlier_starts(
+    tmp_path_factory, before, after, detail
+):
     """The sentence of an event where there is one; never a word from an earlier start."""
     log = tmp_path_factory.mktemp("log") / "a1.log"
     earlier = "".join(f"{line}\n" for line in before)
@@ -199,14 +201,14 @@ def test_last_words_are_the_last_line_since_the_start(tmp_path_factory, before, 
     assert processes.last_log_message(log, log.stat().st_size) == ""
 
 
-def test_a_process_that_could_not_log_on_a_full_disk_still_has_a_reason(tmp_path, monkeypatch):
+def test_exit_reason_mentions_a_full_disk(tmp_path, monkeypatch):
     assert processes.exit_reason(tmp_path / "log", 0, "exit code 1") == "exit code 1"
     monkeypatch.setattr("os.statvfs", lambda _: os.statvfs_result([0] * 10))
     reason = processes.exit_reason(tmp_path / "log", 0, "exit code 1")
     assert reason == f"exit code 1; the disk of {tmp_path} is full, so free some space there"
 
 
-def test_last_words_of_a_traceback_are_its_error(tmp_path):
+def test_last_log_message_of_a_traceback_is_its_exception(tmp_path):
     log = tmp_path / "a1.log"
     log.write_text("Traceback:\n  File\nModuleNotFoundError: No module named 'x'\n\n")
     assert processes.last_log_message(log, 0) == "ModuleNotFoundError: No module named 'x'"
@@ -266,7 +268,7 @@ def _changed():
     os.kill(os.getpid(), signal.SIGCHLD)
 
 
-def test_a_process_that_was_stopped_while_it_began_is_ended(var, monkeypatch):
+def test_process_stopped_while_starting_is_killed(var, monkeypatch):
     """Or it would run on, though the command has said that it does not."""
     ended = []
     child = SimpleNamespace(pid=1, kill=lambda: ended.append("a1"))
@@ -275,7 +277,7 @@ def test_a_process_that_was_stopped_while_it_began_is_ended(var, monkeypatch):
     assert (ended, var.wanted_processes()) == (["a1"], [])
 
 
-def test_a_start_that_fails_stops_only_what_it_has_started(var, monkeypatch):
+def test_failed_start_stops_only_the_processes_it_started(var, monkeypatch):
     stopped = []
 
     def fail(*_):
@@ -351,7 +353,7 @@ def test_closed_terminal_stops_nodes_that_log_to_files(monkeypatch):
     assert [one.got for *_, one in host.started] == [[signal.SIGINT]] * 2
 
 
-def test_a_node_that_can_not_be_started_is_tried_again(monkeypatch, capsys):
+def test_failed_spawn_is_retried(monkeypatch, capsys):
     """There was no memory for a moment. The others must not lose their supervisor by that."""
     monkeypatch.setattr(supervisor, "_RESTART_DELAY_MIN_S", 0.0)
     host, tries = Host(), iter([OSError("no memory")])
@@ -466,7 +468,7 @@ def test_cpu_time_before_the_first_response_is_progress(make_machine):
 
 
 @pytest.mark.parametrize("reasons", [["no quorum"], ["a2 may yet connect", "no quorum"]])
-def test_recurring_reason_is_not_progress(make_machine, reasons):
+def test_recurring_wait_reason_does_not_count_as_startup_progress(make_machine, reasons):
     """Nor is a line that is logged again and again."""
 
     def says(now_s):
@@ -479,7 +481,7 @@ def test_recurring_reason_is_not_progress(make_machine, reasons):
     assert machine.now_s < 2 * STILL_S
 
 
-def test_a_log_that_says_something_new_is_progress(make_machine):
+def test_new_log_event_counts_as_startup_progress(make_machine):
     """Such as a rebuild of its trees, which no other word tells of."""
 
     def says(now_s):

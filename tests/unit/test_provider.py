@@ -117,11 +117,11 @@ def test_accepts_each_key_type(algorithm):
         ({"nbf": NOW_S + 100}, Reason.NOT_YET_VALID),
     ],
 )
-def test_a_token_for_others_or_without_a_claim_is_refused(claims, expected):
+def test_rejects_a_token_with_wrong_or_missing_claims(claims, expected):
     assert reason(token(**claims)) is expected
 
 
-def test_the_algorithm_is_that_of_the_key():
+def test_token_algorithm_must_match_its_key():
     """Neither none, nor one that takes the public key for a password."""
     header = {"kid": "RS256"}
     assert reason(jwt.encode(CLAIMS, None, "none", headers=header)) is Reason.ALGORITHM
@@ -185,7 +185,7 @@ _WORDS = [*Scope, "stele:read", "cooperate", "already", "undelete", "stele:recre
 
 @settings(max_examples=30)
 @given(st.lists(st.sampled_from(_WORDS), max_size=4))
-def test_a_scope_is_a_whole_word(words):
+def test_scopes_are_matched_as_whole_words(words):
     """Others have scopes too, whose names may contain ours. It is a text, a list, or nothing."""
     expected = {scope for scope in Scope if {scope, f"stele:{scope}"} & {*words}}
     for claim in (words, " ".join(words)):
@@ -204,7 +204,7 @@ def test_every_accepted_subject_can_be_revoked(name):
         assert reason(token(sub=other)) is Reason.MALFORMED
 
 
-def test_weak_and_secret_keys_are_left_out():
+def test_weak_and_symmetric_keys_are_ignored():
     """A secret one that is published is known to everybody."""
     weak = rsa.generate_private_key(65537, 1024)
     secret = b'{"keys":[{"kty":"oct","k":"c2VjcmV0","kid":"a"}]}'
@@ -227,7 +227,7 @@ def log(logged):
     return structlog.wrap_logger(None, processors=[logged], wrapper_class=wrapper)
 
 
-async def test_keys_are_fetched_again_when_one_is_missed(log, logged, monkeypatch):
+async def test_unknown_key_triggers_a_refetch(log, logged, monkeypatch):
     """A provider that is away, or answers nonsense, changes nothing, and the log says so once."""
     monkeypatch.setattr(providerkeys, "PAUSE_S", 0.0)
     answers = iter([OLD, OSError("refused"), OSError("refused"), b"{}", NEW, *[NEW] * 9])
@@ -259,7 +259,7 @@ async def test_keys_are_fetched_again_when_one_is_missed(log, logged, monkeypatc
     ]
 
 
-async def test_a_provider_that_does_not_answer_delays_the_start_by_its_deadline(
+async def test_unresponsive_provider_delays_startup_only_until_the_deadline(
     log, logged, monkeypatch
 ):
     monkeypatch.setattr(providerkeys, "START_WITHIN_S", 0.01)
@@ -309,7 +309,7 @@ async def test_uses_the_proxy_from_the_environment(serve, monkeypatch):
     assert await fetched("http://id.invalid/keys") == OLD
 
 
-async def test_keys_can_be_in_a_file(tmp_path, log, logged):
+async def test_keys_can_be_loaded_from_a_file(tmp_path, log, logged):
     (tmp_path / "keys.json").write_bytes(OLD)
     async with identity_provider(SETTINGS, tmp_path, log) as provider:
         assert provider.use(OLD) == 1
@@ -334,7 +334,7 @@ async def serve():
         yield start
 
 
-async def test_accepts_only_a_small_direct_response(serve):
+async def test_key_fetch_rejects_redirects_errors_and_oversized_responses(serve):
     """Another address than that of the settings could be anybody's."""
     assert await fetched(await serve(web.Response(body=OLD))) == OLD
     with pytest.raises(UnusableKeys, match="longer than"):

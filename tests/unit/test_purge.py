@@ -142,7 +142,7 @@ class Net:
 
 
 @virtually
-async def test_all_owners_reach_the_purges_that_all_have_promised():
+async def test_all_replicas_purge_once_all_have_promised():
     net = Net()
     await net.fill()
     net.first.replica.incarnations.learn(Incarnation(1, b"the 1st."))
@@ -164,7 +164,7 @@ async def test_all_owners_reach_the_purges_that_all_have_promised():
 
 
 @virtually
-async def test_the_newest_deletion_counts_whichever_bucket_it_is_in():
+async def test_purge_records_the_newest_delete_time_across_buckets():
     """Copies from before it may be of purged documents. Its id may be the first one."""
     net = Net()
     for node in net.nodes.values():
@@ -179,7 +179,7 @@ async def test_the_newest_deletion_counts_whichever_bucket_it_is_in():
     [(PARTITIONS, 0, DUE, 0, 1), (0, 0, -1, 0, 1), (0, 0, DUE, 0, -1)],
 )
 @virtually
-async def test_a_purge_that_nobody_can_propose_is_refused(proposed):
+async def test_rejects_an_invalid_purge_proposal(proposed):
     """Promised, it would be on the disk."""
     node = Net().nodes[A2]
     with pytest.raises(ValueError, match=r"."):
@@ -253,7 +253,7 @@ REFUSALS = {
 
 @pytest.mark.parametrize("case", REFUSALS)
 @virtually
-async def test_one_node_is_enough_to_refuse(case):
+async def test_one_node_can_veto_a_purge(case):
     """Nobody purges then, and it is known since when, until it is purged."""
     happens, refusal = REFUSALS[case]
     net = Net()
@@ -271,7 +271,7 @@ async def test_one_node_is_enough_to_refuse(case):
 
 
 @virtually
-async def test_a_refusal_is_forgotten_with_the_partition():
+async def test_veto_is_cleared_when_the_partition_moves_away():
     """Its new owners try again, and nobody else would ever take it back here."""
     net = Net()
     await net.fill()
@@ -285,7 +285,7 @@ async def test_a_refusal_is_forgotten_with_the_partition():
 
 
 @virtually
-async def test_a_refusal_is_as_old_as_the_first_one():
+async def test_repeated_vetoes_keep_the_time_of_the_first():
     net = Net()
     await net.fill()
     since_ms = net.first.clock.wall_ms()
@@ -302,7 +302,7 @@ async def test_a_refusal_is_as_old_as_the_first_one():
 
 @pytest.mark.parametrize("where", [A1, A2, B3])
 @virtually
-async def test_an_owner_that_has_other_deletions_refuses(where):
+async def test_replica_with_different_tombstones_vetoes_the_purge(where):
     net = Net()
     await net.fill()
     await net.nodes[where].delete(0, 9)
@@ -330,7 +330,7 @@ async def test_an_owner_that_has_other_deletions_refuses(where):
     ],
 )
 @virtually
-async def test_who_is_absent_in_another_region_is_said_by_its_own_nodes(silent, tellers, refusal):
+async def test_absence_of_a_remote_node_is_decided_by_its_own_region(silent, tellers, refusal):
     """All that answer must agree. From here an absent node looks like a cut network."""
     net = Net()
     await net.fill()
@@ -342,7 +342,7 @@ async def test_who_is_absent_in_another_region_is_said_by_its_own_nodes(silent, 
 
 
 @virtually
-async def test_a_region_that_was_given_up_has_no_say():
+async def test_region_declared_gone_does_not_block_a_purge():
     net = Net()
     await net.fill()
     net.silent |= {B1, B2, B3}
@@ -353,7 +353,7 @@ async def test_a_region_that_was_given_up_has_no_say():
     assert {node for node, _ in net.asked} == {A2, A3, A4}
 
 
-async def test_a_purge_is_due_when_its_last_deletion_is_over_on_every_clock():
+async def test_purge_is_due_once_its_last_tombstone_has_expired_on_every_clock():
     net = Net()
     node = net.first
     await node.delete(0, 1, 1_005_500)
@@ -378,7 +378,7 @@ async def test_a_purge_is_due_when_its_last_deletion_is_over_on_every_clock():
 
 
 @pytest.mark.parametrize("copies", range(1, 6))
-async def test_more_than_half_of_the_owners_are_a_majority(copies):
+async def test_majority_requires_more_than_half_of_the_replicas(copies):
     """Half of them are none: the other half could purge as well."""
     purge = Net().purge
     owners = NODES[:copies]
@@ -388,7 +388,7 @@ async def test_more_than_half_of_the_owners_are_a_majority(copies):
         assert purge._has_majority("a", 0, owners[:missing]) == expected
 
 
-async def test_a_partition_that_there_is_not_is_refused():
+async def test_rejects_an_unknown_partition():
     node = Net().nodes[A2]
     for op, fields in ((Op.PROMISE, [PARTITIONS, 0, 1, 0, 0, []]), (Op.PURGED, [PARTITIONS, 1, 0])):
         with pytest.raises(ValueError, match="partition"):
@@ -397,7 +397,7 @@ async def test_a_partition_that_there_is_not_is_refused():
 
 @pytest.mark.parametrize("page", [1, 2, 5, 1000])
 @pytest.mark.parametrize("newest", [0, 3, 4])
-async def test_the_newest_deletion_is_found_on_whichever_page(page, newest, monkeypatch):
+async def test_newest_delete_time_is_found_on_any_page(page, newest, monkeypatch):
     """Other regions must have had all of them before any is purged."""
     monkeypatch.setattr(purge, "_PAGE", page)
     node = Net().first

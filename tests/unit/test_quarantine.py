@@ -25,7 +25,7 @@ STEPS = 150
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_copies_are_kept_until_they_are_decided(seed, monkeypatch):
+def test_quarantined_copies_are_kept_until_resolved(seed, monkeypatch):
     monkeypatch.setattr(module, "_SCAN", 2)
     random, disk, held, seen = Random(seed), MemoryDisk(), {}, []
     loop = HandCrankedLoop()
@@ -67,7 +67,7 @@ def test_copies_are_kept_until_they_are_decided(seed, monkeypatch):
         assert quarantine.counts == again.counts == counts
 
 
-def test_a_state_that_does_not_exist_is_damage():
+def test_unknown_quarantine_state_is_corruption():
     """Nobody may guess whether the copy was decided."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
@@ -93,7 +93,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_the_newest_pairs_are_kept_once_each(taken):
+def test_conflict_log_keeps_the_newest_conflicts_without_duplicates(taken):
     disk, wall = MemoryDisk(), Wall()
     model = []
 

@@ -18,7 +18,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_a_value_is_the_last_one_or_forgotten_and_memory_is_bounded(steps):
+def test_cache_returns_the_latest_value_or_nothing_and_is_bounded(steps):
     recent = RecentCache(BYTES_MAX)
     model = {}
     sizes = {}
@@ -34,7 +34,7 @@ def test_a_value_is_the_last_one_or_forgotten_and_memory_is_bounded(steps):
         assert sum(sizes[value] for value in kept) <= BYTES_MAX
 
 
-def test_what_is_used_stays_whatever_else_comes():
+def test_frequently_used_entry_is_not_evicted():
     """A document that everybody reads is not pushed out by others that are read once."""
     recent = RecentCache(BYTES_MAX)
     recent.keep(b"popular", "x", 1)

@@ -195,7 +195,7 @@ def in_pages(read):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_everything_follows_from_the_records(seed):
+def test_counts_indexes_and_digests_match_the_reference_model(seed):
     random = Random(seed)
     store = Store(random)
     for _ in range(STEPS):
@@ -215,7 +215,7 @@ def test_everything_follows_from_the_records(seed):
 
 
 @pytest.mark.parametrize("stored", range(6))
-def test_a_new_document_costs_no_look_at_the_disk(stored):
+def test_new_document_needs_no_disk_lookup(stored):
     """Every create asks for an id that is absent. Here, to look would fail."""
     store = Store(Random(0))
     for document_id in store.ids[:stored]:
@@ -239,7 +239,7 @@ def test_a_new_document_costs_no_look_at_the_disk(stored):
         assert look(keyed) is None
 
 
-def test_trees_that_are_rebuilt_leave_out_damaged_records():
+def test_tree_rebuild_skips_corrupt_records():
     """The scrub finds and replaces them; until then they are counted."""
     store = Store(Random(0))
     for document_id in store.ids:
@@ -264,7 +264,7 @@ def test_trees_that_are_rebuilt_leave_out_damaged_records():
     store.restart()
 
 
-def test_a_deletion_is_not_overlooked_that_comes_back_after_it_was_damaged():
+def test_tombstone_restored_after_corruption_is_indexed_again():
     """An owner that did not know of it has given its copy in the meantime.
 
     Regression: the bucket looked empty, so the deletion stayed for ever, and held purges up.

@@ -63,7 +63,7 @@ def _expected(words, heard):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_words_decide_who_talks_with_whom(seed):
+def test_region_states_determine_which_peers_may_communicate(seed):
     random, at = Random(seed), Links()
     words = {}
     told = {}
@@ -113,7 +113,7 @@ def test_words_decide_who_talks_with_whom(seed):
         assert at.links.accepts_from("a client")
 
 
-def test_an_operator_gives_up_other_regions_only():
+def test_only_other_known_regions_can_be_declared_gone():
     at = Links()
     with pytest.raises(Refused, match="there is no region x; the regions are a, b, c"):
         at.links.declare("x", gone=True)
@@ -132,7 +132,7 @@ def hear(at, peer, *rows):
     "row",
     [["", 1], [5, 1], ["x" * 33, 1], ["b", 0], ["b", -1], ["b", REVISION_MAX + 1], ["b", "1"]],
 )
-def test_a_word_that_nobody_can_have_said_is_refused(row):
+def test_rejects_invalid_region_state(row):
     at = Links()
     with pytest.raises(ValueError, match="region"):
         hear(at, B1, ["c", 1], row)
@@ -141,7 +141,7 @@ def test_a_word_that_nobody_can_have_said_is_refused(row):
     assert at.states.declared == {"c": REVISION_MAX}
 
 
-def test_the_word_of_a_region_that_is_not_in_the_file_is_kept_for_the_others():
+def test_state_of_an_unknown_region_is_stored_for_other_nodes():
     """It was given up and taken out before this node came. Links broke, and purges waited."""
     at = Links()
     lost = "lost" * 8

@@ -107,7 +107,7 @@ class Regions:
 @pytest.mark.parametrize("asked_at_once", [1, 512])
 @pytest.mark.parametrize("seed", range(3))
 @virtually
-async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_were_asked(
+async def test_pending_repair_completes_once_all_replica_pairs_were_repaired(
     seed, asked_at_once, monkeypatch
 ):
     monkeypatch.setattr(region_repair, "_REQUEST_PARTITIONS_MAX", asked_at_once)
@@ -172,7 +172,7 @@ async def test_a_debt_is_paid_once_all_owners_were_compared_with_all_since_they_
 
 
 @virtually
-async def test_an_owner_that_answers_about_other_partitions_is_asked_again():
+async def test_mismatched_response_leaves_the_repair_pending():
     """An error would end the node."""
     regions = Regions()
     regions.outbox.schedule_repair("c", 1, 5)
@@ -190,7 +190,7 @@ async def test_an_owner_that_answers_about_other_partitions_is_asked_again():
 
 
 @virtually
-async def test_owners_may_change_while_they_are_asked():
+async def test_repair_tolerates_a_concurrent_layout_change():
     regions = Regions()
     regions.outbox.schedule_repair("c", 1, 5)
     await regions.service.run_once()
@@ -212,7 +212,7 @@ async def test_owners_may_change_while_they_are_asked():
 
 @pytest.mark.parametrize("seed", range(4))
 @virtually
-async def test_the_oldest_writes_are_dropped_until_the_log_fits(seed, monkeypatch):
+async def test_outbox_overflow_drops_the_oldest_writes(seed, monkeypatch):
     """None before an owner has it, none that need not be, and each region is owed what it lacks."""
     random = Random(seed)
     monkeypatch.setattr(region_repair, "_SHED_BYTES", random.choice([32, 100, 300]))
@@ -256,7 +256,7 @@ async def test_the_oldest_writes_are_dropped_until_the_log_fits(seed, monkeypatc
 
 
 @virtually
-async def test_what_all_regions_have_leaves_the_log_some_at_a_time(monkeypatch):
+async def test_acknowledged_writes_are_trimmed_in_chunks(monkeypatch):
     monkeypatch.setattr(outbox, "_TRIM_MAX", 2)
     regions = Regions()
     for _ in range(9):
@@ -274,7 +274,7 @@ async def test_what_all_regions_have_leaves_the_log_some_at_a_time(monkeypatch):
 
 
 @virtually
-async def test_a_write_is_entrusted_to_an_owner_that_is_up():
+async def test_overflowing_write_is_handed_to_a_live_replica():
     regions = Regions()
     document_id = DocumentId(bytes(14) + b"\x40\x00")
     assert regions.service._owner_of(document_id) == A2

@@ -257,13 +257,11 @@ class ReplicaLife(RuleBasedStateMachine):
 
 
 ReplicaLife.TestCase.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
-test_a_replica_keeps_what_it_has_said = ReplicaLife.TestCase
+test_acknowledged_writes_hints_and_votes_survive_crashes = ReplicaLife.TestCase
 
 
 @given(records, records, st.booleans())
-def test_an_acknowledgement_brings_what_is_held_where_that_is_not_what_was_sent(
-    first, second, vouched
-):
+def test_merge_returns_the_stored_record_if_it_differs_from_the_input(first, second, vouched):
     """A coordinator learns the older create, or another tombstone, from the answer to its write.
 
     One that deletes need not know the document. A co-owner that repairs must.
@@ -282,7 +280,7 @@ def test_an_acknowledgement_brings_what_is_held_where_that_is_not_what_was_sent(
 
 @pytest.mark.parametrize("in_batch", [False, True])
 @pytest.mark.parametrize("deferrable", [False, True])
-def test_who_is_patient_leaves_time_for_more_writes(monkeypatch, deferrable, in_batch):
+def test_deferrable_write_waits_longer_for_a_batch(monkeypatch, deferrable, in_batch):
     """After a batch of several writes, more are expected."""
     monkeypatch.setattr(f"{__name__}.COMMIT_S", 0.0)
     life = Life()
@@ -304,7 +302,7 @@ def test_who_is_patient_leaves_time_for_more_writes(monkeypatch, deferrable, in_
 
 
 @pytest.mark.parametrize("earlier_first", [True, False])
-def test_two_bodies_of_one_key_are_one_conflict_however_often_they_meet(life, earlier_first):
+def test_repeated_conflict_between_two_bodies_is_recorded_once(life, earlier_first):
     """The loser is never dropped in silence, nor counted with each hint and comparison."""
     other = Record(Create(b"y", 2, 0, b"d" * 32, b"g" * 16))
     first, second = (LIVE, other) if earlier_first else (other, LIVE)
@@ -331,7 +329,7 @@ def test_two_bodies_of_one_key_are_one_conflict_however_often_they_meet(life, ea
     assert (conflict.kept_fingerprint, conflict.lost_fingerprint) == (b"f" * 8, b"g" * 8)
 
 
-def test_a_replica_whose_disk_is_behind_refuses_and_keeps_only_what_it_owes(life):
+def test_overloaded_replica_rejects_writes_and_stores_only_pending_repairs(life):
     """Bounded: the queue in front of the disk has an end, and callers hear of it.
 
     That a hint was refused takes a row, once for each target and partition.
@@ -347,7 +345,7 @@ def test_a_replica_whose_disk_is_behind_refuses_and_keeps_only_what_it_owes(life
 
 
 @given(st.none() | records, st.none() | records, st.none() | records, st.sampled_from(IDS))
-def test_a_fetch_says_exactly_what_is_known(stored, hint, other_hint, document_id):
+def test_fetch_returns_the_record_then_hints_then_absent(stored, hint, other_hint, document_id):
     """Rule 4: its own record, else the merged record of its hints, else absent if it may say so."""
     life = Life()
     if stored is not None:
@@ -376,7 +374,7 @@ def test_a_fetch_says_exactly_what_is_known(stored, hint, other_hint, document_i
 
 @given(st.binary(max_size=120), records)
 @settings(deadline=None)
-def test_damaged_bytes_are_answered_as_unknown_counted_and_never_merged(damaged, record):
+def test_corrupt_record_is_reported_as_unknown_counted_and_never_merged(damaged, record):
     """Corruption stays home. An empty value is damaged too, and no sign of absence."""
     life = Life()
     life.put(record_key(ID), damaged)
@@ -394,7 +392,7 @@ def test_damaged_bytes_are_answered_as_unknown_counted_and_never_merged(damaged,
     assert life.disk.values == {record_key(ID): damaged}
 
 
-def test_a_damaged_hint_makes_the_answer_unknown(life):
+def test_corrupt_hint_makes_fetch_return_unknown(life):
     """Who knows what it held: a tombstone, perhaps."""
     life.hold(A3, ID, LIVE)
     life.loop.run_all()
@@ -404,7 +402,7 @@ def test_a_damaged_hint_makes_the_answer_unknown(life):
     assert life.replica.corrupt_count == 1
 
 
-def test_a_hint_that_may_be_of_a_purged_document_is_no_owners_word(life):
+def test_hint_of_a_possibly_purged_document_is_not_served(life):
     """Kept while this node was away: whoever asks about a stale copy must not find it here."""
     life.hold(A2, ID, LIVE)
     life.loop.run_all()
@@ -416,7 +414,7 @@ def test_a_hint_that_may_be_of_a_purged_document_is_no_owners_word(life):
     assert life.replica.fetch(ID, None) == (FetchResult.ABSENT, None)
 
 
-def test_a_hint_that_is_older_than_tombstones_are_kept_is_not_served(life):
+def test_hint_older_than_the_tombstone_retention_is_not_served(life):
     """Its holder may have slept while the others purged, and not know of it yet."""
     life.hold(A2, ID, LIVE)
     life.loop.run_all()
@@ -427,7 +425,7 @@ def test_a_hint_that_is_older_than_tombstones_are_kept_is_not_served(life):
 
 
 @pytest.mark.parametrize("doubt", ["fenced", "without a lease", "no owner", "none"])
-def test_a_replica_that_may_have_forgotten_something_neither_answers_nor_votes(life, doubt):
+def test_untrusted_replica_neither_serves_reads_nor_votes(life, doubt):
     """It takes writes, unless it is to be rebuilt: then only those that a co-owner vouches for."""
     life.merge(ID, LIVE)
     life.loop.run_all()
@@ -465,7 +463,7 @@ def test_a_replica_that_may_have_forgotten_something_neither_answers_nor_votes(l
     st.sampled_from([*Family][1:]),
 )
 @settings(deadline=None)
-def test_what_the_index_lists_is_removed_if_it_has_ended(written, expiring, deleted, listed):
+def test_indexed_record_is_removed_only_if_expired_or_purged(written, expiring, deleted, listed):
     """By what was stored last, perhaps just now: the entry may be an old one, and goes anyhow."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)
@@ -489,7 +487,7 @@ def test_what_the_index_lists_is_removed_if_it_has_ended(written, expiring, dele
     assert (record_key(ID) in disk.values) == (lifetime is not None and not over)
 
 
-def test_a_second_hint_for_a_document_joins_the_first_and_keeps_its_age(life):
+def test_second_hint_merges_into_the_first_and_keeps_its_age(life):
     """One hint a document, and no write can put off the end of the window."""
     life.loop.now_s = 1.0
     life.hold(A2, ID, LIVE)
@@ -501,7 +499,7 @@ def test_a_second_hint_for_a_document_joins_the_first_and_keeps_its_age(life):
     assert (book.created, book.superseded, book.held) == (2, 1, 1)
 
 
-def test_a_hint_that_adds_nothing_is_acknowledged_and_not_written_again(life):
+def test_redundant_hint_is_acknowledged_without_a_write(life):
     """A retry costs the cap nothing; but it waits until the first one is durable."""
     life.hold(A2, ID, DELETED)
     calls = life.hold(A2, ID, DELETED)
@@ -511,7 +509,7 @@ def test_a_hint_that_adds_nothing_is_acknowledged_and_not_written_again(life):
     assert life.replica.hints.created == 1
 
 
-def test_hints_are_found_again_after_a_restart_however_many_there_are():
+def test_all_hints_are_recovered_after_a_restart():
     """More than one scan's worth: what is not counted is never delivered."""
     life = Life(hint_bytes_max=1 << 30)
     for number in range(2100):
@@ -524,7 +522,7 @@ def test_hints_are_found_again_after_a_restart_however_many_there_are():
     assert life.replica.hints.held == len(found) == 2100
 
 
-def test_a_vote_brings_the_record_that_is_held_once_that_is_durable(life):
+def test_vote_returns_the_stored_record_once_it_is_durable(life):
     """The key's document exists: its body was elected before."""
     life.merge(ID, LIVE)
     calls = life.vote(ID, BODIES[1])
@@ -534,7 +532,7 @@ def test_a_vote_brings_the_record_that_is_held_once_that_is_durable(life):
     assert calls == [(BODIES[1], encode(ID, LIVE))]
 
 
-def test_a_peer_is_told_how_large_each_answer_is(life):
+def test_handlers_pass_the_size_of_each_response(life):
     """So much of it waits in memory until the peer has read it."""
     sizes, encoded = [], encode(ID, LIVE)
     answers = SimpleNamespace(reply=lambda _, __, size_bytes: sizes.append(size_bytes))
@@ -550,7 +548,7 @@ def test_a_peer_is_told_how_large_each_answer_is(life):
     assert sizes == [0, 0, 0, len(encoded), len(encoded), len(encoded)]
 
 
-async def test_giving_up_waiting_disturbs_no_other_barrier():
+async def test_cancelled_durability_wait_does_not_affect_other_waiters():
     """Regression: a cancelled wait raised among the acknowledgements of the whole batch."""
     loop = asyncio.get_running_loop()
     engine = memory_engine(loop)
@@ -570,7 +568,7 @@ async def test_giving_up_waiting_disturbs_no_other_barrier():
     assert waiting.cancelled()
 
 
-async def test_a_write_goes_on_when_the_hint_that_is_held_can_not_be_read():
+async def test_write_succeeds_when_an_existing_hint_is_unreadable():
     """Regression: the engine's error ended the connection that had brought the news."""
     loop = asyncio.get_running_loop()
 
@@ -607,7 +605,7 @@ async def test_a_write_goes_on_when_the_hint_that_is_held_can_not_be_read():
     assert (stored.acked, stored.hints) == (1, 0)
 
 
-def test_another_length_of_buckets_is_refused():
+def test_changed_purge_bucket_length_prevents_startup():
     """Purges end at numbers of buckets: with another length they would purge what is not proved."""
     disk, loop = MemoryDisk(), HandCrankedLoop()
     engine = memory_engine(loop, disk)

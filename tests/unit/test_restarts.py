@@ -170,7 +170,7 @@ class Deeds:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_a_restart_changes_nothing_that_is_known(seed):
+async def test_restart_restores_the_same_in_memory_state(seed):
     random, disk, clock = Random(seed), MemoryDisk(), LoopClock()
     replica = started(disk, clock)
     assert records_of(replica)["count"] == records_of(replica)["deleted"] == 0
@@ -201,7 +201,7 @@ async def test_a_restart_changes_nothing_that_is_known(seed):
 
 
 @pytest.mark.parametrize("family", Family)
-async def test_damaged_records_are_forgotten_like_all_others(family):
+async def test_corrupt_records_can_be_removed_like_intact_ones(family):
     disk = MemoryDisk()
     replica = started(disk, LoopClock())
     create = Create(b"x", 1, LATER_MS if family is Family.EXPIRING else 0, b"c" * 32, b"f" * 16)
@@ -223,7 +223,7 @@ async def test_damaged_records_are_forgotten_like_all_others(family):
         assert all(replica.records.indexed(one) is None for one in ids[:5])
 
 
-async def test_a_log_whose_end_can_not_be_read_owes_everything():
+async def test_unreadable_outbox_tail_schedules_repair_of_all_partitions():
     """Nobody knows which writes were in it."""
     disk, clock = MemoryDisk(), LoopClock()
     replica = started(disk, clock)

@@ -94,7 +94,7 @@ def _soon(monkeypatch):
 
 
 @pytest.mark.parametrize("asker", [0, 1], ids=["the one that dials", "the one that knocks"])
-def test_a_link_that_nobody_uses_is_closed_until_one_side_needs_it(asker):
+def test_idle_connection_is_closed_and_reopened_on_demand(asker):
     """To everybody else the peer stays connected all the time."""
 
     async def scenario(*peers):
@@ -132,18 +132,18 @@ def ask_all_the_time(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_no_request_is_lost_however_often_a_link_rests(seed, monkeypatch):
+def test_no_request_is_lost_when_idle_connections_close(seed, monkeypatch):
     """Whoever asks need not know that there was no connection."""
     ask_all_the_time(seed, monkeypatch)
 
 
-def test_requests_would_be_lost_if_links_were_closed_while_one_is_open(monkeypatch):
+def test_requests_are_lost_without_the_in_flight_check(monkeypatch):
     monkeypatch.setattr(IdlePeers, "_may_close", lambda self, node, _: not self.is_persistent(node))
     with pytest.raises(AssertionError, match="Lost"):
         ask_all_the_time(1, monkeypatch)
 
 
-def test_a_link_does_not_rest_while_an_answer_is_awaited_or_one_side_keeps_it():
+def test_connection_stays_open_while_in_use_or_pinned_by_either_side():
     """Either side may have its reasons."""
 
     async def scenario(one, other):
@@ -165,7 +165,7 @@ def test_a_link_does_not_rest_while_an_answer_is_awaited_or_one_side_keeps_it():
     play(scenario)
 
 
-def test_all_peers_can_be_linked_to_be_told_something():
+def test_link_all_reconnects_to_idle_peers():
     """Such as an operator's word."""
 
     async def scenario(one, other):
@@ -180,7 +180,7 @@ def test_all_peers_can_be_linked_to_be_told_something():
     play(scenario)
 
 
-def test_a_peer_that_is_not_there_when_it_is_needed_counts_as_gone():
+def test_idle_peer_counts_as_down_when_reconnecting_fails():
     async def scenario(one, other):
         await asyncio.sleep(RESTED_S)
         one.loop.network.partition([A1], [B1])
@@ -202,7 +202,7 @@ def test_a_peer_that_is_not_there_when_it_is_needed_counts_as_gone():
     play(scenario)
 
 
-def test_only_so_many_requests_wait_for_a_connection(monkeypatch):
+def test_requests_waiting_for_a_connection_are_limited(monkeypatch):
     monkeypatch.setattr(links, "WAITING_MAX", 3)
 
     async def scenario(one, _):
@@ -215,7 +215,7 @@ def test_only_so_many_requests_wait_for_a_connection(monkeypatch):
     play(scenario)
 
 
-def test_a_peer_counts_as_connected_for_as_long_as_others_see_it():
+def test_idle_peer_counts_as_connected_while_other_nodes_see_it():
     """It need never have been linked."""
 
     async def scenario(one, _):

@@ -83,7 +83,7 @@ class Cluster:
     ],
 )
 @virtually
-async def test_each_document_is_counted_as_what_it_is_and_all_owners_know_the_same(
+async def test_restore_classifies_each_document_and_replicas_converge(
     brought, here, there, outcome
 ):
     cluster = Cluster()
@@ -102,7 +102,7 @@ async def test_each_document_is_counted_as_what_it_is_and_all_owners_know_the_sa
     ("down", "region"), [([A2], ""), ([A2, A3], "a"), ([B1], "b"), ([B1, A2], "b")]
 )
 @virtually
-async def test_a_document_has_arrived_once_a_majority_in_each_region_has_it(down, region):
+async def test_restore_needs_a_majority_in_each_region(down, region):
     """Who missed it is owed a comparison, and the operator learns why to send it again."""
     cluster = Cluster()
     cluster.wire.fates.update(dict.fromkeys(down, Fate.GONE))
@@ -118,7 +118,7 @@ async def test_a_document_has_arrived_once_a_majority_in_each_region_has_it(down
 
 @pytest.mark.parametrize("after_s", [0.0, 1.0])
 @virtually
-async def test_a_region_that_was_given_up_is_not_waited_for(after_s):
+async def test_restore_does_not_wait_for_a_region_declared_gone(after_s):
     """Even if that happens while one of its owners is asked."""
     cluster = Cluster()
     cluster.wire.fates[B1] = Fate.HANGS
@@ -132,7 +132,7 @@ async def test_a_region_that_was_given_up_is_not_waited_for(after_s):
 
 
 @virtually
-async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing():
+async def test_fenced_or_low_disk_node_accepts_no_documents():
     """It may have lost deletions, so the documents go to another owner."""
     cluster = Cluster()
     cluster.replica.set_fenced(0, True)
@@ -151,7 +151,7 @@ async def test_a_node_that_is_not_sure_of_its_disk_or_low_on_it_takes_in_nothing
     [(0.0005, "could not store every"), (9.0, "is not a replica of these documents")],
 )
 @virtually
-async def test_what_is_known_is_missed_if_this_owner_is_untrusted_meanwhile(trusted_again_s, why):
+async def test_documents_count_as_missed_if_the_replica_is_fenced_meanwhile(trusted_again_s, why):
     cluster = Cluster()
     cluster.owners[A1].join(DOCUMENT, ALIVE)
     fence = partial(cluster.replica.set_fenced, 0)
@@ -162,7 +162,7 @@ async def test_what_is_known_is_missed_if_this_owner_is_untrusted_meanwhile(trus
 
 
 @virtually
-async def test_an_owner_that_stays_busy_is_given_up():
+async def test_retries_to_an_overloaded_replica_stop_at_the_deadline():
     """The operator's command sends the documents again, and can't wait for ever."""
     cluster = Cluster()
     for node in (A2, A3):
@@ -185,7 +185,7 @@ async def test_an_owner_that_stays_busy_is_given_up():
     ],
 )
 @virtually
-async def test_a_document_comes_back_only_if_the_backup_would_know_of_its_purged_deletion(
+async def test_document_is_restored_only_if_the_backup_covers_all_purged_deletes(
     brought, here, spare_ms, outcome
 ):
     """The deletion may have been under way while the backup was taken, on a clock that is ahead."""
@@ -203,7 +203,7 @@ async def test_a_document_comes_back_only_if_the_backup_would_know_of_its_purged
 
 
 @virtually
-async def test_owners_that_have_purged_more_ask_before_they_serve_a_document():
+async def test_replicas_with_a_later_purge_quarantine_a_restored_document():
     """It is in their quarantine, so to send it again would change nothing."""
     cluster = Cluster()
     for node in (A2, A3):
@@ -216,7 +216,7 @@ async def test_owners_that_have_purged_more_ask_before_they_serve_a_document():
 
 
 @virtually
-async def test_disks_keep_up_with_a_restore(monkeypatch):
+async def test_restore_applies_backpressure_for_slow_disks(monkeypatch):
     """However long a batch is, few records wait in memory, and a busy owner gets them later."""
     monkeypatch.setattr(commit, "PENDING_BYTES_MAX", 0)
     cluster, written = Cluster(), []
@@ -237,7 +237,7 @@ async def test_disks_keep_up_with_a_restore(monkeypatch):
 
 @pytest.mark.parametrize("how", ["block", "bytes"])
 @virtually
-async def test_a_record_that_no_owner_can_read_comes_back(how):
+async def test_restore_replaces_a_record_that_is_corrupt_on_all_replicas(how):
     cluster, key = Cluster(), record_key(DOCUMENT)
     for owner in cluster.owners.values():
         owner.join(DOCUMENT, ALIVE)
@@ -251,7 +251,7 @@ async def test_a_record_that_no_owner_can_read_comes_back(how):
 
 
 @virtually
-async def test_what_is_damaged_on_its_way_back_changes_nothing():
+async def test_corrupt_merge_response_changes_nothing():
     cluster = Cluster()
     cluster.owners[A2]._handlers[Op.MERGE] = lambda answers, *_: answers.reply(
         0, [[[0, b"damaged", None, None]]], 0
@@ -261,7 +261,7 @@ async def test_what_is_damaged_on_its_way_back_changes_nothing():
 
 
 @virtually
-async def test_a_batch_that_is_too_long_or_no_part_of_a_backup_is_refused_whole():
+async def test_oversized_or_invalid_batch_is_rejected_entirely():
     cluster = Cluster()
     line = Line(format_document_id(DOCUMENT), "text", EARLY_MS)
     for lines, why in (

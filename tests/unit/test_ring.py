@@ -29,7 +29,7 @@ A, B, C, D = (NodeId(name) for name in "abcd")
 
 
 @given(st.lists(st.integers(0, 3), min_size=1, max_size=9), st.data())
-def test_the_next_fallback_is_in_a_zone_that_serves_the_partition_least(zone_of, data):
+def test_next_fallback_is_in_the_zone_with_the_fewest_copies(zone_of, data):
     """So it adds a zone while there is one without a copy; and each member has its turn."""
     zones = {NodeId(f"n{i}"): f"z{zone}" for i, zone in enumerate(zone_of)}
     primaries = tuple(data.draw(st.permutations(list(zones)))[: data.draw(st.integers(1, 4))])
@@ -61,7 +61,7 @@ def test_in_a_large_region_each_partition_has_a_sample_of_fallbacks():
 
 
 @pytest.mark.parametrize("zone_count", [1, 3, 9])
-def test_what_one_node_served_is_spread_over_all_others_when_it_fails(zone_count):
+def test_load_of_a_failed_node_is_spread_over_all_others(zone_count):
     """One fallback node for everything would get twice its load in the moment of a failure."""
     candidates = [candidate(NodeId(f"n{i}"), f"z{i % zone_count}", f"h{i}") for i in range(9)]
     zones = {each.node_id: each.zone for each in candidates}
@@ -97,7 +97,7 @@ def agrees_with_its_layouts(rings):
         assert rings.owners_first("a", partition) == [*readers, *others]
 
 
-def test_all_that_is_told_follows_each_phase_of_a_change():
+def test_ring_lookups_follow_each_phase_of_a_layout_change():
     """A copy does not: a tool may try something out."""
     rings = rings_of(SETTINGS)
     replication = SETTINGS.replication
@@ -118,7 +118,7 @@ def digest_of(owners):
     return hashlib.blake2b(repr(owners).encode(), digest_size=8).hexdigest()
 
 
-def test_a_region_begins_with_what_its_nodes_can_claim():
+def test_first_layout_matches_the_claim_algorithm():
     nodes = [(f"a{n}", f"z{n % 3}", f"127.0.0.{1 + n % 2}", 1.0 + (n == 4)) for n in range(7)]
     members = [member(node, "a", zone, host=host, weight=more) for node, zone, host, more in nodes]
     candidates = [candidate(NodeId(node), *rest) for node, *rest in nodes]
@@ -164,7 +164,7 @@ def situations(draw):
 
 
 @given(situations())
-def test_a_primary_serves_for_itself_and_the_next_fallback_for_one_that_is_down(situation):
+def test_preference_list_replaces_a_down_primary_with_the_next_fallback(situation):
     """So there are N targets while N nodes are up. Dynamo, section 4.6."""
     primaries, fallbacks, up = situation
     left, expected = [node for node in fallbacks if node in up], []

@@ -78,7 +78,7 @@ class Region:
 
 
 @virtually
-async def test_all_partitions_are_compared_with_each_peer_once_an_interval():
+async def test_all_partitions_are_repaired_with_each_peer_once_per_interval():
     """The first time after a part of the interval, so that not all nodes begin at once."""
     region = Region()
     ids = await region.fill(200)
@@ -101,7 +101,7 @@ async def test_all_partitions_are_compared_with_each_peer_once_an_interval():
 
 
 @virtually
-async def test_a_repair_begins_at_once_and_says_how_far_it_is():
+async def test_manual_repair_starts_at_once_and_reports_progress():
     region = Region()
     await region.fill(10)
     region.service.totals.pushed = 1000
@@ -117,7 +117,7 @@ async def test_a_repair_begins_at_once_and_says_how_far_it_is():
 
 
 @virtually
-async def test_a_repair_that_begins_within_a_comparison_covers_all_partitions():
+async def test_manual_repair_started_mid_round_covers_all_partitions():
     """Regression: it ended with those that were being compared."""
     region = Region()
     region.service.repair_now()
@@ -134,7 +134,7 @@ async def test_a_repair_that_begins_within_a_comparison_covers_all_partitions():
 
 
 @virtually
-async def test_a_peer_that_does_not_answer_is_left_alone_for_longer_each_time():
+async def test_unresponsive_peer_is_retried_with_growing_backoff():
     region = Region()
     region.wire.fates = {A2: Fate.GONE}
     region.ledger.request(0, A2)
@@ -165,7 +165,7 @@ async def test_a_peer_that_does_not_answer_is_left_alone_for_longer_each_time():
 
 
 @virtually
-async def test_peers_have_their_turns_and_one_that_is_down_holds_up_nobody():
+async def test_peers_take_turns_and_a_down_peer_blocks_no_others():
     region = Region()
     region.service.repair_now()
     await region.run(20.0)
@@ -187,7 +187,7 @@ async def test_peers_have_their_turns_and_one_that_is_down_holds_up_nobody():
 
 
 @virtually
-async def test_a_round_that_its_budget_cuts_short_goes_on_where_it_was():
+async def test_throttled_round_resumes_where_it_stopped():
     """Each partition is compared to its end, and then counts for whoever waits."""
     region = Region(rate_bytes_per_s=20_000)
     ids = await region.fill(200)
@@ -205,7 +205,7 @@ async def test_a_round_that_its_budget_cuts_short_goes_on_where_it_was():
 
 
 @virtually
-async def test_a_repair_gets_on_however_small_its_budget_is():
+async def test_repair_makes_progress_with_a_tiny_budget():
     """Regression: to ask which partitions differ took all of it, each time."""
     region = Region(rate_bytes_per_s=1024)
     await region.fill(40)
@@ -215,7 +215,7 @@ async def test_a_repair_gets_on_however_small_its_budget_is():
 
 
 @virtually
-async def test_what_somebody_waits_for_comes_before_its_turn():
+async def test_requested_partitions_are_repaired_ahead_of_schedule():
     """A peer that can't compare it yet is asked now and then."""
     region = Region()
     region.nodes[A2].replica.set_fenced(5, True)
@@ -232,7 +232,7 @@ async def test_what_somebody_waits_for_comes_before_its_turn():
 
 
 @virtually
-async def test_what_somebody_waits_for_goes_on_as_soon_as_the_budget_allows():
+async def test_requested_repairs_continue_as_soon_as_the_budget_allows():
     region = Region(rate_bytes_per_s=40_000)
     await region.fill(200)
     for partition in range(PARTITIONS):
@@ -242,7 +242,7 @@ async def test_what_somebody_waits_for_goes_on_as_soon_as_the_budget_allows():
 
 
 @virtually
-async def test_an_untrusted_partition_is_rebuilt_first_from_all_peers():
+async def test_fenced_partition_is_rebuilt_first_from_all_peers():
     """If two owners are untrusted, it is enough that each has asked the other one."""
     region = Region()
     await region.fill(3)
@@ -257,7 +257,7 @@ async def test_an_untrusted_partition_is_rebuilt_first_from_all_peers():
 
 
 @virtually
-async def test_rounds_follow_the_owners():
+async def test_rounds_follow_layout_changes():
     region = Region()
     region.service.repair_now()
     await region.run(20.0)
@@ -294,7 +294,7 @@ async def test_rounds_follow_the_owners():
 
 
 @virtually
-async def test_the_peers_of_a_region_that_is_gone_hold_up_no_repair():
+async def test_peers_in_a_region_declared_gone_do_not_block_a_repair():
     """Nobody may talk with them."""
     region = Region()
     region.rings.region_of[A3] = "b"
@@ -340,7 +340,7 @@ async def test_a_round_in_which_a_partition_still_differs_is_not_complete():
 
 @pytest.mark.parametrize("again", [True, False])
 @virtually
-async def test_a_round_that_was_cut_short_begins_anew(again):
+async def test_interrupted_round_restarts_from_the_beginning(again):
     """Because the peer was lost, with a unit under way; or because an operator wants all."""
     region = Region()
     region.service.repair_now()
@@ -360,7 +360,7 @@ async def test_a_round_that_was_cut_short_begins_anew(again):
 
 @pytest.mark.parametrize("cancelled", [True, False])
 @virtually
-async def test_a_repair_that_has_ended_says_what_it_has_done_and_no_more(cancelled):
+async def test_finished_repair_job_is_not_updated_by_later_rounds(cancelled):
     region = Region()
     job = region.service.repair_now()
     await region.service.run_once()

@@ -85,7 +85,7 @@ async def disks():
     return made
 
 
-async def test_a_row_of_the_index_that_nothing_is_behind_changes_no_digest(disks):
+async def test_dangling_index_row_changes_no_digest(disks):
     """Such a row stays when a damaged record was replaced. What it names is in another bucket."""
     buckets = disks.here.replica.records.forest.all_buckets()
     deleted = next(one for one in buckets if one.family is Family.DELETED and one.partition == 0)
@@ -96,7 +96,7 @@ async def test_a_row_of_the_index_that_nothing_is_behind_changes_no_digest(disks
     assert disks.roots(disks.here) == disks.roots(disks.there)
 
 
-async def test_a_whole_disk_stays_as_it_is(disks):
+async def test_scrub_leaves_an_intact_disk_unchanged(disks):
     """Nobody is asked, nothing is written, and nothing is worth a line in the log."""
     before = dict(disks.here.disk.values)
     for passes in (1, 2):
@@ -107,7 +107,7 @@ async def test_a_whole_disk_stays_as_it_is(disks):
 
 
 @pytest.mark.parametrize("family", Family)
-async def test_each_damaged_record_is_replaced(disks, family):
+async def test_each_corrupt_record_is_replaced(disks, family):
     ids = disks.ids[family]
     damaged = [ids[number] for number in (0, 127, 128, 299, 300, 301, 429)]
     for document_id in damaged:
@@ -136,7 +136,7 @@ async def test_every_pass_begins_with_the_first_leaf(disks):
 
 
 @pytest.mark.parametrize("family", Family)
-async def test_what_nobody_else_has_stays_and_is_counted(disks, family):
+async def test_corrupt_record_without_an_intact_copy_is_kept_and_counted(disks, family):
     """It may be mended by hand, or by an owner that comes back."""
     lone = disks.ids[family][5]
     disks.damage(lone)
@@ -169,7 +169,7 @@ async def test_wrong_digests_are_corrected(disks):
     assert disks.logged.count("bucket.corrected") == len(buckets)
 
 
-async def test_a_copy_comes_from_the_first_owner_that_has_a_sound_one():
+async def test_replacement_comes_from_the_first_replica_with_an_intact_copy():
     """Others may be down, lack it, or have a damaged one as well."""
     clock, ids = LoopClock(), [DocumentId(bytes([number]) * 16) for number in range(2)]
     nodes = {NodeId(f"a{number}"): Owner(clock, 1) for number in range(1, 7)}
@@ -215,7 +215,7 @@ async def test_a_copy_comes_from_the_first_owner_that_has_a_sound_one():
     assert await scrub.run_once() is Work.THROTTLED
 
 
-async def test_an_answer_from_before_an_operator_spoke_replaces_nothing(disks):
+async def test_response_from_before_a_region_state_change_is_ignored(disks):
     """It may come from a region that is gone by now."""
     lone = disks.ids[Family.LASTING][5]
     disks.damage(lone)

@@ -48,7 +48,7 @@ def spend_all(budget, kind, now_s, item_bytes):
     return allowed_bytes - left_bytes
 
 
-def test_nothing_is_allowed_until_what_was_spent_too_much_is_made_up_for():
+def test_overspent_budget_allows_nothing_until_it_refills():
     budget = Budget({KIND: RATE})
     burst_bytes = int(RATE * BURST_S)
     assert budget.allowed_bytes(KIND, 10.0) == burst_bytes
@@ -58,7 +58,7 @@ def test_nothing_is_allowed_until_what_was_spent_too_much_is_made_up_for():
     assert budget.allowed_bytes(KIND, 99.0) == burst_bytes
 
 
-def test_each_wake_up_changes_the_pace_by_how_late_it_was():
+def test_pace_adapts_to_event_loop_lag():
     """Numbers of the rules: a tenth at once and none at the target; half of it for a stall."""
     budget = Budget({})
     paces = []
@@ -74,7 +74,7 @@ def test_each_wake_up_changes_the_pace_by_how_late_it_was():
 
 
 @given(st.lists(st.tuples(pauses_s, st.integers(1, ITEM_BYTES_MAX), lateness_s), min_size=1))
-def test_no_stretch_of_time_sees_more_than_rate_times_time_and_a_burst(turns):
+def test_bytes_in_any_interval_stay_within_rate_plus_burst(turns):
     """Rule 1, for any stretch: from each turn to each later one, also after a long rest."""
     budget = Budget({KIND: RATE})
     now_s = 50.0
@@ -93,7 +93,7 @@ def test_no_stretch_of_time_sees_more_than_rate_times_time_and_a_burst(turns):
 
 @settings(max_examples=20)
 @given(st.integers(1, ITEM_BYTES_MAX), st.lists(lateness_s, min_size=1))
-def test_bytes_are_never_refused_for_ever(item_bytes, late_s):
+def test_budget_never_starves_a_service(item_bytes, late_s):
     """Rule 4: at the worst pace, the floor's share of the rate is there for the taking."""
     budget = Budget({KIND: RATE})
     for_s = 100.0
@@ -104,7 +104,7 @@ def test_bytes_are_never_refused_for_ever(item_bytes, late_s):
     assert sent_bytes >= 0.99 * PACE_MIN * RATE * for_s
 
 
-def test_one_kind_does_not_take_the_bytes_of_another():
+def test_each_kind_of_work_has_its_own_byte_budget():
     """A backlog of hints must not stop repair, nor the other way round."""
     budget = Budget({KIND: RATE, "antientropy": 3 * RATE})
     sent = {KIND: 0, "antientropy": 0}
@@ -115,7 +115,7 @@ def test_one_kind_does_not_take_the_bytes_of_another():
     assert sent["antientropy"] == pytest.approx(3 * RATE * 100, rel=0.01)
 
 
-def test_work_without_a_rate_has_no_bytes_to_ask_for():
+def test_kind_without_a_rate_raises_key_error():
     """A kind that nobody gave a rate is a mistake in putting the node together."""
     with pytest.raises(KeyError):
         Budget({KIND: RATE}).allowed_bytes("scrub", 0.0)
@@ -144,7 +144,7 @@ services = st.dictionaries(st.sampled_from("abcdef"), units_s, min_size=1)
 
 @settings(max_examples=20)
 @given(services, lateness_s)
-def test_all_work_together_holds_the_loop_for_its_share_of_the_time(held_s, late_s):
+def test_background_work_stays_within_its_share_of_loop_time(held_s, late_s):
     """Rule 2: however many there are, clients have the rest."""
     budget = Budget({})
     for _ in range(20):
@@ -159,7 +159,7 @@ def test_all_work_together_holds_the_loop_for_its_share_of_the_time(held_s, late
 
 @settings(max_examples=20)
 @given(services)
-def test_a_share_is_divided_equally_whatever_a_unit_takes(held_s):
+def test_time_share_is_divided_equally_regardless_of_unit_length(held_s):
     """Fair among kinds: those with long units run less often, and get no more for it."""
     for_s = 100.0
     used = run_busily(Budget({}), held_s, for_s)
@@ -170,7 +170,7 @@ def test_a_share_is_divided_equally_whatever_a_unit_takes(held_s):
         assert 0.7 * fair_s <= seconds <= 1.1 * fair_s + 2 * held_s[kind]
 
 
-def test_who_has_nothing_left_to_do_leaves_its_share_to_the_others():
+def test_idle_service_leaves_its_time_share_to_the_others():
     """Work-conserving: an idle scrub must not slow down a rebuild."""
     budget = Budget({})
     alone_s = budget.rest_s("a", 0.01, more=True)
@@ -181,7 +181,7 @@ def test_who_has_nothing_left_to_do_leaves_its_share_to_the_others():
 
 
 @given(st.floats(0, 1e6))
-def test_a_process_that_stood_still_does_not_rest_for_hours(held_s):
+def test_process_suspension_does_not_cause_a_long_backoff(held_s):
     """A suspended machine finds an hour in its unit of work; that was no work."""
     budget = Budget({})
     longest_s = budget.rest_s("a", _UNIT_MAX_S, more=True)
@@ -262,7 +262,7 @@ def test_a_busy_service_is_called_again_at_once_an_idle_one_at_its_interval():
     assert service.pauses_s() == pytest.approx([0.0, 0.0, INTERVAL_S, INTERVAL_S])
 
 
-def test_services_without_work_look_for_some_at_the_same_moments():
+def test_idle_services_wake_up_at_coalesced_times():
     def services(clock):
         running = [Scripted(clock, []) for _ in range(3)]
         for number, service in enumerate(running, 1):
@@ -278,21 +278,21 @@ def test_services_without_work_look_for_some_at_the_same_moments():
     assert began_s == pytest.approx([coalescing.before(at_s + 1e-6) for at_s in began_s])
 
 
-def test_a_throttled_service_waits_for_bytes_and_not_for_its_interval():
+def test_throttled_service_retries_sooner_than_its_interval():
     """Else a short interval would be the rate's only measure."""
     (service,) = run_for(4.0, lambda clock: [Scripted(clock, [Work.THROTTLED] * 9)])
     assert max(service.pauses_s()) < INTERVAL_S
     assert min(service.pauses_s()) > 0
 
 
-def test_a_service_rests_for_what_it_held_the_loop_and_not_for_what_it_waited():
+def test_service_pause_depends_on_loop_time_used_and_not_on_waiting():
     held_s = 0.04
     (service,) = run_for(9.0, lambda clock: [Scripted(clock, [Work.BUSY] * 9, held_s=held_s)])
     rest_s = held_s / TIME_SHARE - held_s
     assert service.pauses_s() == pytest.approx([rest_s] * (len(service.began_s) - 1))
 
 
-def test_lateness_of_the_loop_slows_background_work_down():
+def test_event_loop_lag_slows_background_work():
     budget = Budget({})
 
     class Hog(Scripted):
@@ -307,7 +307,7 @@ def test_lateness_of_the_loop_slows_background_work_down():
     assert budget.pace < 0.2
 
 
-def test_stop_waits_for_the_unit_under_way_and_starts_no_other():
+def test_stop_waits_for_the_running_unit_and_starts_no_other():
     """What a unit uses may be closed as soon as the services have returned."""
     idle, busy = run_for(
         2.5, lambda clock: [Scripted(clock, []), Scripted(clock, [Work.BUSY] * 99)]
@@ -318,7 +318,7 @@ def test_stop_waits_for_the_unit_under_way_and_starts_no_other():
     assert busy.began_s[-1] < 2.5 <= busy.ended_s[-1]
 
 
-def test_a_service_that_has_more_to_do_keeps_its_share_also_while_it_has_no_bytes():
+def test_throttled_service_keeps_its_time_share():
     """Otherwise the others would take it, and leave none when it goes on."""
     told = []
     budget = SimpleNamespace(
@@ -331,7 +331,7 @@ def test_a_service_that_has_more_to_do_keeps_its_share_also_while_it_has_no_byte
 
 
 @in_loop
-async def test_pauses_end_when_they_are_over_or_when_all_is_to_stop(loop):
+async def test_pauses_finish_on_timeout_or_on_stop(loop):
     runner, ran, began_s = Runner(VirtualTime(loop), Even()), [], loop.time()
 
     async def pause(seconds):
@@ -373,7 +373,7 @@ def test_a_service_that_sleeps_is_called_soon_after_it_is_woken():
     assert service.pauses_s() == pytest.approx([20.0 + INTERVAL_S / 2] * 2)
 
 
-def test_a_service_that_raises_ends_all_of_them():
+def test_exception_in_one_service_stops_all_services():
     """A bug must not leave half a node running, and must be heard of."""
 
     class Broken(Scripted):
@@ -385,7 +385,7 @@ def test_a_service_that_raises_ends_all_of_them():
     assert caught.group_contains(AssertionError, match="a bug")
 
 
-def test_what_a_unit_waits_for_may_fail_and_the_unit_hears_of_it():
+def test_exception_of_an_awaited_future_reaches_the_service():
     """Measuring stands between a unit and what it awaits; it must not be felt there."""
     heard = []
 
@@ -417,7 +417,7 @@ def shipping(node, here, there):
 
 @pytest.mark.parametrize("here", [1, 2, 3, 5])
 @pytest.mark.parametrize("there", [1, 2, 3])
-def test_nodes_ship_to_all_nodes_of_a_region_alike(here, there):
+def test_shipping_targets_are_spread_evenly_over_the_remote_region(here, there):
     """Each has its own first one, and goes on to all others after failures."""
     firsts = Counter()
     for node in [*region("a", here), NodeId("a9")]:
@@ -430,7 +430,7 @@ def test_nodes_ship_to_all_nodes_of_a_region_alike(here, there):
     assert max(firsts.values()) - min(firsts[one] for one in region("b", there)) <= 1
 
 
-def test_work_has_the_rates_of_the_settings_and_reading_all_records_a_small_part():
+def test_budgets_follow_the_settings_and_scrub_gets_a_small_share():
     """A node reads them again and again, and at the full rate clients would feel that."""
     hints, repair = HintSettings(rate_bytes_per_s=4000), AntiEntropySettings(rate_bytes_per_s=8000)
     settings = ClusterSettings(cluster_id="0" * 32, node=(), hints=hints, antientropy=repair)
@@ -451,7 +451,7 @@ def test_work_has_the_rates_of_the_settings_and_reading_all_records_a_small_part
     ],
 )
 @virtually
-async def test_a_node_that_stops_hands_hints_on(monkeypatch, refuse, hints, linked_s, handed):
+async def test_stopping_node_hands_off_its_hints(monkeypatch, refuse, hints, linked_s, handed):
     """To those who refuse it under its own name too, once it is linked with all, or soon."""
     loop, done, linked = asyncio.get_running_loop(), [], set()
 

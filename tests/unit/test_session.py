@@ -93,7 +93,7 @@ def created(content, created_ms):
 
 
 @given(st.lists(records, min_size=1, max_size=4))
-def test_what_was_shown_is_no_older_than_any_part_of_it(seen):
+def test_joined_session_state_is_never_newer_than_the_merged_record(seen):
     """Joined in any order, records and what is known of them say the same."""
     merged = seen[0]
     for record in seen:
@@ -107,7 +107,7 @@ def test_what_was_shown_is_no_older_than_any_part_of_it(seen):
 
 
 @given(records, records)
-def test_a_replica_is_behind_what_it_would_learn_from(seen, held):
+def test_replica_is_stale_exactly_when_the_session_has_seen_a_newer_state(seen, held):
     """Exactly then must a read go on: with an equal or a later state it ends."""
     known = knowledge(seen)
     if known.deleted:
@@ -123,14 +123,14 @@ def test_a_replica_is_behind_what_it_would_learn_from(seen, held):
 
 
 @given(st.lists(st.tuples(st.sampled_from([b"one", b"two"]), times), min_size=3, max_size=3))
-def test_who_has_seen_two_states_is_shown_nothing_older_than_either(bodies):
+def test_joined_state_rejects_records_older_than_either_input(bodies):
     one, other, held = [Record(created(*body)) for body in bodies]
     known = [knowledge(one), knowledge(other)]
     assert join(*known).is_newer_than(held) == any(each.is_newer_than(held) for each in known)
 
 
 @given(st.lists(st.tuples(times, times), min_size=2, max_size=2), st.integers(0, 200))
-def test_what_either_of_two_deletions_forbids_stays_forbidden(deleted, created_ms):
+def test_joined_deletes_forbid_everything_that_either_forbids(deleted, created_ms):
     """They may have been seen in any order; the later one counts."""
     known = [
         gone(Record(None, Tombstone(at_ms, at_ms + RETENTION_MS)), now_ms=1000 * seen_s)
@@ -141,14 +141,14 @@ def test_what_either_of_two_deletions_forbids_stays_forbidden(deleted, created_m
 
 
 @given(knowns, knowns)
-def test_a_join_is_the_same_from_both_sides(a, b):
+def test_join_is_commutative_and_idempotent(a, b):
     """Two devices of one client may hand over their tokens in any order."""
     assert join(a, a) == a
     assert join(a, b) == join(b, a)
 
 
 @given(times, st.permutations([0, 1000, 2000]))
-def test_of_two_bodies_of_one_moment_the_one_that_replicas_keep_stays(created_ms, seen_ms):
+def test_session_breaks_create_ties_like_the_replicas(created_ms, seen_ms):
     """Whichever was seen first, and last. Otherwise a client would see one, the other, and back."""
     one, other = Record(created(b"one", created_ms)), Record(created(b"two", created_ms))
     kept = merge(one, other)
@@ -161,7 +161,7 @@ def test_of_two_bodies_of_one_moment_the_one_that_replicas_keep_stays(created_ms
 
 
 @pytest.mark.parametrize(("created_ms", "is_old"), [(10, True), (120, True), (121, False)])
-def test_a_key_that_is_used_again_after_a_purge_is_another_document(created_ms, is_old):
+def test_key_reused_after_a_purge_counts_as_a_new_document(created_ms, is_old):
     """The session that knew of the deletion takes the later life, and only that one."""
     deletion = gone(Record(created(b"old", 10), Tombstone(20, 120)), now_ms=20)
     other = created(b"new", created_ms)
@@ -171,7 +171,7 @@ def test_a_key_that_is_used_again_after_a_purge_is_another_document(created_ms, 
 
 
 @given(creates, st.integers(-SKEW_MS, SKEW_MS), st.integers(0, 10), st.booleans())
-def test_clocks_that_differ_make_no_other_life(create, ahead_ms, retention_ms, told):
+def test_clock_skew_is_not_mistaken_for_key_reuse(create, ahead_ms, retention_ms, told):
     """Regression: a clock that was behind dated a deletion before the create.
 
     Retention may be as short as it likes; simulated histories have it shorter than clocks differ.
@@ -190,20 +190,20 @@ def test_clocks_that_differ_make_no_other_life(create, ahead_ms, retention_ms, t
 
 
 @given(creates, st.integers(-1, 2**43), st.integers(0, 10))
-def test_a_row_says_the_same_as_what_was_noted(create, now_ms, retention_ms):
+def test_session_entry_round_trips_through_its_row(create, now_ms, retention_ms):
     known = shown(create, now_ms=now_ms, retention_ms=retention_ms)
     assert Session(session_of([(bytes(16), known)]).rows).known(bytes(16)) == known
 
 
 @given(creates)
-def test_a_document_that_ends_by_itself_is_known_until_then(create):
+def test_entry_for_a_document_with_a_ttl_expires_with_it(create):
     """Later its absence proves nothing: it may have been removed."""
     purge_ms = create.created_at_ms + RETENTION_MS
     assert shown(create).until_ms == min(purge_ms, create.expires_at_ms or purge_ms)
 
 
 @given(st.lists(st.tuples(ids, knowns)))
-def test_a_session_knows_the_join_of_what_it_was_told(notes):
+def test_session_joins_all_observations_of_a_document(notes):
     session = session_of(notes)
     expected = {}
     for document_id, known in notes:
@@ -214,7 +214,7 @@ def test_a_session_knows_the_join_of_what_it_was_told(notes):
 
 
 @given(st.lists(st.integers(0, 60), max_size=100))
-def test_a_session_keeps_what_it_was_told_last(numbers):
+def test_session_keeps_the_most_recent_entries(numbers):
     session = session_of([(bytes([number] * 16), KNOWN) for number in numbers])
     latest = list(dict.fromkeys(reversed(numbers)))[:ENTRIES_MAX]
     for number in range(61):
@@ -224,7 +224,7 @@ def test_a_session_keeps_what_it_was_told_last(numbers):
 
 
 @given(sessions, sessions)
-def test_two_sessions_add_up_to_what_both_know(one, other):
+def test_reading_two_tokens_joins_their_sessions(one, other):
     """A client that works on several connections brings all its tokens."""
     both = TOKENS.read(f"{TOKENS.write(session_of(one))}, {TOKENS.write(session_of(other))}")
     apart = session_of(one), session_of(other)
@@ -235,7 +235,7 @@ def test_two_sessions_add_up_to_what_both_know(one, other):
         assert both.known(document_id) == joined
 
 
-def test_of_many_sessions_the_newest_sightings_are_kept():
+def test_merging_sessions_keeps_the_newest_entries():
     old = session_of([(bytes([n] * 16), at(1)) for n in range(ENTRIES_MAX)])
     new = session_of([(bytes([n + 100] * 16), at(2)) for n in range(5)])
     both = TOKENS.read(f"{TOKENS.write(old)},{TOKENS.write(new)}")
@@ -245,7 +245,7 @@ def test_of_many_sessions_the_newest_sightings_are_kept():
     assert all(after.known(bytes([n + 100] * 16)) for n in range(5))
 
 
-def test_what_a_request_brought_is_known_to_its_end():
+def test_incoming_entries_are_not_evicted_during_the_request():
     """Regression: a thousand creates before a read in one request made the session forget it."""
     brought = TOKENS.read(TOKENS.write(session_of([(bytes(16), KNOWN)])))
     for number in range(1, 100):
@@ -255,7 +255,7 @@ def test_what_a_request_brought_is_known_to_its_end():
 
 
 @given(sessions)
-def test_a_token_brings_a_session_across_unchanged(notes):
+def test_session_round_trips_through_its_token(notes):
     """As plain base64 without padding: it fits into a header and needs no quotes."""
     session = session_of(notes)
     token = TOKENS.write(session)
@@ -265,7 +265,7 @@ def test_a_token_brings_a_session_across_unchanged(notes):
 
 
 @given(sessions)
-def test_a_token_is_signed_with_a_key_of_its_own(notes):
+def test_token_is_signed_with_a_derived_key(notes):
     """HMAC-SHA256 as the standard library computes it, with a key for this purpose alone."""
     raw = a2b_base64(TOKENS.write(session_of(notes)))
     key = hmac.digest(SECRET, b"stele session token", "sha256")
@@ -273,7 +273,7 @@ def test_a_token_is_signed_with_a_key_of_its_own(notes):
 
 
 @given(sessions, st.data())
-def test_no_token_can_be_changed(notes, data):
+def test_rejects_a_tampered_token(notes, data):
     """One bit, one byte more or less anywhere: what a client says it has seen is not made up."""
     raw = a2b_base64(TOKENS.write(session_of(notes)))
     bit = data.draw(st.integers(0, 8 * len(raw) - 1))
@@ -289,13 +289,13 @@ def test_no_token_can_be_changed(notes, data):
 @example("é")
 @example("")
 @example("XgE=\n")
-def test_anything_else_is_refused(text):
+def test_rejects_arbitrary_text_as_a_token(text):
     assume(text != TOKENS.write(Session()))
     with pytest.raises(InvalidToken):
         TOKENS.read(text)
 
 
-def test_tokens_of_another_cluster_or_version_are_refused():
+def test_rejects_tokens_of_another_cluster_or_version():
     with pytest.raises(InvalidToken):
         TOKENS.read(Tokens(bytes(32)).write(Session()))
     body = MAGIC[:1] + b"\x02"
@@ -304,7 +304,7 @@ def test_tokens_of_another_cluster_or_version_are_refused():
         TOKENS.read(later)
 
 
-def test_a_request_brings_a_bounded_number_of_tokens():
+def test_tokens_per_request_are_limited():
     """Each costs time before anything is known of who sent it."""
     token = TOKENS.write(Session())
     TOKENS.read(",".join([token] * TOKENS_MAX))
@@ -328,7 +328,7 @@ def at(seen_s):
         (Record(Create(b"", 100, 300, bytes(32))), 300),
     ],
 )
-def test_a_deletion_is_known_until_no_replica_can_show_the_document(record, until_ms):
+def test_delete_entry_lasts_until_no_replica_can_serve_the_document(record, until_ms):
     """As long as its tombstone is kept, and never less than clocks may differ."""
     known = gone(record, now_ms=1000, clock_skew_ms=10)
     assert (known.deleted, known.until_ms) == (True, until_ms)

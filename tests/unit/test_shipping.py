@@ -40,13 +40,13 @@ pairs = st.lists(st.tuples(st.binary(min_size=16, max_size=16), st.binary(max_si
 
 
 @given(st.lists(pairs, min_size=1, max_size=4))
-def test_every_batch_comes_out_as_it_went_in(batches):
+def test_batches_round_trip_through_packing(batches):
     packer = Packer()
     for batch in batches:
         assert pairs_of(unpack(*packer.pack(batch)), 1024) == batch
 
 
-def test_only_what_shrinks_is_compressed():
+def test_only_compressible_batches_are_compressed():
     """Noise is tried once, and then passed over for a while; texts are tried again."""
     packer, noise = Packer(), Random(1).randbytes(5000)
     texts = [(bytes(16), b"a text like all others " * 100)]
@@ -58,7 +58,7 @@ def test_only_what_shrinks_is_compressed():
 
 
 @given(codec=st.integers(-1, 3) | st.none(), batch=st.binary(max_size=60) | st.none())
-def test_what_is_no_batch_is_refused_as_such(codec, batch):
+def test_malformed_batch_raises_only_value_or_type_error(codec, batch):
     try:
         pairs_of(unpack(codec, batch), 1024)
     except (ValueError, TypeError):
@@ -75,13 +75,13 @@ def test_what_is_no_batch_is_refused_as_such(codec, batch):
     ],
     ids=["a bomb", "truncated", "no list", "nothing"],
 )
-def test_a_compressed_batch_is_bounded_and_whole(batch):
+def test_rejects_oversized_or_truncated_compressed_batches(batch):
     """Some bytes must not become gigabytes, nor half a batch a whole one."""
     with pytest.raises(ValueError, match="batch"):
         unpack(ZLIB, batch)
 
 
-def test_more_records_than_allowed_are_refused():
+def test_rejects_a_batch_with_too_many_records():
     """Each costs an operation, of which a node has a bounded number."""
     with pytest.raises(TypeError, match="too many"):
         pairs_of([bytes(16), b""] * 3, 2)
@@ -199,7 +199,7 @@ async def test_all_writes_arrive_in_order():
 
 
 @virtually
-async def test_what_is_to_be_shipped_counts_before_the_own_copy():
+async def test_record_in_the_outbox_takes_precedence_over_the_local_copy():
     """That may be doubtful, and know nothing of a deletion."""
     regions = Regions()
     ((document_id, _),) = await regions.write(1)
@@ -221,7 +221,7 @@ async def test_a_batch_has_a_bounded_number_of_records():
 
 
 @virtually
-async def test_after_a_loss_the_next_node_is_asked_and_nothing_is_left_out():
+async def test_failed_batch_is_retried_on_the_next_node_without_gaps():
     """Each time later, and after a success soon again."""
     regions, written = Regions(), []
     for failures in (7, 2):
@@ -273,7 +273,7 @@ async def test_nothing_is_sent_while_nobody_can_be_reached():
 
 
 @virtually
-async def test_a_write_that_can_not_be_read_is_owed_and_one_that_is_gone_is_not():
+async def test_unreadable_write_schedules_a_repair_but_a_removed_one_does_not():
     regions = Regions()
     written = await regions.write(5)
     damaged, gone = written[1][0], written[3][0]
@@ -288,7 +288,7 @@ async def test_a_write_that_can_not_be_read_is_owed_and_one_that_is_gone_is_not(
 
 
 @virtually
-async def test_what_was_traced_is_traced_on_its_way(monkeypatch):
+async def test_trace_context_is_propagated_with_shipped_writes(monkeypatch):
     monkeypatch.setattr(shipping, "CONTEXTS_MAX", 3)
     regions = Regions(batch_bytes_max=600)
     await regions.write(12)
@@ -315,7 +315,7 @@ async def test_what_was_traced_is_traced_on_its_way(monkeypatch):
 
 
 @virtually
-async def test_what_has_arrived_is_told_once_a_second_at_most():
+async def test_shipping_is_logged_at_most_once_per_second():
     regions = Regions()
     works = []
     for count in (1, 2, 3, 0, 4):
@@ -353,7 +353,7 @@ async def test_a_unit_of_work_sends_a_bounded_number_of_batches(monkeypatch):
     assert regions.arrived == written
 
 
-async def test_a_node_that_stops_leaves_its_spans_alone():
+async def test_cancelled_shipment_does_not_finish_its_spans():
     """Nobody waits for the answer any more."""
     answer = asyncio.get_running_loop().create_future()
     answer.cancel()

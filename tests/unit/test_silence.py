@@ -36,7 +36,7 @@ def new_sweep(*more):
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 5), st.booleans()), max_size=12))
-def test_each_entry_expires_once_at_most_a_tick_late_unless_it_was_taken_out(entries):
+def test_each_entry_expires_once_within_a_tick_unless_removed(entries):
     """Else an answer that comes with the deadline would make two outcomes."""
     loop, sweep = new_sweep()
     added = []
@@ -74,7 +74,7 @@ def test_one_timer_serves_all_entries_and_none_runs_while_nothing_waits():
     assert all(len(entry.expired_s) == 1 for entry in entries)
 
 
-def test_requests_that_are_answered_in_time_cost_one_look_per_deadline(monkeypatch):
+def test_timely_responses_cost_one_sweep_per_deadline_period(monkeypatch):
     """Thousands are, for each that is not; a look is at all that wait."""
     looks, sweeps = [], DeadlineSweep._sweep
     monkeypatch.setattr(DeadlineSweep, "_sweep", lambda one: (looks.append(1), sweeps(one)))
@@ -85,7 +85,7 @@ def test_requests_that_are_answered_in_time_cost_one_look_per_deadline(monkeypat
     assert 9 <= len(looks) <= 11
 
 
-def test_who_waits_for_long_is_told_before_the_deadline():
+def test_long_wait_is_reported_before_the_deadline():
     """A peer that says nothing need not be given the whole time."""
     told = []
     loop, sweep = new_sweep(lambda gave_up: told.append((loop.now_s, gave_up)), 2.0)
@@ -97,7 +97,7 @@ def test_who_waits_for_long_is_told_before_the_deadline():
     assert told == [(5.0, False), (7.0, False), (8.0, True)]
 
 
-def test_an_entry_may_add_and_take_out_others_while_it_expires():
+def test_expiry_callback_may_add_and_remove_entries():
     """What a write that has timed out asks next has a deadline as well."""
     loop, sweep = new_sweep()
     later, victim = Entry(loop, 0.0), Entry(loop, 0.0)
@@ -109,7 +109,7 @@ def test_an_entry_may_add_and_take_out_others_while_it_expires():
     assert len(later.expired_s) == 1
 
 
-def test_draining_gives_everything_back_in_order_of_arrival_and_expires_nothing():
+def test_drain_returns_all_entries_in_order_without_expiring_them():
     """A connection that is gone tells each request why itself."""
     loop, sweep = new_sweep()
     entries = [Entry(loop, deadline_s) for deadline_s in (3.0, 1.0, 2.0)]
@@ -122,7 +122,7 @@ def test_draining_gives_everything_back_in_order_of_arrival_and_expires_nothing(
 
 
 @given(st.floats(0, COALESCING_S), st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 100))
-def test_coalesced_timers_fire_together_and_none_is_moved_far(phase_s, one_s, now_s, pause_s):
+def test_timer_coalescing_shifts_timers_only_slightly(phase_s, one_s, now_s, pause_s):
     """A heartbeat is never late, and a service is as often early as late, but never at once."""
     coalescing = Coalescing(phase_s)
     assert now_s - COALESCING_S <= coalescing.before(now_s) <= now_s
@@ -219,7 +219,7 @@ def link(*features):
     return loop, one, other
 
 
-def test_a_proof_travels_alone_even_when_requests_follow_within_the_tick(monkeypatch):
+def test_handshake_proof_is_sent_in_its_own_frame(monkeypatch):
     """Regression: the other side reads frames of 1 KiB until it has checked the proof.
 
     A busy node finds its peer's hello and proof together, answers the one, trusts the other, and at
@@ -241,7 +241,7 @@ def test_a_proof_travels_alone_even_when_requests_follow_within_the_tick(monkeyp
     assert (answers, one.closed_for, other.closed_for) == ([[bytes(2048)]] * 2, "", "")
 
 
-def test_a_connection_that_was_given_up_before_it_was_made_is_ended_when_it_is():
+def test_connection_closed_while_connecting_closes_once_established():
     """Regression: a node that stopped while it accepted a peer waited for that peer to leave."""
     loop, one, _ = ends()
     one.connection.close("this side stops")
@@ -250,7 +250,7 @@ def test_a_connection_that_was_given_up_before_it_was_made_is_ended_when_it_is()
     assert (one.sent, one.closed_for) == (0, "this side stops")
 
 
-def test_a_quiet_link_costs_nothing():
+def test_idle_link_sends_nothing_and_has_no_timers():
     loop, one, other = link()
     loop.run_until(3600.0)
     assert (one.sent, other.sent, one.closed_for, other.closed_for) == (0, 0, "", "")
@@ -258,7 +258,7 @@ def test_a_quiet_link_costs_nothing():
 
 
 @pytest.mark.parametrize("watching", [(True, False), (False, True), (True, True)])
-def test_a_watched_link_has_a_frame_a_second_each_way(watching):
+def test_watched_link_sends_one_frame_per_second_each_way(watching):
     """Also if both sides watch: the question of one is a sign of life for the other."""
     loop, *ends = link()
     for end, watches in zip(ends, watching, strict=True):
@@ -274,7 +274,7 @@ def test_a_watched_link_has_a_frame_a_second_each_way(watching):
 
 
 @pytest.mark.parametrize("hangs_s", [1.0 + tenths / 10 for tenths in range(13)])
-def test_who_hangs_is_doubted_and_then_given_up(hangs_s):
+def test_hung_peer_is_suspected_and_then_disconnected(hangs_s):
     """In time for a region that is cut off to be known everywhere within five seconds."""
     loop, one, other = link()
     one.connection.watch(True)
@@ -287,7 +287,7 @@ def test_who_hangs_is_doubted_and_then_given_up(hangs_s):
     assert one.closed_for == f"no response to a probe for {PROBE_S:g} s"
 
 
-def test_a_watched_peer_that_owes_an_answer_is_told_of_as_soon_as_others():
+def test_pending_request_does_not_delay_reporting_a_hung_peer():
     """Regression: the link was in doubt already, so nobody else heard that the peer hangs."""
     loop, one, other = link()
     one.connection.watch(True)
@@ -302,7 +302,7 @@ def test_a_watched_peer_that_owes_an_answer_is_told_of_as_soon_as_others():
     assert one.closed_at_s <= 10.0 + 3.7
 
 
-def test_a_doubt_ends_a_dead_link_and_no_other():
+def test_probe_closes_only_a_dead_link():
     """It is a question, and one answer is enough."""
     loop, one, other = link()
     for _ in range(3):
@@ -316,7 +316,7 @@ def test_a_doubt_ends_a_dead_link_and_no_other():
     assert (one.sent, one.closed_for) == (4, f"no response to a probe for {PROBE_S:g} s")
 
 
-def test_a_watched_peer_that_hangs_right_after_a_doubt_is_given_up_in_time():
+def test_peer_that_hangs_right_after_a_probe_is_disconnected_in_time():
     """An answered doubt is no reason to look away."""
     loop, one, other = link()
     one.connection.watch(True)
@@ -330,7 +330,7 @@ def test_a_watched_peer_that_hangs_right_after_a_doubt_is_given_up_in_time():
     assert one.closed_at_s <= hangs_s + 3.7
 
 
-def test_a_doubt_counts_soon_after_one_that_was_answered():
+def test_new_probe_is_sent_soon_after_a_successful_one():
     """Somebody else may doubt a peer a moment after it has answered, and only once."""
     loop, one, other = link()
     one.connection.doubt()
@@ -342,7 +342,7 @@ def test_a_doubt_counts_soon_after_one_that_was_answered():
 
 
 @pytest.mark.parametrize(("deadline_s", "given_up_s"), [(0.5, 2.5), (5.0, 2.9), (60.0, 2.9)])
-def test_a_request_without_an_answer_is_a_doubt(deadline_s, given_up_s):
+def test_unanswered_request_triggers_a_probe(deadline_s, given_up_s):
     """Nobody else may know that this link is dead."""
     loop, one, other = link()
     loop.run_until(100.0)
@@ -354,7 +354,7 @@ def test_a_request_without_an_answer_is_a_doubt(deadline_s, given_up_s):
     assert isinstance(outcomes[0], Lost)
 
 
-def test_a_slow_answer_is_no_doubt_while_others_come():
+def test_slow_response_does_not_close_a_live_link():
     """And if none comes, a sign of life is enough."""
     loop, one, other = link()
     outcomes = []
@@ -366,7 +366,7 @@ def test_a_slow_answer_is_no_doubt_while_others_come():
 
 @pytest.mark.parametrize("is_doubt", [False, True])
 @pytest.mark.parametrize("paused_s", [1.2, 2.4, 5.0, 600.0])
-def test_a_process_that_stood_still_blames_nobody(paused_s, *, is_doubt):
+def test_local_process_pause_does_not_make_peers_suspect(paused_s, *, is_doubt):
     """Its timers fire late, and before it has read the answer to its last question."""
     loop, one, _ = link()
     one.connection.watch(True)
@@ -390,7 +390,7 @@ def endless(size):
 
 
 @pytest.mark.parametrize("later", ["a request", "nothing"])
-def test_a_frame_that_takes_others_for_its_own_content_is_given_up(later):
+def test_frame_with_a_corrupt_length_times_out_once_more_data_follows(later):
     """As soon as something follows; until then nobody has lost anything."""
     loop, one, other = link()
     one.write(endless(100_000))
@@ -428,7 +428,7 @@ def test_peers_of_earlier_releases_get_and_send_heartbeats(one_speaks, other_spe
     assert one.closed_for == f"nothing received for {SILENCE_S:g} s"
 
 
-def test_all_kinds_of_sides_understand_each_other():
+def test_link_is_quiet_only_if_both_sides_support_it():
     """A link is quiet only if both say that they can be asked."""
     kinds = ((), FEATURES, FEATURES[:1], FEATURES[1:])
     for speaks in product(kinds, repeat=2):

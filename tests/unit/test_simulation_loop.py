@@ -68,7 +68,7 @@ async def test_a_cancelled_timer_neither_fires_nor_moves_the_clock(loop):
     assert loop.time() == 0.75
 
 
-def test_uniform_order_reorders_what_is_ready():
+def test_uniform_order_shuffles_ready_callbacks_by_seed():
     """The seed must reach the interleavings."""
     assert len({tuple(_run(_order_of(5), seed)) for seed in range(20)}) > 15
 
@@ -98,7 +98,7 @@ def test_processes_take_turns_at_random_and_each_keeps_its_own_order():
             assert [number for owner, number in run if owner == name] == [0, 1, 2, 3]
 
 
-def test_a_lost_wake_up_is_a_deadlock_that_names_who_waits():
+def test_lost_wakeup_raises_deadlock_naming_the_waiting_task():
     """A real cluster would hang until some timeout hides the bug."""
 
     async def waits_for_ever():
@@ -109,7 +109,7 @@ def test_a_lost_wake_up_is_a_deadlock_that_names_who_waits():
     assert any("seed 42" in note for note in caught.value.__notes__)
 
 
-def test_a_run_without_end_is_stopped():
+def test_endless_run_raises_livelock():
     """Virtual time stands still while something is ready, so no timeout would end this."""
 
     async def main():
@@ -136,7 +136,7 @@ def test_an_exception_in_a_callback_fails_the_run():
 
 
 @pytest.mark.parametrize("in_a_cycle", [False, True])
-def test_a_task_whose_exception_nobody_can_retrieve_fails_the_run(in_a_cycle):
+def test_unretrieved_task_exception_fails_the_run(in_a_cycle):
     """Also when only the garbage collector could find it, which is off during a run."""
 
     async def main():
@@ -153,7 +153,7 @@ def test_a_task_whose_exception_nobody_can_retrieve_fails_the_run(in_a_cycle):
     assert caught.group_contains(AssertionError)
 
 
-def test_what_is_pending_at_the_end_stands_still_until_the_loop_is_closed():
+def test_pending_tasks_stay_frozen_until_the_loop_is_closed():
     """No cancellation: a ``finally`` could undo, or flush, what the test is about to look at."""
     heard = []
 
@@ -205,7 +205,7 @@ class _Diary:
 
 @pytest.mark.parametrize("end", [SimLoop.kill, SimLoop.power_off])
 @in_loop
-async def test_nothing_of_a_dead_process_runs_again(loop, end):
+async def test_dead_process_runs_no_timers_or_finally_blocks(loop, end):
     """No timer, no ``finally``; not even when the garbage collector looks for work to finish."""
     diary = _Diary(loop)
     process = loop.start_process("n1")
@@ -220,7 +220,7 @@ async def test_nothing_of_a_dead_process_runs_again(loop, end):
     assert diary.entries == [(1, "tick"), (2, "tick")]
 
 
-def test_the_clock_does_not_jump_to_the_timers_of_the_dead(loop):
+def test_clock_does_not_advance_to_timers_of_dead_processes(loop):
     """Else a deadlock would look like a wait."""
 
     async def main():

@@ -75,7 +75,7 @@ def test_a_connection_delivers_every_byte_once_and_in_order(seed, order, faults)
 
 
 @two_machines
-async def test_a_cut_swallows_silently_and_only_one_way(loop, client, server):
+async def test_cut_link_silently_blocks_one_direction(loop, client, server):
     """Neither end learns of it; the other direction works on."""
     loop.network.cut("a", "b")
     client.transport.write(b"lost?")
@@ -112,7 +112,7 @@ async def test_connecting_over_a_cut_link_hangs_until_the_caller_gives_up_or_it_
 
 
 @in_loop
-async def test_what_is_refused_hears_so_at_once(loop):
+async def test_connection_to_a_closed_port_is_refused_at_once(loop):
     """A port without a listener, a killed process; then it works again."""
     here = loop.start_process("a")
     loop.start_process("b")
@@ -153,9 +153,7 @@ async def test_the_peers_of_a_killed_process_get_what_it_sent_and_then_a_reset(
 
 
 @two_machines
-async def test_the_peers_of_a_machine_without_power_hear_nothing_until_it_is_back(
-    loop, client, server
-):
+async def test_peers_notice_a_power_loss_only_when_the_machine_restarts(loop, client, server):
     """The connection is half open; only the machine's next kernel can say that it is gone."""
     loop.power_off("b")
     client.transport.write(b"anyone there?")
@@ -193,7 +191,7 @@ async def test_a_reset_over_a_cut_link_is_lost_and_the_peer_finds_out_by_writing
 @pytest.mark.parametrize("held_before", [True, False])
 @pytest.mark.parametrize("closed_before", [True, False])
 @two_machines
-async def test_what_a_machine_without_power_had_not_got_through_is_lost(
+async def test_undelivered_data_is_lost_on_power_loss(
     loop, client, server, held_before, closed_before
 ):
     """The kernel that would have sent it again is gone: its peer hears nothing, even later."""
@@ -214,9 +212,7 @@ async def test_what_a_machine_without_power_had_not_got_through_is_lost(
 
 
 @two_machines
-async def test_what_a_process_wrote_and_closed_outlives_it_but_not_its_machine(
-    loop, client, server
-):
+async def test_data_written_before_close_is_delivered_after_a_kill(loop, client, server):
     """After ``close`` the kernel is in charge: a kill comes too late to take anything back."""
     loop.network.cut("a", "b")
     client.transport.write(b"last words")
@@ -248,7 +244,7 @@ async def test_a_paused_process_accepts_and_buffers_until_its_window_is_full(loo
 
 @pytest.mark.parametrize("killed", [True, False])
 @in_loop
-async def test_a_server_that_ends_during_the_handshake_resets_the_client(loop, killed):
+async def test_server_exit_during_the_handshake_resets_the_client(loop, killed):
     """The client was told that it is connected; the server never saw it."""
     accepted = []
     server = await loop.spawn(loop.start_process("b"), listen(accepted))
@@ -293,7 +289,7 @@ async def _connect(host, **of_server):
 
 
 @on_both_loops
-async def test_closing_sends_everything_first(host):
+async def test_close_flushes_buffered_data_first(host):
     sent = bytes(range(256)) * (FLOOD_BYTES // 256)
     client, server = await _connect(host)
     client.transport.write(sent[:1000])
@@ -308,7 +304,7 @@ async def test_closing_sends_everything_first(host):
 
 
 @on_both_loops
-async def test_half_a_connection_can_be_closed(host):
+async def test_supports_half_closed_connections(host):
     client, server = await _connect(host, keeps_open=True)
     client.transport.write(b"question")
     assert client.transport.can_write_eof()
@@ -327,7 +323,7 @@ async def test_half_a_connection_can_be_closed(host):
 
 
 @on_both_loops
-async def test_a_reader_that_stops_makes_the_writer_stop(host):
+async def test_paused_reader_applies_backpressure_to_the_writer(host):
     """Without this, backpressure bugs (and deadlocks) stay invisible in a simulation."""
     client, server = await _connect(host)
     server.transport.pause_reading()
@@ -346,7 +342,7 @@ async def test_a_reader_that_stops_makes_the_writer_stop(host):
 
 
 @on_both_loops
-async def test_abort_drops_what_was_not_sent(host):
+async def test_abort_drops_unsent_data(host):
     """It does not wait for a peer that does not read."""
     client, server = await _connect(host)
     server.transport.pause_reading()
@@ -361,7 +357,7 @@ async def test_abort_drops_what_was_not_sent(host):
 
 
 @on_both_loops
-async def test_what_the_peer_closed_is_lost_after_eof(host):
+async def test_peer_close_delivers_eof_and_then_connection_lost(host):
     """A protocol that does not keep the connection open at its end is closed."""
     client, server = await _connect(host)
     server.transport.write(b"goodbye")
@@ -374,7 +370,7 @@ async def test_what_the_peer_closed_is_lost_after_eof(host):
 
 
 @on_both_loops
-async def test_a_port_without_a_listener_refuses(host):
+async def test_connecting_to_a_port_without_a_listener_is_refused(host):
     """At once, unlike a machine that is gone."""
     loop = asyncio.get_running_loop()
     server = await loop.create_server(End, host, 0)

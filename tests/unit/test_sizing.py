@@ -31,7 +31,7 @@ demands = st.builds(
 
 
 @given(demands)
-def test_a_plan_is_enough_and_one_node_less_is_not(demand):
+def test_planned_size_is_sufficient_and_minimal(demand):
     """So is one cluster less, however many nodes the others have."""
     found = plan(demand)
     part = demand.divided(found.clusters)
@@ -46,13 +46,13 @@ def test_a_plan_is_enough_and_one_node_less_is_not(demand):
 
 
 @given(demands, st.sampled_from(["reads_per_s", "writes_per_s", "documents"]))
-def test_who_wants_more_needs_no_fewer_nodes(demand, what):
+def test_higher_demand_never_needs_fewer_resources(demand, what):
     more = demand._replace(**{what: 2 * getattr(demand, what)})
     assert node_usage(more, 9).cores >= node_usage(demand, 9).cores
     assert plan(more).clusters >= plan(demand).clusters
 
 
-def test_three_nodes_that_own_everything_read_as_was_measured():
+def test_read_cost_of_three_nodes_matches_the_measurement():
     """No read needs another node there, so the row of the measurement is the whole cost."""
     reads_per_s = 30_000
     busy = (

@@ -74,7 +74,7 @@ class Owners:
         return found
 
 
-async def test_an_answer_from_before_a_purge_decides_nothing():
+async def test_response_from_before_a_purge_is_ignored():
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
     owners = Owners({ID: ["live"]}, lambda: replica.set_purge_state(0, PURGED))
@@ -83,7 +83,7 @@ async def test_an_answer_from_before_a_purge_decides_nothing():
     assert replica.quarantine.counts[State.ASKED]
 
 
-async def test_a_copy_from_before_a_purge_takes_no_damaged_ones_place():
+async def test_copy_from_before_a_purge_does_not_replace_a_corrupt_record():
     replica, disk = _replica(BEFORE)
     replica.merge_verified(ID, encode(ID, Record(CREATE)), vouched=True)
     await replica.durable()
@@ -101,7 +101,7 @@ async def test_a_copy_from_before_a_purge_takes_no_damaged_ones_place():
     assert replica.records.durable(ID) is None
 
 
-async def test_a_stale_copy_of_what_an_owner_is_about_to_purge_is_not_stored():
+async def test_stale_copy_of_a_document_about_to_be_purged_is_not_stored():
     """That owner's tombstone is over here already; without it the copy would be a live document."""
     replica = _with_a_stale_copy(PURGED)
     await replica.durable()
@@ -114,7 +114,7 @@ LATER = Tombstone(3000, 10_000_000)
 
 
 @pytest.mark.parametrize("unit", [1, 5, 36, 64])
-async def test_a_stale_copy_is_decided_by_what_all_others_say(unit, monkeypatch):
+async def test_stale_copy_is_resolved_by_the_responses_of_all_other_replicas(unit, monkeypatch):
     monkeypatch.setattr(stale_copies, "_UNIT_COPIES", unit)
     replica, _ = _replica(BEFORE)
     said = {bytes([n]) * 16: pair for n, pair in enumerate(product(SAID, repeat=2))}
@@ -148,7 +148,7 @@ async def test_a_stale_copy_is_decided_by_what_all_others_say(unit, monkeypatch)
     assert sum(events) == 1
 
 
-async def test_what_was_said_before_an_operator_spoke_decides_nothing():
+async def test_response_from_before_a_region_state_change_is_ignored():
     """Other nodes may have a say by now. Without an owner there is nobody who could decide."""
     replica = _with_a_stale_copy(BEFORE)
     await replica.durable()
@@ -188,9 +188,7 @@ _BUCKET_MS = 1000
     behind=st.floats(0, 1),
     later_ms=st.integers(0, 10_000),
 )
-def test_what_is_created_after_a_purge_is_no_stale_copy_however_wrong_a_clock_is(
-    skew_ms, longer_ms, behind, later_ms
-):
+def test_create_after_a_purge_is_not_stale_despite_clock_skew(skew_ms, longer_ms, behind, later_ms):
     """Deletions are remembered for at least as long as clocks differ: so the cluster file demands.
 
     Else an acknowledged create, of a node whose clock is behind, would be set aside as a stale copy
@@ -216,7 +214,7 @@ def test_what_is_created_after_a_purge_is_no_stale_copy_however_wrong_a_clock_is
 
 
 @given(vouched=st.booleans(), knows=st.booleans())
-def test_only_a_co_owner_that_lacks_a_purged_deletion_makes_it_new(vouched, knows):
+def test_purged_tombstone_is_renewed_only_for_a_replica_that_lacks_it(vouched, knows):
     """It has to hear of it. Any other copy is late, and must not keep the deletion on the disk."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
@@ -234,7 +232,7 @@ def test_only_a_co_owner_that_lacks_a_purged_deletion_makes_it_new(vouched, know
 
 
 @given(told_first=st.booleans())
-def test_what_is_put_aside_is_judged_as_it_is_by_then(told_first):
+def test_quarantine_decision_uses_the_current_record(told_first):
     """A co-owner may have told its end since it was listed: it is not stale, and must stay."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
@@ -254,7 +252,7 @@ def test_what_is_put_aside_is_judged_as_it_is_by_then(told_first):
 
 
 @pytest.mark.parametrize(("bucket", "is_purged"), [(4, True), (5, False)])
-def test_only_below_a_purge_the_live_copy_of_an_owner_renews_a_deletion(bucket, is_purged):
+def test_live_copy_renews_a_tombstone_only_if_purged_and_not_just_promised(bucket, is_purged):
     """What was merely promised may yet be refused by somebody."""
     clock, life = HandCrankedLoop(), LifecycleSettings(purge_bucket_s=0.001, clock_skew_max_s=1)
     replica = new_replica(memory_engine(clock), clock, lifecycle=life)
@@ -266,7 +264,7 @@ def test_only_below_a_purge_the_live_copy_of_an_owner_renews_a_deletion(bucket, 
     assert (found.tombstone.purge_at_ms > bucket) == is_purged
 
 
-def test_a_damaged_record_is_not_judged():
+def test_quarantine_check_raises_on_a_corrupt_record():
     """Nobody knows when its document was created."""
     clock = HandCrankedLoop()
     replica = new_replica(memory_engine(clock), clock, partitions=1)
@@ -297,7 +295,9 @@ class Recipients:
 
 
 @pytest.mark.parametrize(("sender_purged", "late"), [(None, None), (3, LATE)])
-async def test_a_stale_copy_has_arrived_unless_it_was_to_be_merged(sender_purged, late):
+async def test_quarantined_copy_counts_as_delivered_unless_a_merge_was_required(
+    sender_purged, late
+):
     """It is on the owner's disk, in quarantine, and no other node need keep it."""
     answers = {b"new": None, b"late": LATE, b"refused": UNTRUSTED, b"joined": b"more"}
     owners = Recipients(answers)
@@ -318,12 +318,12 @@ async def test_a_stale_copy_has_arrived_unless_it_was_to_be_merged(sender_purged
         (UNTRUSTED, False, None),
     ],
 )
-def test_only_an_owner_that_is_sure_says_that_there_is_nothing(answer, absent, record):
+def test_only_a_trusted_replica_can_confirm_absence(answer, absent, record):
     """One that can't answer, or is being rebuilt, may yet have the document."""
     assert (is_absent(answer), record_in(answer)) == (absent, record)
 
 
-def test_all_other_owners_are_asked_except_those_of_regions_that_are_gone():
+def test_queries_all_other_replicas_except_in_regions_declared_gone():
     """Whatever is there may be older than what the others have purged."""
     a1, a2, b1, c1 = map(NodeId, ("a1", "a2", "b1", "c1"))
     rings = rings_with({"a": [(a1, a2), (a2,)], "b": [(b1,), (b1,)], "c": [(c1,), (c1,)]})

@@ -88,7 +88,7 @@ class Disk:
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_exactly_what_has_ended_is_removed(seed):
+async def test_removes_exactly_the_expired_and_purged_records(seed):
     disk = Disk(seed)
     await disk.purge()
     expired, purged = disk.over[Family.EXPIRING], disk.over[Family.DELETED]
@@ -108,7 +108,7 @@ async def test_exactly_what_has_ended_is_removed(seed):
         assert len(disk.sweep.sampled[family]) == min(256, len(gone))
 
 
-async def test_a_record_whose_commit_takes_longer_than_its_life_is_removed_all_the_same():
+async def test_record_that_expires_before_its_commit_is_still_removed():
     """The trees know it at once, the index on disk not yet: so finding nothing is no finding."""
     disk = Disk(0, count=0)
     one = DocumentId(bytes(16))
@@ -130,7 +130,7 @@ async def test_a_record_whose_commit_takes_longer_than_its_life_is_removed_all_t
     assert NOW_MS <= past_ms + skew_ms <= disk.clock.wall_ms()
 
 
-async def test_an_untrusted_owner_keeps_its_deletions():
+async def test_fenced_replica_keeps_its_tombstones():
     """It may be the only one to know of them."""
     disk = Disk(0)
     await disk.purge(fenced=True)
@@ -139,7 +139,7 @@ async def test_an_untrusted_owner_keeps_its_deletions():
     assert disk.held(disk.over[Family.EXPIRING]) == 0
 
 
-async def test_a_damaged_record_goes_with_its_bucket():
+async def test_corrupt_record_is_removed_with_its_bucket():
     """And what its digest leaves behind is corrected, so that the bucket is not due for ever."""
     disk = Disk(0)
     await disk.purge()
@@ -155,7 +155,7 @@ async def test_a_damaged_record_goes_with_its_bucket():
     assert "bucket.corrected" in disk.events
 
 
-async def test_partitions_are_compacted_once_enough_of_them_is_gone():
+async def test_partitions_are_compacted_after_enough_removals():
     disk = Disk(0)
     compaction = Compaction(disk.context, disk.sweep)
     disk.sweep.removed[0] = disk.replica.records.count // 3 - 1
@@ -201,7 +201,7 @@ class Compacted:
 @pytest.mark.parametrize(
     ("removed", "owned", "is_due"), [(10, [2, 3], True), (9, [2, 3], False), (20, [], True)]
 )
-async def test_one_for_three_that_are_left_is_enough_to_compact_a_partition(
+async def test_compaction_is_due_at_one_removal_per_three_remaining_records(
     monkeypatch, removed, owned, is_due
 ):
     monkeypatch.setattr(compaction, "_GROUP_RECORDS", 1)
@@ -325,7 +325,7 @@ IDS = [DocumentId(bytes([number]) * 16) for number in range(100)]
     ],
 )
 @virtually
-async def test_a_copy_that_an_owner_would_serve_contradicts_the_removal(
+async def test_verification_flags_a_removed_document_that_a_replica_still_serves(
     family, answer, contradicts
 ):
     """Of a deleted document as of one whose time to live had passed. What waits stays bounded."""
@@ -338,7 +338,7 @@ async def test_a_copy_that_an_owner_would_serve_contradicts_the_removal(
     assert len(node.sweep.sampled[Family.DELETED]) == 256
 
 
-async def test_each_removal_is_verified_once_and_here_as_well():
+async def test_each_removal_is_verified_once_including_on_the_local_node():
     """A copy that this node would serve itself is found like any other."""
     node, ids = Removed(), IDS[:40]
     record = Record(Create(b"x", CREATED_MS, NEVER_MS, bytes(32)))
@@ -354,7 +354,7 @@ async def test_each_removal_is_verified_once_and_here_as_well():
     assert not any(node.sweep.sampled.values())
 
 
-async def test_ids_that_the_sweep_forgets_meanwhile_are_verified_all_the_same():
+async def test_ids_evicted_from_the_sample_during_verification_still_count():
     """They were found before; nothing is left to take out."""
     node = Removed(busy=True)
     node.remove(Family.DELETED, IDS)
@@ -363,7 +363,7 @@ async def test_ids_that_the_sweep_forgets_meanwhile_are_verified_all_the_same():
     assert (verified > 1, contradicted) == (True, 0)
 
 
-async def test_a_node_that_is_no_owner_any_more_takes_the_word_of_the_others():
+async def test_former_replica_relies_on_the_others_to_verify_removals():
     """It can't vouch itself, and would ask them for ever."""
     node = Removed()
     node.remove(Family.DELETED, IDS[:9])

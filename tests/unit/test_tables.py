@@ -51,7 +51,7 @@ def table(rows):
 
 
 @given(st.lists(st.tuples(WORDS, WORDS, WORDS, WORDS), min_size=1, max_size=5), st.integers(45, 90))
-def test_no_cell_is_ever_cut_off_and_spare_columns_go_in_order(rows, width):
+def test_cells_are_never_truncated_and_optional_columns_drop_in_order(rows, width):
     """Ports were cut to three letters at 80 columns, beside numbers that nobody needs."""
     text = printed(table(rows), width=width)
     assert "…" not in text
@@ -65,7 +65,7 @@ def test_no_cell_is_ever_cut_off_and_spare_columns_go_in_order(rows, width):
     assert width < 75 or all(is_there), "there is room for all"
 
 
-def test_cells_are_shown_as_they_are_and_empty_columns_take_no_room():
+def test_cells_are_escaped_and_empty_columns_are_hidden():
     """They may hold what a client sent: markup was obeyed, and so was the terminal's own."""
     assert "pid" not in printed(table([("a1", "x", "", "y")]))
     assert "pid" in printed(table([("a1", "x", "", "y"), ("a2", "x", "7", "y")]))

@@ -90,7 +90,7 @@ held = st.dictionaries(document_ids, records, max_size=6)
 
 @given(before=held, since=held, shared=st.dictionaries(document_ids, st.tuples(records, records)))
 @settings(max_examples=30, deadline=None)
-def test_each_document_is_what_both_databases_knew_of_it(before, since, shared):
+def test_takeback_merges_the_records_of_both_databases(before, since, shared):
     before |= {document_id: pair[0] for document_id, pair in shared.items()}
     since |= {document_id: pair[1] for document_id, pair in shared.items()}
 
@@ -120,7 +120,7 @@ PURGED = PurgeState(9, 9, 60_000)
     ],
     ids=["purged", "later", "promised", "untrusted"],
 )
-def test_owners_are_asked_about_what_may_have_been_purged_since(before, since, *, is_held):
+def test_possibly_purged_record_from_the_old_database_is_quarantined(before, since, *, is_held):
     def old(replica):
         has(replica)
         replica.set_purge_state(0, before)
@@ -135,9 +135,7 @@ def test_owners_are_asked_about_what_may_have_been_purged_since(before, since, *
 
 @pytest.mark.parametrize(("deleted_at_ms", "is_deleted"), [(60_000, True), (1000, False)])
 @pytest.mark.parametrize("fenced", [False, True])
-def test_a_deletion_that_the_others_have_forgotten_reaches_them(
-    deleted_at_ms, *, is_deleted, fenced
-):
+def test_old_tombstone_is_reapplied_unless_the_key_was_reused(deleted_at_ms, *, is_deleted, fenced):
     """Their copies would come back; but a later document under the same key stays."""
     deletion = {DOCUMENT: Record(None, Tombstone(deleted_at_ms, 90_000))}
 
@@ -188,7 +186,7 @@ def _change_owners(member, replica):
         (partial(_change_owners, A2), has, False),
     ],
 )
-def test_a_partition_is_trusted_again_that_was_not_because_it_was_empty(
+def test_takeback_unfences_a_partition_that_was_fenced_for_being_empty(
     before, since, *, is_trusted
 ):
     """Otherwise all nodes would wait for one another."""
@@ -199,7 +197,7 @@ def test_a_partition_is_trusted_again_that_was_not_because_it_was_empty(
     taken_back(before, since, check)
 
 
-def test_votes_hints_and_what_operators_said_come_along():
+def test_takeback_includes_votes_hints_and_access_entries():
     def told(vote, name, replica):
         engine = replica._engine
         engine.put(vote_key(DOCUMENT), vote)

@@ -111,7 +111,7 @@ def test_a_written_cluster_file_reads_back_as_the_same_settings(tmp_path_factory
     assert read_cluster_file(path) == settings
 
 
-def test_every_setting_stands_in_the_file_with_its_reason_and_default():
+def test_cluster_file_documents_every_setting_and_its_default():
     text = render_cluster_file(msgspec.structs.replace(plan(), secure=True))
     parsed = tomllib.loads(re.sub(r"^# (?=[a-z_]+ = |\[[a-z]+\])", "", text, flags=re.MULTILINE))
     assert {f"{table}.{key}" for table in plan().tables for key in parsed[table]} == set(
@@ -121,7 +121,7 @@ def test_every_setting_stands_in_the_file_with_its_reason_and_default():
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_nodes_of_the_release_before_can_read_a_file_in_which_nothing_new_is_set():
+def test_previous_release_can_read_a_file_without_new_settings():
     """They refuse keys that they don't know, and a cluster is upgraded node by node, and back."""
     secure = msgspec.structs.replace(plan(), secure=True)
     written = tomllib.loads(render_cluster_file(secure))
@@ -133,7 +133,7 @@ def test_nodes_of_the_release_before_can_read_a_file_in_which_nothing_new_is_set
 
 
 @given(st.data())
-def test_a_planned_cluster_has_a_name_a_zone_and_ports_of_its_own_for_each_node(data):
+def test_each_planned_node_has_a_name_a_zone_and_unique_ports(data):
     """Several clusters run side by side, so no port may lie outside what PORT_BASE promises."""
     regions = data.draw(st.integers(1, REGIONS_MAX))
     nodes = data.draw(st.integers(1, NODES_MAX // regions))
@@ -156,9 +156,7 @@ def test_a_planned_cluster_has_a_name_a_zone_and_ports_of_its_own_for_each_node(
 
 
 @given(st.sampled_from(TABLES), st.data())
-def test_any_value_in_any_place_is_taken_or_refused_in_one_sentence_that_names_it(
-    tmp_path_factory, table, data
-):
+def test_any_setting_value_is_accepted_or_rejected_by_name(tmp_path_factory, table, data):
     """No bad value may end in a traceback, a default taken silently, or a riddle."""
     key = data.draw(st.sampled_from(sorted(msgspec.to_builtins(plan())[table])))
     value = data.draw(wrong_values)
@@ -213,7 +211,7 @@ cluster_id = "x"                    | cluster_id cannot be set here, because it 
 
 
 @pytest.mark.parametrize("line", REFUSED.strip().splitlines())
-def test_a_refusal_names_the_key_and_what_is_meant_there(tmp_path, line):
+def test_config_error_names_the_key_and_the_expected_value(tmp_path, line):
     """Whoever edits such a file once a year does not know the keys by heart."""
     config, said = line.split(" | ")
     path = file(tmp_path, config.strip().replace("/", "\n"))
@@ -247,7 +245,7 @@ copies = 3              | copies = 3/copies = 2           | is not valid TOML
 
 
 @pytest.mark.parametrize("line", BROKEN.strip().splitlines())
-def test_an_edit_that_breaks_the_cluster_file_is_refused(tmp_path, line):
+def test_rejects_invalid_edits_to_the_cluster_file(tmp_path, line):
     old, new, said = (one.strip().replace("/", "\n") for one in line.split(" | "))
     text = render_cluster_file(plan())
     assert old in text
@@ -258,7 +256,7 @@ def test_an_edit_that_breaks_the_cluster_file_is_refused(tmp_path, line):
 
 @pytest.mark.parametrize("ends", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_a_config_is_read_however_an_editor_has_saved_it(tmp_path, encoding, ends):
+def test_config_is_read_in_any_editor_encoding_and_line_ending(tmp_path, encoding, ends):
     """Windows' editors and PowerShell write what was refused with "Invalid statement"."""
     text = "# für Prüfungen\n[replication]\n\tcopies = 2\n\n[hints]\nwindow_s = 5\n"
     text += "[edge]\nport = 0\n"
@@ -276,7 +274,7 @@ def test_a_config_is_read_however_an_editor_has_saved_it(tmp_path, encoding, end
     ("nodes", "regions", "complaint"),
     [(1001, 1, "there are 1001 nodes, but a cluster can have at most 1000"), (9, 9, "at most 8")],
 )
-def test_a_cluster_file_has_as_many_nodes_and_regions_as_a_cluster(nodes, regions, complaint):
+def test_enforces_the_limits_on_node_and_region_counts(nodes, regions, complaint):
     one = plan(nodes=1).node[0]
     members = tuple(
         msgspec.structs.replace(one, id=f"n{n}", region=f"r{n % regions}") for n in range(nodes)
@@ -289,7 +287,7 @@ def test_a_cluster_file_has_as_many_nodes_and_regions_as_a_cluster(nodes, region
         validate_settings(msgspec.structs.replace(whole, node=()), "the file")
 
 
-def test_what_is_not_a_readable_text_file_is_refused(tmp_path):
+def test_rejects_a_missing_or_non_utf_8_file(tmp_path):
     latin = tmp_path / "latin.toml"
     latin.write_bytes(b'cluster_id = "\xe9"')
     for path, complaint in (
@@ -302,7 +300,7 @@ def test_what_is_not_a_readable_text_file_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("host", ["127.8.8.8", "::1", "localhost"])
-def test_every_loopback_address_is_taken_and_has_ports_of_its_own(tmp_path, host):
+def test_any_loopback_address_is_accepted_and_has_its_own_ports(tmp_path, host):
     text = render_cluster_file(plan())
     before, mark, second = text.partition('id = "a2"')
     second = second.replace("127.0.0.1", host, 1).replace("8102", "8101", 1)
@@ -321,13 +319,13 @@ def test_every_loopback_address_is_taken_and_has_ports_of_its_own(tmp_path, host
         ({"port_base": 0}, "PORT_BASE=0: 1 x 3 nodes need a port base from 1 to 63432."),
     ],
 )
-def test_a_plan_that_cannot_be_carried_out_is_refused_by_its_argument(arguments, complaint):
+def test_impossible_plan_is_rejected_naming_the_argument(arguments, complaint):
     """The words are those of the command line, because that is where they were typed."""
     with pytest.raises(UsageError, match=re.escape(complaint)):
         plan(**arguments)
 
 
-def test_a_new_secret_is_random_and_its_owners_alone(tmp_path):
+def test_new_secret_is_random_and_readable_only_by_its_owner(tmp_path):
     """Who can read it can join the cluster; who can write it, too."""
     paths = [tmp_path / "one", tmp_path / "two"]
     for path in paths:
@@ -349,7 +347,7 @@ def test_a_new_secret_is_random_and_its_owners_alone(tmp_path):
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EOPNOTSUPP, errno.EIO])
-def test_a_share_that_cannot_sync_directories_will_do(tmp_path, monkeypatch, code):
+def test_tolerates_file_systems_without_directory_fsync(tmp_path, monkeypatch, code):
     """A disk that fails is no such share."""
     sync = os.fsync
 

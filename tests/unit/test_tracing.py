@@ -89,7 +89,7 @@ def span(trace, number=0, *, parent=0, document="", **rest):
 
 
 @given(ratio=st.floats(0.001, 1.0), requests=st.integers(1, 5000))
-def test_about_as_many_are_traced_as_the_ratio_says(ratio, requests):
+def test_sampling_matches_the_configured_ratio(ratio, requests):
     """Over many requests; and nothing is drawn for one that is not traced."""
     tracer, _, draws = new_tracer(sample_ratio=ratio)
     taken = sum(tracer.should_sample() for _ in range(requests))
@@ -97,7 +97,7 @@ def test_about_as_many_are_traced_as_the_ratio_says(ratio, requests):
     assert requests * ratio * 0.6 - 1 <= taken <= requests * ratio * 1.5 + 1
 
 
-def test_operators_and_clients_bound_what_is_traced():
+def test_sampling_rate_and_incoming_contexts_are_limited():
     never, _, draws = new_tracer(sample_ratio=0)
     assert (any(never.should_sample() for _ in range(3000)), draws.count) == (False, 0)
     tracer, clocks, _ = new_tracer(per_s_max=3)
@@ -110,7 +110,7 @@ def test_operators_and_clients_bound_what_is_traced():
             tracer.received(contexts, "rpc.merge")
 
 
-def test_a_span_says_when_it_began_though_the_wall_clock_is_set_meanwhile():
+def test_span_times_are_unaffected_by_wall_clock_steps():
     """Durations are those of the monotonic clock, and parts begin behind the whole."""
     tracer, clocks, _ = new_tracer()
     whole = tracer.begin("whole", "server")
@@ -133,7 +133,7 @@ _spans = st.lists(st.tuples(st.integers(1, 12), st.booleans()), max_size=120)
 
 
 @given(_spans)
-def test_a_store_never_holds_more_than_it_may_and_forgets_the_oldest_first(added):
+def test_trace_store_is_bounded_and_evicts_the_oldest_first(added):
     """Whatever is added: both shelves and each trace are bounded, and nothing is there twice."""
     with patch.multiple(tracing, BUFFER_SPANS_MAX=7, TRACE_SPANS_MAX=3):
         store = TraceStore()
@@ -146,7 +146,7 @@ def test_a_store_never_holds_more_than_it_may_and_forgets_the_oldest_first(added
             assert all(store.trace(spans[0].trace_id) == spans for spans in store.traces())
 
 
-def test_traces_that_failed_or_were_slow_are_remembered_longer(monkeypatch):
+def test_failed_and_slow_traces_are_retained_longer(monkeypatch):
     """They are what somebody will ask for; the others push out each other only."""
     monkeypatch.setattr(tracing, "BUFFER_SPANS_MAX", 5)
     tracer, clocks, _ = new_tracer(slow_ms=100)
@@ -189,7 +189,7 @@ def shown(view):
     return msgspec.json.decode(msgspec.json.encode(view), type=TracesView)
 
 
-def test_all_spans_of_a_documents_traces_are_found_on_all_nodes_that_answer():
+def test_spans_of_a_document_are_collected_from_all_responding_nodes():
     """Also those of nodes that don't know which document they had to do with."""
     tracers = [new_tracer(name)[0] for name in ("a1", "a2", "b1")]
     tracers[1].store.add(span(7, 1, document=DOCUMENT_ID, node="a2"), keep=False)
@@ -208,7 +208,7 @@ def test_all_spans_of_a_documents_traces_are_found_on_all_nodes_that_answer():
     assert shown(asyncio.run(view.trace("0" * 31 + "9"))).traces == []
 
 
-def test_the_newest_or_the_slowest_are_listed():
+def test_lists_the_newest_or_the_slowest_traces():
     """Of this process alone: a list must not ask everybody each second."""
     tracer = new_tracer()[0]
     for number, duration_us in enumerate([30, 10, 20]):
@@ -222,14 +222,14 @@ def test_the_newest_or_the_slowest_are_listed():
 
 
 @given(st.recursive(st.none() | st.binary() | st.integers() | st.text(), st.lists))
-def test_whatever_another_node_answers_is_read_or_left_out(answer):
+def test_malformed_spans_from_another_node_are_skipped(answer):
     """A view must not fail because one node is of another version."""
     assert spans_from_wire([answer]) == [] or isinstance(answer, list)
     with pytest.raises((TypeError, ValueError)):
         spans_for(new_tracer()[0], [answer, None])
 
 
-def test_what_means_nothing_is_refused():
+def test_rejects_invalid_query_parameters_and_trace_ids():
     view = views(new_tracer()[0])
     one_of = [("limit", "0"), ("limit", "²"), ("limit", "501"), ("order", "x"), ("a", "")]
     asked = [view.listed({name: text}) for name, text in [*one_of, ("document", "x")]]
@@ -240,7 +240,7 @@ def test_what_means_nothing_is_refused():
 
 
 @given(st.lists(st.integers(-1, 20), max_size=20))
-def test_every_span_is_shown_once_and_behind_its_cause(parents):
+def test_every_span_is_shown_once_after_its_parent(parents):
     """Whatever is missing; a ring of causes can't come from honest nodes, and shows nothing."""
     spans = [
         SpanView(
@@ -259,7 +259,7 @@ def test_every_span_is_shown_once_and_behind_its_cause(parents):
 
 
 @given(st.lists(st.lists(st.integers(1, 12), max_size=12), min_size=1, max_size=3))
-def test_whoever_knows_a_part_of_a_trace_it_is_put_together_again(known):
+def test_trace_is_reassembled_from_spans_on_several_nodes(known):
     """Each span once, in its order, named after what the client waited for."""
     answers = []
     for number, ids in enumerate(known):
@@ -322,7 +322,7 @@ async def until_sent(exporter):
             await asyncio.sleep(0)
 
 
-async def test_spans_leave_in_batches_in_their_order():
+async def test_spans_are_exported_in_ordered_batches():
     """And what is left when the process stops leaves then."""
     receiver = Receiver()
     exporter = receiver.exporter()
@@ -337,7 +337,7 @@ async def test_spans_leave_in_batches_in_their_order():
     assert (exporter.sent_count, exporter.lost_count, exporter.overflow_count) == (10, 0, 0)
 
 
-async def test_a_collector_that_hangs_costs_spans_and_no_memory():
+async def test_hung_collector_drops_spans_and_keeps_memory_bounded():
     """The queue is full at some time; from then on spans are counted and forgotten."""
     receiver = Receiver()
     receiver.may_answer.clear()
@@ -351,7 +351,7 @@ async def test_a_collector_that_hangs_costs_spans_and_no_memory():
     assert exporter.overflow_count >= 40
 
 
-async def test_a_collector_that_comes_and_goes_does_not_fill_the_log():
+async def test_flapping_collector_does_not_flood_the_log():
     """A line about a loss, a line about the return, and then none for a minute.
 
     Version 1.27 of the library raises when nothing listens, which once ended the sending.
@@ -368,7 +368,7 @@ async def test_a_collector_that_comes_and_goes_does_not_fill_the_log():
     assert exporter.sent_count + exporter.lost_count == 40
 
 
-async def test_settings_that_the_library_refuses_are_named_at_the_start(monkeypatch):
+async def test_invalid_otlp_settings_are_reported_at_startup(monkeypatch):
     """They are its own, and come from the environment; which ones it looks at depends on it."""
 
     def refuse(*_, **__):
@@ -388,7 +388,7 @@ async def test_without_an_endpoint_nothing_is_exported():
         assert tracer.export is None
 
 
-async def test_a_missing_library_is_named_in_one_sentence(monkeypatch):
+async def test_missing_otel_library_error_names_the_install_command(monkeypatch):
     """At the start, and not with the first trace."""
     monkeypatch.setitem(__import__("sys").modules, "opentelemetry.sdk.resources", None)
     settings = TraceSettings(otlp_endpoint="http://127.0.0.1:1")

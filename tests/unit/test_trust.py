@@ -74,7 +74,7 @@ def test_certificate_without_a_stele_uri_has_no_subject():
         assert subject_of(named) is None
 
 
-def test_each_side_sees_who_the_other_one_is():
+def test_each_side_sees_the_subject_of_the_peer_certificate():
     """Operators may show it: a browser has a token instead."""
     accepted, dialled = shake(contexts("a1").accept_nodes, contexts("a2").dial_nodes)
     assert subject_of(accepted.getpeercert()) == Subject("node", CLUSTER, "a2")
@@ -109,7 +109,7 @@ def test_expired_certificate_can_be_renewed():
         (0o444, 1000, 1000, True),
     ],
 )
-def test_a_secret_may_come_from_a_mount(tmp_path, mode, owner, group, is_exposed):
+def test_secret_permission_check_allows_mounted_secrets(tmp_path, mode, owner, group, is_exposed):
     why = permission_problem(
         tmp_path, os.stat_result((stat.S_IFREG | mode, 1, 1, 1, owner, group, 0, 0, 0, 0))
     )
@@ -117,7 +117,7 @@ def test_a_secret_may_come_from_a_mount(tmp_path, mode, owner, group, is_exposed
     assert not why or "`chmod 600 " in why
 
 
-def test_a_client_that_knows_the_address_alone_can_verify_a_node():
+def test_client_can_verify_a_node_by_its_address_alone():
     hosts = ["10.0.0.1", "a1.example"]
     own = authority().credentials("node", CLUSTER, "a1", hosts, now_s=time.time())
     listener = NodeContexts(OURS, own).clients
@@ -128,7 +128,7 @@ def test_a_client_that_knows_the_address_alone_can_verify_a_node():
         shake(listener, browser, "10.0.0.2")
 
 
-def test_a_key_that_can_not_be_used_changes_nothing():
+def test_renewal_with_an_unusable_key_changes_nothing():
     """Nor is anybody asked for its password: the process would stand still until it is typed."""
     shows = NodeContexts(OURS, A1)
     before = shows.dial_nodes
@@ -181,7 +181,7 @@ def test_non_loopback_address_needs_tls_or_insecure(tmp_path, settings):
         read_cluster_file(path)
 
 
-def test_no_secret_gets_into_a_message(tmp_path, settings):
+def test_secrets_never_appear_in_reprs_or_errors(tmp_path, settings):
     """Neither by the text of a value, nor by a line of a file that somebody has damaged."""
     for value in (TRUST, authority(), A1):
         assert "BEGIN" not in f"{value!r} {value}"

@@ -47,7 +47,7 @@ def _initialise(var, fail_after=99):
 
 
 @pytest.mark.parametrize("fail_after", range(3))
-def test_a_creation_that_was_interrupted_begins_again(var, fail_after):
+def test_interrupted_creation_can_be_repeated(var, fail_after):
     """Ctrl-C in the middle of the first start must not ask for a clean-up by hand."""
     with pytest.raises(PowerCut):
         _initialise(var, fail_after)
@@ -60,7 +60,7 @@ def test_a_creation_that_was_interrupted_begins_again(var, fail_after):
     assert sorted(path.name for path in var.root.iterdir()) == names
 
 
-def test_a_lost_cluster_file_never_leads_to_a_new_cluster_over_the_old_documents(var):
+def test_missing_cluster_file_never_leads_to_overwriting_existing_data(var):
     """The difference to an interrupted creation is what saves them."""
     _initialise(var)
     document = var.node_directory("a1") / "000005.ldb"
@@ -71,7 +71,7 @@ def test_a_lost_cluster_file_never_leads_to_a_new_cluster_over_the_old_documents
     assert document.exists()
 
 
-def test_a_directory_with_other_files_is_neither_created_in_nor_cleaned(var):
+def test_create_and_clean_reject_a_directory_with_unrelated_files(var):
     """VAR=~ is a typing mistake."""
     diary = var.root / "diary.txt"
     diary.write_text("dear diary")
@@ -113,7 +113,7 @@ def test_a_removal_that_was_interrupted_can_be_repeated(var, monkeypatch):
     assert not var.root.exists()
 
 
-def test_documents_on_another_disk_stay_and_are_named(var, tmp_path):
+def test_clean_keeps_and_reports_data_behind_a_symlink(var, tmp_path):
     """Whoever is told that they were removed looks for them no more."""
     _initialise(var)
     disk = tmp_path / "disk"
@@ -157,7 +157,7 @@ def test_clean_removes_nothing_while_a_disk_is_mounted(var):
     assert not var.root.exists()
 
 
-def test_a_cluster_file_behind_a_link_is_changed_where_it_is(var, tmp_path):
+def test_symlinked_cluster_file_is_edited_in_place(var, tmp_path):
     """It may be in a repository: a copy in VAR would leave the operator with the old one."""
     _initialise(var)
     kept = var.cluster_file.rename(tmp_path / "kept.toml")
@@ -171,7 +171,7 @@ def test_a_cluster_file_behind_a_link_is_changed_where_it_is(var, tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["var", "kept.toml"]
 
 
-def test_two_commands_exclude_each_other(tmp_path):
+def test_directory_lock_excludes_concurrent_commands(tmp_path):
     """Two first starts at once would otherwise mix two clusters in one directory."""
     var = ClusterDirectory(tmp_path / "deep" / "var")
     with pytest.raises(UsageError, match="there is no cluster"), var.locked():
@@ -184,7 +184,7 @@ def test_two_commands_exclude_each_other(tmp_path):
         assert var.settings() == SETTINGS
 
 
-def test_an_empty_directory_stays_and_a_file_in_the_place_of_var_is_refused(var):
+def test_locking_keeps_an_empty_directory_and_rejects_a_regular_file(var):
     """A refused command changes nothing; the directory may have an owner and a mode of its own."""
     for make in (False, True):
         with var.locked(create=make):
@@ -214,14 +214,14 @@ def test_printed_commands_name_the_cluster_directory():
 @example("it's ä dir")
 @example("-rf")
 @example("$HOME")
-def test_a_printed_command_can_be_pasted_whatever_var_is_called(name):
+def test_printed_command_shell_quotes_the_cluster_directory(name):
     """It reaches the program as one argument."""
     var = ClusterDirectory(Path("/tmp") / name)
     program, *arguments = shlex.split(var.command("stele stop a2").strip("`"))
     assert (program, arguments) == ("stele", ["stop", "a2", "--var", str(var.root)])
 
 
-def test_a_printed_command_names_a_program_that_is_there(tmp_path, monkeypatch):
+def test_printed_command_names_an_existing_executable(tmp_path, monkeypatch):
     """Not every shell has ``stele`` on its PATH, and some have another one."""
     other = tmp_path / "stele"
     other.write_text("#!/bin/sh\n")

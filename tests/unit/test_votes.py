@@ -68,7 +68,7 @@ def feed(tally, node, reply):
 
 
 @given(st.integers(1, 4), write_replies)
-def test_a_write_is_judged_as_by_recounting(required, replies):
+def test_write_tally_matches_a_reference_recount(required, replies):
     """W distinct nodes, whatever their role and however often they answer."""
     tally, roles = WriteTally(required), {}
     for _ in replies:
@@ -87,7 +87,7 @@ def test_a_write_is_judged_as_by_recounting(required, replies):
 
 @given(st.integers(1, 3), st.integers(1, 5), read_replies, st.integers(0, 7))
 @example(2, 3, ["unknown", "unknown", "found"], 7)
-def test_a_read_is_judged_as_by_recounting(required, copies, replies, patience):
+def test_read_tally_matches_a_reference_recount(required, copies, replies, patience):
     askable = max(len(replies), required)
     tally = ReadTally(required, copies, askable)
     references = [read_verdict(required, copies, askable, [], False)]
@@ -111,7 +111,7 @@ elections = st.lists(st.sampled_from(BODIES), min_size=1, max_size=7)
 
 
 @given(elections, st.data())
-def test_no_two_bodies_win_whoever_has_seen_which_votes(votes, data):
+def test_no_two_bodies_win_for_any_subsets_of_votes(votes, data):
     """Rule 3 and the majority must never name different winners, for no two subsets of votes."""
     winners = set()
     for body in BODIES:
@@ -122,7 +122,7 @@ def test_no_two_bodies_win_whoever_has_seen_which_votes(votes, data):
 
 
 @given(elections, st.randoms(use_true_random=False))
-def test_all_who_have_seen_every_vote_agree_on_one_winner(votes, rng):
+def test_complete_votes_give_one_winner_in_any_order(votes, rng):
     """In whatever order the votes came; a body that nobody voted for has lost."""
     arrived = votes[:]
     rng.shuffle(arrived)
@@ -136,7 +136,7 @@ def test_all_who_have_seen_every_vote_agree_on_one_winner(votes, rng):
 
 
 @given(elections, st.sampled_from(BODIES))
-def test_a_decision_stands_while_more_votes_come_in(votes, body):
+def test_election_result_does_not_change_with_later_votes(votes, body):
     """A coordinator may act on the first decision."""
     claims = [judge(body, votes[:seen], len(votes)) for seen in range(len(votes) + 1)]
     decided = [claim for claim in claims if claim is not Verdict.PENDING]
@@ -197,7 +197,7 @@ async def test_a_majority_elects_before_the_last_vote_is_in():
     assert all(timer.cancelled() for timer in voters.loop._scheduled)
 
 
-async def test_split_votes_decide_only_while_no_other_owner_could_vote(monkeypatch):
+async def test_split_vote_is_decided_only_if_the_partition_is_not_moving(monkeypatch):
     """Rule 3: one that takes over later was not asked."""
     monkeypatch.setattr("kvnode.coordinator.idempotency._wait_for_turn", AsyncMock())
     for moved in (None, 1, 0):
@@ -211,7 +211,7 @@ async def test_split_votes_decide_only_while_no_other_owner_could_vote(monkeypat
         await answer
 
 
-async def test_a_record_that_a_replica_holds_ends_the_election():
+async def test_existing_record_on_a_replica_decides_the_election():
     """It was elected before: its body is the key's, whatever the other votes are."""
     held = Record(Create(b"x", 1, 0, b"c" * 32, BODIES[1]))
     answer, voters = await election()
@@ -219,7 +219,7 @@ async def test_a_record_that_a_replica_holds_ends_the_election():
     assert await answer == held
 
 
-async def test_a_vote_with_a_damaged_record_does_not_count():
+async def test_vote_with_a_corrupt_record_does_not_count():
     """The replica may have forgotten more than the record."""
     answer, voters = await election()
     voters.waiting[0]([BODIES[0], None])
@@ -230,7 +230,7 @@ async def test_a_vote_with_a_damaged_record_does_not_count():
         await answer
 
 
-async def test_two_votes_for_two_bodies_and_a_silent_third_leave_the_election_open():
+async def test_split_vote_with_an_unresponsive_third_replica_is_undecided():
     """The third may decide either way: nothing may be stored, and the client may repeat."""
     answer, voters = await election(deadline_s=0.0)
     voters.waiting[0]([BODIES[0], None])
@@ -242,7 +242,7 @@ async def test_two_votes_for_two_bodies_and_a_silent_third_leave_the_election_op
     voters.waiting[2]([BODIES[0], None])  # too late: the answer stands
 
 
-async def test_the_outcome_never_arrives_while_the_votes_are_being_asked_for():
+async def test_local_error_does_not_finish_the_election_before_votes_are_requested():
     """A refusal of the own replica must not overtake the requests that are yet to be sent."""
     answer, voters = await election(own_error=Overloaded("the disk does not keep up"))
     assert not answer.done()
@@ -253,7 +253,7 @@ async def test_the_outcome_never_arrives_while_the_votes_are_being_asked_for():
         await answer
 
 
-async def test_each_region_that_takes_part_elects_the_body_in_turn():
+async def test_each_active_region_elects_the_body_in_turn():
     """A region that was given up has no vote, and those behind it have theirs."""
     voters = Voters()
     voters.node = NodeId("b1")

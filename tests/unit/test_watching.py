@@ -51,7 +51,7 @@ def test_a_node_has_few_neighbours_however_many_nodes_there_are(size):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_news_reaches_everybody_soon_whoever_is_down(seed):
+def test_updates_reach_all_live_nodes_in_few_hops(seed):
     """Half of a region may be gone: those that are left close the gaps."""
     random = Random(seed)
     nodes = names(random.choice(SIZES))
@@ -61,7 +61,7 @@ def test_news_reaches_everybody_soon_whoever_is_down(seed):
     assert max(reached.values()) <= 2 + 1.5 * log2(len(left))
 
 
-def test_news_reaches_nearly_everybody_while_the_gaps_are_open():
+def test_updates_reach_nearly_all_nodes_before_failures_are_detected():
     """One in ten has just failed, and nobody knows. Gossip tells the few that are missed."""
     nodes = names(300)
     watched = graph(nodes)
@@ -74,14 +74,14 @@ def test_news_reaches_nearly_everybody_while_the_gaps_are_open():
 
 
 @pytest.mark.parametrize(("own", "other"), [(1, 1), (1, 5), (5, 1), (3, 9), (9, 3), (27, 27)])
-def test_each_node_watches_one_of_another_region(own, other):
+def test_cross_region_counterparts_are_spread_evenly(own, other):
     here, there = names(own), names(other, "b")
     chosen = Counter(counterparts(node, here, there)[0] for node in here)
     assert len(chosen) == min(own, other)
     assert max(chosen.values()) == -(-own // other)
 
 
-def test_a_few_nodes_look_out_for_each_region():
+def test_a_few_nodes_are_chosen_to_monitor_each_remote_region():
     """Each node does so for few regions, and all agree who does."""
     nodes, regions = names(100), "bcdefgh"
     chosen = {region: lookouts(region, nodes) for region in regions}
@@ -93,7 +93,7 @@ def test_a_few_nodes_look_out_for_each_region():
     assert [*lookouts("b", nodes[:2])] in (nodes[:2], nodes[1::-1])
 
 
-def test_in_the_place_of_a_node_that_is_out_of_reach_the_next_one_is_watched():
+def test_counterparts_are_listed_in_failover_order():
     here, there = names(3), names(3, "b")
     assert counterparts(here[1], here, there) == [there[1], there[2], there[0]]
     assert counterparts(there[1], here, there) == counterparts(here[1], here, []) == ()
@@ -159,7 +159,7 @@ class Node:
         self.answer = on_outcome
 
 
-def test_a_few_watch_another_region_and_tell_the_others():
+def test_only_a_few_nodes_watch_another_region():
     """So a silent region costs few questions, however many nodes there are."""
     nodes = [Node(name) for name in HERE]
     for node in nodes:
@@ -172,7 +172,7 @@ def test_a_few_watch_another_region_and_tell_the_others():
 
 
 @virtually
-async def test_who_asks_after_a_region_hears_who_is_linked_there():
+async def test_followers_receive_the_connected_nodes_of_the_region():
     """And so of a death at once, of several together."""
     node = Node(HERE[0])
     node.lose(HERE[7])
@@ -188,7 +188,7 @@ async def test_who_asks_after_a_region_hears_who_is_linked_there():
     ]
 
 
-def test_a_node_believes_whom_it_follows_in_another_region():
+def test_remote_liveness_comes_from_the_followed_node():
     node = Node(HERE[0])
     node.neighbours.refresh()
     ((followed, _, _),) = node.sent
@@ -213,7 +213,7 @@ def test_a_node_believes_whom_it_follows_in_another_region():
     assert not node.seen
 
 
-def test_a_node_dials_at_once_whom_it_needs(monkeypatch):
+def test_only_connections_to_unneeded_peers_may_go_idle(monkeypatch):
     """Its own region, those with which it owns something, and a few more."""
     owners = {"a": [(one,) for one in HERE], "b": [(one,) for one in THERE]}
     rings = rings_with(owners)
@@ -230,7 +230,7 @@ def test_a_node_dials_at_once_whom_it_needs(monkeypatch):
     assert not any(map(may_rest, THERE)), "there are few"
 
 
-def test_a_node_that_did_not_say_who_is_in_its_region_is_asked_again():
+def test_failed_follow_request_is_retried():
     node = Node(HERE[0])
     for _ in range(2):
         node.neighbours.refresh()
@@ -238,7 +238,7 @@ def test_a_node_that_did_not_say_who_is_in_its_region_is_asked_again():
     assert [op for _, op, _ in node.sent] == [Op.FOLLOW] * 2
 
 
-def test_a_region_in_which_one_node_is_silent_is_doubted_by_all():
+def test_suspicion_of_a_region_spreads_to_all_nodes():
     nodes = {name: Node(name) for name in HERE}
     for node in nodes.values():
         node.neighbours.refresh()

@@ -35,7 +35,7 @@ def named(count, region="a"):
 
 
 @given(st.integers(1, 400))
-def test_few_report_to_the_same_node_and_all_reach_the_top(count):
+def test_reporting_tree_has_bounded_fanout_and_depth(count):
     """With three steps for hundreds of nodes."""
     nodes = named(count)
     upwards = {node: parent_of(node, [one for one in nodes if one != node]) for node in nodes}
@@ -155,7 +155,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("size", [10, 60])
-async def test_all_hear_the_least_watermark_and_nobody_has_more_to_do_in_a_larger_region(size):
+async def test_all_nodes_learn_the_minimum_watermark_with_bounded_work(size):
     cluster = Cluster(a=size, b=size, c=3)
     cluster.until_ms.update({node: 500 + number for number, node in enumerate(cluster.nodes)})
     await cluster.run(8)
@@ -177,7 +177,7 @@ async def test_all_hear_the_least_watermark_and_nobody_has_more_to_do_in_a_large
     assert max(cluster.seen("a", "c")) < min(cluster.seen("a", "b")) == 9000
 
 
-async def test_in_a_small_cluster_each_node_tells_every_other_one_itself():
+async def test_nodes_of_a_small_cluster_send_watermarks_directly():
     cluster = Cluster(a=SMALL_NODES - 3, b=3)
     cluster.until_ms.update({node: 500 + number for number, node in enumerate(cluster.nodes)})
     await cluster.run(1)
@@ -196,7 +196,7 @@ async def test_in_a_small_cluster_each_node_tells_every_other_one_itself():
     assert [peer for peer, _, _ in cluster.clocks] == named(3, "b")[1:]
 
 
-async def test_a_report_from_another_region_does_not_stand_in_for_a_member():
+async def test_report_from_another_region_is_not_counted_as_a_local_member():
     """Its bits number the members of another layout."""
     cluster = Cluster(a=SMALL_NODES, b=3)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 500)
@@ -208,7 +208,7 @@ async def test_a_report_from_another_region_does_not_stand_in_for_a_member():
     assert cluster.seen("a", "b") == {0}
 
 
-async def test_without_other_regions_nobody_reports():
+async def test_single_region_cluster_sends_no_reports():
     """However large the only one is: nobody would use what is said."""
     cluster = Cluster(a=2 * SMALL_NODES)
     await cluster.run(2)
@@ -216,7 +216,7 @@ async def test_without_other_regions_nobody_reports():
 
 
 @pytest.mark.parametrize("why", ["down", "unsure"])
-async def test_a_member_that_says_nothing_holds_its_region_back(why):
+async def test_unresponsive_member_holds_back_the_region_watermark(why):
     """It may have writes that have not arrived. The other region hears who it is."""
     cluster = Cluster(a=30, b=4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 100)
@@ -234,14 +234,14 @@ async def test_a_member_that_says_nothing_holds_its_region_back(why):
     assert cluster.seen("a", "b") == {200}
 
 
-async def test_a_node_that_is_no_member_speaks_for_none():
+async def test_report_of_a_non_member_covers_no_members():
     cluster = Cluster(a=20, b=4)
     outside = cluster.watermark_tree[NodeId("a019")]
     outside._node = NodeId("a999")
     assert outside._combine_reports((MinWatermark("b", 5, outside._node),)).members == bytes(3)
 
 
-async def test_a_node_that_nobody_has_confirmed_claims_nothing():
+async def test_unconfirmed_node_reports_no_watermark():
     """Though there is nobody from whom it awaits that. Its disk may have lost writes."""
     cluster = Cluster(a=20, b=4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 100)
@@ -252,7 +252,7 @@ async def test_a_node_that_nobody_has_confirmed_claims_nothing():
     assert cluster.seen("a", "b") == {0}
 
 
-async def test_nodes_that_know_later_members_ignore_what_is_said_without_them():
+async def test_watermarks_from_an_older_layout_are_ignored():
     """A member that has just joined may have written already."""
     cluster = Cluster(a=20, b=4)
     cluster.until_ms = dict.fromkeys(cluster.nodes, 100)
@@ -277,7 +277,7 @@ async def test_nodes_that_know_later_members_ignore_what_is_said_without_them():
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_whatever_is_cut_nobody_claims_what_has_not_arrived(seed):
+async def test_watermark_never_exceeds_delivered_writes_under_network_faults(seed):
     chance = Random(seed)
     cluster = Cluster(a=25, b=6)
     for _ in range(30):
@@ -300,7 +300,7 @@ RINGS = rings_with({"a": [(NodeId("a1"),)], "b": [tuple(B)]})
 
 
 @given(st.lists(st.tuples(st.sampled_from(B), st.integers(0, 1 << 48))))
-def test_the_slowest_node_counts(told):
+def test_region_watermark_is_that_of_its_slowest_node(told):
     """One that has told nothing yet may have anything; what was told stays true."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
     for node, watermark_ms in told:
@@ -310,7 +310,7 @@ def test_the_slowest_node_counts(told):
     assert watermarks.of("b") == min(latest.values()) == latest[watermarks.slowest("b")]
 
 
-def test_nodes_of_the_own_region_and_strangers_have_no_say():
+def test_rejects_watermarks_from_local_and_unknown_nodes():
     """They would hold it up, or run it ahead."""
     watermarks = Watermarks(RINGS, NodeId("a1"))
 
@@ -322,7 +322,7 @@ def test_nodes_of_the_own_region_and_strangers_have_no_say():
     assert watermarks.region_watermarks() == ()
 
 
-def test_new_members_begin_where_their_region_is():
+def test_new_members_start_at_the_region_watermark():
     b1, b2, b3 = *B, NodeId("b3")
     rings = rings_with({"a": [(NodeId("a1"),)], "b": [(b1, b2)]})
     watermarks = Watermarks(rings, NodeId("a1"))
@@ -340,7 +340,7 @@ def test_new_members_begin_where_their_region_is():
     assert (watermarks.of("b"), watermarks.slowest("b")) == (70, b2)
 
 
-def test_a_clock_that_was_ahead_for_a_moment_does_not_hold_a_region_back_for_ever():
+def test_brief_clock_jump_does_not_freeze_the_region_watermark():
     watermarks = Watermarks(RINGS, NodeId("a1"))
     epoch = RINGS.layouts["b"].epoch
     for said_ms, until_ms in ((1 << 48, 50), (100, 70), (101, 60)):
@@ -352,7 +352,7 @@ STRANGERS = [NodeId("a1")]
 
 
 @given(st.lists(st.tuples(st.sampled_from([*B, *STRANGERS]), st.booleans()), max_size=30))
-def test_a_region_is_cut_off_from_the_end_of_its_last_connection(changes):
+def test_region_is_cut_off_from_when_its_last_connection_closed(changes):
     reachability = Reachability(RINGS, NodeId("a1"), 0)
     connected = set()
     since_ms = 0

@@ -300,7 +300,7 @@ def incarnations_not_counted(*arguments):
 
 @ablation(
     "assert",
-    partial(test_silence.test_a_process_that_stood_still_blames_nobody, 5.0, is_doubt=False),
+    partial(test_silence.test_local_process_pause_does_not_make_peers_suspect, 5.0, is_doubt=False),
 )
 def own_pause_not_excused(patch):
     """A node that was paused takes all others for silent."""

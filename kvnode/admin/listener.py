@@ -326,19 +326,19 @@ class AdminListener:
         if route.takes_operator:
             arguments.append(request[OPERATOR].name if OPERATOR in request else "")
         brief = {"brief": "brief" in request.query} if route.takes_brief else {}
-        result = route.run(*arguments, **brief)
-        if isinstance(result, Awaitable):
-            result = await result
-        if result is None:
+        answer = route.run(*arguments, **brief)
+        if isinstance(answer, Awaitable):
+            answer = await answer
+        if answer is None:
             return web.json_response(_readiness(self._operations.checks()))
-        if isinstance(result, Job):
-            view, job = self._operations.jobs.view(result), f"/admin/jobs/{result.id}"
+        if isinstance(answer, Job):
+            view, job = self._operations.jobs.view(answer), f"/admin/jobs/{answer.id}"
             return web.json_response(view, status=202, headers={"Location": job})
-        if isinstance(result, bytes):
-            return web.Response(body=result)
+        if isinstance(answer, bytes):
+            return web.Response(body=answer)
         if route.method == "GET" and not arguments:
-            return _versioned_response(result)
-        return web.json_response(msgspec.to_builtins(result))
+            return _versioned_response(answer)
+        return web.json_response(msgspec.to_builtins(answer))
 
     async def _jobs(self, _: web.Request) -> web.Response:
         jobs = self._operations.jobs

@@ -77,14 +77,16 @@ class ClockFaults(Trouble):
                 due_ms = START_MS + 1000 * (op.invoked_s + op.ttl_s - BOUNDS.clock_error_s)
                 if op.answer.create.expires_at_ms < due_ms:
                     self._violated("I32", "expires early", op)
-            if op.kind is Kind.READ and self._is_misjudged(op):
+            # A take that finds a document expired writes nothing, so it is judged like a read.
+            only_read = op.kind is Kind.READ or (op.kind is Kind.TAKE and not op.won)
+            if only_read and self._is_misjudged(op):
                 if self._knew(op) and op.answered_s < deleted_s.get(op.document_id, inf):
                     self._violated("I31", "decided by a clock that is known to be wrong", op)
                 # The other checks would hold the response against true time.
                 op.answer, op.disturbed = NoAnswer("its clock was wrong"), True
 
     def _is_misjudged(self, op):
-        """Whether a wrong clock may have decided on the expiry of the document of a read."""
+        """Whether a wrong clock may have decided on the expiry of a request's document."""
         if not isinstance(op.answer, Found | DocumentDeleted):
             return False
         create = op.answer.create

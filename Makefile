@@ -248,9 +248,9 @@ whiteboard: ## Show where the architecture diagram is
 OTHER_PYTHON = $(if $(filter command,$(firstword $(origin PYTHON))),\
   [ "$$("$(PYTHON)" -c 'import os, sys; print(os.path.realpath(sys.executable))')" != "$$(readlink -f .venv/bin/python)" ],false)
 RECREATE_VENV := $(if $(wildcard .venv),$(shell { [ -x .venv/bin/python ] && \
-  head -n 2 .venv/bin/pip | grep -qF "$$(pwd -P)/.venv/" && ! $(OTHER_PYTHON); } 2>/dev/null || echo recreate-venv))
-.PHONY: recreate-venv
-recreate-venv: ;
+  head -n 2 .venv/bin/pip | grep -qF "$$(pwd -P)/.venv/" && ! $(OTHER_PYTHON); } 2>/dev/null || echo anew))
+.PHONY: anew
+anew: ;
 
 # These stamp files record which installation steps are up to date. The core is built in parallel
 # with pip's installation of the packages.

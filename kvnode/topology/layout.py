@@ -198,7 +198,25 @@ def decode_layout(encoded: bytes) -> Layout:
         if any(index >= len(ids) for replicas in owners for index in replicas):
             raise ValueError("an owner is not a member")
         plain[name] = [[ids[index] for index in replicas] for replicas in owners]
-    return msgspec.convert(plain, Layout)
+    layout = msgspec.convert(plain, Layout)
+    _check_owners(layout)
+    return layout
+
+
+def _check_owners(layout: Layout) -> None:
+    """Raise ValueError if the quorums of a layout's ring might not overlap (rules 1 and 2)."""
+    rows = zip(layout.old, layout.new, layout.target, strict=True)
+    for partition, (old, new, target) in enumerate(rows):
+        for replicas in (old, new, target):
+            if not 1 <= len(replicas) <= layout.copies:
+                raise ValueError(
+                    f"partition {partition} has {len(replicas)} owners, "
+                    f"expected 1 to {layout.copies}"
+                )
+            if len(frozenset(replicas)) != len(replicas):
+                raise ValueError(f"partition {partition} names an owner twice: {replicas}")
+        if len(frozenset(new).difference(old)) > 1:
+            raise ValueError(f"partition {partition} gains more than one owner in one step")
 
 
 def first_layout(

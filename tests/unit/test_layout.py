@@ -175,6 +175,33 @@ def test_rejects_an_inconsistent_layout():
     assert replace(THREE, phase=Phase.FILL, old=(THREE.old[0][:2], *THREE.old[1:]))
 
 
+@pytest.mark.parametrize("field", ["old", "new", "target"])
+@pytest.mark.parametrize(
+    ("owners", "reason"),
+    [
+        ([0, 1, 1], "partition 5 names an owner twice"),
+        ([], "partition 5 has 0 owners, expected 1 to 3"),
+        ([0, 1, 2, 3], "partition 5 has 4 owners, expected 1 to 3"),
+    ],
+)
+def test_rejects_a_received_layout_whose_owners_cannot_form_quorums(field, owners, reason):
+    """An owner that is listed twice would count twice towards a quorum."""
+    layout = changed(THREE, add=[member("a4", zone="z1", number=4)])
+    plain = msgspec.msgpack.decode(layout.encoded)
+    plain[field][5] = owners
+    with pytest.raises(ValueError, match=reason):
+        decode_layout(msgspec.msgpack.encode(plain))
+
+
+def test_rejects_a_received_layout_that_replaces_two_owners_in_one_step():
+    """W + 1 acknowledgements would then no longer include W old and W new owners."""
+    members = tuple(member(f"a{number}", number=number) for number in range(1, 6))
+    old, new = (("a1", "a2", "a3"),), (("a1", "a4", "a5"),)
+    layout = Layout("a", 2, Phase.LEVEL, 3, members, old, new, new)
+    with pytest.raises(ValueError, match="partition 0 gains more than one owner"):
+        decode_layout(layout.encoded)
+
+
 def test_node_without_partitions_joins_at_once_and_leaves_via_retire(
     monkeypatch,
 ):

@@ -56,13 +56,13 @@ def test_a_secret_copied_from_another_namespace_is_never_used(files, name):
         Store(Secrets({name: files}), DRILL).load()
 
 
-def test_the_recorded_owner_counts_even_if_the_host_names_match(files):
+def test_rejects_secret_of_another_release_even_if_host_names_match(files):
     data = Cluster(files, State(owner="elsewhere/docs")).to_secret()
     with pytest.raises(Blocked, match="belongs to the release elsewhere/docs"):
         Store(Secrets({"docs-cluster": data}), PROD).load()
 
 
-def test_a_copy_can_be_the_identity_of_a_restore_but_not_its_authority(files):
+def test_copied_secret_supplies_restore_identity_but_not_the_ca(files):
     secrets = Secrets({"docs": files})
     store = Store(secrets, replace(DRILL, identity_secret="docs"))
     assert store.load() is None
@@ -94,7 +94,7 @@ def test_a_lost_secret_is_not_replaced_by_a_new_identity():
             check_can_create(PROD, stamps, running=running, stamp=stamp)
 
 
-def test_certificate_names_are_unknown_after_something_else_has_changed_the_files(files):
+def test_recorded_certificate_names_are_cleared_after_external_file_change(files):
     """Regression: during a rollback, chart 0.1.0 renewed the certificates with fewer names."""
     state = State(names=["docs.prod.svc.cluster.local"], rights={"shop": ["/read"]})
     data = Cluster(files, state).to_secret()
@@ -103,7 +103,7 @@ def test_certificate_names_are_unknown_after_something_else_has_changed_the_file
     assert Cluster.from_secret(data).state == replace(state, names=[])
 
 
-def test_pods_do_not_get_the_key_of_the_authority(files):
+def test_pods_do_not_get_the_ca_private_key(files):
     key = tomllib.loads(files["ca.key"])["key"].splitlines()[1]
     published = Cluster(files, State()).for_pods(PROD)
     assert "docs-2.stele" in published

@@ -168,7 +168,7 @@ def test_a_stopped_cluster_is_left_alone():
     assert step_for(replicas=0, pods={}, layout=None).action is Action.WAIT
 
 
-def test_claims_from_before_a_total_loss_of_the_other_volumes_are_kept():
+def test_extra_volume_claims_are_deleted_only_after_a_known_layout_change():
     claims = dict.fromkeys(range(4), "stamp")
     assert step_for(claims=claims).action is Action.DONE
     layout = replace(Model(3).layout(), epoch=9)
@@ -199,7 +199,7 @@ def test_regions_can_be_removed_but_not_added():
         step_for(values={"region": "a", "regions": {"a": "a{n}", "b": "b{n}"}})
 
 
-def test_a_member_without_a_file_gets_a_new_one():
+def test_member_without_a_node_file_is_replaced():
     assert step_for(files=frozenset({0, 1})) == Step(Action.REPLACE, (2,))
 
 
@@ -209,13 +209,13 @@ def test_a_restart_or_an_uninstall_is_not_delayed():
     assert may_stop(1, 0, layout, held=True, higher_serve=False)
 
 
-def test_a_held_node_keeps_running_while_the_layout_is_unknown():
+def test_pre_stop_hook_keeps_waiting_while_the_layout_is_unknown():
     """Regression: under load, one timeout stopped a node in the middle of its handover."""
     assert not may_stop(2, 1, None, held=False, higher_serve=True)
     assert not may_stop(3, 5, None, held=True, higher_serve=True)
 
 
-def test_a_held_node_does_not_block_the_deletion_of_its_namespace():
+def test_pre_stop_hook_does_not_block_namespace_deletion():
     """Regression: it waited out its grace period for peers that were already deleted."""
     objects = {"docs": {"metadata": {}, "spec": {"replicas": 3}}, "docs-2": {"metadata": {}}}
     kubernetes = SimpleNamespace(get=lambda _, name: objects.get(name))
@@ -224,7 +224,7 @@ def test_a_held_node_does_not_block_the_deletion_of_its_namespace():
     assert replicas_of(kubernetes, Release("docs", "prod")) == 0
 
 
-def test_a_new_node_shares_the_placeholder_zone_of_a_founder_in_its_real_zone():
+def test_new_node_reuses_placeholder_zone_of_initial_node_in_same_zone():
     zones, founders = [*map(founder_zone, (0, 1, 2, 0))], {0: "x", 1: "x", 2: "y"}
     found = [zone_for(real, zones, founders) for real in "xyz"]
     assert found == [founder_zone(1), founder_zone(2), "z"]

@@ -23,7 +23,7 @@ OTHER_TENANT = rights_of({"allow": ["read"], "tenant": "other"})
         (frozenset(), frozenset(), 1, []),
     ],
 )
-def test_tokens_are_revoked_exactly_when_a_right_is_taken_away(wanted, granted, age_days, changes):
+def test_tokens_are_revoked_only_when_a_permission_is_removed(wanted, granted, age_days, changes):
     """Regression: a removed application's token kept working for 400 days."""
     token = Token(granted, NOW_S - age_days * 86_400)
     assert changes_for(wanted, granted, token, revoked_s=0, now_s=NOW_S) == changes
@@ -34,7 +34,7 @@ def test_a_missing_or_revoked_token_is_replaced(token):
     assert changes_for(READ, READ, token, revoked_s=NOW_S - 5, now_s=NOW_S) == [Change.ISSUE]
 
 
-def test_a_wider_token_is_revoked_even_if_its_rights_were_never_recorded():
+def test_overprivileged_token_is_revoked_even_without_a_recorded_grant():
     """Regression: during a rollback, chart 0.1.0 issues tokens without updating the record."""
     token = Token(WIDE, NOW_S - 5)
     changes = changes_for(READ, READ, token, revoked_s=0, now_s=NOW_S)
@@ -42,7 +42,7 @@ def test_a_wider_token_is_revoked_even_if_its_rights_were_never_recorded():
     assert changes_for(READ, READ, token, revoked_s=NOW_S, now_s=NOW_S) == [Change.ISSUE]
 
 
-def test_only_a_token_of_this_cluster_counts():
+def test_read_token_ignores_foreign_and_malformed_tokens():
     cluster_id = "ab" * 16
     grant = Grant("shop", "other", frozenset({Scope.READ}), NOW_S, NOW_S + 60)
     secret = {"token": Signer(bytes(32), cluster_id).sign(grant), "ca.crt": "authority"}

@@ -150,7 +150,7 @@ def test_bulk_requests_run_in_parallel_and_callbacks_in_the_callers_thread(proxy
     assert threads == {threading.current_thread()}
 
 
-def test_close_ends_a_take_in_another_thread_and_with_reopens_the_client(proxy):
+def test_close_aborts_take_in_another_thread_and_client_can_be_reopened(proxy):
     client = connect(proxy.url)
     proxy.script.append(lambda request: client.close() or faults.stall(request))
     with pytest.raises(stele.TakeOutcomeUnknown, match="client was closed"):

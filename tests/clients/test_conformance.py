@@ -116,7 +116,7 @@ def test_creates_reads_and_deletes(client, key):
 @pytest.mark.parametrize(
     "suffix", ["é", "世界\N{GRINNING FACE}", "\n", "\0\x7f", "é+%41 &#"], ids=ascii
 )
-def test_only_a_key_that_does_not_fit_the_header_goes_into_the_body(client, proxy, key, suffix):
+def test_key_is_sent_in_body_only_if_header_cannot_carry_it(client, proxy, key, suffix):
     """Older nodes know only the header."""
     created = client.create("text", key=key + suffix)
     assert client.get({"key": key + suffix})["id"] == created["id"]
@@ -155,7 +155,7 @@ def test_a_wrong_type_or_unknown_option_sends_no_create(client, proxy, fields):
 
 
 @pytest.mark.parametrize("method", ["get", "delete", "take"])
-def test_a_wrong_name_or_option_sends_nothing(client, proxy, method):
+def test_invalid_id_key_or_option_sends_no_request(client, proxy, method):
     """Regression: stele.mjs deleted the key "null" for ``{key: null}``."""
     call = getattr(client, method)
     names = [{}, {"key": None}, {"id": None}, {"key": 17}, {"id": 17}, {"id": ID, "key": "k"}]
@@ -198,14 +198,14 @@ def test_values_out_of_range_get_the_servers_error_without_a_request(client, pro
     ],
     ids=ascii,
 )
-def test_a_client_with_wrong_settings_is_not_created(driver, urls, options):
+def test_constructor_rejects_invalid_settings(driver, urls, options):
     rejected = driver.connect(urls, **options)
     assert failure(rejected) == ("argument", None)
     assert "secret" not in rejected.message
 
 
 @pytest.mark.parametrize("suffix", ["/", "/documents", "/documents/", "\n"])
-def test_the_url_may_be_written_in_several_ways(driver, proxy, suffix):
+def test_equivalent_base_urls_give_the_same_request_path(driver, proxy, suffix):
     driver.connect(proxy.url + suffix)
     assert driver.create("text")["id"]
     assert [request.target for request in proxy.requests] == ["/documents"]
@@ -220,7 +220,7 @@ def test_credentials_in_the_url_are_sent_and_never_shown(driver, proxy):
     }
 
 
-def test_consistency_is_passed_on(client, proxy, key):
+def test_consistency_options_are_sent_in_the_query(client, proxy, key):
     client.create("text", key=key, consistency="all", sloppy=False)
     assert client.get({"key": key}, consistency="quorum")["content"] == "text"
     assert proxy.requests[0].target == "/documents?consistency=all&sloppy=false"
@@ -239,7 +239,7 @@ def test_a_conditional_delete_does_not_block_an_unused_key(client, key):
 
 
 @pytest.mark.parametrize("fault", [faults.stall, faults.stall_in_body])
-def test_the_deadline_ends_a_try_and_is_sent_to_the_server(driver, proxy, fault):
+def test_deadline_aborts_attempt_and_is_sent_to_the_server(driver, proxy, fault):
     driver.connect(proxy.url, deadline_s=0.2, try_timeout_s=10 * PATIENCE_S)
     proxy.otherwise, began_s = fault, time.monotonic()
     assert driver.create("text").code == "no-response"
@@ -270,7 +270,7 @@ def test_a_retry_after_beyond_the_deadline_ends_the_call(client, proxy):
 
 
 @pytest.mark.parametrize("value", ["Fri, 01 Jan 2100 00:00:00 GMT", "soon", "-5", "Infinity"])
-def test_an_unusable_retry_after_neither_blocks_nor_floods(driver, proxy, value):
+def test_invalid_retry_after_causes_no_hang_or_retry_storm(driver, proxy, value):
     """Regression: with a date, stele.mjs retried without a pause and without an end."""
     driver.connect(proxy.url)
     proxy.script.append(page(503, {"Retry-After": value}))
@@ -302,7 +302,7 @@ def test_a_lost_response_is_retried_and_creates_one_document(client, proxy, faul
     assert (first.body, third.body) == (second.body, fourth.body)
 
 
-def test_each_problem_is_retried_if_and_only_if_that_can_help(driver, proxy):
+def test_only_retryable_errors_are_retried(driver, proxy):
     for code, listed in CATALOGUE.items():
         driver.connect(proxy.url)
         proxy.script.append(problem(code))
@@ -346,7 +346,7 @@ def test_an_unknown_outcome_survives_later_errors(client, proxy, first, last, ex
     assert failure(client.create("text")) == expected
 
 
-def test_a_refused_connection_is_not_applied(driver, closed_port):
+def test_connection_refused_has_outcome_not_applied(driver, closed_port):
     driver.connect(closed_port)
     # Concurrent calls use up the retry budget, so the test need not wait for the deadline.
     results = driver.concurrently(*[("create", "text", {})] * 40)
@@ -415,7 +415,7 @@ def test_redirects_are_not_followed(client, proxy, new_proxy, call, status):
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_a_foreign_response_is_neither_a_success_nor_a_missing_document(client, proxy, call):
+def test_non_stele_response_is_an_error(client, proxy, call):
     """Regression: both clients took a login page with status 200 for a successful delete."""
     not_problem = response(404, b"[]", {"Content-Type": "application/problem+json"})
     empty = [response(200, body) for body in (b"", b"{}", b"null", b"\xff")]
@@ -435,7 +435,7 @@ def test_a_bulk_response_needs_a_result_for_each_operation(client, proxy, body):
 @pytest.mark.parametrize(
     ("status", "code"), [(401, "unauthorized"), (403, "scope-missing"), (413, "body-too-large")]
 )
-def test_a_rejection_by_a_proxy_gets_the_code_of_the_api(client, proxy, status, code):
+def test_proxy_rejection_maps_to_api_error_code(client, proxy, status, code):
     proxy.script.append(page(status))
     assert failure(client.create("text")) == (code, "not_applied")
 
@@ -450,7 +450,7 @@ def test_a_bulk_request_is_split_for_a_proxy_with_a_lower_body_limit(client, pro
     assert failure(too_large) == ("body-too-large", "not_applied")
 
 
-def test_a_proxy_may_reframe_the_response(client, proxy):
+def test_accepts_response_rechunked_by_a_proxy(client, proxy):
     def chunked(request):
         body = request.forward().partition(b"\r\n\r\n")[2]
         chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body)
@@ -468,7 +468,7 @@ def test_connections_are_reused(client, proxy):
     assert len({request.connection for request in proxy.requests}) <= 2
 
 
-def test_an_untrusted_certificate_gets_no_request(driver, new_proxy):
+def test_no_request_is_sent_to_server_with_untrusted_certificate(driver, new_proxy):
     secure = new_proxy(tls=contexts("a1").clients)
     driver.connect(secure.url, token="token")
     assert failure(driver.create("text")) == ("untrusted", "not_applied")
@@ -533,7 +533,7 @@ def test_bytes_and_media_type_round_trip(client, data, media_type):
         assert (document["data"], document["media_type"]) == (data, media_type)
 
 
-def test_a_text_document_is_sent_and_returned_as_older_releases_do(client, proxy):
+def test_text_documents_keep_the_wire_format_of_older_releases(client, proxy):
     created = client.create(b"text", media_type=None, attributes={})
     assert proxy.requests[0].body == b'{"content":"text"}'
     assert client.get({"id": created["id"]}).keys() - {"data", "media_type", "status"} == {
@@ -575,7 +575,7 @@ def test_bulk_requests_are_split_by_bytes(client, proxy):
     assert sizes == [4, 8, 13]
 
 
-def test_the_rest_of_a_full_response_is_requested_again_without_using_retries(client, proxy):
+def test_truncated_bulk_read_continues_without_using_retry_budget(client, proxy):
     """30 rounds are more than the retry budget allows."""
     texts = [f"text {number}" for number in range(30)]
     ids = [item["id"] for item in client.create_many([{"content": text} for text in texts])]
@@ -584,7 +584,7 @@ def test_the_rest_of_a_full_response_is_requested_again_without_using_retries(cl
     assert len(proxy.requests) == 1 + 30
 
 
-def test_a_full_response_without_progress_is_an_ordinary_retry(driver, proxy):
+def test_truncated_bulk_read_without_progress_counts_as_a_retry(driver, proxy):
     driver.connect(proxy.url, deadline_s=0.2)
     proxy.otherwise = fail_operations("response-full")
     result = driver.get_many([ID])
@@ -642,7 +642,7 @@ def test_a_take_without_a_usable_response_is_never_retried(client, proxy, fault)
     assert len(proxy.requests) == 2
 
 
-def test_a_take_is_retried_only_after_a_retryable_problem_that_took_nothing(driver, proxy):
+def test_take_is_retried_only_after_retryable_not_applied_errors(driver, proxy):
     for code, listed in CATALOGUE.items():
         driver.connect(proxy.url)
         proxy.script.append(problem(code))
@@ -692,7 +692,7 @@ def node_that_owns(half, tenant, misses, partitions=8):
 
 
 @pytest.mark.parametrize(("tenant", "partitions"), [("", 2), ("shop", 256)])
-def test_requests_go_to_an_owner_after_one_miss_per_node(driver, new_proxy, tenant, partitions):
+def test_client_routes_to_a_replica_after_one_miss_per_node(driver, new_proxy, tenant, partitions):
     nodes, misses = [new_proxy(), new_proxy()], []
     for half, node in enumerate(nodes):
         node.otherwise = node_that_owns(half, tenant, misses, partitions)
@@ -706,7 +706,7 @@ def test_requests_go_to_an_owner_after_one_miss_per_node(driver, new_proxy, tena
     assert 1 <= len(misses) <= 2
 
 
-def test_routing_neither_insists_on_a_failed_owner_nor_trusts_a_bad_header(driver, new_proxy):
+def test_routing_skips_failed_replica_and_ignores_malformed_header(driver, new_proxy):
     other, owner = new_proxy(), new_proxy()
     other.otherwise = node_that_owns(0, "", [], partitions=2)
     owner.otherwise = problem("overloaded", {"Retry-After": "3600", "Stele-Routing": "partitions="})

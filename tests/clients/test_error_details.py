@@ -54,7 +54,7 @@ def post():
         ('{"content":"SECRET",}', "(byte 20)"),
     ],
 )
-def test_error_about_a_create(post, body, detail):
+def test_create_error_explains_problem_without_leaking_content(post, body, detail):
     problem = post("/documents", body.encode() if isinstance(body, str) else body)
     assert detail in problem["detail"]
     assert "SECRET" not in problem["detail"]
@@ -74,7 +74,7 @@ def test_error_about_a_create(post, body, detail):
         (["SECRET"], "Expected an object with op, not an array."),
     ],
 )
-def test_error_about_a_bulk_operation(post, operation, detail):
+def test_bulk_operation_error_explains_problem_without_leaking_content(post, operation, detail):
     [result] = post("/documents/_bulk", json.dumps({"operations": [operation]}))["results"]
     assert detail in result["problem"]["detail"]
     assert "SECRET" not in result["problem"]["detail"]
@@ -89,7 +89,7 @@ def test_error_about_a_bulk_operation(post, operation, detail):
         ('{"operations":[{"op":"get","key":"a"},{"op":"get","key":"a","key":"b"}]}', "field key"),
     ],
 )
-def test_error_about_a_bulk_request(post, body, detail):
+def test_bulk_request_error_explains_the_problem(post, body, detail):
     assert detail in post("/documents/_bulk", body)["detail"]
 
 

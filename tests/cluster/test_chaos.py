@@ -37,7 +37,7 @@ TWO_REGIONS = (
         pytest.param(2, TWO_REGIONS, marks=long),
     ],
 )
-def test_no_fault_costs_a_document_or_brings_one_back(tmp_path, monkeypatch, capfd, regions, plan):
+def test_chaos_run_loses_and_resurrects_no_document(tmp_path, monkeypatch, capfd, regions, plan):
     """Real processes behind proxies, and clients who find all as they were told."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "faults.toml").write_text(as_text(plan))
@@ -52,7 +52,7 @@ def test_no_fault_costs_a_document_or_brings_one_back(tmp_path, monkeypatch, cap
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[long] * (name != "hints-delivered")) for name in SCENARIOS]
 )
-def test_scenario(name, tmp_path):
+def test_failure_scenario_passes(name, tmp_path):
     """Its docstring says what is done and what must be seen; it raises what was not."""
     scenario, config = SCENARIOS[name]
     with closing(Stage(tmp_path, config=config)) as stage:
@@ -61,7 +61,7 @@ def test_scenario(name, tmp_path):
 
 
 @long
-def test_clients_notice_nothing_of_what_happens_to_hosts(capfd):
+def test_host_failures_and_upgrades_cause_no_client_errors(capfd):
     """A secure cluster on hosts of its own is deployed, broken and upgraded by its operator."""
     if reason := missing():
         pytest.skip(f"no test hosts: {reason}")

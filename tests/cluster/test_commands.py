@@ -47,7 +47,7 @@ def put(cluster, content, *options):
     return stele(cluster, "put", *options, content=content.encode())[0].strip()
 
 
-def test_every_documented_view_is_served(cluster):
+def test_every_documented_admin_route_is_served(cluster):
     """A page that names what is not there costs an operator's trust when it matters most."""
     answers = {path: call("GET", cluster.ops_url("a1") + path).status for path in PATHS.split()}
     assert answers == dict.fromkeys(answers, 200)
@@ -56,7 +56,7 @@ def test_every_documented_view_is_served(cluster):
     assert call("POST", f"{cluster.ops_url('a1')}/admin/repair").status == 202
 
 
-def test_nodes_say_whether_the_native_core_serves(cluster):
+def test_status_and_metrics_report_whether_native_core_is_used(cluster):
     """To whoever compares their speed."""
     version, metrics = (
         call("GET", cluster.ops_url("a1") + path) for path in ("/version", "/metrics")
@@ -67,7 +67,7 @@ def test_nodes_say_whether_the_native_core_serves(cluster):
     assert status["compiled"] is (core is not None)
 
 
-def test_a_document_is_put_read_and_removed_and_its_owners_say_so(cluster):
+def test_put_get_rm_and_owners_commands(cluster):
     """The content as it is on standard output, everything else beside it."""
     text = "Grüße,\n\tnaïve\n"
     document = put(cluster, text, "--consistency", "all", "--ttl", "60")
@@ -89,7 +89,7 @@ def test_a_document_is_put_read_and_removed_and_its_owners_say_so(cluster):
     assert table.count("owner  deleted, ") == 3
 
 
-def test_a_document_without_a_trace_is_told_by_its_events_and_copies(cluster):
+def test_trace_of_untraced_document_shows_its_events_and_replicas(cluster):
     """Few requests are traced: `stele trace ID` of a new document had nothing to say.
 
     What it says to paste leaves a trace.
@@ -109,14 +109,14 @@ def test_a_document_without_a_trace_is_told_by_its_events_and_copies(cluster):
     stele(cluster, "trace", document[:-1] + ("0" if document[-1] != "0" else "1"), exit_code=1)
 
 
-def test_clocks_that_agree_are_shown_and_need_no_confirmation(cluster):
+def test_clocks_command_reports_synchronized_clocks_as_ok(cluster):
     lines = stele(cluster, "clocks")[0].splitlines()
     assert lines
     assert all(line.endswith(" UTC  ok") for line in lines)
     assert shown(cluster, "clocks", "--confirm")["confirmed"] == [one.split()[0] for one in lines]
 
 
-def test_a_repair_tells_programs_what_became_of_it(cluster):
+def test_repair_reports_its_result_as_json(cluster):
     """Its progress is beside, on standard error."""
     out, said = stele(cluster, "repair", "a1", "-o", "json")
     repaired = json.loads(out)
@@ -137,7 +137,7 @@ def test_a_document_is_read_and_removed_by_its_key(cluster, key):
     assert "deleted" in stele(cluster, "get", "--key", key, exit_code=1)[1]
 
 
-def test_events_of_all_nodes_come_by_time_and_a_copied_log_goes_on(cluster):
+def test_events_are_merged_by_time_and_survive_log_rotation(cluster):
     """A log that logrotate has copied and cut off begins anew at its start."""
     for name in ("a1", "a2", "a3"):
         os.truncate(cluster.var.log_file(name), 0)
@@ -154,7 +154,7 @@ def test_events_of_all_nodes_come_by_time_and_a_copied_log_goes_on(cluster):
     assert f"{created['node']}   document.created     document={document}" in table
 
 
-def test_what_goes_on_in_a_terminal_ends_at_a_key_and_leaves_the_terminal_as_it_was(cluster):
+def test_live_commands_exit_on_keypress_and_restore_the_terminal(cluster):
     """With exit code 0, whatever was being waited for; a terminal without echo is of no use."""
     live = {
         "top": (b"deletes", b"q"),
@@ -188,7 +188,7 @@ def test_what_goes_on_in_a_terminal_ends_at_a_key_and_leaves_the_terminal_as_it_
             os.close(theirs)
 
 
-def test_what_goes_on_in_a_pipe_is_told_at_once_and_ends_with_its_reader(cluster):
+def test_live_commands_flush_to_a_pipe_and_exit_when_it_closes(cluster):
     """`stele events | head -1` exited with 1, and the live tables said nothing in a pipe."""
     with ExitStack() as opened:
         started = []
@@ -203,7 +203,7 @@ def test_what_goes_on_in_a_pipe_is_told_at_once_and_ends_with_its_reader(cluster
         assert [process.wait(SOON_S) for process in started] == [0] * 4
 
 
-def test_a_node_that_is_down_is_seen_by_every_command(cluster):
+def test_commands_report_a_down_node_and_a_down_cluster(cluster):
     """Within seconds, and with another exit code; and so is a cluster that is down."""
     documents = [put(cluster, f"text {number}") for number in range(3)]
     assert shown(cluster, "ring")["regions"]["a"]["under_replicated"] == 0

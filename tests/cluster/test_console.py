@@ -189,7 +189,7 @@ def test_shows_a_killed_node_and_fails_over_to_another_console(browser, page, tw
     assert complaints == []
 
 
-def test_works_by_keyboard_on_a_phone_in_both_themes(page):
+def test_console_is_accessible_by_keyboard_on_mobile_in_both_themes(page):
     """The focus is seen, and stays where it is while the page changes under it.
 
     Nothing is wider than the screen; text stands out from what is behind it (WCAG AA).

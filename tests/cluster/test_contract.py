@@ -59,7 +59,7 @@ def by_key(url, key):
 
 
 @pytest.mark.parametrize("level", [None, "one", "quorum", "all"])
-def test_a_key_names_one_document_until_it_is_deleted(client, key, level):
+def test_key_identifies_one_document_until_deleted(client, key, level):
     how = stele.How(level)
     created = client.create("text \N{SNOWMAN}", ttl_seconds=HOUR_S, key=key, how=how)
     found = client.get(key=key, how=how)
@@ -101,7 +101,7 @@ def test_a_conditional_delete_needs_the_checksum_and_can_be_repeated(client):
         client.get(created.id)
 
 
-def test_bulk_operations_succeed_or_fail_alone(url, key):
+def test_bulk_operations_succeed_or_fail_independently(url, key):
     def statuses(*operations):
         results = call("POST", f"{url}/documents/_bulk", {"operations": operations}).json["results"]
         return [result["status"] for result in results]
@@ -125,7 +125,7 @@ def test_a_session_continues_from_its_token(client):
         client.get(kept.id)
 
 
-def test_responses_have_the_headers_of_the_api(url):
+def test_responses_have_the_documented_headers(url):
     created = call("POST", f"{url}/documents?w=all", {"content": "text"})
     assert created.headers["Stele-Acks"] == "3/3; n=3; hints=0"
     document = url + created.headers["Location"]
@@ -187,7 +187,7 @@ def test_exactly_one_racing_take_gets_the_document(client, key):
 # Keys
 
 
-def test_any_utf_8_key_names_a_document(client, key):
+def test_any_utf_8_key_is_accepted(client, key):
     @settings(max_examples=15, suppress_health_check=list(HealthCheck))
     @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=20))
     @example("café 世界 \N{GRINNING FACE}")
@@ -220,14 +220,14 @@ def test_a_key_has_at_most_255_bytes(url):
         assert call("GET", by_key(url, key)).status == read
 
 
-def test_invalid_utf_8_does_not_name_the_key_of_replacement_characters(url, key):
+def test_invalid_utf_8_key_is_rejected_instead_of_replaced(url, key):
     call("POST", f"{url}/documents", {"content": "text", "idempotency_key": f"{key}\ufffd"})
     for encoded in ("%FF", "%C3", "%ED%A0%80"):
         assert call("DELETE", by_key(url, key) + encoded).json["code"] == "invalid-query"
     assert call("GET", by_key(url, f"{key}\ufffd")).status == 200
 
 
-def test_a_key_in_the_body_is_the_same_as_in_the_header(url, key):
+def test_key_in_body_is_equivalent_to_key_in_header(url, key):
     header, body = {"Idempotency-Key": key}, {"content": "text", "idempotency_key": key}
     first = call("POST", f"{url}/documents", body | {"idempotency_key": None}, header)
     assert call("POST", f"{url}/documents", body).json == first.json
@@ -285,7 +285,7 @@ def timed(request, make_cluster):
             yield Testing(served)
 
 
-def test_a_key_is_free_again_after_expiry_or_the_retention_of_its_delete(timed):
+def test_key_is_reusable_after_expiry_or_tombstone_purge(timed):
     """Each key goes from 200 to 410 to 404, and never early. A slow machine may miss a state."""
 
     def create(key, content, **fields):

@@ -88,7 +88,7 @@ DAMAGES_READ: dict[str, Callable[[Path], object]] = {
         pytest.param([*DAMAGES, *DAMAGES_READ], id="every file", marks=pytest.mark.long),
     ],
 )
-def test_a_node_with_damaged_files_comes_up_and_no_document_is_missing_or_wrong(cluster, damages):
+def test_node_with_corrupt_files_recovers_without_data_loss(cluster, damages):
     """One file type after the other, of the same node: nobody has to repair anything."""
     documents = create(cluster, "a1", 30, "?w=all")
     directory = cluster.var.node_directory("a3")
@@ -108,7 +108,7 @@ def test_a_node_with_damaged_files_comes_up_and_no_document_is_missing_or_wrong(
 
 
 @pytest.mark.long
-def test_a_node_that_ended_because_a_table_could_not_be_read_is_rebuilt(cluster):
+def test_node_is_rebuilt_after_crashing_on_an_unreadable_table(cluster):
     """A page that the disk can't give ends it by SIGBUS; so does one behind a table's end."""
     documents = create(cluster, "a1", 30, "?w=all")
     directory = cluster.var.node_directory("a3")
@@ -150,7 +150,7 @@ def _is_low(cluster, node):
     return low
 
 
-def test_a_full_disk_refuses_creates_takes_deletes_and_recovers_without_a_restart(small):
+def test_full_disk_rejects_creates_accepts_deletes_and_recovers(small):
     """The whole life of it, on one process: low, full to the last byte, freed."""
     documents = create(small, "a1", 30, "?w=all")
     pid = small.running()["a3"]
@@ -180,7 +180,7 @@ def test_a_full_disk_refuses_creates_takes_deletes_and_recovers_without_a_restar
 
 
 @needs_core
-def test_without_a_ballast_a_full_node_serves_reads_restarts_and_lets_its_peers_restart(small):
+def test_full_node_without_ballast_serves_reads_across_restarts(small):
     documents = create(small, "a1", 30, "?w=all")
     directory, url = small.var.node_directory("a3"), f"{small.http_url('a3')}/documents"
     small.stele("stop", "a3")
@@ -205,7 +205,7 @@ def test_without_a_ballast_a_full_node_serves_reads_restarts_and_lets_its_peers_
     assert not [event for node in small.nodes for event in small.events(node, "node.fenced")]
 
 
-def test_idle_clients_leave_the_node_some_files(make_cluster):
+def test_idle_connections_do_not_exhaust_file_descriptors(make_cluster):
     """They once took all of them, and the node ended with the next one that LevelDB wanted.
 
     That takes a write buffer of 64 MiB. What every operator sees at once is that it answers nobody.

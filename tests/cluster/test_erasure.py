@@ -14,7 +14,7 @@ pytestmark = pytest.mark.cluster
 @pytest.mark.parametrize(
     "deadline_s", [None, pytest.param(8.0, marks=pytest.mark.long)], ids=["command", "deadline"]
 )
-def test_no_file_in_two_regions_or_the_backup_keeps_a_trace(make_cluster, deadline_s):
+def test_erasure_removes_content_from_both_regions_and_the_backup(make_cluster, deadline_s):
     cluster = make_cluster(regions=2, config=configuration(2, deadline_s))
     cluster.up()
     scenario = Scenario(cluster, print, is_quick=True)

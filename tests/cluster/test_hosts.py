@@ -146,7 +146,7 @@ def hosts(tmp_path_factory):
         yield hosts
 
 
-def test_an_operator_works_from_afar(hosts):
+def test_commands_work_against_a_remote_cluster(hosts):
     """With the same commands as on one host, and nothing but the directory of the cluster."""
     document = hosts.stele("put", content=b"hello").strip()
     assert hosts.stele("get", document) == "hello"
@@ -158,7 +158,7 @@ def test_an_operator_works_from_afar(hosts):
         hosts.stele(*command.split())
 
 
-def test_applications_get_tokens_that_can_be_revoked(hosts):
+def test_application_tokens_can_be_issued_and_revoked(hosts):
     """A script takes the token from standard output, where there is nothing else."""
     token = hosts.stele("token", "new", "till", "--allow", "create,read", "--days", "1")
     assert (token.count("\n"), token.count(".")) == (1, 2)
@@ -169,7 +169,7 @@ def test_applications_get_tokens_that_can_be_revoked(hosts):
     assert known["quotas"]["till"]["requests_per_s"] == 50
 
 
-def test_a_document_that_one_node_took_is_on_all_and_with_a_service(hosts):
+def test_document_is_readable_via_every_node_and_a_document_service(hosts):
     """Over HTTPS and with a token; without one, nothing."""
     authority = Authority(hosts.signing.certificate, hosts.signing.key)
     cluster_id, now_s = hosts.nodes[0].cluster_id, time.time()
@@ -210,7 +210,7 @@ def test_files_are_loaded_for_one_tenant(hosts, tmp_path):
     hosts.stele("get", document, "--patience", "0", exit_code=1)
 
 
-def test_certificates_are_renewed_under_running_connections(hosts):
+def test_certificate_renewal_keeps_connections_open(hosts):
     """By a command, which renews the operator's own too, or with a file and SIGHUP."""
     node, file = hosts.nodes[1], hosts.prod / "a2.stele"
     operators = (hosts.prod / "operator.stele").read_text()
@@ -273,7 +273,7 @@ def test_an_operator_signs_in_to_the_console_and_out(hosts):
     assert said == []
 
 
-def test_an_operator_backs_up_a_cluster_from_anywhere(hosts, tmp_path):
+def test_remote_backup_to_directory_and_stream(hosts, tmp_path):
     """To a directory, where the second run adds only what is new, and to a stream."""
     first, target = hosts.stele("put", "-c", "all", content=b"first").strip(), tmp_path / "backup"
     hosts.stele("backup", str(target))
@@ -298,7 +298,7 @@ def test_an_operator_backs_up_a_cluster_from_anywhere(hosts, tmp_path):
     assert (restored["known"], restored["restored"]) == (taken["documents"], 0)
 
 
-def test_a_new_host_is_expected_and_can_be_forgotten(hosts):
+def test_added_host_is_staged_and_can_be_forgotten(hosts):
     """``add`` makes its file; until it runs and is let in, nothing has changed."""
     add = ("add", "a4=127.0.1.4", "--no-wait", "-o", "json")
     made = json.loads(hosts.stele(*add))

@@ -54,7 +54,7 @@ def test_up_returns_when_every_node_serves_and_prints_commands_that_work(new):
     assert "nothing to remove" in new.stele("clean").stdout
 
 
-def test_a_new_cluster_has_two_regions_unless_another_number_is_typed(make_cluster):
+def test_new_cluster_defaults_to_two_regions(make_cluster):
     """Each has a ring of its own."""
     cluster = make_cluster(nodes=1, regions=2, config=QUICK)
     options = cluster.up_options
@@ -71,7 +71,7 @@ def test_a_new_cluster_has_two_regions_unless_another_number_is_typed(make_clust
     assert "cannot replace a1 b1, because no peer" in _refusal(refused)
 
 
-def test_a_second_up_says_so_and_changes_nothing(single):
+def test_second_up_reports_running_cluster_and_changes_nothing(single):
     """Closing a terminal, or Ctrl-C in it, stops commands and not the cluster."""
     before = single.running()
     assert "already running in var: a1" in _refusal(single.up(exit_code=1))
@@ -95,7 +95,7 @@ def test_down_keeps_the_documents_and_up_serves_them_again(single):
     assert (read.status, read.json["content"]) == (200, "kept")
 
 
-def test_status_says_what_starts_a_node_that_is_down_and_it_does(cluster):
+def test_status_prints_a_working_command_to_start_a_down_node(cluster):
     """Exit code 0, 1 or 3, for scripts; the command to type, for people."""
     assert "ok: 3 of 3 nodes are ready" in cluster.stele("status").stdout
     cluster.kill("a2")
@@ -112,7 +112,7 @@ def test_status_says_what_starts_a_node_that_is_down_and_it_does(cluster):
     cluster.stele("status", exit_code=3)
 
 
-def test_a_busy_port_is_named_with_its_node_before_anything_is_made(make_cluster):
+def test_up_reports_busy_port_before_creating_any_file(make_cluster):
     """So the same command with another PORT_BASE just works."""
     cluster = make_cluster(nodes=2)
     for listener in (100, 1100, 2100):
@@ -124,7 +124,7 @@ def test_a_busy_port_is_named_with_its_node_before_anything_is_made(make_cluster
     assert not any(cluster.var.root.iterdir())
 
 
-def test_a_node_that_ends_at_its_start_is_quoted_and_the_others_are_stopped(make_cluster):
+def test_up_shows_startup_error_of_a_node_and_stops_the_others(make_cluster):
     """Here its disk is missing, then another node's is in its place: no node starts on that."""
     cluster = make_cluster(nodes=2, config=QUICK)
     cluster.up()
@@ -146,7 +146,7 @@ def test_a_node_that_ends_at_its_start_is_quoted_and_the_others_are_stopped(make
     assert cluster.running() == {}
 
 
-def test_a_bad_value_in_the_cluster_file_starts_nothing(single):
+def test_invalid_cluster_file_starts_no_node(single):
     """And ``down`` still works on what runs."""
     text = single.var.cluster_file.read_text()
     single.var.cluster_file.write_text(text.replace("copies = 1", "copies = 0"))
@@ -160,7 +160,7 @@ def test_a_bad_value_in_the_cluster_file_starts_nothing(single):
     single.var.cluster_file.write_text(text)
 
 
-def test_another_plan_for_an_existing_cluster_is_refused(single):
+def test_up_rejects_different_topology_for_existing_cluster(single):
     """NODES=5 must not be taken silently as 1; what a cluster is made of is fixed."""
     single.stele("down")
     (single.directory / "other.toml").write_text("[gossip]\ninterval_s = 9\n")
@@ -172,7 +172,7 @@ def test_another_plan_for_an_existing_cluster_is_refused(single):
     assert single.running() == {}
 
 
-def test_nodes_that_were_started_elsewhere_are_left_alone(single):
+def test_nodes_started_from_another_directory_are_not_stopped(single):
     """A directory with the cluster's file, as an operator keeps it, has no process to stop."""
     other = single.directory / "other dir"
     other.mkdir()
@@ -211,7 +211,7 @@ def test_no_command_reaches_another_cluster_on_the_same_ports(make_cluster, new)
     assert (status["documents_estimate"], status["stage"]) == (0, "serving")
 
 
-def test_a_first_up_that_was_interrupted_leaves_nothing_running_and_the_next_one_works(
+def test_interrupted_first_up_stops_all_nodes_and_can_be_repeated(
     make_cluster,
 ):
     """At any moment: while databases are made, and while nodes start."""
@@ -245,7 +245,7 @@ def _kill_supervisor(cluster):
     wait_until(lambda: not processes.lock_holder(cluster.var.supervisor_lock))
 
 
-def test_a_node_that_ends_by_itself_is_started_again(single):
+def test_supervisor_restarts_a_crashed_node(single):
     """Whoever keeps it running may end, too: it goes on, and the next command takes it over."""
     crashed = single.running()["a1"]
     os.kill(crashed, signal.SIGKILL)
@@ -268,7 +268,7 @@ def test_a_node_that_ends_by_itself_is_started_again(single):
     assert single.running() == {}
 
 
-def test_a_cluster_runs_in_the_foreground_as_systemd_and_containers_want_it(single):
+def test_cluster_runs_in_foreground_and_stops_on_sigterm(single):
     """All commands work beside it; a signal ends it with its nodes."""
     single.stele("down")
     command = [sys.executable, "-m", "cluster", "run", "var"]

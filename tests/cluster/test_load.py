@@ -57,7 +57,7 @@ def _documents(path):
     ]
 
 
-def test_an_interrupted_load_says_how_to_go_on_and_can(single, fortunes):
+def test_interrupted_load_can_be_resumed_as_advised(single, fortunes):
     """What was stored before is met again by its key."""
     texts = _documents(fortunes)
 
@@ -82,9 +82,7 @@ def test_an_interrupted_load_says_how_to_go_on_and_can(single, fortunes):
     assert counts["read back"] == COUNT
 
 
-def test_what_cannot_be_a_document_is_listed_by_file_and_line_and_the_rest_is_loaded(
-    single, tmp_path
-):
+def test_load_reports_invalid_lines_and_loads_the_rest(single, tmp_path):
     """Refused here or by the cluster, the reader sees one list."""
     directory = tmp_path / "input"
     directory.mkdir()

@@ -35,7 +35,7 @@ def metrics(cluster, node):
     return {name: float(value) for name, value in samples}
 
 
-def test_a_node_exports_what_is_promised_and_it_follows_what_happens(two):
+def test_node_exports_documented_metrics_that_track_activity(two):
     """Documents are created and deleted; a node goes away. An id would make a series of each."""
     cluster = two
     call("GET", f"{cluster.http_url('a3')}/documents/01936f5e-7b7c-7000-8000-0000000000ff")

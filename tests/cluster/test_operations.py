@@ -59,7 +59,7 @@ def create(cluster, contents):
         assert answer.status == 201, answer
 
 
-def test_a_node_is_found_down_brought_back_repaired_and_replaced(cluster):
+def test_doctor_advice_restarts_repairs_and_replaces_a_node(cluster):
     """The doctor names what is to be done, and what it names works."""
     create(cluster, 3)
     wait_until(lambda: count(cluster, "a3") == 3)
@@ -89,14 +89,14 @@ def test_a_node_is_found_down_brought_back_repaired_and_replaced(cluster):
     assert "a3/replaced-" in note["what"]
 
 
-def test_what_asks_for_consent_does_nothing_without_it(cluster):
+def test_destructive_commands_require_confirmation(cluster):
     """And with it, nothing where nothing is fenced."""
     refused = cluster.stele("trust", "a2", exit_code=1)
     assert "may come back" in refused.stderr
     assert "files of a2 are now accepted" in cluster.stele("trust", "a2", "--yes").stdout
 
 
-def test_a_repair_of_a_node_that_is_down_says_so(cluster):
+def test_repair_reports_a_down_node_and_continues(cluster):
     """And goes on with the rest."""
     cluster.stele("stop", "a3")
     done = cluster.stele("repair", "a3", "a1", "--no-wait", exit_code=1)

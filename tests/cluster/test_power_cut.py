@@ -30,7 +30,7 @@ def check_gone(cluster, deleted):
 
 
 @pytest.mark.long
-def test_a_power_cut_of_everything_costs_no_document(make_cluster):
+def test_power_loss_on_all_nodes_loses_no_document(make_cluster):
     """Also where an older version has taken the unfinished write for damage.
 
     It put all databases aside, and nobody was left to rebuild them from.

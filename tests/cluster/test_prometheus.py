@@ -102,7 +102,7 @@ def prometheus(starting, two):
     return starting
 
 
-def test_what_is_exposed_is_as_prometheus_wants_it(two):
+def test_metrics_pass_promtool_check(two):
     """Names, help texts and types, as promtool judges."""
     text = exposed(two, "a1")
     done = subprocess.run(
@@ -116,7 +116,7 @@ def test_what_is_exposed_is_as_prometheus_wants_it(two):
     assert (done.stdout, done.stderr.strip()) == ("", KEPT)
 
 
-def test_rules_and_dashboard_ask_for_what_nodes_export(two):
+def test_rules_and_dashboard_use_only_exported_metrics(two):
     """A misspelt name is no error in Prometheus: it is silence."""
     families = text_string_to_metric_families(exposed(two, "a1"))
     suffixes = ("", "_total", "_count", "_bucket")
@@ -129,7 +129,7 @@ def test_rules_and_dashboard_ask_for_what_nodes_export(two):
     assert sorted(asked - known) == []
 
 
-def test_every_query_of_the_dashboard_is_answered(prometheus):
+def test_every_dashboard_query_returns_data(prometheus):
     """And shows something, except where there is nothing to show in a healthy cluster."""
     rests = (
         "stele_trouble",
@@ -152,7 +152,7 @@ def test_every_query_of_the_dashboard_is_answered(prometheus):
         prometheus.query(text)
 
 
-def test_the_targets_are_the_nodes(two, tmp_path):
+def test_scrape_targets_list_all_nodes(two, tmp_path):
     """Also from a cluster file alone, as on another machine."""
     printed = two.stele("prometheus", "targets", "--file", str(two.var.cluster_file)).stdout
     assert [one["labels"]["node"] for one in json.loads(printed)] == two.nodes

@@ -84,7 +84,7 @@ def test_races_between_regions_have_one_winner(make_cluster):
 
 
 @pytest.mark.long
-def test_a_document_service_without_a_database_has_the_port_too(make_cluster):
+def test_standalone_document_service_has_a_redis_port(make_cluster):
     cluster = make_cluster(config=CONFIG)
     cluster.up()
     with routing(cluster) as url:

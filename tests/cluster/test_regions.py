@@ -26,7 +26,7 @@ def read(cluster, node, document_id):
     return call("GET", f"{cluster.http_url(node)}/documents/{document_id}")
 
 
-def test_a_region_that_is_lost_is_missed_by_nobody_elsewhere_and_catches_up(two):
+def test_region_outage_does_not_affect_other_region_and_it_catches_up(two):
     """Its nodes are killed with what they had acknowledged and not yet told the other region."""
     known = create(two, "a2", "before")
     two.wait_replicated()
@@ -70,7 +70,7 @@ def _gives_itself_up(cluster, node):
     return said == ["b"]
 
 
-def test_a_region_that_is_said_to_be_gone_serves_nothing_until_it_is_back_and_rebuilt(two):
+def test_region_declared_gone_rejects_requests_until_rebuilt(two):
     """Wrongly, for it lives: its clients are refused, and nobody waits for it; then it is back."""
     kept = [create(two, node, f"kept, {node}") for node in two.nodes]
     two.wait_replicated()
@@ -99,7 +99,7 @@ def test_a_region_that_is_said_to_be_gone_serves_nothing_until_it_is_back_and_re
 
 
 @pytest.mark.long
-def test_reads_in_the_other_region_are_stale_without_a_token_and_never_with_one(two):
+def test_session_token_prevents_stale_cross_region_reads(two):
     """What `make session-reads` measures, for a moment."""
     blind, knowing = lines(asyncio.run(probe(two, 2.0)))
     assert blind["found at once"] < blind["reads"]

@@ -8,7 +8,7 @@ from tests.cluster.conftest import routing
 pytestmark = pytest.mark.cluster
 
 
-def test_any_instance_gives_the_same_answer(cluster):
+def test_nodes_and_document_service_return_the_same_responses(cluster):
     """Three nodes and a router: create on one, read and delete on any other."""
     with routing(cluster) as router:
         instances = [router, *map(cluster.http_url, cluster.nodes)]

@@ -29,7 +29,7 @@ def shown(cluster, wanted):
     return {trace["trace_id"]: trace for trace in view["traces"]}
 
 
-def test_a_documents_create_read_and_delete_are_found_by_its_id(two):
+def test_traces_of_create_read_and_delete_are_found_by_document_id(two):
     """With all that was asked of replicas for each, on both sides of a region's edge."""
     created, create = ask(two, "a1", "POST", "/documents?w=2", "found by its id")
     document = f"/documents/{created.json['id']}"

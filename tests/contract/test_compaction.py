@@ -22,7 +22,7 @@ CONTENT_BYTES = 1000
 PARTITIONS = 4
 
 
-def test_compaction_changes_nothing_that_can_be_read(bench):
+def test_compaction_preserves_data_and_concurrent_writes(bench):
     """Also not what is written while it goes on."""
     for number in range(100):
         bench.engine.put(b"%03d" % number, b"v" * 1000)
@@ -54,7 +54,7 @@ def documents(clock, ttl_ms):
         yield document_id, encode(document_id, Record(create))
 
 
-def test_the_space_of_expired_documents_is_given_back(tmp_path):
+def test_disk_space_of_expired_documents_is_reclaimed(tmp_path):
     """Half of the documents expire, and with them goes half of the directory."""
     bench, clock = LevelDBBench(tmp_path), StoppedWallClock()
     # Time really passes. A jump of the wall clock alone would delay the removal.

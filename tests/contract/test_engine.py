@@ -28,7 +28,7 @@ def test_values_and_keys_are_any_bytes(bench, value):
     assert bench.engine.scan(b"\x00", b"\x01", 9) == [(b"\x00\xff\x00", value)]
 
 
-def test_barriers_fire_later_in_order_and_when_what_was_put_before_is_durable(bench):
+def test_barriers_fire_in_order_after_earlier_writes_are_durable(bench):
     """An acknowledgement is a barrier: never within the call, never early, never overtaking."""
     fired: list[tuple[int, bytes | None]] = []
 
@@ -55,7 +55,7 @@ def test_a_barrier_with_nothing_to_wait_for_fires_in_a_later_tick(bench):
     assert fired == [True]
 
 
-def test_a_scan_gives_what_is_durable_in_key_order_within_bounds(bench):
+def test_scan_returns_durable_rows_in_key_order_within_range(bench):
     """The start belongs to it, the stop does not; shorter keys come before what they start."""
     keys = [b"r", b"r\x00", b"r\x00\x00", b"r\x01", b"r\xff", b"r\xff\xff", b"s"]
     for key in reversed(keys):
@@ -73,7 +73,7 @@ def test_a_scan_gives_what_is_durable_in_key_order_within_bounds(bench):
         assert bench.engine.scan(b"r", b"s", limit) == pairs[:limit]
 
 
-def test_an_engine_is_full_when_too_much_waits_for_the_disk_and_recovers(bench):
+def test_engine_applies_backpressure_until_pending_writes_drain(bench):
     """Callers refuse new writes meanwhile: the queue has an end."""
     assert not bench.engine.full()
     for number in range(3):
@@ -247,7 +247,7 @@ class Committed:
         self.commit.barrier(lambda: self.fired.append(key.decode()))
 
 
-def test_one_commit_is_in_flight_and_all_that_arrives_meanwhile_is_the_next():
+def test_writes_during_a_commit_are_batched_into_the_next():
     """Under load the batches grow by themselves."""
     disk = Committed()
     for key in (b"a", b"b"):
@@ -269,7 +269,7 @@ def test_one_commit_is_in_flight_and_all_that_arrives_meanwhile_is_the_next():
     assert len(disk.begun) == 2
 
 
-def test_a_disk_that_has_become_slow_is_known_until_nobody_writes_any_more():
+def test_commit_latency_estimate_tracks_slow_disk_and_resets_when_idle():
     """A single stall is none, and an old one says nothing."""
     disk = Committed()
 
@@ -288,7 +288,7 @@ def test_a_disk_that_has_become_slow_is_known_until_nobody_writes_any_more():
     assert disk.commit.commit_s() == 0.0
 
 
-def test_a_lone_caller_never_waits_for_company():
+def test_single_writer_is_not_delayed_for_batching():
     """A pause would be all of its latency. The record of a deletion comes with several keys."""
     disk = Committed()
     for key in (b"a", b"b", b"c"):
@@ -301,7 +301,7 @@ def test_a_lone_caller_never_waits_for_company():
     assert disk.loop.now_s == 0.0
 
 
-def test_callers_who_had_company_wait_for_more_of_it():
+def test_concurrent_writers_are_delayed_for_batching():
     """A commit costs much more than a record in it; but enough bytes are worth one at once."""
     disk = Committed()
     for key in (b"a", b"b", b"c", b"d"):
@@ -320,7 +320,7 @@ def test_callers_who_had_company_wait_for_more_of_it():
     assert len(disk.begun) == 3
 
 
-def test_nobody_waits_for_company_after_a_commit_that_took_long_enough():
+def test_no_batching_delay_after_a_slow_commit():
     disk = Committed()
     for key in (b"a", b"b"):
         disk.put(key)
@@ -331,7 +331,7 @@ def test_nobody_waits_for_company_after_a_commit_that_took_long_enough():
     assert disk.begun[1:] == [{b"c": b"v"}]
 
 
-def test_the_patient_wait_longer_until_somebody_urgent_comes():
+def test_deferrable_writes_wait_until_an_urgent_write_arrives():
     """A replica whose copy is not needed for W need not have an fsync of its own."""
     disk = Committed()
     for key in (b"a", b"b", b"c", b"d"):
@@ -381,7 +381,7 @@ def test_deferrable_writes_share_a_commit_at_low_load_and_delay_no_lone_client()
     assert disk.begun[2:] == [{b"awaited": b"v"}]
 
 
-def test_after_a_failed_commit_nothing_is_confirmed_and_nothing_more_is_written():
+def test_failed_commit_stops_all_acknowledgements_and_writes():
     """A retry of a failed fsync would "succeed"."""
     disk = Committed()
     disk.put(b"a")

@@ -32,7 +32,7 @@ def replace_secret(bench):
         bench.settle()
 
 
-def test_the_search_looks_into_compressed_tables_and_across_log_blocks(tmp_path):
+def test_search_finds_content_in_compressed_tables_and_across_log_blocks(tmp_path):
     long_secret = Random(0).randbytes(40_000)
     with closing(PLYVEL.DB(str(tmp_path), create_if_missing=True, compression="snappy")) as db:
         db.put(b"k", b"x" * 1000 + SECRET)
@@ -127,7 +127,7 @@ def test_lists_tables_with_any_bytes_in_their_keys(bench):
     assert keys in [(one.first_key, one.last_key) for one in live_tables(bench.engine._database)]
 
 
-def test_names_the_directories_that_it_does_not_reach(bench):
+def test_lists_set_aside_directories_that_expunge_skips(bench):
     assert bench.engine.set_aside() == []
     aside = shutil.copytree(bench.directory, bench.directory / "damaged-1")
     assert bench.engine.set_aside() == [str(aside)]

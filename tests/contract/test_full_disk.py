@@ -82,7 +82,7 @@ def disk(tmp_path):
 
 
 @pytest.mark.usefixtures("library")
-async def test_a_full_disk_with_a_ballast_costs_nothing_but_a_moment(disk):
+async def test_ballast_lets_writes_continue_on_a_full_disk(disk):
     """Deletes are written from the ballast, and all that was confirmed before is still there."""
     directory, ballast = disk / "a1", disk / "ballast"
     create_database(directory, {})
@@ -103,7 +103,7 @@ async def test_a_full_disk_with_a_ballast_costs_nothing_but_a_moment(disk):
 
 
 @pytest.mark.usefixtures("library")
-async def test_an_engine_that_may_not_wait_for_space_fails_and_loses_nothing(disk):
+async def test_non_waiting_engine_fails_on_full_disk_without_data_loss(disk):
     directory = disk / "a1"
     create_database(directory, {})
     writer = Writer(directory, disk / "ballast")
@@ -236,7 +236,7 @@ async def started(directory, incarnation_id):
 
 
 @needs_core
-async def test_starts_on_a_full_disk_serve_reads_and_are_remembered(tmp_path, crashed):
+async def test_start_on_full_disk_serves_reads_and_persists_the_incarnation(tmp_path, crashed):
     """Peers that know a start which the disk has forgotten would have the node rebuilt."""
     peer, met = NodeId("a2"), Incarnation(7, b"the peer")
     with file_size_limit(0):
@@ -275,7 +275,7 @@ async def test_a_read_only_engine_writes_once_there_is_space(tmp_path, crashed):
 
 
 @pytest.mark.usefixtures("library", "crashed")
-async def test_a_start_is_noted_if_the_disk_fills_just_after_opening(tmp_path):
+async def test_incarnation_is_persisted_if_disk_fills_right_after_opening(tmp_path):
     writer, durable = Writer(tmp_path, tmp_path / "ballast", waits=True), asyncio.Event()
     with file_size_limit(0):
         begin_incarnation(writer.engine, OWN, b"first id", durable.set)

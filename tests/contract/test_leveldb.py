@@ -46,7 +46,7 @@ def database(tmp_path):
 
 
 @pytest.mark.parametrize("is_whole", [True, False])
-async def test_creating_never_touches_a_database_or_what_is_left_of_one(database, is_whole):
+async def test_create_never_overwrites_an_existing_or_partial_database(database, is_whole):
     """``init`` typed once more; LevelDB would delete every table that its new list doesn't name."""
     if not is_whole:
         (database / "CURRENT").unlink()
@@ -56,14 +56,14 @@ async def test_creating_never_touches_a_database_or_what_is_left_of_one(database
     assert files_of(database) == before
 
 
-async def test_creating_where_nothing_can_be_is_one_sentence(tmp_path):
+async def test_create_at_an_invalid_path_gives_a_clear_error(tmp_path):
     """A file is in the way."""
     (tmp_path / "file").write_text("")
     with pytest.raises(CannotStart, match="cannot create a database"):
         create_database(tmp_path / "file" / "database", {})
 
 
-async def test_a_second_handle_is_refused(database):
+async def test_database_cannot_be_opened_twice(database):
     """Two writers on one disk would each undo what the other has confirmed."""
     engine = open_engine(database)
     with pytest.raises(CannotStart, match="lock"):
@@ -123,7 +123,7 @@ async def test_a_failed_write_is_reported_once_and_confirms_nothing(database, ki
 
 
 @pytest.mark.parametrize(("fsync", "synced"), [("always", True), ("os", False)])
-async def test_every_batch_is_synced_or_none(database, fsync, synced):
+async def test_batches_are_fsynced_as_configured(database, fsync, synced):
     """An acknowledgement survives a power cut, unless the operator has chosen otherwise."""
     engine = open_engine(database, fsync)
     disk = Disk(engine)
@@ -134,7 +134,7 @@ async def test_every_batch_is_synced_or_none(database, fsync, synced):
     await engine.close()
 
 
-async def test_with_fsync_interval_an_idle_engine_syncs_what_it_owes(database, monkeypatch):
+async def test_idle_engine_syncs_pending_writes_after_fsync_interval(database, monkeypatch):
     """A power cut loses one interval, also when no further write comes to carry the sync."""
     monkeypatch.setattr("kvnode.storage.leveldb.FSYNC_INTERVAL_S", 0.2)
     engine = open_engine(database, "interval")
@@ -167,7 +167,7 @@ def test_every_table_stays_open_however_many_there_are():
             assert len({line.split()[-1] for line in maps if name in line}) == tables
 
 
-async def test_a_shutdown_ends_the_throttling_of_compactions(database):
+async def test_shutdown_unthrottles_compactions(database):
     """A node waits for its services before it closes the engine, and one of them may compact."""
     engine = open_engine(database)
     engine._database = spy = Mock(wraps=engine._database, closed=False)

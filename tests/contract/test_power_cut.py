@@ -38,7 +38,7 @@ SIZES_BYTES = (0, 10, 300, 3000, 40_000)
 
 
 @pytest.mark.parametrize("begun", [False, True])
-def test_a_power_cut_costs_nothing_but_the_batch_that_was_under_way(*, begun):
+def test_power_loss_loses_at_most_the_batch_in_flight(*, begun):
     """Pages of the log, the list of tables, CURRENT and a new table arrive, or do not.
 
     That the rows from before are there, and of the batch all or nothing, is checked for each cut.
@@ -64,7 +64,7 @@ def test_a_power_cut_costs_nothing_but_the_batch_that_was_under_way(*, begun):
 
 
 @pytest.mark.parametrize("bits", range(8))
-def test_a_page_that_lacks_is_no_flipped_bit_though_it_had_but_one(bits):
+def test_missing_log_page_is_distinguished_from_a_flipped_bit(bits):
     """The batch ends with the first byte of a page, and the page has not arrived."""
     before = log_of(BATCHES)
     payload = bytes(PAGE_BYTES - len(before) - 7) + bytes([1 << bits])
@@ -130,7 +130,7 @@ def newest_log(directory):
     return max(directory.glob("*.log"))
 
 
-def test_a_change_of_the_tables_that_was_under_way_is_cut_off(tmp_path):
+def test_torn_manifest_write_is_truncated(tmp_path):
     """The files that it makes superfluous are still there, and are read once more."""
     written = Written(tmp_path / "a1")
     (manifest,) = written.directory.glob("MANIFEST-*")
@@ -158,9 +158,7 @@ def test_a_change_of_the_tables_that_was_under_way_is_cut_off(tmp_path):
 
 
 @pytest.mark.parametrize("synced", [True, False])
-def test_a_page_that_is_missing_between_batches_is_damage_only_where_each_is_synced(
-    tmp_path, *, synced
-):
+def test_missing_page_between_batches_is_corruption_only_with_fsync(tmp_path, *, synced):
     """With fsync = "interval" or "os" the pages of several batches may arrive in any order."""
     written = Written(tmp_path / "a1")
     for _ in range(20):
@@ -181,7 +179,7 @@ def test_a_page_that_is_missing_between_batches_is_damage_only_where_each_is_syn
         check_holds(copy, 5)
 
 
-def test_without_a_sync_the_older_of_two_logs_may_be_torn_and_the_newer_goes_with_it(tmp_path):
+def test_without_fsync_torn_older_log_discards_the_newer_log(tmp_path):
     """A write that is there while an earlier one is not could undo what its node relies on."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)
@@ -204,7 +202,7 @@ def test_without_a_sync_the_older_of_two_logs_may_be_torn_and_the_newer_goes_wit
 
 
 @pytest.mark.parametrize("is_empty", [True, False])
-def test_without_a_sync_the_older_of_two_logs_may_end_early_and_yet_be_whole(tmp_path, *, is_empty):
+def test_without_fsync_short_older_log_discards_the_newer_log(tmp_path, *, is_empty):
     """What was appended after its last sync, or all of it, had not been given to the disk."""
     written = Written(tmp_path / "a1")
     log = newest_log(written.directory)
@@ -223,7 +221,7 @@ def test_without_a_sync_the_older_of_two_logs_may_end_early_and_yet_be_whole(tmp
     check_holds(copy, count)
 
 
-def test_zeros_between_batches_are_damage_that_leveldb_overlooks(tmp_path):
+def test_zeros_between_batches_are_detected_as_corruption(tmp_path):
     """It skips the rest of the block without a word: acknowledged writes would be missing."""
     written = Written(tmp_path / "a1")
     for _ in range(30):
@@ -241,7 +239,7 @@ def test_zeros_between_batches_are_damage_that_leveldb_overlooks(tmp_path):
     assert log.name in replaced.reason
 
 
-def test_a_database_that_is_marked_as_damaged_is_left_as_it_is(tmp_path):
+def test_database_marked_corrupt_is_not_truncated(tmp_path):
     create_database(tmp_path, {IDENTITY_KEY: Identity("00" * 16, "a1", 256).encode()})
     (log,) = tmp_path.glob("*.log")
     log.write_bytes(b"torn")

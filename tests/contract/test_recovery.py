@@ -70,9 +70,7 @@ def check_replaced(directory, before):
     bit=st.integers(0, 7),
 )
 @settings(max_examples=25, deadline=None)
-def test_a_flipped_bit_anywhere_is_harmless_or_an_error_or_puts_the_database_aside(
-    rounds, seed, number, place, bit
-):
+def test_flipped_bit_never_causes_silent_corruption(rounds, seed, number, place, bit):
     """Never a wrong byte, and never a document that is missing as if it had not been there."""
     with memory_directory() as path:
         directory = Path(path) / "a1"
@@ -128,7 +126,7 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("name", DAMAGES)
-def test_a_missing_or_cut_file_puts_the_database_aside(tmp_path, name):
+def test_database_with_missing_or_truncated_file_is_set_aside(tmp_path, name):
     """The node is then rebuilt without anybody's help, and nothing is lost to whoever looks why."""
     build(tmp_path, [200, 200], 1)
     DAMAGES[name](tmp_path)
@@ -143,7 +141,7 @@ def test_a_missing_or_cut_file_puts_the_database_aside(tmp_path, name):
     assert (tmp_path / "lost+found").is_dir()
 
 
-def test_a_damaged_identity_puts_the_database_aside(tmp_path):
+def test_database_with_corrupt_identity_is_set_aside(tmp_path):
     """Whose it is can't be told any more; a stack trace would tell nobody."""
     build(tmp_path, [50], 1)
     for table in tmp_path.glob("*.ldb"):
@@ -153,7 +151,7 @@ def test_a_damaged_identity_puts_the_database_aside(tmp_path):
     check_replaced(tmp_path, before)
 
 
-def test_no_flipped_bit_in_the_table_with_the_identity_keeps_a_node_from_starting():
+def test_node_starts_despite_any_flipped_bit_in_the_identity_table():
     """A place in it may then lead behind the end of the file, which LevelDB calls otherwise."""
     with memory_directory() as name:
         directory = Path(name)
@@ -167,7 +165,7 @@ def test_no_flipped_bit_in_the_table_with_the_identity_keeps_a_node_from_startin
             assert decode_identity(found[IDENTITY_KEY]) == OWN
 
 
-def test_a_young_database_whose_log_lost_everything_still_knows_whose_it_is(tmp_path):
+def test_new_database_keeps_its_identity_if_the_log_is_lost(tmp_path):
     """A log may be torn anywhere; without an identity the node would be refused for ever."""
     build(tmp_path, [20], 1)
     _largest(tmp_path, "*.log").write_bytes(b"")
@@ -176,7 +174,7 @@ def test_a_young_database_whose_log_lost_everything_still_knows_whose_it_is(tmp_
         assert decode_identity(opened.get(IDENTITY_KEY)) == OWN
 
 
-def test_a_second_damage_in_the_same_second_has_a_directory_of_its_own(tmp_path):
+def test_two_corruptions_in_one_second_get_separate_directories(tmp_path):
     """Nothing is ever written over."""
     build(tmp_path, [50], 1)
     for name in ("damaged-20260101T000000Z", "damaged-20260101T000000Z-2"):
@@ -187,7 +185,7 @@ def test_a_second_damage_in_the_same_second_has_a_directory_of_its_own(tmp_path)
 
 
 @pytest.mark.parametrize("step", range(9))
-def test_putting_aside_that_was_interrupted_is_done_again(tmp_path, monkeypatch, step):
+def test_interrupted_replacement_resumes_at_next_start(tmp_path, monkeypatch, step):
     """The power goes after any step: the files are in one of two places, and the mark says so."""
     build(tmp_path, [200, 200], 1)
     _largest(tmp_path, "*.ldb").unlink()
@@ -223,7 +221,7 @@ def test_putting_aside_that_was_interrupted_is_done_again(tmp_path, monkeypatch,
 
 
 @pytest.mark.parametrize("name", ["missing", "empty", "strangers"])
-def test_a_directory_that_never_held_a_database_is_refused_and_left_alone(tmp_path, name):
+def test_directory_without_a_database_is_rejected_and_unchanged(tmp_path, name):
     """A wrong path or a disk that is not mounted is no damage."""
     directory = tmp_path / name
     if name != "missing":
@@ -241,13 +239,13 @@ def test_a_directory_that_never_held_a_database_is_refused_and_left_alone(tmp_pa
     "identity",
     [Identity("11" * 16, "a1", 256).encode(), Identity("00" * 16, "a2", 256).encode(), b"\x91\x63"],
 )
-def test_a_strangers_database_and_one_of_another_version_are_left_as_they_are(tmp_path, identity):
+def test_database_of_another_node_or_version_is_not_replaced(tmp_path, identity):
     """They are whole: ``kvnode.storage.identity`` refuses them."""
     create_database(tmp_path, {IDENTITY_KEY: identity})
     assert replace_if_corrupt(tmp_path, OWN, NOW_MS) is None
 
 
-def test_a_database_that_another_process_has_is_left_alone_even_when_it_looks_damaged(tmp_path):
+def test_database_locked_by_another_process_is_not_replaced(tmp_path):
     """A log that is being written looks torn, and a node may be started twice."""
     build(tmp_path, [50], 1)
     program = (
@@ -284,7 +282,7 @@ def test_a_database_that_another_process_has_is_left_alone_even_when_it_looks_da
         b"IO error: /d/000005.ldb: Too many open files",
     ],
 )
-def test_what_may_pass_is_refused_and_not_taken_for_damage(tmp_path, monkeypatch, said):
+def test_transient_io_errors_are_not_treated_as_corruption(tmp_path, monkeypatch, said):
     """The files may be whole: a full disk, wrong rights, a disk that fails."""
     build(tmp_path, [50], 1)
 
@@ -307,7 +305,7 @@ def _damage_tables(directory):
         table.write_bytes(content)
 
 
-async def test_damage_that_a_compaction_meets_ends_the_node_and_the_next_start_replaces(tmp_path):
+async def test_corruption_in_compaction_stops_node_and_restart_replaces_database(tmp_path):
     """LevelDB takes no write any more then; opened again, it would run into it again."""
     build(tmp_path, [200, 200, 200], 1)
     _damage_tables(tmp_path)
@@ -327,7 +325,7 @@ async def test_damage_that_a_compaction_meets_ends_the_node_and_the_next_start_r
     check_replaced(tmp_path, before)
 
 
-def test_damage_that_can_not_be_noted_is_reported_as_what_it_is(tmp_path):
+def test_corruption_is_reported_even_if_marker_cannot_be_written(tmp_path):
     """The disk may be full or gone; an error of the file must not pass for one of a port."""
 
     async def start():
@@ -358,7 +356,7 @@ for number in range(300):
 """
 
 
-def test_an_end_by_a_page_that_can_not_be_read_is_noted_and_the_table_found(tmp_path):
+def test_sigbus_is_recorded_and_the_unreadable_table_is_found(tmp_path):
     """Else each start would end like the last one, and no log say why."""
     build(tmp_path, [300, 1], 1)
     assert (last_fault(tmp_path), unreadable_table(tmp_path)) == ("", None)
@@ -372,7 +370,7 @@ def test_an_end_by_a_page_that_can_not_be_read_is_noted_and_the_table_found(tmp_
     assert damage.endswith("is truncated")
 
 
-def test_only_an_end_by_a_fault_is_noted_and_only_until_the_next_start(tmp_path):
+def test_only_fault_signals_are_recorded_and_restart_clears_them(tmp_path):
     """Whoever kills a node with 100 GB must not wait for them to be read."""
     program = (
         "import os, sys, pathlib; from kvnode.storage.recovery.mapped import watch_for_faults;"
@@ -384,7 +382,7 @@ def test_only_an_end_by_a_fault_is_noted_and_only_until_the_next_start(tmp_path)
         assert last_fault(tmp_path) == noted
 
 
-def test_a_table_with_a_bad_sector_is_damaged_and_one_that_can_be_read_again_is_not(tmp_path):
+def test_table_is_corrupt_only_while_it_is_unreadable(tmp_path):
     """A cable may have been loose, on all nodes of a shelf at once."""
     build(tmp_path, [300, 1], 1)
     table = next(tmp_path.glob("*.ldb"))
@@ -398,7 +396,7 @@ def test_a_table_with_a_bad_sector_is_damaged_and_one_that_can_be_read_again_is_
     assert unreadable_table(tmp_path) == f"{table.name} can't be read: Input/output error"
 
 
-def test_a_table_that_was_being_written_is_no_damage(tmp_path):
+def test_partially_written_table_is_not_corruption(tmp_path):
     """Compactions read most, so the signal often ends a process that has written half a table."""
     build(tmp_path, [300, 1], 1)
     (tmp_path / "000099.ldb").write_bytes(bytes(5000))

@@ -31,7 +31,7 @@ def bench(bench):
     return bench
 
 
-def test_without_damage_a_salvage_is_a_scan(bench):
+def test_salvage_equals_scan_on_an_intact_database(bench):
     """Callers need not know beforehand which of the two they need."""
     for limit in range(8):
         found = bench.engine.scan(b"k1", b"k5", limit)
@@ -39,7 +39,7 @@ def test_without_damage_a_salvage_is_a_scan(bench):
     assert bench.engine.salvage(b"k5", b"k1", 9) == Salvage([], [])
 
 
-def test_what_is_damaged_is_an_error_and_what_lies_behind_it_can_be_read(bench):
+def test_salvage_reports_corrupt_range_and_reads_past_it(bench):
     """A scrub has to see the rest, a node has to serve it."""
     bench.damage(b"k2")
     with pytest.raises(CorruptRecord):
@@ -56,7 +56,7 @@ def test_what_is_damaged_is_an_error_and_what_lies_behind_it_can_be_read(bench):
     assert gaps[0][1] <= b"k3"
 
 
-def test_what_is_damaged_can_be_written_again(bench):
+def test_corrupt_key_can_be_overwritten(bench):
     """The copy of a peer heals it."""
     bench.damage(b"k2")
     bench.engine.put(b"k2", b"healed")
@@ -65,7 +65,7 @@ def test_what_is_damaged_can_be_written_again(bench):
 
 
 @pytest.mark.parametrize("damaged", [b"k0", b"k5"])
-def test_damage_at_either_end_is_within_a_gap(bench, damaged):
+def test_corrupt_first_or_last_block_is_reported_as_a_gap(bench, damaged):
     """The first block of a range, and the last one, which a plain iterator takes for the end."""
     bench.damage(damaged)
     pairs, gaps = bench.engine.salvage(b"k", b"l", 9)
@@ -117,7 +117,7 @@ rounds = st.lists(
     limit=st.integers(1, 40),
 )
 @settings(max_examples=30, deadline=None)
-def test_behind_damage_no_older_version_comes_to_light(rounds, bits, limit):
+def test_corruption_never_exposes_an_older_value(rounds, bits, limit):
     """The tables below still hold what was overwritten or deleted in the damaged one."""
     with memory_directory() as path:
         directory = Path(path)

@@ -56,7 +56,7 @@ def check_taken_back(aside, before):
 
 
 @pytest.mark.parametrize("links", [True, False])
-def test_it_holds_what_it_held_and_what_came_since(aside, monkeypatch, *, links):
+def test_take_back_merges_set_aside_data_with_newer_writes(aside, monkeypatch, *, links):
     """Also where the file system has no hard links."""
     before = files_of(aside)
     if not links:
@@ -73,7 +73,7 @@ def _failing(error):
 
 
 @pytest.mark.parametrize("step", ["truncate_torn", "merge_databases", "sync_directory"])
-def test_an_interrupted_one_can_be_repeated(aside, monkeypatch, step):
+def test_interrupted_take_back_can_be_repeated(aside, monkeypatch, step):
     """A copy that is left would fill the disk."""
     before = files_of(aside)
     with monkeypatch.context() as patched:
@@ -87,7 +87,7 @@ def test_an_interrupted_one_can_be_repeated(aside, monkeypatch, step):
     check_taken_back(aside, before)
 
 
-def test_a_disk_without_room_for_both_is_refused(aside, monkeypatch):
+def test_take_back_fails_without_enough_free_space(aside, monkeypatch):
     """Before it is full, if that can be known."""
     full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with monkeypatch.context() as patched:
@@ -104,7 +104,7 @@ def test_a_disk_without_room_for_both_is_refused(aside, monkeypatch):
     take_back(aside.parent, SETTINGS, A1)
 
 
-def test_what_is_damaged_or_anothers_or_in_use_is_left_alone(aside):
+def test_corrupt_foreign_or_locked_database_is_not_taken_back(aside):
     """It would serve wrong answers, or foreign ones."""
     directory = aside.parent
     foreign = ClusterSettings(cluster_id="1" * 32, node=(A1,))
@@ -121,7 +121,7 @@ def test_what_is_damaged_or_anothers_or_in_use_is_left_alone(aside):
 
 
 @pytest.mark.parametrize("state", ["complete", "moving-in"])
-def test_what_an_earlier_release_had_begun_is_left_to_it(tmp_path, state):
+def test_take_back_started_by_an_older_release_blocks_startup(tmp_path, state):
     """It moved files in a way that only it can finish."""
     build(tmp_path, [3], 1)
     (tmp_path / f"taking-back.{state}").mkdir()

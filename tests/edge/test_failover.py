@@ -48,9 +48,7 @@ def site(program, tmp_path_factory):
         pytest.param("hang", 1, marks=pytest.mark.long),
     ],
 )
-def test_clients_lose_what_was_in_flight_with_killed_nodes_and_nothing_else(
-    site, program, fault, count
-):
+def test_node_failure_affects_only_requests_in_flight(site, program, fault, count):
     """A create without a key may be lost with its node; of a whole region, the next one serves."""
     cluster, balancer = site
     nodes = cluster.regions["a"][:count]

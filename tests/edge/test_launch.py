@@ -35,7 +35,7 @@ def single(started):
     return started
 
 
-def test_a_node_that_is_stopped_says_so_and_serves_until_all_have_heard(single):
+def test_stopping_node_reports_not_ready_and_serves_while_draining(single):
     """To whoever asks /readyz, an operator's eyes included."""
     leaving = single.start_command("stop", "a1")
     wait_until(lambda: call("GET", f"{single.ops_url('a1')}/readyz").status == 503)
@@ -47,7 +47,7 @@ def test_a_node_that_is_stopped_says_so_and_serves_until_all_have_heard(single):
     single.start("a1")
 
 
-def test_a_node_is_drained_and_serves_again(single):
+def test_drained_node_leaves_and_rejoins_the_load_balancer(single):
     """The edge leaves it and comes back; whoever asks the node itself is served all the while."""
     created = call("POST", f"{single.http_url('a1')}/documents", {"content": "x"})
     path = f"/documents/{created.json['id']}"
@@ -69,7 +69,7 @@ def test_envoy_is_found_where_pip_puts_it_or_on_the_path(monkeypatch):
     assert find_envoy() is None
 
 
-def test_an_edge_is_started_with_the_nodes_missed_when_it_is_gone_and_stopped_with_them(single):
+def test_load_balancer_is_started_monitored_and_stopped_with_the_nodes(single):
     """From one URL that is printed first to nothing left behind."""
     assert call("POST", f"{single.edge_url}/documents", {"content": "x"}).status == 201
     status = json.loads(single.stele("status", "-o", "json").stdout)

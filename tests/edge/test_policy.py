@@ -128,9 +128,7 @@ def problem(answer):
     return msgspec.convert(raw | {"instance": "", "trace_id": ""}, Problem)
 
 
-def test_a_client_is_served_by_its_region_and_where_it_is_says_the_port_or_the_header(
-    balancer, nodes
-):
+def test_region_is_selected_by_header_then_by_port(balancer, nodes):
     """The header counts before the port; a region that does not exist is no wish."""
     everyone, in_a, in_b = (listener.port for listener in listeners(balancer.settings))
     a, b = {"a1", "a2"}, {"b1", "b2"}
@@ -139,7 +137,7 @@ def test_a_client_is_served_by_its_region_and_where_it_is_says_the_port_or_the_h
         assert answering(balancer, "POST", {"Stele-Region": wish}, port) == expected
 
 
-def test_one_node_keeps_a_region_to_itself_and_none_hands_it_to_the_next(balancer, nodes):
+def test_fails_over_to_next_region_only_when_no_local_node_is_ready(balancer, nodes):
     """And when its own nodes are back, so are its clients.
 
     A node that drains is sent nothing more within the time that it serves on.
@@ -157,7 +155,7 @@ def test_one_node_keeps_a_region_to_itself_and_none_hands_it_to_the_next(balance
     assert answering(balancer) == {"a1"}
 
 
-def test_while_no_node_is_ready_those_that_serve_get_the_requests(balancer, nodes):
+def test_unready_but_serving_nodes_get_requests_if_none_is_ready(balancer, nodes):
     """The store takes creates with one node of many; nodes that drain or were given up stay out."""
     nodes["a2"].serves = nodes["b2"].serves = True
     leave(balancer, nodes, "a1", "a2", "b1")
@@ -174,7 +172,7 @@ def test_while_no_node_is_ready_those_that_serve_get_the_requests(balancer, node
 
 
 @pytest.mark.parametrize("behaviour", ["refuses", "breaks", "hangs"])
-def test_what_may_be_repeated_is_answered_by_another_node(balancer, nodes, behaviour):
+def test_idempotent_requests_are_retried_on_another_node(balancer, nodes, behaviour):
     """The client sees one answer, and no error; with half of a region out, also of the next one.
 
     Envoy asks a second node as well, HAProxy gives the first one up and asks anew.
@@ -228,7 +226,7 @@ def test_a_create_without_a_key_is_never_sent_twice(balancer, nodes, behaviour, 
     assert behaviour != "hangs" or patient_s - 0.1 < waited_s < patient_s + LENIENCE_S
 
 
-def test_a_create_whose_key_is_lost_on_the_way_is_not_repeated(balancer, nodes):
+def test_create_is_not_retried_if_its_key_header_is_stripped(balancer, nodes):
     """What a client calls its connection's own a balancer has to drop (RFC 9110, 7.6.1)."""
     behave(nodes, "breaks")
     created(balancer, KEY | {"Connection": "Idempotency-Key"})
@@ -238,7 +236,7 @@ def test_a_create_whose_key_is_lost_on_the_way_is_not_repeated(balancer, nodes):
     )
 
 
-def test_clients_of_other_protocols_are_served_in_this_one(balancer, nodes):
+def test_http_1_0_and_upgrade_requests_are_served(balancer, nodes):
     """HTTP/1.0 is what `ab` speaks, and nginx; Apache's client for Java offers TLS each time."""
     edge = balancer.settings.edge
     with socket.create_connection((edge.host, edge.port), timeout=10) as client:
@@ -250,7 +248,7 @@ def test_clients_of_other_protocols_are_served_in_this_one(balancer, nodes):
     assert sent(nodes) == 4
 
 
-def test_answers_never_count_against_a_node(balancer, nodes):
+def test_error_responses_do_not_eject_a_node(balancer, nodes):
     """503 may be all that can be said of a document, while the node serves all others.
 
     With half of a region out, some requests go to the next one, as above.
@@ -261,7 +259,7 @@ def test_answers_never_count_against_a_node(balancer, nodes):
     assert balancer.rotation() == list(nodes)
 
 
-def test_without_any_node_the_edge_answers_as_a_node_would(balancer, nodes):
+def test_load_balancer_returns_api_errors_when_all_nodes_are_down(balancer, nodes):
     """A problem of the catalogue, with its outcome; and it is no place to send clients to."""
     leave(balancer, nodes, *nodes)
     wait_until(lambda: call("GET", balancer.url + READY_PATH).status == 503)
@@ -270,7 +268,7 @@ def test_without_any_node_the_edge_answers_as_a_node_would(balancer, nodes):
     assert outcomes == ["not_applied", "not_applied", "unknown", "unknown", "unknown"]
 
 
-def test_a_node_whose_connections_fail_is_left_out_though_it_says_that_it_is_ready(balancer, nodes):
+def test_ready_node_is_ejected_if_its_connections_fail(balancer, nodes):
     """As when its data listener fails and its operations listener does not."""
     if balancer.name != ENVOY:
         pytest.skip("HAProxy takes a node back as soon as it says that it is ready")
@@ -284,7 +282,7 @@ def test_a_node_whose_connections_fail_is_left_out_though_it_says_that_it_is_rea
     wait_until(is_left_out)
 
 
-def test_the_loss_of_a_region_costs_at_most_what_was_in_flight(program, tmp_path):
+def test_region_loss_fails_only_requests_in_flight(program, tmp_path):
     """All its nodes at once, at 200 requests a second."""
     with (
         fake_cluster("a1", "a2", "a3", "b1", "b2", "b3") as (settings, nodes),
@@ -327,7 +325,7 @@ def _protocol(address, trust, offered):
         return link.selected_alpn_protocol()
 
 
-def test_the_edge_takes_https_and_asks_only_nodes_of_the_cluster(program, tmp_path):
+def test_load_balancer_terminates_tls_and_verifies_node_certificates(program, tmp_path):
     """Somebody else at the address of a node gets no request, and so no token of a client."""
     ours, theirs = (new_authority("0" * 32, name, now_s=time.time()) for name in ("ours", "theirs"))
     shown = certified(ours, "edge")

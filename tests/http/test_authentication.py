@@ -77,14 +77,14 @@ WRONG = {
 }
 
 
-def test_the_table_has_every_reason():
+def test_invalid_token_cases_cover_every_rejection_reason():
     """Only tokens of other issuers can be for another audience."""
     assert WRONG.keys() == set(Reason) - {Reason.OTHER_AUDIENCE}
 
 
 @one_loop
 @pytest.mark.parametrize("reason", WRONG)
-async def test_a_wrong_token_permits_nothing(secure, book, reason):
+async def test_invalid_token_is_rejected_with_its_reason(secure, book, reason):
     """The answer says why, for people and for programs, and never repeats the token."""
     assert secure.authenticator is not None
     book.revoke("stolen", NOW_S, 5)
@@ -111,7 +111,7 @@ async def test_a_wrong_token_permits_nothing(secure, book, reason):
 
 @one_loop
 @pytest.mark.parametrize("value", ["", "Basic c2hvcDpzZWNyZXQ=", "Bearer"])
-async def test_a_request_without_a_token_is_told_what_to_send(secure, value):
+async def test_missing_token_gets_a_bearer_challenge(secure, value):
     """Not that its token is wrong, for it has none (RFC 6750, section 3.1)."""
     headers = {"Authorization": value} if value else {}
     answer = await secure.call("GET", TARGET, **headers)
@@ -124,13 +124,13 @@ async def test_a_request_without_a_token_is_told_what_to_send(secure, value):
     max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(st.text(st.characters(min_codepoint=0x20, max_codepoint=0xFF, exclude_categories=["Cc"])))
-async def test_whatever_stands_in_the_header_is_refused_properly(secure, text):
+async def test_arbitrary_bearer_value_is_unauthorized(secure, text):
     secure.authenticator._checks._window_start_s = float("-inf")
     answer = await secure.call("GET", TARGET, Authorization=f"Bearer {text}")
     assert answer.problem.code == "unauthorized"
 
 
-async def test_a_token_permits_what_it_says(secure):
+async def test_valid_token_allows_create_read_and_delete(secure):
     header = bearer()
     answer = await secure.call("POST", "/documents", BODY, **header)
     assert answer.status == 201
@@ -163,7 +163,7 @@ async def test_each_call_needs_its_scope(secure):
         )
 
 
-async def test_operations_of_a_bulk_request_need_their_scopes_alone(secure):
+async def test_scopes_are_checked_per_bulk_operation(secure):
     creates = [b'{"op":"create","content":"a"%b}' % key for key in (b"", b"", KEY % 1, KEY % 2)]
     others = [b'{"op":"%b","id":"%b"}' % (op, TARGET[-36:].encode()) for op in (b"get", b"delete")]
     operations = b'{"operations":[%b]}' % b",".join(creates + others)
@@ -178,7 +178,7 @@ async def test_operations_of_a_bulk_request_need_their_scopes_alone(secure):
     assert len(secure.store.records) == 5
 
 
-async def test_the_body_of_a_stranger_is_not_read(secure):
+async def test_body_of_unauthenticated_request_is_not_read(secure):
     async with await secure.connect() as wire:
         answer = await wire.ask(
             request("POST", "/documents", b"", Content_Length="19", Expect="100-continue")
@@ -187,7 +187,7 @@ async def test_the_body_of_a_stranger_is_not_read(secure):
         assert await wire.ends()
 
 
-async def test_the_metrics_name_a_bounded_number_of_tenants(secure, monkeypatch):
+async def test_metrics_limit_the_number_of_tenant_labels(secure, monkeypatch):
     monkeypatch.setattr(quotas, "TENANTS_NAMED", 2)
     for tenant in ("", "a", "b", "c", "d", "a"):
         await secure.call("GET", TARGET, **bearer(tenant=tenant))
@@ -207,7 +207,7 @@ async def test_the_metrics_name_a_bounded_number_of_tenants(secure, monkeypatch)
     assert count("stele_unauthorized_requests_total", reason="expired") == 0
 
 
-async def test_a_signature_is_checked_once(secure, book, monkeypatch):
+async def test_signature_verification_is_cached(secure, book, monkeypatch):
     """Also when others are revoked, but not when an issuer has other keys."""
     checked = []
     verify = tokenchecks.Verifier.verify
@@ -230,7 +230,7 @@ async def test_a_signature_is_checked_once(secure, book, monkeypatch):
     assert len(checked) == 2
 
 
-async def test_a_known_token_ends_with_its_time_and_with_its_revocation(secure, book):
+async def test_cached_token_is_rejected_after_expiry_or_revocation(secure, book):
     header = bearer(life_s=60)
     async with await secure.connect() as wire:
 
@@ -249,7 +249,7 @@ async def test_a_known_token_ends_with_its_time_and_with_its_revocation(secure, 
         assert await status() == 204
 
 
-async def test_a_flood_of_wrong_tokens_costs_few_checks(secure, book, monkeypatch):
+async def test_verification_of_invalid_tokens_is_rate_limited(secure, book, monkeypatch):
     """Known tokens are served meanwhile; new ones are asked to come again."""
     monkeypatch.setattr(tokenchecks, "INVALID_PER_ADDRESS_PER_S", 3)
     known, new = bearer(), bearer(name="new")
@@ -268,7 +268,7 @@ async def test_a_flood_of_wrong_tokens_costs_few_checks(secure, book, monkeypatc
     assert (await secure.call("GET", TARGET, **new)).status == 404
 
 
-async def test_a_token_that_cannot_be_checked_now_is_not_called_wrong(secure, monkeypatch):
+async def test_unavailable_issuer_keys_give_503_instead_of_401(secure, monkeypatch):
     """The keys of an identity provider may be away; then clients come again by themselves."""
 
     def verify(*_):
@@ -279,7 +279,7 @@ async def test_a_token_that_cannot_be_checked_now_is_not_called_wrong(secure, mo
     assert (answer.status, answer.problem.detail) == (503, "its keys are away")
 
 
-async def test_only_a_trusted_balancer_is_believed():
+async def test_x_forwarded_for_is_used_only_from_trusted_proxies():
     """And of what it says only what it, or another one, has seen itself. The log has that."""
     for proxies in ((), ("10.0.0.9", "10.1.0.0/16", "127.0.0.1")):
         async with serving(
@@ -302,7 +302,7 @@ async def test_only_a_trusted_balancer_is_believed():
             assert served.logged[-1]["client"] == ("192.0.2.7" if proxies else "127.0.0.1")
 
 
-async def test_no_token_counts_before_a_node_has_said_which_were_revoked(secure, book):
+async def test_tokens_get_503_until_revocations_are_synced(secure, book):
     book.is_synced = False
     answer = await secure.call("GET", TARGET, **bearer())
     assert (answer.status, answer.problem.code) == (503, "unavailable")
@@ -313,7 +313,7 @@ async def test_no_token_counts_before_a_node_has_said_which_were_revoked(secure,
     assert (await secure.call("GET", TARGET, **bearer())).status == 404
 
 
-async def test_a_quota_bounds_requests(secure, book):
+async def test_quota_limits_request_rate(secure, book):
     book.set_quota("", Quota(requests_per_s=4), NOW_S)
     now_s = secure.clock.monotonic_s()
     secure.clock.monotonic_s = lambda: now_s
@@ -332,7 +332,7 @@ async def test_a_quota_bounds_requests(secure, book):
     assert (usage.request_count, usage.refused_count) == (11, 2)
 
 
-async def test_a_new_quota_counts_also_while_a_request_is_under_way(secure, book):
+async def test_new_quota_applies_while_a_request_is_in_flight(secure, book):
     header = bearer()
     secure.store.gate = asyncio.Event()
     async with await secure.connect() as wire:
@@ -345,7 +345,7 @@ async def test_a_new_quota_counts_also_while_a_request_is_under_way(secure, book
         assert (await wire.receive()).status == 404
 
 
-async def test_a_quota_bounds_bytes_in_both_directions(secure, book):
+async def test_quota_limits_request_and_response_bytes(secure, book):
     """The content alone is not the whole body, and the answer to HEAD has none."""
     book.set_quota("", Quota(bytes_per_s=100), NOW_S)
     now_s = secure.clock.monotonic_s()
@@ -399,7 +399,7 @@ def listed(answer, name):
     return {item.strip().lower() for item in answer.headers[name].split(",")}
 
 
-async def test_a_page_may_use_documents_with_its_token(shared):
+async def test_cors_allows_configured_origin_to_use_a_token(shared):
     """A browser asks without the token, and then shows the page what it needs."""
     for method, target in (("POST", "/documents"), ("DELETE", TARGET), ("GET", "/documents?key=a")):
         asked = await preflight(shared, target, method, APP)
@@ -419,7 +419,7 @@ async def test_a_page_may_use_documents_with_its_token(shared):
     assert made.json(CreatedDocument).id in made.headers["location"]
 
 
-async def test_a_page_can_read_refusals(shared):
+async def test_error_responses_have_cors_headers(shared):
     """Also the one that comes before the request is looked at. A page would see no status."""
     shared.listener.in_flight += 1
     busy = await shared.call("GET", TARGET, Origin=APP, **bearer())
@@ -433,7 +433,7 @@ async def test_a_page_can_read_refusals(shared):
 
 
 @pytest.mark.parametrize("origin", OTHERS)
-async def test_other_pages_may_not(shared, origin):
+async def test_cors_rejects_other_origins(shared, origin):
     asked = await preflight(shared, "/documents", "POST", origin)
     read = await shared.call("GET", TARGET, Origin=origin, **bearer())
     assert asked.status >= 400
@@ -442,7 +442,7 @@ async def test_other_pages_may_not(shared, origin):
         assert answer.headers["vary"] == "Origin"
 
 
-async def test_any_page_may_if_the_setting_says_so():
+async def test_cors_wildcard_allows_any_origin():
     """A page from a file has the origin "null"."""
     async with serving(http=HttpSettings(cors_origins=("*",))) as served:
         for origin in (APP, *OTHERS):
@@ -454,7 +454,7 @@ async def test_any_page_may_if_the_setting_says_so():
                 assert "vary" not in answer.headers
 
 
-async def test_no_page_may_by_default(served):
+async def test_cors_is_disabled_by_default(served):
     """Whoever can open a page in somebody's browser would reach the cluster in his network."""
     for answer in (
         await preflight(served, "/documents", "POST", APP),

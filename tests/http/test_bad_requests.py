@@ -149,9 +149,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("in_pieces", [False, True])
 @pytest.mark.parametrize("status", UNREADABLE)
-async def test_what_cannot_be_read_is_answered_once_and_ends_the_connection(
-    served, status, in_pieces
-):
+async def test_malformed_request_gets_one_error_and_connection_closes(served, status, in_pieces):
     """Where the next request would start is not known, so nothing behind it may be served.
 
     Of what comes byte by byte the code may be vaguer, as the line is not whole yet.
@@ -182,7 +180,7 @@ async def send_in_pieces(wire, raw):
 
 
 @pytest.mark.parametrize("code", REFUSED)
-async def test_what_is_refused_leaves_nothing_but_a_problem_page(served, code):
+async def test_rejected_request_returns_a_problem_and_has_no_effect(served, code):
     async with await served.connect() as wire:
         for raw in REFUSED[code]:
             response = await wire.ask(raw)
@@ -208,7 +206,7 @@ async def test_what_is_refused_leaves_nothing_but_a_problem_page(served, code):
     ],
     ids=["announced", "huge", "sent all the same", "in chunks without an end"],
 )
-async def test_a_body_that_is_too_long_is_refused_before_it_is_there(served, raw):
+async def test_oversized_body_is_rejected_before_it_arrives(served, raw):
     """Closing while input is unread would make the kernel reset the connection and lose it."""
     async with await served.connect() as wire:
         response = await wire.ask(raw)
@@ -216,7 +214,7 @@ async def test_a_body_that_is_too_long_is_refused_before_it_is_there(served, raw
         assert await wire.ends()
 
 
-async def test_a_body_shorter_than_it_says_has_no_effect(served):
+async def test_truncated_body_has_no_effect(served):
     """The client left in the middle of its request: there is nothing to answer or to do."""
     for raw in (
         POST + b"Content-Length: 21\r\n\r\n" + BODY,
@@ -230,7 +228,7 @@ async def test_a_body_shorter_than_it_says_has_no_effect(served):
     assert served.store.writes == []
 
 
-async def test_a_fault_in_a_body_that_is_being_read_refuses_its_request(served):
+async def test_malformed_chunk_rejects_the_request(served):
     async with await served.connect() as wire:
         wire.send(chunked(b'5\r\n{"con\r\n'))
         await wire.drain()
@@ -277,7 +275,7 @@ def streams(draw):
     max_examples=75, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(stream=streams(), cuts=st.lists(st.integers(0, 400), max_size=3))
-async def test_any_bytes_get_answers_of_the_catalogue_and_an_end(served, stream, cuts):
+async def test_arbitrary_bytes_get_only_documented_statuses(served, stream, cuts):
     async with await served.connect() as wire:
         start = 0
         for cut in [*sorted(cuts), len(stream)]:
@@ -302,7 +300,7 @@ async def test_any_bytes_get_answers_of_the_catalogue_and_an_end(served, stream,
     [("/" + "a" * 3000, "a", 414), ("/", "a" * 17_000, 431)],
     ids=["target", "header"],
 )
-async def test_a_page_can_read_that_its_request_was_too_long(allowed, target, long, status):
+async def test_oversized_request_error_has_cors_headers(allowed, target, long, status):
     """Origin comes after the line that is too long."""
     async with serving(http=HttpSettings(cors_origins=(allowed,))) as served:
         response = await served.call("GET", target, X_Long=long, Origin="https://shop.example")

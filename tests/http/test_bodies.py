@@ -136,13 +136,13 @@ def object_texts(draw):
 @example(b'{"content":"\xff"}')
 @example(b'{"content":"\xed\xa0\x80"}')
 @example(b'{"content":"a","x":1e999}')
-def test_a_body_is_read_as_the_reference_reads_it(body):
+def test_parser_agrees_with_reference_implementation(body):
     assert verdict(body) == verdict_of_reference(body)
 
 
 @settings(max_examples=200)
 @given(st.data())
-def test_a_damaged_body_is_read_as_the_reference_reads_it(data):
+def test_parser_agrees_with_reference_on_mutated_bodies(data):
     body = bytearray(
         rb'{"content": "caf\u00e9 \"\\ \ud83d\ude00 ' + "é😀".encode() + b'", "ttl_seconds": 60}'
     )
@@ -153,7 +153,7 @@ def test_a_damaged_body_is_read_as_the_reference_reads_it(data):
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"])), st.booleans())
-def test_any_text_is_taken_as_it_is(content, ascii_only):
+def test_any_text_content_is_parsed_unchanged(content, ascii_only):
     """However it is escaped; the count of its quotation marks must never look like a second key."""
     body = json.dumps({"content": content, "ttl_seconds": 5}, ensure_ascii=ascii_only).encode()
     assert verdict(body) == (content, 5)
@@ -182,7 +182,7 @@ async def test_malformed_json_is_a_bad_request(served, target):
 
 
 @pytest.mark.parametrize(("opens", "closes"), [(b"[", b"]"), (b'{"a":1,"b":', b"}")])
-def test_how_deep_json_may_be_is_the_same_everywhere(opens, closes):
+def test_json_depth_limit_is_independent_of_python_version(opens, closes):
     """Each Python gives up at another depth, and some at none that a body can have."""
     codes = [
         verdict(opens * (depth - 1) + b"[]" + closes * (depth - 1))
@@ -200,7 +200,7 @@ def test_how_deep_json_may_be_is_the_same_everywhere(opens, closes):
         (b'{"content":"","ttl_seconds":0}', "ttl_seconds is 0"),
     ],
 )
-def test_a_refusal_says_what_is_wrong(body, cause):
+def test_error_explains_the_problem_without_leaking_content(body, cause):
     """As text that can be printed. What may be a document's content is not told."""
     with pytest.raises(RequestRefused) as refused:
         READER.create(body)
@@ -215,7 +215,7 @@ def test_a_refusal_says_what_is_wrong(body, cause):
     ["x" * 2048, "é" * 1024, "€" * 682, "😀" * 512, "", "\0" * 2048, '"' * 2048, "\\" * 2048],
     ids=["ascii", "two bytes", "three bytes", "astral", "empty", "NUL", "quotes", "backslashes"],
 )
-async def test_content_of_2048_bytes_is_taken(served, content):
+async def test_accepts_content_of_2048_bytes(served, content):
     """In every way that bytes and characters can differ; escaped it still fits a body."""
     for ascii_only in (True, False):
         body = json.dumps({"content": content}, ensure_ascii=ascii_only).encode()
@@ -229,7 +229,7 @@ def bulk(*operations):
 READ = b'{"op":"get","id":"x"}'
 
 
-def test_operations_are_read_in_order_whatever_the_order_of_their_keys():
+def test_bulk_operations_parse_in_order_regardless_of_field_order():
     """The kind of an operation may come last. The published type is what is read."""
     body = bulk(
         rb'{"content":"\"a\\","op":"create","idempotency_key":"k\"","ttl_seconds":7}',
@@ -257,7 +257,7 @@ def test_operations_are_read_in_order_whatever_the_order_of_their_keys():
         b'{"op":"get","id":"x","key":"k"}', b'{"op":"delete","key":"%b"}' % (b"\xc3\xa9" * 128),
     ],
 )  # fmt: skip
-def test_what_is_no_operation_fails_alone(operation):
+def test_invalid_bulk_operation_does_not_affect_the_others(operation):
     """It is JSON, so where it ends is known and the others can be carried out."""
     first, second, third = READER.bulk(bulk(READ, operation, b'{"op":"get","id":"y"}'))
     assert second.code == "invalid-document"
@@ -282,7 +282,7 @@ def test_what_is_no_operation_fails_alone(operation):
         (bulk(b"5", *[READ] * OPERATIONS_MAX), "body-too-large"),
     ],
 )
-def test_malformed_json_anywhere_refuses_the_whole_bulk(body, code):
+def test_malformed_json_rejects_the_entire_bulk_request(body, code):
     """Half of a broken request must not have been carried out."""
     with pytest.raises(RequestRefused) as refused:
         READER.bulk(body)
@@ -290,7 +290,7 @@ def test_malformed_json_anywhere_refuses_the_whole_bulk(body, code):
 
 
 @pytest.mark.parametrize("operations", [1, 1000])
-def test_a_long_body_is_refused_without_making_its_values(operations):
+def test_huge_invalid_body_is_rejected_quickly(operations):
     """Regression: a million empty arrays kept all other clients waiting for seconds."""
     arrays = b"[]," * (1_300_000 // operations)
     body = bulk(*[b'{"op":"get","x":[%b0]}' % arrays] * operations)
@@ -300,7 +300,7 @@ def test_a_long_body_is_refused_without_making_its_values(operations):
 
 
 @given(st.integers(0, 253_402_300_799_999))
-def test_times_in_answers_are_those_of_rfc_3339_with_milliseconds(wall_ms):
+def test_response_timestamps_are_rfc_3339_with_milliseconds(wall_ms):
     """Up to 9999, the last year that they can have."""
     moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=wall_ms)
     expected = moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

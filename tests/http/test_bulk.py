@@ -46,7 +46,7 @@ def about(operation, document_id):
 get, delete = partial(about, "get"), partial(about, "delete")
 
 
-async def test_each_operation_answers_as_its_call_alone_would(served):
+async def test_bulk_results_match_those_of_single_requests(served):
     made = results_of(await bulk(served, create("a"), create("b", ttl_seconds=60)))
     first, second = made
     read, gone, absent = results_of(
@@ -75,7 +75,7 @@ async def test_results_are_in_the_order_of_the_operations(served, kinds):
         assert result.status in statuses[kind]
 
 
-async def test_keys_that_come_together_fare_like_others(served):
+async def test_idempotency_keys_in_bulk_replay_and_conflict_as_usual(served):
     operations = [create(text, idempotency_key=f"key {text}") for text in "abc"]
     again = [create("a", idempotency_key="key a"), create("other", idempotency_key="key b")]
     twice = [create(text, idempotency_key="key d") for text in "dde"]
@@ -91,7 +91,7 @@ async def test_keys_that_come_together_fare_like_others(served):
         assert refused.problem.code == "key-reused"
 
 
-async def test_one_that_fails_leaves_the_others_alone(served):
+async def test_failed_operation_does_not_affect_the_others(served):
     odd = [create("x" * 2049), create("a", MARKER=1), get("MARKER"), delete("%00MARKER")]
     results = results_of(await bulk(served, create("a"), *odd, create("b")))
     assert [result.status for result in results] == [201, 413, 422, 400, 400, 201]
@@ -100,14 +100,14 @@ async def test_one_that_fails_leaves_the_others_alone(served):
     assert len(served.store.records) == 2
 
 
-async def test_a_result_names_what_is_wrong_and_repeats_no_content(served):
+async def test_error_result_names_the_problem_without_leaking_content(served):
     secret = {"op": "create", "content": "SECRET", "idempotency_key": "SECRET\n", "x": "SECRET"}
     response = await bulk(served, {"op": "MARKER"}, {"op": "get", "id": "MARKER"}, secret)
     assert response.raw.count(b"MARKER") == 2
     assert b"SECRET" not in response.raw
 
 
-async def test_an_error_of_the_store_is_told_of_each_operation(served):
+async def test_store_error_is_reported_for_each_operation(served):
     """Which outcome is unknown matters as much here as alone."""
     served.store.failure = WriteTimeout("1 of 2 in time", acked=1, required=2)
     trace = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -121,7 +121,7 @@ async def test_an_error_of_the_store_is_told_of_each_operation(served):
     assert len({problem.instance for problem in problems if isinstance(problem, Problem)}) == 2
 
 
-async def test_one_deadline_and_one_consistency_hold_for_all(served):
+async def test_operations_share_one_deadline_and_consistency_level(served):
     before_s = asyncio.get_running_loop().time()
     await bulk(served, *[create("x")] * 3, query="?w=2&sloppy=false", Stele_Timeout_Ms="700")
     after_s = asyncio.get_running_loop().time()
@@ -131,7 +131,7 @@ async def test_one_deadline_and_one_consistency_hold_for_all(served):
     assert served.store.asked == WriteOptions(2, sloppy=False)
 
 
-async def test_the_largest_bulk_is_taken_and_answered_whole(served):
+async def test_maximum_size_bulk_request_succeeds(served):
     contents = [f"{number:04d}" + "\1" * 300 + "x" * 1744 for number in range(1000)]
     made = results_of(await bulk(served, *map(create, contents)))
     read = results_of(await bulk(served, *[get(result.id) for result in made]))
@@ -140,20 +140,20 @@ async def test_the_largest_bulk_is_taken_and_answered_whole(served):
     ] == contents
 
 
-async def test_a_bulk_over_the_bound_is_refused_before_it_is_read(served):
+async def test_oversized_bulk_request_is_rejected_before_reading(served):
     head = b"POST /documents/_bulk HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
     too_long = await served.ask(head + b"Content-Length: 4194305\r\n\r\n")
     assert (too_long.status, too_long.problem.code) == (413, "body-too-large")
 
 
-async def test_a_key_for_a_whole_bulk_is_refused(served):
+async def test_rejects_idempotency_key_header_on_bulk_request(served):
     """It would promise what is not kept: a repeated bulk would create again."""
     response = await bulk(served, create("x"), Idempotency_Key="k")
     assert response.problem.code == "invalid-header"
     assert served.store.writes == []
 
 
-async def test_a_bulk_is_one_request():
+async def test_bulk_counts_as_one_request_towards_the_request_limit():
     """Its operations are bounded on their own, not each by the bound on requests."""
     async with serving(http=HttpSettings(requests_max=1)) as served:
         assert len(results_of(await bulk(served, *[create("x")] * 50))) == 50

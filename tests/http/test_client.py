@@ -111,7 +111,7 @@ async def test_a_session_reads_its_own_writes(client_once, served):
         await client.get(ids[-1])
 
 
-async def test_a_server_that_recovers_is_waited_for(client, served):
+async def test_client_retries_until_the_server_recovers(client, served):
     """What it refuses for the moment is asked again; it says after how long."""
     served.store.failure = StoreUnavailable("nobody is there")
 
@@ -127,7 +127,7 @@ async def test_a_server_that_recovers_is_waited_for(client, served):
     assert len({document_id for _, document_id, _ in served.store.writes}) == 1
 
 
-async def test_half_an_answer_is_as_none_and_the_request_is_repeated():
+async def test_truncated_response_is_a_transient_error_with_unknown_outcome():
     async def break_off(reader, writer):
         await reader.readline()
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 14\r\n\r\n{")
@@ -141,7 +141,7 @@ async def test_half_an_answer_is_as_none_and_the_request_is_repeated():
     assert (caught.value.outcome, caught.value.is_transient) == ("unknown", True)
 
 
-async def test_what_never_got_a_connection_was_not_done(served):
+async def test_timeout_before_connecting_has_outcome_not_applied(served):
     """However long it was tried; what went out on a connection may have been done."""
     took = asyncio.Event()
 
@@ -174,7 +174,7 @@ async def test_what_never_got_a_connection_was_not_done(served):
 
 
 @pytest.mark.parametrize("remembers", [True, False])
-async def test_a_client_knows_what_it_did_in_all_threads_and_tasks(served, remembers):
+async def test_implicit_session_is_shared_across_threads_and_tasks(served, remembers):
     """A copy that has less is no answer, unless the client is told not to mind."""
     error = SessionUnreachable if remembers else NotFound
     with Client([url(served)], retrying=ONCE, session=remembers) as client:
@@ -188,7 +188,7 @@ async def test_a_client_knows_what_it_did_in_all_threads_and_tasks(served, remem
         assert {type(one) for one in lost} == {error}
 
 
-async def test_a_client_outlives_its_cluster(served):
+async def test_client_keeps_working_after_cluster_is_recreated(served):
     """One that was restored with another secret, or made anew, knows none of its tokens."""
     async with AsyncClient([url(served)], retrying=ONCE) as client:
         created = await client.create("text")
@@ -267,7 +267,7 @@ asyncio.run(main())  # another event loop
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-async def test_a_client_that_nobody_closes_closes_itself(served, name):
+async def test_unclosed_client_exits_without_warnings(served, name):
     """Python would tell of each thing left open, and of each thread that it waits for."""
     program, printed = PROGRAMS[name]
     names = (
@@ -287,7 +287,7 @@ async def test_a_client_that_nobody_closes_closes_itself(served, name):
     assert out.decode().strip() == printed
 
 
-async def test_a_client_says_where_it_can_not_be_used(served):
+async def test_client_raises_if_closed_or_used_on_another_event_loop(served):
     client = AsyncClient(url(served))
     await client.create("text")
     with pytest.raises(RuntimeError, match="open on another event loop"):
@@ -301,7 +301,7 @@ async def test_a_client_says_where_it_can_not_be_used(served):
         await client.create("text")
 
 
-async def test_a_client_that_is_closed_during_a_call_ends_the_call(served):
+async def test_closing_the_client_aborts_a_call_in_flight(served):
     served.store.gate = asyncio.Event()
     client = Client(url(served))
     call = asyncio.create_task(asyncio.to_thread(client.create, "text"))
@@ -314,7 +314,7 @@ async def test_a_client_that_is_closed_during_a_call_ends_the_call(served):
     served.store.gate.set()
 
 
-async def test_a_delete_under_a_condition_deletes_what_was_meant(client):
+async def test_conditional_delete_requires_a_matching_checksum(client):
     created = await client.create("text")
     with pytest.raises(PreconditionFailed) as caught:
         await client.delete(created.id, if_match="0" * 64)
@@ -376,7 +376,7 @@ def signer(ca):
     return Authority(ca.read_text(), ca.with_suffix(".key").read_text())
 
 
-async def test_documents_are_kept_over_tls_with_a_token(ca):
+async def test_client_works_over_tls_with_a_token(ca):
     mine = ca.with_name("app.token")
     mine.write_text(token(*Scope) + "\n")
 
@@ -398,7 +398,7 @@ async def test_documents_are_kept_over_tls_with_a_token(ca):
         await asyncio.to_thread(program)
 
 
-async def test_a_token_that_is_revoked_is_replaced_by_the_next(tmp_path):
+async def test_client_reloads_its_token_after_revocation(tmp_path):
     """The request that met the refusal succeeds, and nobody hears of it."""
     book = AccessRegistry()
     path = tmp_path / "token"
@@ -413,7 +413,7 @@ async def test_a_token_that_is_revoked_is_replaced_by_the_next(tmp_path):
         assert (await client.get(created.id)).content == "text"
 
 
-async def test_a_server_that_can_not_be_trusted_gets_nothing(ca):
+async def test_no_request_is_sent_to_an_untrusted_server(ca):
     """That is said at once if there is no other one, and what helps."""
     async with (
         over_tls(signer(ca), days=-0.5) as (_, expired),
@@ -431,7 +431,7 @@ async def test_a_server_that_can_not_be_trusted_gets_nothing(ca):
         assert len(served.store.writes) == 1
 
 
-async def test_tls_where_there_is_none_and_the_reverse(secure, ca):
+async def test_wrong_url_scheme_error_suggests_the_right_one(secure, ca):
     plain = url(secure).replace("http", "https")
     async with over_tls(signer(ca)) as (served, tls):
         for wrong in (plain, tls.replace("https", "http")):
@@ -445,7 +445,7 @@ async def test_tls_where_there_is_none_and_the_reverse(secure, ca):
         assert not secure.store.writes + served.store.writes
 
 
-async def test_the_system_probes_idle_connections(secure):
+async def test_connections_use_tcp_keepalive(secure):
     """Otherwise those that a firewall has forgotten would take all tries of a request."""
     made, make = [], transport.probed_socket
 

@@ -92,21 +92,21 @@ async def test_a_body_may_come_in_any_pieces(served):
             assert (await wire.receive()).status == 404
 
 
-async def test_a_client_that_asks_whether_to_send_its_body_is_told_to(served):
+async def test_expect_header_gets_100_continue(served):
     async with await served.connect() as wire:
         wire.send(POST_HEAD + b"Expect: 100-continue\r\nContent-Length: 15\r\n\r\n")
         await wire.continues()
         assert (await wire.ask(BODY)).status == 201
 
 
-async def test_a_body_that_nobody_wants_is_ignored_if_it_is_there(served):
+async def test_body_of_get_or_delete_is_ignored(served):
     async with await served.connect() as wire:
         for method in ("GET", "DELETE", "GET"):
             wire.send(request(method, TARGET, BODY))
         assert [(await wire.receive()).status for _ in range(3)] == [404, 204, 410]
 
 
-async def test_a_long_body_holds_up_nothing_once_it_is_there(served):
+async def test_connection_resumes_reading_after_a_large_body(served):
     """Whether somebody reads it or not. While it arrives, the socket is not read any further."""
     bulk = b'{"operations":[]}'.ljust(200_000)
     async with await served.connect() as wire:
@@ -115,7 +115,7 @@ async def test_a_long_body_holds_up_nothing_once_it_is_there(served):
                 await wire.ask(request(method, target, bulk))
 
 
-async def test_a_body_that_nobody_wants_is_not_waited_for(served):
+async def test_responds_and_closes_without_waiting_for_an_unused_body(served):
     """The answer is there at once and the connection ends: reading on would help nobody."""
     async with await served.connect() as wire:
         response = await wire.ask(request("GET", TARGET, None, Content_Length="100"))
@@ -135,7 +135,7 @@ async def test_a_body_that_nobody_wants_is_not_waited_for(served):
         (f"GET {TARGET} HTTP/1.0\r\nConnection: keep-alive\r\n", "keep-alive"),
     ],
 )
-async def test_a_connection_stays_open_if_both_sides_think_so(served, lines, connection):
+async def test_keep_alive_follows_http_version_and_connection_header(served, lines, connection):
     async with await served.connect() as wire:
         response = await wire.ask(lines.encode() + b"\r\n")
         assert response.headers.get("connection") == connection
@@ -147,7 +147,7 @@ async def test_a_connection_stays_open_if_both_sides_think_so(served, lines, con
 
 @pytest.mark.parametrize("protocol", ["websocket", "h2c", "TLS/1.0, x"])
 @pytest.mark.parametrize("apart", [False, True])
-async def test_an_offer_of_another_protocol_changes_nothing(served, protocol, apart):
+async def test_upgrade_header_is_ignored(served, protocol, apart):
     """RFC 9110, section 7.8. Some clients make it with each request, and send the body later."""
     offer = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": protocol, "HTTP2-Settings": "AAMA"}
     async with await served.connect() as wire:
@@ -163,7 +163,7 @@ async def test_an_offer_of_another_protocol_changes_nothing(served, protocol, ap
             assert (await wire.ask(request("GET", TARGET, **offer))).status == 404
 
 
-async def test_what_comes_behind_an_offer_is_answered(served):
+async def test_requests_pipelined_after_an_upgrade_header_are_served(served):
     """Though the parser takes it for another protocol. Bodies have a length, or chunks."""
     offer = {"Connection": "Upgrade", "Upgrade": "h2c"}
     head = POST_HEAD + b"Connection: Upgrade\r\nUpgrade: h2c\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -186,7 +186,7 @@ async def test_a_target_in_absolute_form_is_served(served):
 
 
 @in_plain_text
-async def test_a_client_that_half_closes_gets_all_its_answers(served):
+async def test_half_closed_client_gets_all_responses(served):
     """One at a time: a client that pipelines must not occupy the store many times over."""
     served.store.gate = asyncio.Event()
     async with await served.connect() as wire:
@@ -202,7 +202,7 @@ async def test_a_client_that_half_closes_gets_all_its_answers(served):
 
 
 @pytest.mark.parametrize("resets", [False, True])
-async def test_a_client_that_leaves_does_not_stop_its_write(served, resets):
+async def test_client_disconnect_does_not_cancel_its_write(served, resets):
     """What the store was asked to do has begun on other nodes too; it runs to its end."""
     served.store.gate = asyncio.Event()
     async with await served.connect() as wire:
@@ -219,7 +219,7 @@ async def test_a_client_that_leaves_does_not_stop_its_write(served, resets):
 
 
 @pytest.mark.parametrize("start", [b"G", b"GET / HTTP/1.1\r\n", GET[:-2], b"\r\n"])
-async def test_a_header_that_does_not_end_is_refused_in_time(start):
+async def test_incomplete_headers_time_out(start):
     """A client could otherwise hold a connection with a byte now and then."""
     settings = HttpSettings(header_timeout_s=0.05)
     async with serving(http=settings) as served, await served.connect() as wire:
@@ -239,7 +239,7 @@ async def test_a_header_that_does_not_end_is_refused_in_time(start):
         POST_HEAD.replace(b"documents", b"documents/_bulk") + b"Content-Length: 99\r\n\r\n{",
     ],
 )
-async def test_a_body_that_does_not_end_is_refused_in_time(start):
+async def test_incomplete_body_times_out(start):
     async with serving(http=HttpSettings(body_timeout_s=0.05)) as served:
         async with await served.connect() as wire:
             assert (await wire.ask(GET + start)).status == 404
@@ -249,7 +249,7 @@ async def test_a_body_that_does_not_end_is_refused_in_time(start):
         assert served.store.writes == []
 
 
-async def test_an_idle_connection_is_closed_without_a_word(served):
+async def test_idle_connection_is_closed_without_a_response(served):
     """A 408 there could be taken for the answer to a request that is just being sent."""
     async with await served.connect() as fresh, await served.connect() as used:
         for _ in range(2):
@@ -271,7 +271,7 @@ async def test_a_slow_store_is_not_mistaken_for_a_slow_client(served):
         assert (await wire.receive()).status == 201
 
 
-async def test_a_client_that_does_not_read_its_answer_is_cut_off(served):
+async def test_client_that_does_not_read_its_response_is_disconnected(served):
     """Else the answers that nobody fetches would fill the memory."""
     bulk = await large_answer(served)
     async with await served.connect() as wire:
@@ -287,7 +287,7 @@ async def test_a_client_that_does_not_read_its_answer_is_cut_off(served):
 # Bounds.
 
 
-async def test_of_a_flood_of_connections_each_is_told_why_it_is_refused():
+async def test_connections_over_the_limit_get_an_error_response():
     """Those that have been told make way for the next: there are never many more than the bound."""
     settings = HttpSettings(connections_max=1)
     async with serving(http=settings) as served:
@@ -309,7 +309,7 @@ async def test_of_a_flood_of_connections_each_is_told_why_it_is_refused():
 
 
 @in_plain_text
-async def test_connections_that_come_all_at_once_are_told_so_too():
+async def test_burst_of_connections_over_the_limit_gets_503_without_resets():
     """Clients that were cut off come again together; none may see a reset."""
     async with serving(http=HttpSettings(connections_max=1)) as served:
         served.capacity.refused_max = 200
@@ -328,7 +328,7 @@ async def test_connections_that_come_all_at_once_are_told_so_too():
             assert (await busy.receive()).status == 201
 
 
-async def test_a_process_that_is_to_be_stopped_sends_its_clients_away(monkeypatch):
+async def test_draining_server_closes_keep_alive_connections(monkeypatch):
     """Programs keep their connections for ever, and don't ask whether a node is ready."""
     monkeypatch.setattr(connection, "IDLE_S", 0.05)
     async with serving(http=HttpSettings(header_timeout_s=0.1)) as served:  # for a finer clock
@@ -351,7 +351,7 @@ async def test_a_process_that_is_to_be_stopped_sends_its_clients_away(monkeypatc
                 pass
 
 
-async def test_requests_over_the_bound_are_put_off():
+async def test_requests_over_the_limit_get_429():
     async with serving(http=HttpSettings(requests_max=1)) as served:
         served.store.gate = asyncio.Event()
         async with await served.connect() as first, await served.connect() as second:
@@ -367,7 +367,7 @@ async def test_requests_over_the_bound_are_put_off():
         assert len(served.store.writes) == 1
 
 
-async def test_headers_are_counted_while_they_arrive(served):
+async def test_header_size_limit_is_enforced_while_headers_arrive(served):
     """Each line is short enough; all together are not, and are not waited for."""
     async with await served.connect() as wire:
         wire.send(GET[:-2])
@@ -382,7 +382,7 @@ async def test_headers_are_counted_while_they_arrive(served):
 # Stopping.
 
 
-async def test_stopping_finishes_what_is_being_served_and_closes_the_rest():
+async def test_shutdown_finishes_requests_in_flight_and_closes_idle_connections():
     """A client sees its answer, and that it is the last one on this connection."""
     async with serving() as served:
         served.store.gate = asyncio.Event()
@@ -407,7 +407,7 @@ async def test_stopping_finishes_what_is_being_served_and_closes_the_rest():
         assert len(served.listener.connections) == 0
 
 
-async def test_stopping_waits_for_a_client_only_until_it_has_read_its_answer(served):
+async def test_shutdown_closes_a_connection_once_its_response_is_read(served):
     """That answer did not say yet that it is the last one."""
     async with await served.connect() as wire:
         wire.pause()
@@ -421,7 +421,7 @@ async def test_stopping_waits_for_a_client_only_until_it_has_read_its_answer(ser
     await stopping
 
 
-async def test_stopping_cuts_off_what_does_not_finish_in_time():
+async def test_shutdown_aborts_requests_after_the_grace_period():
     """A store that hangs must not keep the process from ending."""
     async with serving() as served:
         served.store.gate = asyncio.Event()
@@ -435,7 +435,7 @@ async def test_stopping_cuts_off_what_does_not_finish_in_time():
 
 
 @in_plain_text
-async def test_a_client_that_leaves_before_its_answer_is_no_fault(served):
+async def test_client_disconnect_before_response_logs_no_error(served):
     """Its machine resets the connection when the answer arrives, and the server can't end it."""
     with socket.create_connection(("127.0.0.1", served.port)) as client:
         client.sendall(request("GET", "/openapi.json", Connection="close"))
@@ -443,7 +443,7 @@ async def test_a_client_that_leaves_before_its_answer_is_no_fault(served):
     await until_no_connection(served)
 
 
-async def test_a_create_that_is_cut_off_ignores_its_late_result():
+async def test_aborted_create_ignores_its_late_result():
     async with serving() as served, await served.connect() as wire:
         served.store.gate = asyncio.Event()
         wire.send(request("POST", "/documents", BODY))

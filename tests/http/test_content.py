@@ -51,7 +51,7 @@ async def bulk(served, operations):
     ],
     ids=range(9),
 )
-async def test_bytes_round_trip_and_use_version_1_if_they_fit(
+async def test_bytes_round_trip_and_use_record_version_1_if_possible(
     content, attributes, version, is_text
 ):
     async with serving(documents=LARGE) as served:
@@ -64,7 +64,7 @@ async def test_bytes_round_trip_and_use_version_1_if_they_fit(
         assert [version_of(encode(*held)) for held in served.store.records.items()] == [version]
 
 
-async def test_the_longest_spelling_of_the_largest_text_fits_the_body_limit():
+async def test_largest_fully_escaped_text_fits_the_body_limit():
     async with serving(documents=DocumentSettings(content_bytes_max=50_000)) as served:
         assert (await create(served, {"content": "\0" * 50_000})).status == 201
         problem = (await create(served, {"content": "é" * 25_001})).problem
@@ -84,7 +84,7 @@ async def test_large_creates_count_towards_the_memory_limit():
         served.capacity.release(30 * 1024 * 1024)
 
 
-async def test_text_and_its_bytes_are_one_document_but_attributes_make_another(served):
+async def test_replay_treats_text_and_bytes_alike_but_compares_attributes(served):
     key = {"Idempotency_Key": "k"}
     await create(served, {"content": "é"}, **key)
     served.clock.now_ms += 1
@@ -120,7 +120,7 @@ async def test_rejects_invalid_fields_alone_and_in_bulk(served, fields, code, sa
         assert [result["status"] for result in results] == [201, 422, 201]
 
 
-async def test_batches_are_limited_in_bytes_and_keep_plain_documents_apart():
+async def test_batches_are_limited_in_bytes_and_separate_record_versions():
     random, batches = Random(2), []
     sizes = [random.choice([1, 2048, 2049, 65_536, 200_000]) for _ in range(30)]
     contents = [random.choice([b"x", b"\xff"]) * size for size in sizes]

@@ -51,7 +51,7 @@ async def test_content_comes_back_byte_for_byte(served, content, ascii_only):
     assert read.json(Document).checksum == hashlib.sha256(content.encode()).hexdigest()
 
 
-async def test_what_a_client_is_told_of_its_document(served):
+async def test_create_and_read_responses_have_expected_fields_and_headers(served):
     """A create gives all but the content. Caches may keep a read, but have to ask again."""
     served.clock.now_ms = NOW_MS + 12_345
     created = await served.call("POST", "/documents", body("hello", ttl_seconds=60))
@@ -72,7 +72,7 @@ async def test_what_a_client_is_told_of_its_document(served):
     assert parse_document_id(fields["id"]) in served.store.records
 
 
-async def test_head_answers_the_headers_of_get_and_no_body(served):
+async def test_head_returns_the_headers_of_get_without_a_body(served):
     """Also the length: a client may ask how much there would be."""
     created = await served.call("POST", "/documents", body("hello"))
     async with await served.connect() as wire:
@@ -106,7 +106,7 @@ async def test_an_unknown_document_is_not_found_and_nothing_is_written(served):
     assert served.store.writes == []
 
 
-async def test_a_repeated_key_gives_the_first_answer_again(served):
+async def test_repeated_idempotency_key_replays_the_first_response(served):
     """The same 201 and body, with a header that says so, whatever the clock says by now."""
     first = await served.call("POST", "/documents", body("once"), Idempotency_Key="order-1")
     served.clock.now_ms = NOW_MS + 60_000
@@ -118,7 +118,7 @@ async def test_a_repeated_key_gives_the_first_answer_again(served):
     assert list(served.store.records) == [uuid8_of_key(CLUSTER_ID, "", "order-1")]
 
 
-async def test_every_answer_has_an_id_of_its_own(served):
+async def test_every_response_has_a_unique_request_id(served):
     """Also when the client sends one: two clients' ids may be the same."""
     targets = (UNKNOWN, UNKNOWN, "/docs")
     answers = [await served.call("GET", target, X_Request_Id="mine") for target in targets]
@@ -167,7 +167,7 @@ QUERIES = {
 
 
 @one_loop
-async def test_a_request_asks_for_the_replicas_it_names():
+async def test_consistency_parameters_are_passed_to_the_store():
     """Names resolve to counts of the cluster's own number of copies; the rest are its defaults."""
     async with serving(replication=ReplicationSettings(copies=5)) as served:
         for query, (read, write, sloppy) in QUERIES.items():
@@ -181,7 +181,7 @@ async def test_a_request_asks_for_the_replicas_it_names():
 
 
 @one_loop
-async def test_an_answer_says_how_many_replicas_there_were(served):
+async def test_acks_header_reports_replica_and_hint_counts(served):
     """More may have answered than had to, and a write may be a hint on some of them."""
     served.store.more, served.store.hints = 1, 1
     created = await served.call("POST", "/documents", BODY)
@@ -191,7 +191,7 @@ async def test_an_answer_says_how_many_replicas_there_were(served):
         assert answer.headers["stele-acks"] == f"2/1; n=3; hints={hints}"
 
 
-async def test_a_query_that_is_not_understood_is_refused(served):
+async def test_rejects_invalid_query_parameters(served):
     """A client that asked for w=all and was misread must not think that it got it."""
     queries = [
         "r=0", "r=4", "w=0", "w=4", "w=99999999999999999999", "r=-1", "r=+1", "r=01", "r=all;",
@@ -215,7 +215,7 @@ async def test_a_query_that_is_not_understood_is_refused(served):
     assert served.store.writes == []
 
 
-async def test_the_store_gets_the_deadline_that_the_client_named():
+async def test_timeout_header_sets_the_store_deadline():
     """In milliseconds from now, capped; the cap is also the default."""
     async with serving(http=HttpSettings(request_timeout_ms=800)) as served:
         for sent, expected_ms in {
@@ -234,7 +234,7 @@ async def test_the_store_gets_the_deadline_that_the_client_named():
                 assert before_s <= deadline_s - expected_ms / 1000 <= after_s
 
 
-async def test_a_deadline_that_is_not_understood_is_refused(served):
+async def test_rejects_invalid_timeout_header(served):
     """It decides how an uncertain write ends, so it is not guessed at."""
     for sent in ("0", "-1", "+1", "1.5", "1e3", "MARKER", "", "0x10", "\xb2"):
         response = await served.call("DELETE", UNKNOWN, Stele_Timeout_Ms=sent)
@@ -243,7 +243,7 @@ async def test_a_deadline_that_is_not_understood_is_refused(served):
     assert served.store.writes == []
 
 
-async def test_an_error_of_the_store_is_told_as_it_is(served):
+async def test_store_errors_keep_their_status_outcome_and_retryability(served):
     """Status, what became of it, and whether to try again come from the error."""
     for error, status, acks in [
         (Unavailable("1 of 3 replicas can be reached", acked=1, required=2), 503, (1, 2)),
@@ -264,7 +264,7 @@ async def test_an_error_of_the_store_is_told_as_it_is(served):
         assert "location" not in response.headers
 
 
-async def test_a_fault_of_our_own_is_logged_and_answered_without_its_text(served):
+async def test_internal_error_is_logged_and_hidden_from_the_client(served):
     """The log has the exception under the trace id of the answer; the client gets no internals."""
     served.store.failure = ZeroDivisionError("secret detail")
     response = await served.call("GET", UNKNOWN)

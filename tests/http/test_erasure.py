@@ -73,14 +73,14 @@ async def test_only_the_first_take_gets_the_document(served, by_key):
     assert served.calls.each_region["take"].outcomes == {"ok": 2}
 
 
-async def test_a_take_of_an_absent_key_does_not_block_it_and_an_expired_one_is_gone(served):
+async def test_take_does_not_block_an_absent_key_or_return_an_expired_document(served):
     assert (await served.call("POST", "/documents/take?key=a+b")).problem.code == "not-found"
     assert (await create(served)).status == 201
     served.clock.now_ms += 60_000
     assert (await served.call("POST", "/documents/take?key=a+b")).problem.code == "deleted"
 
 
-async def test_a_take_is_not_told_absent_for_a_document_that_its_session_has_seen(served):
+async def test_take_never_returns_404_for_a_document_seen_in_the_session(served):
     created = await create(served)
     served.store.records.clear()
     target, session = f"{created.headers['location']}/take", created.headers["stele-session"]

@@ -43,7 +43,7 @@ def attempt(parser, value):
 
 
 @given(printable, st.booleans())
-def test_a_key_is_itself_or_what_its_quotation_marks_hold(key, quoted):
+def test_idempotency_key_may_be_bare_or_quoted(key, quoted):
     value = key.strip()
     assume(quoted or not value.startswith('"'))
     if quoted:
@@ -56,7 +56,7 @@ def test_a_key_is_itself_or_what_its_quotation_marks_hold(key, quoted):
 
 
 @given(header_values)
-def test_any_key_is_either_printable_or_refused(value):
+def test_idempotency_key_is_printable_ascii_or_rejected(value):
     """What reaches the service fits what ids are made from. A refusal does not repeat it."""
     key = attempt(parse.idempotency_key, having(("Idempotency-Key", value)))
     if isinstance(key, RequestRefused):
@@ -82,13 +82,13 @@ def test_an_accept_that_includes_json_is_served(accept):
     ["application/json", "Application/JSON", "application/json; charset=utf-8",
      'application/json;charset="UTF-8"', "application/json ; charset=utf-8 "],
 )  # fmt: skip
-def test_json_in_utf_8_is_taken_however_it_is_written(content_type):
+def test_accepts_any_spelling_of_the_json_content_type(content_type):
     """Types and parameters are case-insensitive (RFC 9110, section 8.3.1)."""
     parse.require_json_body(having((hdrs.CONTENT_TYPE, content_type)))
 
 
 @given(header_values, header_values)
-def test_any_other_header_is_taken_or_refused(one, other):
+def test_arbitrary_header_values_are_parsed_or_rejected(one, other):
     headers = having(
         (hdrs.ACCEPT, one), (hdrs.ACCEPT, other), (hdrs.CONTENT_TYPE, one),
         ("Stele-Timeout-Ms", one), ("Prefer", one), ("Prefer", other), ("traceparent", other),
@@ -140,7 +140,7 @@ TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
         (f" 00-{TRACE}-{SPAN}-01", False),
     ],
 )
-def test_only_a_valid_traceparent_names_a_trace(traceparent, valid):
+def test_invalid_traceparent_is_ignored(traceparent, valid):
     """W3C Trace Context: what is invalid is ignored, and a new trace begun."""
     assert parse.trace_id(having(("traceparent", traceparent))) == (TRACE if valid else None)
 
@@ -159,7 +159,7 @@ PARAMETERS = {
         st.sampled_from([f"{name}={value}" for name in PARAMETERS for value in PARAMETERS[name]])
     ).map("&".join)
 )
-def test_a_query_means_exactly_what_it_says_or_is_refused(query):
+def test_query_is_parsed_losslessly_or_rejected(query):
     """Whatever is accepted can be written back, parameter for parameter."""
     meaning = attempt(parse.consistency_in, query)
     if isinstance(meaning, RequestRefused):
@@ -234,7 +234,7 @@ async def test_a_delete_is_carried_out_if_its_conditions_hold(served):
 
 @one_loop
 @pytest.mark.parametrize("name", ["If_Match", "If_None_Match"])
-async def test_a_condition_that_is_not_understood_deletes_nothing(served, name):
+async def test_malformed_precondition_deletes_nothing(served, name):
     """Such as a checksum without its quotation marks. Ignored, it would delete in any case."""
     target = await create(served)
     for value in MALFORMED:
@@ -245,7 +245,7 @@ async def test_a_condition_that_is_not_understood_deletes_nothing(served, name):
 
 
 @pytest.mark.parametrize("level", ["one", "all"])
-async def test_a_majority_of_the_owners_decides_and_no_fallback(served, level):
+async def test_preconditions_are_checked_by_a_strict_quorum_read(served, level):
     """Or more, if more were asked for. Without a condition nothing is read."""
     target = await create(served)
     asked = []
@@ -274,7 +274,7 @@ class Differing(MemoryStore):
         return Fetched(self.first, required, required, 3)
 
 
-async def test_what_one_replica_alone_believes_deletes_nothing(served):
+async def test_precondition_matching_only_one_replica_deletes_nothing(served):
     """It holds the later of two bodies under a key, which the others know to have lost."""
     target = await create(served)
     document_id = parse_document_id(target.rpartition("/")[2])
@@ -290,7 +290,7 @@ async def test_what_one_replica_alone_believes_deletes_nothing(served):
     assert (await served.call("DELETE", target, If_Match=ETAG)).status == 204
 
 
-async def test_a_session_that_knows_of_the_deletion_may_repeat_it(served):
+async def test_conditional_delete_can_be_repeated_within_a_session(served):
     """Its first answer may have been lost on the way to the program."""
     target = await create(served)
     deleted = await served.call("DELETE", target, If_Match=ETAG)
@@ -300,7 +300,7 @@ async def test_a_session_that_knows_of_the_deletion_may_repeat_it(served):
 
 
 @one_loop
-async def test_a_read_keeps_its_conditions_in_their_order(served):
+async def test_read_preconditions_are_evaluated_in_rfc_order(served):
     """RFC 9110, section 13.2.2. What makes no sense is ignored."""
     served.clock.now_ms = NOW_MS + 999  # dates have whole seconds
     target = await create(served)
@@ -333,7 +333,7 @@ async def test_a_read_keeps_its_conditions_in_their_order(served):
 
 
 @given(st.lists(st.tuples(st.booleans(), tags), min_size=1), tags)
-def test_a_list_of_entity_tags_matches_what_it_names(listed, tag):
+def test_etag_list_matches_if_it_contains_the_documents_etag(listed, tag):
     """``tag`` stands for the document's own."""
     own = {tag: HELLO.checksum.hex()}
     items = [f'{"W/" if weak else ""}"{own.get(opaque, opaque)}"' for weak, opaque in listed]
@@ -347,7 +347,7 @@ def test_a_list_of_entity_tags_matches_what_it_names(listed, tag):
 @given(header_values)
 @example('"')
 @example('W/"a" "b"')
-def test_any_condition_is_understood_or_ignored_or_refused(value):
+def test_arbitrary_precondition_is_parsed_ignored_or_rejected(value):
     assert not conditions.is_not_modified(having((hdrs.IF_NONE_MATCH, value)), HELLO) or (
         value == "*"
     )
@@ -360,7 +360,7 @@ def test_any_condition_is_understood_or_ignored_or_refused(value):
 
 
 @given(st.integers(0, 2**32))
-def test_any_date_that_is_sent_is_read(wall_s):
+def test_if_unmodified_since_parses_any_http_date(wall_s):
     headers = having((hdrs.IF_UNMODIFIED_SINCE, formatdate(wall_s, usegmt=True)))
     condition = conditions.condition_of_delete(headers)
     assert condition is not None

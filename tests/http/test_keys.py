@@ -36,14 +36,14 @@ def by_key(key, more=""):
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(key=keys, encode=st.sampled_from([lambda key: quote(key, safe=""), quote_plus]))
-async def test_any_key_of_a_create_finds_its_document(served, key, encode):
+async def test_any_key_can_be_read_back_by_query(served, key, encode):
     """Whether a space is sent as %20 or, as forms do, as a plus sign; the longest ones too."""
     document_id = await create(served, key)
     read = await served.call("GET", f"/documents?key={encode(key)}&consistency=local_quorum")
     assert read.json(Document).id == document_id
 
 
-async def test_a_key_answers_as_its_id_does(served):
+async def test_requests_by_key_and_by_id_get_the_same_responses(served):
     """The same answers, and where the document is. Only caches are told to keep none of it."""
     path = f"/documents/{await create(served, NASTY)}"
     etag = (await served.call("GET", path)).headers["etag"]
@@ -74,7 +74,7 @@ async def test_a_key_answers_as_its_id_does(served):
 
 
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
-async def test_what_names_no_document_is_refused(served, method):
+async def test_rejects_missing_or_invalid_key_query(served, method):
     """A delete above all: it must not guess."""
     async with await served.connect() as wire:
         for target in (
@@ -90,14 +90,14 @@ async def test_what_names_no_document_is_refused(served, method):
 
 
 @pytest.mark.parametrize("target", ["/documents", "/documents/_bulk"])
-async def test_a_create_has_its_key_in_the_header(served, target):
+async def test_create_rejects_key_in_the_query(served, target):
     """In the query it would be ignored, and the create repeated. No refusal quotes a key."""
     refused = (await served.call("POST", f"{target}?key=mine", b'{"content":"x"}')).problem
     assert (refused.code, "mine" in refused.detail) == ("invalid-query", False)
     assert "Idempotency-Key" in refused.detail
 
 
-async def test_a_deleted_documents_key_says_how_long_it_is_used(served):
+async def test_deleted_key_error_reports_when_the_key_is_reusable(served):
     """To a read and to a create, with a session or without one; then it makes a new document."""
     first = await create(served, "k")
     deleted = await served.call("DELETE", by_key("k"))
@@ -121,7 +121,7 @@ async def test_a_deleted_documents_key_says_how_long_it_is_used(served):
     assert await create(served, "k", "other", **session) == first
 
 
-async def test_an_expired_documents_key_says_so_too(served):
+async def test_expired_key_error_reports_when_the_key_is_reusable(served):
     """It is used for as long as the document is on a disk."""
     body = b'{"content":"text","ttl_seconds":1}'
     await served.call("POST", "/documents", body, Idempotency_Key="k")
@@ -133,7 +133,7 @@ async def test_an_expired_documents_key_says_so_too(served):
         assert "it has expired; its key can be reused" in answer.problem.detail
 
 
-async def test_a_token_reaches_the_keys_of_its_tenant_and_scope_alone():
+async def test_access_by_key_is_limited_to_the_tokens_tenant_and_scopes():
     """Two tenants use one key for two documents."""
     async with serving(book=AccessRegistry()) as served:
         ann, shop = bearer(tenant="ann"), bearer(tenant="shop")
@@ -149,7 +149,7 @@ async def test_a_token_reaches_the_keys_of_its_tenant_and_scope_alone():
         assert (await served.call("GET", by_key("k"), **ann)).json(Document).content == "of ann"
 
 
-async def test_a_bulk_request_takes_keys_and_ids(served):
+async def test_bulk_request_accepts_keys_and_ids(served):
     document_id, other_id = await create(served, NASTY), await create(served, "other")
     for wrong in ([], [{"op": "get"}]):
         by_its_key, by_its_id, *_ = results_of(
@@ -166,7 +166,7 @@ async def test_a_bulk_request_takes_keys_and_ids(served):
     assert (deleted.status, deleted.id, gone.status) == (204, document_id, 410)
 
 
-async def test_null_means_not_set(served):
+async def test_null_optional_fields_are_treated_as_unset(served):
     """Programs write optional fields out, and answers do so as well."""
     plain = await served.call("POST", "/documents", b'{"content":"a","ttl_seconds":null}')
     operation = {"op": "create", "content": '"', "ttl_seconds": None, "idempotency_key": None}

@@ -122,7 +122,7 @@ async def test_a_read_that_misses_locally_consults_the_core_once(served):
     assert served.own.database.call_count == 1
 
 
-async def test_a_deleted_document_is_gone_whatever_was_read_before(served):
+async def test_deleted_document_is_not_served_from_the_cache(served):
     path = await create(served)
     for _ in range(3):
         assert await is_read_natively(served, path)

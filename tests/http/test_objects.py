@@ -29,7 +29,7 @@ async def put(served, target, content, **headers):
     ],
     ids=["empty", "large", "html"],
 )
-async def test_content_and_media_type_round_trip_and_never_run(content, sent, returned):
+async def test_content_and_media_type_round_trip_with_sandbox_headers(content, sent, returned):
     async with serving(documents=DocumentSettings(content_bytes_max=1_000_000)) as served:
         created = await put(served, "/objects/k", content, **{"Content_Type": sent} if sent else {})
         read, head = [await served.call(method, "/objects/k") for method in ("GET", "HEAD")]
@@ -42,7 +42,7 @@ async def test_content_and_media_type_round_trip_and_never_run(content, sent, re
 
 
 @pytest.mark.parametrize("key", ["a/b+c", "../x//y", "café ?#%", "v1/cache/take"])
-async def test_objects_are_the_documents_with_that_key(served, key):
+async def test_object_path_and_document_key_address_the_same_document(served, key):
     await put(served, f"/objects/{quote(key, safe='/+')}?teamId=7&slug", b"text")
     by_key = await served.call("GET", f"/documents?key={quote(key, safe='')}")
     assert json.loads(by_key.body)["content"] == "text"
@@ -57,7 +57,7 @@ async def test_a_path_that_ends_like_an_id_is_a_key(served):
     assert (await served.call("GET", target)).status == 404
 
 
-async def test_the_same_bytes_succeed_again_whatever_the_ttl_and_others_conflict(served):
+async def test_put_is_idempotent_for_equal_bytes_and_conflicts_otherwise(served):
     assert (await put(served, "/objects/k", b"\xff", Stele_TTL=60)).status == 201
     before = dict(served.store.records)
     served.clock.now_ms += 1

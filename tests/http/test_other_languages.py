@@ -43,7 +43,7 @@ USED = [True, True, "é\n", 201, 200, "deleted", "give { id } or { key }"]
 
 
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
-async def test_a_page_of_another_origin_uses_documents_with_a_token():
+async def test_browser_client_works_cross_origin_with_a_token():
     """The browser asks first, and shows the page what the setting allows; else nothing."""
     files = {"/": "<!doctype html><title>App</title>", "/use.mjs": USE}
     files["/stele.mjs"] = MODULE.read_text()

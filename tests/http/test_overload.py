@@ -49,7 +49,7 @@ async def gets(wire):
         return False
 
 
-async def test_an_idle_connection_makes_way_for_a_new_one():
+async def test_longest_idle_connection_is_evicted_for_a_new_one():
     """The longest idle, and it is told so: a request sent just then may be repeated."""
     async with serving(http=HttpSettings(connections_max=3)) as served:
         async with used(served, 3) as (first, second, third), await served.connect() as new:
@@ -65,7 +65,7 @@ async def test_an_idle_connection_makes_way_for_a_new_one():
         assert len(served.store.records) == 1
 
 
-async def test_a_connection_in_use_never_makes_way():
+async def test_active_connection_is_never_evicted():
     """Nor one whose header is arriving; then the newest is refused, and the cause is told."""
     async with serving(http=HttpSettings(connections_max=2)) as served:
         served.store.gate = asyncio.Event()
@@ -82,7 +82,7 @@ async def test_a_connection_in_use_never_makes_way():
             assert (await half.ask(GET[-2:])).status == 410
 
 
-async def test_ten_times_as_many_clients_as_fit_are_all_served_in_turn():
+async def test_all_clients_are_served_at_ten_times_the_connection_limit():
     """Each keeps its connection open for nothing, and comes again when it is told to."""
     settings = HttpSettings(connections_max=8, header_timeout_s=0.1)  # that makes the clock finer
     async with serving(http=settings) as served, AsyncExitStack() as stack:
@@ -93,7 +93,7 @@ async def test_ten_times_as_many_clients_as_fit_are_all_served_in_turn():
         assert len(served.listener.connections) <= 8 + served.capacity.refused_max
 
 
-async def test_with_little_memory_left_only_a_few_connections_are_taken():
+async def test_low_memory_reduces_the_connection_limit():
     """Those that are there are served on, however many they are."""
     async with serving() as served, used(served, 2) as (first, _):
         served.capacity.memory_left = lambda: 10 * MIB
@@ -109,7 +109,7 @@ async def test_with_little_memory_left_only_a_few_connections_are_taken():
         assert (await first.ask(ask)).status == 200
 
 
-async def test_bulk_requests_beyond_the_memory_for_them_are_refused():
+async def test_bulk_requests_over_the_memory_limit_are_rejected():
     """Before their bodies are read; and when the others are done there is room again."""
     ask = bulk({"op": "delete", "id": TARGET[11:]}, 100)
     async with serving(http=HttpSettings(memory_bytes_max=MIB // 2)) as served:
@@ -127,7 +127,7 @@ async def test_bulk_requests_beyond_the_memory_for_them_are_refused():
             assert served.capacity.held_bytes == 0
 
 
-async def test_requests_sent_ahead_cost_what_they_hold_and_no_other_client():
+async def test_pipelined_requests_use_limited_memory_and_spare_other_clients():
     """2,000 at once; with room for few clients of the kind the next one is refused alone."""
     count, size = 2_000, PIPELINED_MAX * 16 * 1024 + 384 * 1024
     async with serving(http=HttpSettings(memory_bytes_max=size)) as served:
@@ -143,7 +143,7 @@ async def test_requests_sent_ahead_cost_what_they_hold_and_no_other_client():
 
 
 @pytest.mark.usefixtures("is_encrypted")
-async def test_a_client_that_leaves_its_answers_gives_back_what_they_held():
+async def test_client_disconnect_releases_its_buffered_memory():
     """Half way through a body, with requests ahead, and with an answer that it does not read."""
     async with serving(http=HttpSettings(body_timeout_s=PATIENCE_S)) as served:
         ask = await large_answer(served)
@@ -159,7 +159,7 @@ async def test_a_client_that_leaves_its_answers_gives_back_what_they_held():
             assert served.capacity.held_bytes == 0
 
 
-async def test_a_bulk_answer_grows_as_far_as_there_is_room():
+async def test_bulk_results_over_the_memory_limit_fail_individually():
     """What does not fit fails alone, to be asked for again; no other client notices."""
     size = 5 * MIB
     async with serving(http=HttpSettings(memory_bytes_max=size)) as served:
@@ -176,14 +176,14 @@ async def test_a_bulk_answer_grows_as_far_as_there_is_room():
             assert served.capacity.held_bytes == 0
 
 
-async def test_requests_sent_ahead_keep_nobody_waiting(served):
+async def test_pipelining_client_does_not_starve_others(served):
     async with await served.connect() as greedy, await served.connect() as other:
         greedy.send(GET * 3000)
         assert (await other.ask(GET)).status == 404
         assert len(served.metrics.observed) < 200
 
 
-async def test_bulk_requests_share_the_operations_that_may_be_under_way(monkeypatch):
+async def test_bulk_requests_share_one_concurrency_limit(monkeypatch):
     monkeypatch.setattr(bulks, "CONCURRENT_MAX", 60)
     raw = bulk({"op": "delete", "id": TARGET[11:]}, 100)
     async with serving() as served, AsyncExitStack() as stack:
@@ -200,7 +200,7 @@ async def test_bulk_requests_share_the_operations_that_may_be_under_way(monkeypa
             assert (await wire.receive()).status == 200
 
 
-async def test_what_a_bulk_request_has_not_begun_ends_with_its_client(monkeypatch):
+async def test_client_disconnect_cancels_unstarted_bulk_operations(monkeypatch):
     """What it has begun is done: other nodes may have it already.
 
     One that leaves with an answer unread resets the connection. One that has read all only closes
@@ -227,7 +227,7 @@ async def test_what_a_bulk_request_has_not_begun_ends_with_its_client(monkeypatc
 
 
 @pytest.mark.parametrize("expectation", ["100-continue", "anything"])
-async def test_http_1_0_can_expect_nothing(served, expectation):
+async def test_expect_header_is_ignored_in_http_1_0(served, expectation):
     """RFC 9110, section 10.1.1: the header is ignored, and no 100 is ever sent."""
     raw = request("POST", "/documents", BODY, Expect=expectation).replace(b"HTTP/1.1", b"HTTP/1.0")
     async with await served.connect() as wire:
@@ -238,7 +238,7 @@ async def test_http_1_0_can_expect_nothing(served, expectation):
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
-async def test_a_balancer_that_probes_with_its_defaults_finds_a_server(served, method):
+async def test_default_load_balancer_health_checks_succeed(served, method):
     """HAProxy asks for OPTIONS / by HTTP/1.0, without a Host."""
     answer = await served.ask(f"{method} / HTTP/1.0\r\n\r\n".encode(), head=method == "HEAD")
     assert 200 <= answer.status < 400

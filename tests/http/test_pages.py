@@ -48,7 +48,7 @@ async def test_the_openapi_document_is_served(served):
     assert (root.status, root.headers["location"]) == (302, "/docs")
 
 
-def test_every_reference_in_the_openapi_document_leads_somewhere():
+def test_every_openapi_reference_resolves():
     """A dangling one breaks every generator of clients."""
     assert references(OPENAPI)
     for reference in references(OPENAPI):
@@ -57,7 +57,7 @@ def test_every_reference_in_the_openapi_document_leads_somewhere():
             node = node[part]
 
 
-def test_every_operation_is_named_once_and_says_how_it_fails():
+def test_openapi_operations_have_unique_ids_and_error_responses():
     """Names become functions of generated clients."""
     names = [operation["operationId"] for _, _, operation in operations()]
     assert len(set(names)) == len(names) == 14
@@ -83,7 +83,7 @@ def test_every_problem_is_a_response_of_some_operation():
     }
 
 
-async def test_only_the_methods_that_are_described_are_allowed(served):
+async def test_allowed_methods_match_the_openapi_document(served):
     """The document and the routes are written apart; here they meet."""
     for path in OPENAPI["paths"]:
         target = path.replace("{id}", "01890a5d-ac96-774b-bcce-b302099a8057")
@@ -94,7 +94,7 @@ async def test_only_the_methods_that_are_described_are_allowed(served):
         assert (await served.call("DELETE", target)).headers["allow"] == "GET, HEAD"
 
 
-async def test_the_page_asks_nothing_of_anyone_else(served):
+async def test_docs_page_loads_no_external_resources(served):
     """No address but its own in it, and a policy that would stop it from asking."""
     page = await served.call("GET", "/docs")
     text = page.body.decode()
@@ -117,7 +117,7 @@ OUT_OF_VIEW = """() => [...document.querySelectorAll("body *")]
 
 @one_loop
 @pytest.mark.skipif(find_chromium() is None, reason="no Chromium on this machine")
-async def test_the_pages_can_be_used_on_a_telephone_and_show_no_token():
+async def test_docs_pages_work_on_mobile_and_hide_the_token():
     """Nothing is out of view at its width, and what was asked for is, by its id or its key.
 
     The command beside an answer takes the token from a variable.
@@ -179,7 +179,7 @@ async def test_the_page_lists_every_problem(served):
     assert json.loads(described) == OPENAPI
 
 
-async def test_the_type_of_a_problem_leads_to_its_explanation(served):
+async def test_problem_type_url_serves_an_explanation(served):
     """For a person as a page, for a terminal as text."""
     for code, kind in CATALOGUE.items():
         page = await served.call("GET", f"/problems/{code}", Accept="text/html,*/*;q=0.8")
@@ -192,7 +192,7 @@ async def test_the_type_of_a_problem_leads_to_its_explanation(served):
         assert kind.detail in text.body.decode()
 
 
-def test_the_catalogue_says_what_the_errors_of_the_store_say_of_themselves():
+def test_problem_catalogue_matches_the_store_error_classes():
     """It has all but what stops a node from starting, and what replicas tell only each other."""
     known = [one for one in vars(errors).values() if isinstance(one, type)]
     by_code = {one.code: one for one in known if issubclass(one, StoreError)}

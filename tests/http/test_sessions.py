@@ -32,7 +32,7 @@ def known_of(answer, document_id):
     return session_of(answer).known(raw)
 
 
-async def test_every_answer_to_a_document_call_carries_what_was_seen(served):
+async def test_every_document_response_carries_an_updated_session_token(served):
     """Whatever the answer: a client keeps the last token that it got, and needs to know no more."""
     document_id, created = await create(served)
     path = f"/documents/{document_id}"
@@ -52,7 +52,7 @@ async def test_every_answer_to_a_document_call_carries_what_was_seen(served):
     assert gone.problem.code == "deleted"
 
 
-async def test_an_answer_that_shows_nothing_gives_back_what_came(served):
+async def test_error_responses_return_the_session_token_unchanged(served):
     """404, 503 and refusals neither add to a session nor lose it."""
     document_id, created = await create(served)
     token = created.headers["stele-session"]
@@ -66,7 +66,7 @@ async def test_an_answer_that_shows_nothing_gives_back_what_came(served):
     assert {answer.headers["stele-session"] for answer in (absent, bad, failed)} == {token}
 
 
-async def test_what_a_session_has_seen_is_never_absent(served):
+async def test_document_seen_in_session_never_gets_404(served):
     """Its owners have nothing, though no purge can have taken it: retry, for 404 would be a lie."""
     document_id, created = await create(served)
     path, token = f"/documents/{document_id}", created.headers["stele-session"]
@@ -81,7 +81,7 @@ async def test_what_a_session_has_seen_is_never_absent(served):
     assert (await served.call("GET", path, Stele_Session=token)).problem.code == "not-found"
 
 
-async def test_what_a_session_has_deleted_is_never_read(served):
+async def test_document_deleted_in_session_gets_410_without_a_replica_read(served):
     """Nor asked for: the token itself is the proof, and costs no replica anything."""
     document_id, _ = await create(served)
     path = f"/documents/{document_id}"
@@ -100,7 +100,7 @@ async def test_what_a_session_has_deleted_is_never_read(served):
     assert served.store.arrived == asked + 1
 
 
-async def test_a_key_that_a_session_knows_to_be_deleted_creates_nothing(served):
+async def test_create_is_rejected_for_a_key_deleted_in_the_session(served):
     """Whatever the replica that is asked has missed. 410 to a create is 410 to later reads too."""
     document_id, _ = await create(served, Idempotency_Key="k")
     path, before = f"/documents/{document_id}", dict(served.store.records)
@@ -117,7 +117,7 @@ async def test_a_key_that_a_session_knows_to_be_deleted_creates_nothing(served):
         assert (await served.call("GET", path, Stele_Session=token)).problem.code == "deleted"
 
 
-async def test_a_bulk_request_has_one_session_for_all(served):
+async def test_bulk_operations_share_one_session(served):
     count = ENTRIES_MAX + 3
     operations = [{"op": "create", "content": f"text {n}"} for n in range(count)]
     body = msgspec.json.encode({"operations": operations})
@@ -134,7 +134,7 @@ async def test_a_bulk_request_has_one_session_for_all(served):
     assert codes == ["not-found", "session-unreachable"]
 
 
-async def test_tokens_of_several_answers_count_together(served):
+async def test_multiple_session_tokens_are_merged(served):
     """On one line or on several, as a client that works on many connections has them."""
     first, one = await create(served)
     second, other = await create(served)
@@ -146,7 +146,7 @@ async def test_tokens_of_several_answers_count_together(served):
         assert known_of(both, second) is not None
 
 
-async def test_a_token_that_is_not_ours_is_refused(served):
+async def test_rejects_forged_truncated_or_foreign_session_token(served):
     """Forged, cut off, of another cluster: 400, and it says what to do; nothing was looked at."""
     document_id, created = await create(served)
     token, asked = created.headers["stele-session"], served.store.arrived

@@ -17,7 +17,7 @@ import stele.testing
 from tests.support.trusted import authority
 
 
-def test_advance_moves_only_the_time_of_documents():
+def test_advance_moves_only_the_document_clock():
     """``tests/cluster/test_contract.py`` compares the stand-in with a cluster."""
     with stele.testing.server(secure=True) as url, stele.Client(url, token=url.token) as client:
         created = client.create("text", ttl_seconds=86_400)
@@ -32,7 +32,7 @@ def test_advance_moves_only_the_time_of_documents():
                 url.advance(seconds)
 
 
-async def test_several_stand_side_by_side():
+async def test_multiple_test_servers_are_independent():
     """Also for programs with an event loop of their own. Nothing is left of them."""
     before = threading.active_count()
     with stele.testing.server() as one, stele.testing.server() as other:
@@ -44,7 +44,7 @@ async def test_several_stand_side_by_side():
     assert threading.active_count() == before
 
 
-def test_it_asks_for_a_token_if_told_to():
+def test_secure_test_server_requires_a_token():
     with stele.testing.server(secure=True) as url:
         with stele.Client(url, token=url.token) as client:
             assert client.get(client.create("text").id).content == "text"
@@ -65,7 +65,7 @@ def compiled(block):
     return compile(block, "docs/client.md", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-def test_its_examples_work(tmp_path, monkeypatch):
+def test_documented_examples_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("shop.token").write_text("token")
     Path("ca.crt").write_text(authority().certificate)
@@ -80,7 +80,7 @@ def test_its_examples_work(tmp_path, monkeypatch):
                 asyncio.run(waits)
 
 
-def test_its_paste_service_passes_its_test(monkeypatch):
+def test_documented_paste_service_passes_its_test(monkeypatch):
     [paste] = [block for block in BLOCKS if "def service(" in block]
     [test] = [block for block in BLOCKS if "def test_" in block]
     assert len(paste.splitlines()) <= 40

@@ -29,7 +29,7 @@ def said(span):
     return dict(span.attributes)
 
 
-async def test_a_create_a_read_and_a_delete_are_found_by_their_document(served):
+async def test_traces_of_create_read_and_delete_are_found_by_document_id(served):
     """Each with a span for the request and one for the store: the level, and who acknowledged."""
     created = await served.call("POST", "/documents?w=2", BODY, traceparent=SAMPLED)
     document_id = created.json(dict)["id"]
@@ -53,7 +53,7 @@ async def test_a_create_a_read_and_a_delete_are_found_by_their_document(served):
 
 
 @pytest.mark.parametrize("ratio", [0, 1])
-async def test_a_client_that_says_so_decides_and_the_ratio_for_the_others(ratio):
+async def test_traceparent_sampled_flag_overrides_the_sample_ratio(ratio):
     """What is no valid traceparent says nothing."""
     async with serving(trace=TraceSettings(sample_ratio=ratio)) as served:
         for traceparent, traced in (
@@ -72,7 +72,7 @@ async def test_a_client_that_says_so_decides_and_the_ratio_for_the_others(ratio)
         assert len(traces(served)) == (3 if ratio else 1)
 
 
-async def test_a_repeated_traceparent_is_none(served):
+async def test_duplicate_traceparent_header_is_ignored(served):
     """Nobody can say which of the two to believe."""
     answer = await served.ask(
         b"GET /docs HTTP/1.1\r\nHost: x\r\ntraceparent: %b\r\ntraceparent: %b\r\n\r\n"
@@ -81,7 +81,7 @@ async def test_a_repeated_traceparent_is_none(served):
     assert (answer.status, "traceparent" in answer.headers) == (200, False)
 
 
-async def test_a_trace_that_began_here_is_named_in_the_problem_and_in_the_log():
+async def test_new_trace_id_appears_in_error_response_and_log():
     """So the three can be brought together, whichever a client sends to its operator."""
     async with serving(trace=TraceSettings(sample_ratio=1)) as served:
         await served.call("POST", "/documents", BODY)
@@ -93,7 +93,7 @@ async def test_a_trace_that_began_here_is_named_in_the_problem_and_in_the_log():
         assert (said(problem)["code"], problem.error) == ("invalid-id", "")
 
 
-async def test_what_was_not_traced_and_failed_leaves_a_span(served):
+async def test_failed_unsampled_request_records_a_span(served):
     """With the trace that the problem names; nobody had asked for one in time."""
     served.store.failure = WriteTimeout("1 of 2", acked=1, required=2)
     for headers in ({}, {"traceparent": UNSAMPLED}):
@@ -106,7 +106,7 @@ async def test_what_was_not_traced_and_failed_leaves_a_span(served):
     assert len(traces(served)) == 2
 
 
-async def test_what_was_not_traced_and_took_long_leaves_a_span_too():
+async def test_slow_unsampled_request_records_a_span():
     async with serving(trace=TraceSettings(sample_ratio=0, slow_ms=1)) as served:
         gate = served.store.gate = asyncio.Event()
         call = asyncio.create_task(served.call("POST", "/documents", BODY))
@@ -120,7 +120,7 @@ async def test_what_was_not_traced_and_took_long_leaves_a_span_too():
         assert said(span)["sampled"] is False
 
 
-async def test_a_traced_request_that_fails_has_both_spans_once(served):
+async def test_failed_sampled_request_records_no_duplicate_spans(served):
     served.store.failure = WriteTimeout("1 of 2", acked=1, required=2)
     await served.call("POST", "/documents", BODY, traceparent=SAMPLED)
     ((store, request),) = traces(served)
@@ -128,7 +128,7 @@ async def test_a_traced_request_that_fails_has_both_spans_once(served):
     assert (said(store)["acked"], said(store)["outcome"]) == (1, "unknown")
 
 
-async def test_no_more_than_so_many_a_second_are_traced_or_noted():
+async def test_tracing_is_rate_limited():
     """Neither what clients ask for nor an outage may cost a node its time."""
     async with serving(trace=TraceSettings(per_s_max=2)) as served:
         served.store.failure = WriteTimeout("1 of 2", acked=1, required=2)
@@ -139,7 +139,7 @@ async def test_no_more_than_so_many_a_second_are_traced_or_noted():
         assert len([spans for spans in traces(served) if len(spans) == 1]) <= 6
 
 
-async def test_the_operations_of_a_traced_bulk_request_are_parts_of_it(served):
+async def test_bulk_operations_are_child_spans_of_the_request(served):
     operations = (
         b'{"operations":[{"op":"create","content":"a"},{"op":"create","content":"b"},'
         b'{"op":"get","id":"01932c07-4f52-7cb8-8b3f-000000000000"}]}'
@@ -153,7 +153,7 @@ async def test_the_operations_of_a_traced_bulk_request_are_parts_of_it(served):
     assert {part.document for part in parts} >= set(created)
 
 
-async def test_a_client_that_leaves_in_the_middle_of_its_body_ends_its_span(served):
+async def test_client_disconnect_during_body_finishes_the_span(served):
     """A trace without its first part would tell nothing."""
     async with await served.connect() as wire:
         wire.send(
@@ -172,7 +172,7 @@ def lines(served, event):
     return [line for line in served.logged if line["event"] == event]
 
 
-async def test_a_create_and_a_delete_are_told_with_the_ids_that_the_client_saw(served):
+async def test_create_and_delete_are_logged_with_client_visible_ids(served):
     """So what a client reports can be found in the log, and the other way round."""
     served.store.more, served.store.hints = 2, 1
     body = b'{"content":"caf\\u00e9","ttl_seconds":60}'
@@ -190,7 +190,7 @@ async def test_a_create_and_a_delete_are_told_with_the_ids_that_the_client_saw(s
     assert create["expires_at_ms"] == served.clock.wall_ms() + 60_000
 
 
-async def test_nothing_that_clients_say_is_written_whatever_they_do_wrong(served):
+async def test_client_data_never_appears_in_logs_or_traces(served):
     """Contents, keys and sessions are theirs, and so is what stands where an id should."""
     for method, path, body in (
         ("POST", "/documents", BODY),
@@ -206,7 +206,7 @@ async def test_nothing_that_clients_say_is_written_whatever_they_do_wrong(served
     assert "secret" not in repr((served.logged, traces(served)))
 
 
-async def test_what_was_not_stored_now_is_no_event(served):
+async def test_replayed_and_rejected_creates_log_no_event(served):
     """A replay was told when it was new, and a refused create never happened."""
     for _ in range(2):
         await served.call("POST", "/documents", b'{"content":"one"}', Idempotency_Key="k")
@@ -216,7 +216,7 @@ async def test_what_was_not_stored_now_is_no_event(served):
     assert len(lines(served, "document.created")) == 1
 
 
-async def test_many_are_counted_and_not_written(served):
+async def test_document_events_are_rate_limited(served):
     """A bulk load must not fill the disk with its log, nor push members' events out of sight."""
     operations = [{"op": "create", "content": f"text {number}"} for number in range(500)]
     bulk = await served.call(
@@ -230,7 +230,7 @@ async def test_many_are_counted_and_not_written(served):
 
 
 @given(st.lists(st.floats(0, 3), max_size=60), st.integers(1, 5))
-def test_each_is_let_through_or_counted_by_the_next_that_is(gaps, per_s):
+def test_suppressed_events_are_counted_in_the_next_logged_event(gaps, per_s):
     """Nothing is lost from the sum, and no second has more lines than it may."""
     sampler, now_s = Sampler(per_s), 0.0
     let_through = []
@@ -279,7 +279,7 @@ async def whole_life(served, **headers):
     return document_id, answers
 
 
-async def test_no_answer_log_line_or_trace_has_the_id_that_a_document_is_stored_under():
+async def test_internal_storage_id_never_appears_in_responses_logs_or_traces():
     """Whoever has both ids of one document knows the way to those of other tenants."""
     async with serving(book=AccessRegistry()) as served:
         document_id, answers = await whole_life(
@@ -298,7 +298,7 @@ async def test_no_answer_log_line_or_trace_has_the_id_that_a_document_is_stored_
         assert form not in seen
 
 
-async def test_lines_and_spans_name_the_tenant():
+async def test_logs_and_spans_include_the_tenant():
     """So an operator knows whose id it is."""
     async with serving(book=AccessRegistry()) as served:
         document_id, _ = await whole_life(served, **SHOP)
@@ -309,7 +309,7 @@ async def test_lines_and_spans_name_the_tenant():
     assert {(one["document"], one["tenant"]) for one in attributes} == {(document_id, "shop")}
 
 
-async def test_the_default_tenant_is_not_named(served):
+async def test_logs_and_spans_omit_the_default_tenant(served):
     """Its lines and spans are as they were before there were others."""
     document_id, _ = await whole_life(served, **SHOP)
     assert list(served.store.records) == [parse_document_id(document_id)]

@@ -75,7 +75,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-async def test_whoever_is_refused_is_told_apart(link, case):
+async def test_both_sides_report_the_cause_of_a_tls_rejection(link, case):
     """Both sides log a cause, and there is something to do about each."""
     first, second, said_by_first, said_by_second = REFUSED[case]
     dialler, acceptor = await link(first, second)
@@ -89,7 +89,7 @@ async def test_whoever_is_refused_is_told_apart(link, case):
     assert remedy(said_by_first) != REMEDIES[Rejection.OTHER]
 
 
-async def test_a_node_at_another_ones_address_does_not_even_hear_who_calls(link):
+async def test_dialling_the_wrong_node_does_not_break_its_existing_connection(link):
     """It took the call for a newer link to the caller, and closed the good one."""
     dialler, acceptor = await link(contexts("a1"), contexts("a2"))
     await dialler.until(lambda: dialler.transport.connected(NodeId("a2")))
@@ -104,7 +104,7 @@ async def test_a_node_at_another_ones_address_does_not_even_hear_who_calls(link)
     assert await dialler.ask("a2", b"x").outcome() == [b"x"]
 
 
-async def test_a_node_without_a_certificate_is_refused(new_peer):
+async def test_node_without_a_certificate_is_rejected(new_peer):
     """It has the authority's, which is no secret."""
     acceptor = new_peer("a2", tls=contexts("a2"))
     context = ssl.create_default_context(cadata=OURS)
@@ -114,7 +114,7 @@ async def test_a_node_without_a_certificate_is_refused(new_peer):
     writer.transport.abort()
 
 
-async def test_a_client_may_have_the_certificate_of_anybody_in_the_cluster(link):
+async def test_client_may_use_any_certificate_of_the_cluster(link):
     """A document service runs with the file of its node, or with one of its own."""
     for number, kind in enumerate(("node", "service", "operator")):
         own = contexts("any", kind)
@@ -123,7 +123,7 @@ async def test_a_client_may_have_the_certificate_of_anybody_in_the_cluster(link)
         assert await client.ask("a2", b"x").outcome() == [b"x"]
 
 
-async def test_a_handshake_that_stalls_is_ended_and_keeps_nobody_out(new_peer, monkeypatch):
+async def test_stalled_handshakes_are_closed_and_do_not_block_peers(new_peer, monkeypatch):
     """Neither silence nor half a handshake; and of too many, the oldest goes first."""
     monkeypatch.setattr(listener, "HANDSHAKE_S", 0.1)
     acceptor = new_peer("a2", tls=contexts("a2"))
@@ -145,7 +145,7 @@ async def test_a_handshake_that_stalls_is_ended_and_keeps_nobody_out(new_peer, m
         await one.close()
 
 
-async def test_a_renewed_certificate_counts_for_later_connections_only(link):
+async def test_renewed_certificate_applies_only_to_new_connections(link):
     """The others need not hear of it, and no request is lost."""
     own = showing(credentials("a2"))
     dialler, _ = await link(contexts("a1"), own)

@@ -82,7 +82,7 @@ async def seen(certificates):
     return found[0], found[1]
 
 
-async def test_a_changed_node_file_is_noticed_and_a_bad_one_changes_nothing(files):
+async def test_changed_node_file_is_reloaded_and_invalid_one_is_ignored(files):
     """No restart, and no Sunday without certificates because of a typing error."""
     certificates = files.read().certificates
     first = await seen(certificates)
@@ -111,7 +111,7 @@ async def test_a_changed_node_file_is_noticed_and_a_bad_one_changes_nothing(file
     assert await seen(certificates) == second
 
 
-async def test_clients_see_the_operators_own_files_and_nodes_do_not(files):
+async def test_custom_certificate_is_served_to_clients_but_not_to_nodes(files):
     """They are replaced one after the other; meanwhile the old pair is used, and that is told."""
     files.publish(credentials("a3"))
     files.change(tls=TlsSettings(certificate="public.crt", key="public.key"))
@@ -138,7 +138,7 @@ async def test_clients_see_the_operators_own_files_and_nodes_do_not(files):
     assert (await seen(certificates))[1].startswith("a3 "), "the node's own is for nodes"
 
 
-async def test_around_a_certificate_there_may_be_any_text(files):
+async def test_text_around_a_pem_certificate_is_ignored(files):
     """OpenSSL passes over it, and so do the programs that make such files."""
     files.publish(credentials("a3"))
     for encoding in ("utf-8", "latin-1"):
@@ -149,7 +149,7 @@ async def test_around_a_certificate_there_may_be_any_text(files):
         assert (await seen(certificates))[1].startswith("a3 ")
 
 
-def test_a_host_with_a_name_listens_on_addresses_of_both_kinds(files):
+def test_node_with_a_host_name_listens_on_ipv4_and_ipv6(files):
     """The name may lead to either. Files made by the first release say so in the same way."""
     (own,), (node,) = read_trust_bundle(files.path).credentials, read_cluster_file(files.path).node
     for host, listen in (("node1.example", ANYWHERE), ("10.0.0.1", "0.0.0.0")):
@@ -176,7 +176,7 @@ async def test_a_renewed_certificate_is_kept_in_the_node_file(files):
     assert await seen(again) == await seen(certificates)
 
 
-async def test_a_certificate_that_cannot_be_kept_is_not_used(files, monkeypatch):
+async def test_certificate_that_cannot_be_saved_is_not_used(files, monkeypatch):
     """The operator hears of it now, and not after a restart months later."""
     certificates = files.read().certificates
     first = await seen(certificates)
@@ -191,7 +191,7 @@ async def test_a_certificate_that_cannot_be_kept_is_not_used(files, monkeypatch)
     assert await seen(certificates) == first
 
 
-def test_an_end_is_told_a_month_ahead(files):
+def test_certificate_expiry_is_reported_a_month_ahead(files):
     """Also that of the authority, which nobody thinks of after years."""
     files.change(renewed(days=40))
     certificates = files.read().certificates
@@ -204,7 +204,7 @@ def test_an_end_is_told_a_month_ahead(files):
     assert {one.of for one in certificates.ending(years_later_s)} == {"node", "authority"}
 
 
-def test_a_file_without_credentials_is_refused_with_what_to_use(files):
+def test_node_file_without_credentials_is_rejected_with_advice(files):
     """Somebody has copied the cluster file alone, or another node's file."""
     assert sole_credentials_name(files.path) == "a1"
     bare = files.path.with_name("cluster.toml")

@@ -35,7 +35,7 @@ def replaced(peer, name):
 
 
 @pytest.mark.parametrize("name", ["a1", "a3"])
-async def test_a_former_host_is_refused_and_told_where_its_node_is(new_peer, monkeypatch, name):
+async def test_replaced_host_is_rejected_and_sent_the_new_address(new_peer, monkeypatch, name):
     """Node a1 dials a2. Node a3 waits to be dialled, and nobody does so at its old address."""
     monkeypatch.setattr(links, "DIAL_BACK_S", 0.01)
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
@@ -56,7 +56,7 @@ async def test_a_former_host_is_refused_and_told_where_its_node_is(new_peer, mon
     assert not a2.transport.connected(NodeId(name))
 
 
-async def test_the_successor_keeps_its_links_and_a_newer_file_beats_an_older_word(new_peer):
+async def test_replacement_keeps_connections_unless_old_host_has_a_newer_file(new_peer):
     """The two took each other's connections."""
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     a2.answer = echo
@@ -81,7 +81,7 @@ async def test_the_successor_keeps_its_links_and_a_newer_file_beats_an_older_wor
     assert not back.refusals
 
 
-async def test_of_two_processes_with_one_file_the_first_stays_while_it_lives(new_peer):
+async def test_duplicate_node_process_is_rejected_while_the_first_is_alive(new_peer):
     """Each took the other's place, and both were fenced and rebuilt without end."""
     a2 = new_peer("a2", tls=contexts("a2"), release="1.0")
     address = await a2.listen()

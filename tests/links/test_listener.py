@@ -38,14 +38,14 @@ async def greeting(server):
     return heard
 
 
-async def test_a_crowd_that_comes_at_once_is_let_in_one_after_the_other(server, monkeypatch):
+async def test_burst_of_connections_is_queued_and_served(server, monkeypatch):
     """All clients come back together when a node was restarted. Nobody is sent away."""
     monkeypatch.setattr(listener_module, "EVICTABLE_AFTER_S", 60.0)
     assert await asyncio.gather(*(greeting(server) for _ in range(24))) == [b"hello"] * 24
 
 
 @pytest.mark.parametrize("missing", [None, socket.AF_INET, socket.AF_INET6])
-async def test_it_listens_on_what_kinds_of_addresses_there_are(monkeypatch, missing):
+async def test_listens_on_all_available_address_families(monkeypatch, missing):
     """Some machines have no IPv6, and some nothing else."""
     create = socket.create_server
 
@@ -64,7 +64,7 @@ async def test_it_listens_on_what_kinds_of_addresses_there_are(monkeypatch, miss
         server.close()
 
 
-async def test_without_file_descriptors_it_rests_and_goes_on(server, monkeypatch):
+async def test_accept_backs_off_when_out_of_file_descriptors(server, monkeypatch):
     """Accepting again and again would take all of the processor's time."""
     tries = []
 

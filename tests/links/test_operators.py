@@ -99,7 +99,7 @@ async def listening(auth):
     await serving.cleanup()
 
 
-async def test_everybody_may_ask_whether_a_node_is_ready_and_only_operators_all_else(listening):
+async def test_readiness_is_public_and_admin_routes_require_an_operator(listening):
     """A load balancer has no token; a node's certificate opens nothing but the console's data."""
     for path in ("/livez", "/readyz"):
         assert (await listening.ask(path))[0] == 200
@@ -118,13 +118,13 @@ async def test_everybody_may_ask_whether_a_node_is_ready_and_only_operators_all_
 
 
 @pytest.mark.parametrize("auth", [AuthSettings(metrics_open=True)])
-async def test_metrics_are_open_if_the_cluster_file_says_so(listening):
+async def test_metrics_can_be_configured_as_public(listening):
     """Prometheus may have no token."""
     assert (await listening.ask("/metrics"))[0] == 200
     assert (await listening.ask())[0] == 401
 
 
-async def test_a_token_for_metrics_opens_nothing_else(listening):
+async def test_metrics_token_grants_no_other_access(listening):
     """Prometheus keeps it in a file, which others may read."""
     metrics = f"Bearer {token(scopes=frozenset({Scope.METRICS}))}"
     assert (await listening.ask("/metrics", Authorization=metrics))[0] == 200
@@ -150,7 +150,7 @@ TOKENS = {
 
 
 @pytest.mark.parametrize("case", TOKENS)
-async def test_a_token_is_refused_with_its_reason(listening, case):
+async def test_invalid_token_is_rejected_with_its_reason(listening, case):
     """A certificate does not make up for a wrong token: somebody meant to use it."""
     listening.book.revoke("eve", NOW_S, 5)
     header, status, begins = TOKENS[case]
@@ -159,7 +159,7 @@ async def test_a_token_is_refused_with_its_reason(listening, case):
         assert (found, text[: len(begins)]) == (status, begins)
 
 
-async def test_a_flood_of_wrong_tokens_costs_few_checks(listening, monkeypatch):
+async def test_verification_of_invalid_tokens_is_rate_limited(listening, monkeypatch):
     """Operators who are known are served meanwhile, and so are certificates."""
     monkeypatch.setattr(tokenchecks, "INVALID_PER_ADDRESS_PER_S", 3)
     now_s = listening.clock.monotonic_s()
@@ -184,7 +184,7 @@ async def test_a_flood_of_wrong_tokens_costs_few_checks(listening, monkeypatch):
     assert (await listening.ask(**new))[0] == 200
 
 
-async def test_nobody_is_admitted_before_a_node_has_said_who_was_revoked(listening):
+async def test_operators_are_rejected_until_revocations_are_synced(listening):
     """A document service may start before its cluster. Load balancers see that it is not ready."""
     listening.book.is_synced = False
     for asked in ({"Authorization": f"Bearer {token()}"}, {"as_": "operator"}):
@@ -196,7 +196,7 @@ async def test_nobody_is_admitted_before_a_node_has_said_who_was_revoked(listeni
     assert (await listening.ask(as_="operator"))[0] == 200
 
 
-async def test_a_certificate_of_another_cluster_does_not_even_connect(listening):
+async def test_foreign_or_expired_certificate_fails_the_handshake(listening):
     own = {
         "other": credentials("anna", "operator", cluster_id="1" * 32),
         "expired": credentials("anna", "operator", age_days=2),
@@ -212,7 +212,7 @@ async def test_a_certificate_of_another_cluster_does_not_even_connect(listening)
     ]
 
 
-async def test_plain_text_is_told_what_to_use_instead(listening):
+async def test_plain_http_request_is_told_to_use_https(listening):
     """A person has typed http://, or a load balancer was not told."""
     url = f"http://127.0.0.1:{listening.port}/readyz"
     async with aiohttp.ClientSession() as client, client.get(url) as answer:
@@ -259,7 +259,7 @@ async def test_a_browser_signs_in_with_a_token_and_out(listening):
         assert (await client.get("/admin/status", ssl=tls, headers=session)).status == 401
 
 
-async def test_a_form_that_does_not_arrive_gives_its_connection_back(listening, monkeypatch):
+async def test_incomplete_sign_in_form_times_out(listening, monkeypatch):
     """Or strangers could keep load balancers from asking whether the node is ready."""
     monkeypatch.setattr(pages, "FORM_WITHIN_S", 0.05)
     reader, writer = await asyncio.open_connection(
@@ -272,7 +272,7 @@ async def test_a_form_that_does_not_arrive_gives_its_connection_back(listening, 
     writer.close()
 
 
-async def test_an_operators_file_can_be_revoked(listening):
+async def test_operator_certificate_can_be_revoked(listening):
     """A laptop was stolen. A token of the same name is another thing."""
     listening.book.revoke("anna", NOW_S, 5)
     assert (await listening.ask(as_="operator"))[0] == 200
@@ -281,9 +281,7 @@ async def test_an_operators_file_can_be_revoked(listening):
     assert (status, text) == (403, "The file of operator anna was revoked.\n")
 
 
-async def test_a_stream_of_events_ends_when_its_reader_is_no_operator_any_more(
-    listening, monkeypatch
-):
+async def test_event_stream_closes_when_its_operator_is_revoked(listening, monkeypatch):
     """What was permitted once is not permitted for ever."""
     monkeypatch.setattr(listener, "REAUTHENTICATE_S", 0.05)
     url, headers = f"https://127.0.0.1:{listening.port}", {"Authorization": f"Bearer {token()}"}

@@ -8,7 +8,7 @@ from tests.native.building import built_core, needs_core, sanitized_environment
 
 
 @needs_core
-def test_no_call_of_the_core_breaks_memory(tmp_path):
+def test_random_call_sequences_cause_no_memory_errors(tmp_path):
     """Whatever is called in which order, it answers as a dictionary would, or refuses."""
     environment = sanitized_environment(built_core(tmp_path))
     program = Path(__file__).with_name("any_calls.py")
@@ -31,6 +31,6 @@ with pytest.raises(RuntimeError):
 
 
 @needs_core
-def test_a_call_that_gets_no_memory_or_thread_fails_alone(tmp_path):
+def test_process_survives_failed_memory_or_thread_allocation(tmp_path):
     """The process goes on."""
     subprocess.run([sys.executable, "-c", SHORT_OF_MEMORY], cwd=tmp_path, check=True)

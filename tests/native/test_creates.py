@@ -33,7 +33,7 @@ def strings(value):
     ),
     ascii_only=st.booleans(),
 )
-def test_strings_are_counted_alike(value, ascii_only):
+def test_core_and_python_count_json_strings_equally(value, ascii_only):
     """An object that has the same key twice has more of them than its value."""
     body = json.dumps(value, ensure_ascii=ascii_only).encode()
     assert core.strings_in(body) == strings_in(body) == strings(value)
@@ -53,7 +53,7 @@ def test_strings_are_counted_alike(value, ascii_only):
     tenant=st.sampled_from(["", "shop", "ann#2", "t" * 300]),
     mask=IDS,
 )
-def test_new_documents_are_the_same_as_pythons(
+def test_core_and_python_build_identical_documents(
     wanted, now_ms, random, place, cluster_id, tenant, mask
 ):
     for key in filter(None, (new.key for new in wanted)):

@@ -57,7 +57,7 @@ def test_a_corrupt_record_is_not_merged():
 
 
 @pytest.mark.parametrize(("record", "stored"), [(created(b""), None), (deleted(), created())])
-def test_a_record_of_another_form_is_not_merged_even_if_its_checksum_is_not_checked(record, stored):
+def test_record_of_unsupported_format_is_not_merged_even_if_trusted(record, stored):
     assert is_merged(record, stored, is_sound=True)
     assert is_merged(record + bytes(2048), stored, is_sound=True)
     truncated = [record[:size] for size in range(HEADER_BYTES)]
@@ -90,6 +90,6 @@ def test_a_delete_is_merged_only_into_a_bucket_that_is_open():
         *({"filter_ids": ids} for ids in (0, 3, 1 << 25)),
     ],
 )
-def test_presence_rejects_sizes_that_it_cannot_index(sizes):
+def test_presence_filter_rejects_sizes_that_are_not_powers_of_two(sizes):
     with pytest.raises(ValueError, match="power of two"):
         core.Presence(0, **sizes)

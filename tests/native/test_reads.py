@@ -131,7 +131,7 @@ def test_the_core_accepts_exactly_the_tokens_that_python_accepts(ids, random):
 
 
 @given(content=st.text(max_size=500), created_ms=TIMES, expires_ms=TIMES, document_id=IDS)
-def test_json_is_the_same_as_pythons(content, created_ms, expires_ms, document_id):
+def test_core_and_python_encode_identical_json(content, created_ms, expires_ms, document_id):
     text = content.encode("utf-8", "replace")
     create = Create(text, created_ms, expires_ms, sha256(text).digest())
     for name in ("document_json", "create_result_json"):
@@ -147,7 +147,7 @@ def test_json_is_the_same_as_pythons(content, created_ms, expires_ms, document_i
         (b"", LAST_MS + 1),
     ],
 )
-def test_what_python_cannot_encode_the_core_rejects_too(content, created_ms):
+def test_core_and_python_reject_the_same_unencodable_documents(content, created_ms):
     for encoder in (core.document_json, bodies.document_json):
         with pytest.raises(ValueError, match=r"(?i)utf-8|year"):
             encoder(bytes(16), Create(content, created_ms, NEVER_MS, bytes(32)))
@@ -183,7 +183,7 @@ def test_deleted_and_corrupt_records_are_left_to_python(database, record, at):
         assert read_live(database, document_id) is None
 
 
-def test_no_read_returns_what_was_replaced_before(database):
+def test_record_cache_never_returns_an_overwritten_value(database):
     """The core caches records, while another thread changes them."""
     document_id, written = bytes(15) + b"\1", [0]
     # Writes of these take a while, in which the core reads.

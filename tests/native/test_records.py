@@ -18,7 +18,7 @@ pytestmark = needs_core
 
 
 @given(st.lists(st.binary(min_size=16 + HEADER_BYTES, max_size=16 + HEADER_BYTES), max_size=9))
-def test_leaves_are_summed_alike(rows):
+def test_core_and_python_compute_identical_merkle_leaves(rows):
     found = []
     for add in (_add_leaves, core.add_leaves):
         leaves, roots, changed = array("Q", bytes(8 * LEAVES)), array("Q", bytes(8 * 16)), {}
@@ -26,7 +26,7 @@ def test_leaves_are_summed_alike(rows):
     assert found[0] == found[1]
 
 
-def test_ids_that_somebody_has_chosen_take_no_longer():
+def test_adversarial_ids_do_not_slow_down_the_presence_filter():
     """Whoever may delete could hold up all creates otherwise."""
     took_s = []
     for end in urandom, bytes:

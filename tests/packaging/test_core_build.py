@@ -126,7 +126,7 @@ def test_notices_include_the_licences_that_debian_only_refers_to(tmp_path):
         ("core.py", "INTERFACE = -1", "was built from other source code"),
     ],
 )
-def test_stele_says_why_it_runs_without_the_core(file, content, reason, tmp_path):
+def test_missing_native_core_is_reported_with_its_reason(file, content, reason, tmp_path):
     native = tmp_path / "kvnode" / "native"
     native.mkdir(parents=True)
     (native.parent / "__init__.py").touch()

@@ -39,7 +39,7 @@ def system_certificates(monkeypatch):
         pytest.param(conda, {"with_compiler": True}, id="conda-compiler", marks=needs_pins),
     ],
 )
-def test_a_downloaded_toolchain_builds_a_core_that_outlives_the_cache(source, choice, tmp_path):
+def test_core_built_with_downloaded_toolchain_works_without_the_cache(source, choice, tmp_path):
     options = Options(tmp_path / "cache")
     toolchain = source.toolchain(options, Cache(options.cache, True, print), **choice)
     assert [name for name, files in toolchain.licences.items() if not files] == []

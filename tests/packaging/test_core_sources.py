@@ -111,7 +111,7 @@ def fake_apt(monkeypatch, tmp_path):
 
 
 @pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="dpkg-deb is not installed")
-def test_apt_packages_are_unpacked_and_reported_without_the_systems_lists(fake_apt, tmp_path):
+def test_apt_packages_are_unpacked_even_without_system_package_lists(fake_apt, tmp_path):
     files = {
         "DEBIAN/control": "Package: db\nVersion: 1\nArchitecture: all\n",
         "usr/lib/some-arch/libleveldb.a": "",

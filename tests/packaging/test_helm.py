@@ -91,7 +91,7 @@ def test_invalid_values_are_rejected(values, message):
         rendered(*values)
 
 
-def test_the_controller_understands_its_values():
+def test_controller_parses_the_rendered_values():
     release = controller_release(rendered(*ADDED))
     assert release.place(1, "z", "us") == "us-1=docs-1.docs-nodes.us.svc,zone=z,region=us"
     assert release.tables().keys() == {"redis", "tls", "auth"}
@@ -107,7 +107,7 @@ def test_scaling_declares_replicas_and_restarts_no_node():
     assert before["template"] == after["template"]
 
 
-def test_a_change_alters_nothing_immutable_and_nothing_that_running_nodes_mount():
+def test_upgrade_changes_no_immutable_field_or_mounted_config_map():
     before, after = rendered(*RELEASED), rendered(*RELEASED, "image.name=b", "config=[log]")
     for kind, name in before.keys() & after.keys():
         if kind in ("Job", "Pod") or name == "docs-scripts":
@@ -144,7 +144,7 @@ def test_reuse_values_from_the_first_chart_version_gets_the_new_defaults(tmp_pat
     assert rendered(*RELEASED, chart=chart) == rendered(*RELEASED)
 
 
-def test_every_container_has_resources_and_every_claim_a_first_consumer():
+def test_containers_have_resources_and_a_job_mounts_the_backup_claim():
     specs = list(pod_specs(rendered(*RELEASED)))
     for spec in specs:
         for container in (*spec["containers"], *spec.get("initContainers", ())):

@@ -119,7 +119,7 @@ def cluster(server, tmp_path):
         yield made
 
 
-def test_what_is_installed_serves_documents(server, client, cluster):
+def test_installed_packages_serve_documents(server, client, cluster):
     """To commands, to the router, and to both installations of the client."""
     texts = cluster.directory / "texts.jsonl"
     texts.write_text('{"content": "from a file"}\n')
@@ -143,7 +143,7 @@ def test_every_installed_module_can_be_imported(server):
     assert server.python("-c", IMPORT_ALL) == "[]"
 
 
-def test_server_and_client_come_and_go_without_each_other(tree, client, tmp_path):
+def test_server_and_client_install_and_uninstall_independently(tree, client, tmp_path):
     """In one environment, whichever was there first."""
     wheels = build_wheels(tree, tmp_path)
     where = "import stele, docservice.client as c; print(stele.__file__, c.__file__, sep='\\n')"

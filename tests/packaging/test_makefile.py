@@ -35,7 +35,7 @@ def makes_anew(checkout, *typed):
     return "-m venv" in make(checkout, "--dry-run", *typed).stdout
 
 
-def test_a_virtual_environment_is_made_anew_when_it_can_not_work(checkout):
+def test_broken_virtual_environment_is_recreated(checkout):
     """Its programs name its path, which changes with the checkout's."""
     assert not makes_anew(checkout)
     moved = checkout.rename(checkout.with_name("moved"))
@@ -48,7 +48,7 @@ def test_a_virtual_environment_is_made_anew_when_it_can_not_work(checkout):
     assert makes_anew(checkout)
 
 
-def test_another_python_that_is_typed_counts(checkout, tmp_path):
+def test_different_python_variable_recreates_the_virtual_environment(checkout, tmp_path):
     """And the same one changes nothing."""
     assert not makes_anew(checkout, f"PYTHON={sys.executable}")
     other = tmp_path / "python"
@@ -60,7 +60,7 @@ def test_another_python_that_is_typed_counts(checkout, tmp_path):
 @pytest.mark.parametrize(
     ("version", "said"), [((3, 10), "is 3.10."), ((3, 15), "is 3.15."), (None, "is missing.")]
 )
-def test_make_says_which_python_it_needs(checkout, tmp_path, version, said):
+def test_unsupported_python_error_lists_supported_versions(checkout, tmp_path, version, said):
     """The same ones as pyproject.toml, and not what pip or a compiler write about the others."""
     shutil.rmtree(checkout / ".venv")
     python = tmp_path / "python"

@@ -73,7 +73,7 @@ def imported(wheel):
     return plain | {f"{node.module}.{alias.name}" for node in parts for alias in node.names}
 
 
-def test_the_server_has_each_module_and_page_of_the_tree_and_nothing_else(wheels):
+def test_server_wheel_contains_exactly_the_source_modules_and_pages(wheels):
     """A package that is left out is missed only where there is no checkout.
 
     A top-level ``scripts`` or ``tests`` would hide those of whoever installs it.
@@ -98,7 +98,7 @@ def test_a_source_distribution_has_all_of_the_native_core(tree, tmp_path):
     assert {*needed.split(), "scripts/__init__.py"} <= held
 
 
-def test_the_client_has_nothing_of_a_server(wheels):
+def test_client_wheel_contains_no_server_files(wheels):
     """Its folder holds the same modules as the server's wheel; a path file makes them known.
 
     No file belongs to both: pip would remove it with either of them, and break the other.
@@ -113,7 +113,7 @@ def test_the_client_has_nothing_of_a_server(wheels):
 
 
 @pytest.mark.parametrize("name", PROJECTS)
-def test_a_wheel_imports_what_it_holds_or_asks_for(name, wheels):
+def test_wheels_import_only_bundled_or_declared_packages(name, wheels):
     """``stele load`` once needed ``scripts``, which only a checkout has."""
     own = {"docservice", "stele"} | {path.split("/")[0] for path in files(wheels[name])}
     # Type checkers have the one built in, and Python has the other from 3.14 on.
@@ -130,19 +130,19 @@ def test_a_wheel_imports_what_it_holds_or_asks_for(name, wheels):
     assert missing == set()
 
 
-def test_both_are_of_one_version(wheels):
+def test_server_and_client_wheels_have_the_same_version(wheels):
     """The one that the package tells."""
     versions = {metadata(wheel)["Version"] for wheel in wheels.values()}
     assert versions == {stele.__version__}
 
 
-def test_a_build_leaves_nothing_that_git_would_show(tree, wheels):
+def test_build_leaves_the_git_tree_clean(tree, wheels):
     """Nobody wants to commit it by mistake."""
     assert wheels
     assert run(["git", "status", "--porcelain"], tree) == ""
 
 
-def test_the_short_name_has_all_of_the_client():
+def test_stele_package_exports_the_entire_client_api():
     """Errors too, so that one import is enough."""
     # A test before this one may have imported the module ``stele.testing``.
     names = {name for name in vars(stele) if not name.startswith("_")} - {"testing"}

@@ -100,13 +100,13 @@ def promtool(*arguments):
     return done.stdout + done.stderr
 
 
-def test_the_configuration_and_the_rules_are_sound():
+def test_configuration_and_rules_pass_promtool():
     """As Prometheus itself judges, without any target."""
     assert "SUCCESS" in promtool("check", "config", "--syntax-only", "prometheus.yml")
     assert "SUCCESS" in promtool("check", "rules", "--lint=all", "--lint-fatal", "rules.yml")
 
 
-def test_the_example_is_what_is_printed():
+def test_example_configuration_matches_the_generated_one():
     """What is shown must be what one gets."""
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
     printed = prometheus_configuration(settings, "ca.crt", "prometheus.token")
@@ -114,7 +114,7 @@ def test_the_example_is_what_is_printed():
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-def test_prometheus_can_ask_a_secure_cluster(tmp_path, *, is_open):
+def test_configuration_for_a_secure_cluster_is_valid(tmp_path, *, is_open):
     """By TLS, and with a token unless metrics are open."""
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=1, port_base=8000, config=None)
     settings = replace(settings, secure=True, auth=AuthSettings(metrics_open=is_open))
@@ -154,7 +154,7 @@ def _braced(labels):
     return "{" + ",".join(f'{key}="{value}"' for key, value in labels.items()) + "}"
 
 
-def test_each_alert_rests_while_all_is_well_and_fires_when_it_should(tmp_path):
+def test_each_alert_fires_only_on_its_condition(tmp_path):
     """Over series that are given second by second, or minute by minute."""
     cases = [_case(*block.splitlines()) for block in re.split(r"\n(?=\w)", CAUSES.strip())]
     for interval in ("1s", "10s", "1m"):
@@ -166,7 +166,7 @@ def test_each_alert_rests_while_all_is_well_and_fires_when_it_should(tmp_path):
     assert list(dict.fromkeys(case["name"] for case in cases)) == list(alerts())
 
 
-def test_each_alert_says_what_is_wrong_and_what_to_do():
+def test_each_alert_has_a_summary_remedy_and_severity():
     """Whoever is woken by it need not look anything up."""
     for name, text in alerts().items():
         assert re.search(r"^ +summary: \"\S", text, re.MULTILINE), name
@@ -174,7 +174,7 @@ def test_each_alert_says_what_is_wrong_and_what_to_do():
         assert re.search(r"severity: (critical|warning)", text), name
 
 
-def test_every_node_is_a_target_under_its_own_names():
+def test_every_node_is_a_labelled_scrape_target():
     """From the cluster file, like everything about who there is."""
     settings = plan_cluster(cluster_id="ab" * 16, nodes=3, regions=2, port_base=8000, config=None)
     targets = prometheus_targets(settings)

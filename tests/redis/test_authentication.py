@@ -47,7 +47,7 @@ async def test_a_token_is_the_password_also_for_commands_pipelined_behind_it(wir
     assert replies[1:] == [OK, bulk(value)]
 
 
-async def test_a_stranger_cannot_send_large_commands(wire):
+async def test_unauthenticated_client_cannot_send_large_commands(wire):
     reply = await wire.call("AUTH", "t" * HANDSHAKE_BYTES_MAX)
     assert reply.startswith(b"-NOAUTH ")
 

@@ -95,7 +95,7 @@ async def test_input_cannot_forge_a_reply(wire):
 
 
 @given(st.binary(max_size=300) | st.text().map(str.encode))
-def test_every_key_has_a_stele_key_that_no_other_key_has(key):
+def test_redis_keys_map_to_valid_and_distinct_stele_keys(key):
     mapped = stele_key(key)
     assert is_key(mapped)
     assert mapped.encode() == key or stele_key(mapped.encode()) != mapped
@@ -199,7 +199,7 @@ async def test_a_set_that_lost_the_vote_waits_until_the_winner_is_stored(
     assert await wire.reply() == reply
 
 
-async def test_set_nx_does_not_claim_that_a_key_exists_whose_winner_never_finished(monkeypatch):
+async def test_set_nx_returns_tryagain_if_the_competing_set_never_finishes(monkeypatch):
     monkeypatch.setattr(keyspace.objects, "put", lambda *given: given[-1](KeyReused()))
     async with serving(http=HttpSettings(request_timeout_ms=20)) as served:
         assert (await served.call("SET", "k", "v", "NX")).startswith(b"-TRYAGAIN another SET")

@@ -111,7 +111,7 @@ async def test_a_client_that_never_reads_holds_limited_memory_for_a_limited_time
     wire.abort()
 
 
-async def test_a_value_that_arrives_alone_is_not_taken_for_a_command(served, wire):
+async def test_value_in_a_separate_packet_is_not_parsed_as_a_command(served, wire):
     value = command("GET", "k")
     wire.send(command("ECHO", value).removesuffix(value + b"\r\n"))
     await until(lambda: served.http.capacity.held_bytes)
@@ -122,7 +122,7 @@ async def test_a_value_that_arrives_alone_is_not_taken_for_a_command(served, wir
     assert await wire.reply() == bulk(value)
 
 
-async def test_a_command_without_room_gets_an_error(served, wire):
+async def test_command_over_the_memory_limit_gets_oom_error(served, wire):
     served.http.capacity.held_bytes_max = 10_000
     wire.send(command("SET", "k", bytes(90_000))[:-9])
     assert (await wire.reply()).startswith(b"-OOM ")
@@ -151,7 +151,9 @@ async def test_half_a_command_times_out_but_an_idle_connection_stays(served, wir
         (b"POST / HTTP/1.1\r\n", b"-ERR Protocol error: this port speaks the Redis protocol, not"),
     ],
 )
-async def test_earlier_commands_are_answered_and_later_ones_never_run(served, wire, ending, last):
+async def test_closing_connection_finishes_earlier_commands_and_drops_later_ones(
+    served, wire, ending, last
+):
     gate = await held_at_the_store(served, wire, ["SET", "early", "v"])
     wire.send(ending + b"SET late v\r\n")
     await until(lambda: connection_of(served)._is_closing)
@@ -196,7 +198,7 @@ async def test_commands_beyond_the_request_limit_are_rejected():
         assert [(await wire.reply())[:7] for _ in range(3)] == [NIL, b"-TRYAGA", PONG]
 
 
-async def test_a_draining_node_sends_clients_away_between_commands(served, wire):
+async def test_draining_node_disconnects_clients_between_commands(served, wire):
     listener = served.http.listener
     assert await wire.call("PING") == PONG
     listener.shed_clients_while(lambda: True)

@@ -144,5 +144,5 @@ def test_replies_equal_those_of_a_real_server(reference, protocol, sequence, is_
 @pytest.mark.long
 @settings(max_examples=1500)
 @given(protocol=st.sampled_from([b"2", b"3"]), sequence=SEQUENCES, is_pipelined=st.booleans())
-def test_many_more_sequences(reference, protocol, sequence, is_pipelined):
+def test_replies_equal_those_of_a_real_server_long_run(reference, protocol, sequence, is_pipelined):
     uvloop.run(compare(reference, protocol, sequence, is_pipelined))

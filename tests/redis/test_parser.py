@@ -128,7 +128,7 @@ def test_the_fast_path_agrees_with_the_parser():
 
 
 @pytest.mark.long
-def test_much_mutated_input():
+def test_mutated_input_parses_the_same_however_it_is_split_long_run():
     fuzz(range(3000, 60_000))
 
 

@@ -61,7 +61,7 @@ def test_reads_by_key_cover_exactly_the_loaded_documents():
         ("create-null-ttl", {"ttl_seconds": None}),
     ],
 )
-def test_bodies_of_creates(name, fields):
+def test_create_bodies_have_the_expected_fields(name, fields):
     assert json.loads(next(sent(name))[2]) == {"content": "text", **fields}
 
 

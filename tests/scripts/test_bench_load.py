@@ -69,7 +69,7 @@ def load(*servers):
 @pytest.mark.parametrize(("judge", "answer", "good"), JUDGED)
 @given(cuts=st.lists(st.integers(1, 2100), max_size=6))
 @example(cuts=[])
-def test_an_answer_is_judged_once_however_it_is_cut(judge, answer, good, cuts):
+def test_response_is_counted_once_however_it_is_split(judge, answer, good, cuts):
     """TCP may deliver any bytes at a time; a connection sends again only after a whole answer."""
     edges = sorted({0, len(answer), *(cut for cut in cuts if cut < len(answer))})
     server = Server(*(answer[start:end] for start, end in pairwise(edges)))
@@ -93,7 +93,7 @@ async def test_connections_share_a_burst_and_can_send_the_next_one():
 
 
 @pytest.mark.parametrize("rate_per_s", [None, 2000])
-async def test_a_connection_that_breaks_ends_the_load(rate_per_s):
+async def test_broken_connection_aborts_the_load(rate_per_s):
     """Before its answer, or between two bursts."""
     with pytest.raises(LoadError, match="1 connections were broken"):
         await load(Server(None), Server(OK)).send(repeat(REQUEST, 50), rate_per_s)
@@ -103,7 +103,7 @@ async def test_a_connection_that_breaks_ends_the_load(rate_per_s):
         await load(gone).send(repeat(REQUEST, 5), rate_per_s)
 
 
-async def test_a_stall_counts_for_all_who_wait_through_it():
+async def test_latency_of_a_stall_avoids_coordinated_omission():
     """A load that waited for the answer would show one slow request, and hide the others."""
     rate_per_s, stall_s = 2000, 0.05
     server = Server(OK, first_after_s=stall_s)
@@ -123,7 +123,7 @@ async def test_the_late_part_of_a_request_is_a_separate_later_write():
     assert await written.get() == b"body"
 
 
-async def test_each_server_gets_its_share_of_each_kind():
+async def test_request_kinds_are_spread_evenly_across_servers():
     """In turns, one server would get all reads, and the other one all creates."""
     kinds = [Request(b"", requests.succeeds, kind) for kind in ("read", "create")]
     seen = {0: [], 1: []}

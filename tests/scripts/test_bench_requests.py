@@ -38,7 +38,7 @@ def test_contents_are_1_kb_of_lines_and_the_same_for_the_same_seed():
 
 
 @pytest.mark.parametrize("row", [*BARE, *ROWS], ids=lambda row: row.name)
-def test_a_row_sends_what_it_says(row):
+def test_each_benchmark_row_sends_valid_requests(row):
     """Of the right length, or the rest would be read as a request; bodies as the API takes them."""
     sent = [parts(one.content) for one in islice(row.sent(MATERIAL), 300)]
     keys = [headers.get("Idempotency-Key") for _, headers, _ in sent]
@@ -59,7 +59,7 @@ def test_a_row_sends_what_it_says(row):
 @pytest.mark.parametrize(
     ("name", "query"), [("read-1", ""), ("read-2", "?r=2"), ("delete", ""), ("read-again", "")]
 )
-def test_each_document_is_asked_for_once_in_random_order(name, query):
+def test_each_document_is_requested_once_in_random_order(name, query):
     """So no part stays in a cache, and no delete is a second one, which would write nothing."""
     (row,) = (row for row in ROWS if row.name == name)
     ids = IDS[:32] if name == "read-again" else IDS
@@ -68,7 +68,7 @@ def test_each_document_is_asked_for_once_in_random_order(name, query):
     assert sorted(lines) == wanted != lines
 
 
-def test_a_mix_deletes_what_it_has_created():
+def test_mixed_workload_deletes_the_documents_it_created():
     """And reads while there is nothing to delete."""
     sending = mixed(("delete", "create"), MATERIAL)
     early, create = next(sending), next(sending)

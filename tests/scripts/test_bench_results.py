@@ -24,7 +24,7 @@ TABLE = Table("rows", [{"": "read", "CPU us": 66.44}, {"": "x", "CPU us": 1234.5
 prose = st.text().filter(lambda text: "<!--" not in text)
 
 
-def test_a_table_has_a_column_for_everyone():
+def test_table_renders_every_column_as_markdown():
     assert str(TABLE).splitlines() == [
         "|      | CPU us |   n |",
         "| ---- | -----: | --: |",
@@ -36,7 +36,7 @@ def test_a_table_has_a_column_for_everyone():
 
 
 @given(prose, prose, prose)
-def test_a_new_table_takes_the_place_of_the_old_one(before, old, after):
+def test_new_table_replaces_the_old_one_in_the_page(before, old, after):
     """And doing it again changes nothing more."""
     once = with_table(f"{before}<!-- rows -->\n{old}<!-- end of rows -->{after}", TABLE)
     assert once == f"{before}<!-- rows -->\n{TABLE}\n<!-- end of rows -->{after}"
@@ -44,13 +44,13 @@ def test_a_new_table_takes_the_place_of_the_old_one(before, old, after):
 
 
 @pytest.mark.parametrize("page", ["", "<!-- rows -->\n", "<!-- end of rows --><!-- rows -->\n"])
-def test_a_page_without_a_place_for_the_table_is_refused(page):
+def test_page_without_a_table_marker_is_rejected(page):
     """Appending would leave an old table standing above the new one."""
     with pytest.raises(PageError, match="<!-- rows -->"):
         with_table(page, TABLE)
 
 
-def test_a_table_without_a_place_does_not_stop_later_measurements(tmp_path):
+def test_missing_table_marker_does_not_stop_later_measurements(tmp_path):
     async def measure(*_):
         return [Table(name, TABLE.rows) for name in ("unknown-1", "unknown-2")]
 
@@ -59,7 +59,7 @@ def test_a_table_without_a_place_does_not_stop_later_measurements(tmp_path):
     assert (tmp_path / "unknown-2.json").exists()
 
 
-def test_all_results_have_a_place_in_the_manual():
+def test_manual_has_a_marker_for_every_result_table():
     """So no run of minutes ends without one."""
     text = "".join(page.read_text() for page in PAGES)
     for name in (
@@ -71,7 +71,7 @@ def test_all_results_have_a_place_in_the_manual():
     assert lines_of("processes")[0]["nodes"] == 3
 
 
-def test_the_readme_has_a_place_for_both_sentences():
+def test_readme_has_markers_for_both_headline_sentences():
     """Its lines stay short, and a second run changes nothing."""
     readme = README.read_text()
     for sentence in (
@@ -89,12 +89,12 @@ def test_the_readme_has_a_place_for_both_sentences():
 @pytest.mark.parametrize(
     ("value", "low", "high"), [(252.7, "250", "260"), (0.998, "0.99", "1"), (1.5, "1.5", "1.5")]
 )
-def test_no_limit_is_lower_than_what_was_measured(value, low, high):
+def test_two_digits_rounds_in_the_requested_direction(value, low, high):
     assert (two_digits(value, floor), two_digits(value, ceil)) == (low, high)
 
 
 @given(st.lists(st.floats(0, 1e6), min_size=1), st.floats(0.01, 1.0))
-def test_a_quantile_is_a_value_that_enough_do_not_exceed(values, share):
+def test_quantile_uses_the_nearest_rank(values, share):
     """And the smallest such."""
     ordered = sorted(values)
     found = quantile(ordered, share)

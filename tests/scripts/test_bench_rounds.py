@@ -20,14 +20,14 @@ speeds = st.lists(st.floats(0.1, 10), min_size=2, max_size=30)
 
 
 @given(speeds, st.floats(0.1, 10))
-def test_a_machine_that_changes_its_speed_does_not_change_a_ratio(speeds, true_ratio):
+def test_ratio_is_unaffected_by_machine_speed_drift(speeds, true_ratio):
     """Both sides of a round meet the same machine, and then there is no error either."""
     found = ratio([300 * speed * true_ratio for speed in speeds], [300 * speed for speed in speeds])
     assert found.value == pytest.approx(true_ratio)
     assert found.error == pytest.approx(0, abs=1e-9)
 
 
-def test_the_true_ratio_is_as_often_within_two_errors_as_it_should_be():
+def test_confidence_interval_covers_true_ratio_in_95_percent_of_runs():
     """In 95 of 100 runs, also when one burst of ten has a compaction in it."""
     random, true_ratio, runs = Random(1), 0.9, 400
 
@@ -47,7 +47,7 @@ def lane(name, *cpu_us):
     return SimpleNamespace(name=name, cpu_us=cpu_us, took_ms=took_ms, seconds=0.1)
 
 
-def test_compactions_count_for_what_an_operation_costs_but_not_between_versions():
+def test_compactions_count_in_cost_but_not_in_version_ratios():
     """They fall into few bursts, of one version in this round and of another in that."""
     bare, here, old = lane("bare", *[50] * 10), lane("", *[100] * 9, 600), lane("old", *[100] * 10)
     for row in (ROWS[0], ROWS[-1]):
@@ -60,7 +60,7 @@ def test_compactions_count_for_what_an_operation_costs_but_not_between_versions(
 
 
 @pytest.mark.parametrize(("idle_s_max", "times_connected"), [(3600, 1), (-1, 3)])
-async def test_a_lane_replaces_connections_that_were_idle_for_long(
+async def test_long_idle_benchmark_connections_are_replaced(
     monkeypatch, idle_s_max, times_connected
 ):
     """Regression: HAProxy closed a lane's connections while the other lanes were measured."""

@@ -48,7 +48,7 @@ def test_a_version_has_the_files_of_its_commit(repository, tmp_path):
 
 
 @pytest.mark.parametrize("commit", ["after", "--all", "HEAD:code.py", ""])
-def test_what_names_no_commit_is_refused(commit, repository, tmp_path):
+def test_rejects_unknown_commit(commit, repository, tmp_path):
     """Before any cluster is started."""
     with pytest.raises(ClusterError, match="is not a commit"):
         check_out(commit, tmp_path / "old")
@@ -88,7 +88,7 @@ def test_a_checked_out_version_is_reused(repository, tmp_path):
         (["--only", "read-key", "--page"], "use --only requests"),
     ],
 )
-def test_what_can_not_be_measured_is_refused(words, complaint):
+def test_rejects_invalid_benchmark_options(words, complaint):
     """Before anything is started."""
     app = typer.Typer()
     app.command()(bench)
@@ -97,7 +97,7 @@ def test_what_can_not_be_measured_is_refused(words, complaint):
     assert complaint in answer.output
 
 
-def test_the_time_of_a_process_counts_until_it_is_gone():
+def test_cpu_time_of_an_exited_process_is_an_error():
     """Else its share would be missing from the sum, and its cluster would look cheap."""
     before_s = Servers([os.getpid()]).cpu_s()
     assert sum(range(1_000_000))
@@ -108,7 +108,7 @@ def test_the_time_of_a_process_counts_until_it_is_gone():
         Servers([os.getpid(), process.pid]).cpu_s()
 
 
-def test_a_missing_peer_is_named_with_the_command_that_installs_it(monkeypatch, tmp_path):
+def test_missing_comparison_server_is_reported_with_install_command(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(postgres, "_bin", lambda: None)
     assert [sentence.count("`apt install") for sentence in peers.missing()] == [1] * 4
@@ -120,7 +120,7 @@ def test_a_missing_peer_is_named_with_the_command_that_installs_it(monkeypatch, 
     "peer",
     [floor, *(pytest.param(one, marks=pytest.mark.long) for one in (postgres, valkey, etcd))],
 )
-async def test_a_peer_serves_each_of_its_operations_and_is_stopped(peer):
+async def test_comparison_server_runs_each_operation_and_is_stopped(peer):
     if peer.missing():
         pytest.skip(peer.missing())
     # Unlike tmp_path, this directory can be opened to PostgreSQL's user.

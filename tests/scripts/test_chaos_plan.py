@@ -48,7 +48,7 @@ def test_seeds_give_different_plans(chosen):
 
 
 @given(seeds, counts, kinds)
-def test_a_plan_has_only_the_kinds_that_were_asked_for_in_order(seed, count, chosen):
+def test_plan_has_only_requested_fault_kinds_in_time_order(seed, count, chosen):
     """Nothing strikes before there is something to lose."""
     plan = drawn(seed, count, chosen)
     assert {fault.kind for fault in plan} <= set(chosen)
@@ -57,7 +57,7 @@ def test_a_plan_has_only_the_kinds_that_were_asked_for_in_order(seed, count, cho
 
 
 @given(seeds, counts)
-def test_what_passes_leaves_a_node_alone_before_it_strikes_it_again(seed, count):
+def test_transient_faults_on_a_node_are_spaced_apart(seed, count):
     """Else nodes would be away for so long that the others go on without them, unplanned."""
     plan = [fault for fault in drawn(seed, count) if fault.kind not in DESTRUCTIVE]
     for node in NODES[:count]:
@@ -68,7 +68,7 @@ def test_what_passes_leaves_a_node_alone_before_it_strikes_it_again(seed, count)
 
 
 @given(seeds, counts)
-def test_what_destroys_copies_comes_one_at_a_time(seed, count):
+def test_destructive_faults_never_overlap(seed, count):
     """Of N copies at most one, until the cluster has healed."""
     plan = [fault for fault in drawn(seed, count) if fault.kind in DESTRUCTIVE]
     for earlier, later in pairwise(plan):
@@ -77,14 +77,14 @@ def test_what_destroys_copies_comes_one_at_a_time(seed, count):
 
 
 @given(seeds, counts)
-def test_a_plan_reads_back_as_it_was_written(seed, count):
+def test_plan_round_trips_through_text(seed, count):
     """What a report keeps can be played again."""
     plan = drawn(seed, count)
     assert parse(as_text(plan), NODES[:count]) == plan
 
 
 @given(seeds, st.sampled_from(["ab", "abc"]))
-def test_faults_of_regions_strike_all_nodes_of_one_where_there_are_several(seed, regions):
+def test_region_faults_hit_an_entire_region_and_need_multiple_regions(seed, regions):
     """A plan of theirs reads back; the cut of a single region would cut nothing."""
     nodes = [f"{region}{number}" for region in regions for number in (1, 2, 3)]
     plan = random_plan(seed, nodes, 60.0, REGION_FAULTS, away_s=AWAY_S)
@@ -109,13 +109,13 @@ def test_faults_of_regions_strike_all_nodes_of_one_where_there_are_several(seed,
         ('[[fault]]\nat_s = 1\nkind = "cut-region"\nnodes = ["a1"]\nlasts_s = 1', "too few"),
     ],
 )
-def test_a_plan_that_cannot_be_carried_out_is_refused(text, says):
+def test_rejects_invalid_plan(text, says):
     """Before a cluster is made, and with a word of what is wrong."""
     with pytest.raises(BadPlan, match=says):
         parse(text, NODES)
 
 
-def test_kinds_are_named_as_they_are_typed():
+def test_fault_kinds_are_parsed_by_name():
     """``partition`` is all that cuts links."""
     cuts = [Kind.ISOLATE, Kind.HALVES, Kind.ONE_WAY, Kind.FLAP, Kind.CUT_REGION]
     assert parse_kinds("kill, partition,kill") == [Kind.KILL, *cuts]
@@ -123,7 +123,7 @@ def test_kinds_are_named_as_they_are_typed():
         parse_kinds("burn")
 
 
-def test_a_scenario_says_what_is_done_and_what_must_be_seen():
+def test_every_scenario_documents_its_steps_and_expected_result():
     """It is all that people are told before it runs."""
     for scenario, _ in SCENARIOS.values():
         told = getdoc(scenario) or ""

@@ -84,7 +84,7 @@ async def test_each_pair_of_nodes_has_a_port_of_its_own(loop, path):
     ),
 )
 @settings(deadline=None, max_examples=60)
-def test_whatever_holds_or_slows_a_link_every_byte_arrives_once_and_in_order(seed, events):
+def test_impaired_link_delivers_every_byte_once_and_in_order(seed, events):
     """Otherwise a frame could be lost that TCP would not lose, and blame would fall on a node."""
 
     async def scenario(loop):
@@ -120,7 +120,7 @@ def test_whatever_holds_or_slows_a_link_every_byte_arrives_once_and_in_order(see
 
 
 @proxied
-async def test_a_link_that_holds_lets_nothing_through_until_all_its_troubles_are_over(loop, path):
+async def test_blocked_link_delivers_nothing_until_impairments_are_removed(loop, path):
     """The node at the end hears nothing, neither bytes nor the end; the way back is open."""
     impairments = path.network.links["a", "b"].impairments
     impairments += [HOLDS, HOLDS]
@@ -185,7 +185,7 @@ async def test_a_corrupting_link_changes_one_bit_of_a_chunk_and_not_its_length(l
 
 
 @proxied
-async def test_a_node_that_does_not_listen_refuses_through_the_proxy(loop, path):
+async def test_connection_to_a_down_node_is_closed_by_the_proxy(loop, path):
     """The dialling node sees a connection that ends at once, and dials again."""
     loop.kill("b")
     again = await loop.spawn(loop.processes["a"], _dial(path.network))

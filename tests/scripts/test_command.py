@@ -8,7 +8,7 @@ from scripts.command import run
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupt_is_told_once_all_is_cleaned_up(number, monkeypatch, capsys):
+def test_interrupt_is_reported_after_cleanup(number, monkeypatch, capsys):
     """Regression: typer ended the script without a word, so nobody knew what still ran."""
     cleaned = []
 

@@ -64,7 +64,7 @@ def test_the_model_has_the_coefficients_that_were_measured():
         assert COEFFICIENTS[name] == pytest.approx(value, rel=0.02), name
 
 
-def test_a_node_at_rest_does_the_same_in_a_larger_cluster():
+def test_idle_work_per_node_does_not_grow_with_cluster_size():
     """Work is counted, for time would depend on the machine: what is sent, and calls."""
     few, many = (play(traffic, size) for size in ("2x5", "2x10"))
     for what in ("frames/s", "KB/s", "calls/s"):
@@ -73,7 +73,7 @@ def test_a_node_at_rest_does_the_same_in_a_larger_cluster():
     assert few["links"] == 9
 
 
-def test_lost_nodes_are_noticed_and_new_ones_get_their_share():
+def test_replaced_and_added_nodes_receive_their_share_of_documents():
     """Without load, so that the time is that of the mechanisms."""
     found = play(events, "2x3")
     assert 2 < found["death s"] < 5

@@ -64,7 +64,7 @@ class Region:
         raise refused(NotFound)
 
 
-def test_what_the_other_region_shows_too_early_is_counted_apart_from_failures():
+def test_stale_cross_region_reads_are_counted_separately_from_failures():
     """With the token it shows everything, so that every read without one is stale."""
     deleted = {}
     urls = {"a": ["http://a"], "b": ["http://b"]}

@@ -63,11 +63,11 @@ def wrong_versions(functions, body):
         ("return g(a + b, c)", "g(c, a + b)", "arguments are swapped"),
     ],
 )
-def test_a_mistake_is_a_small_change(functions, right, wrong, kind):
+def test_generates_each_kind_of_mutation(functions, right, wrong, kind):
     assert wrong_versions(functions, right)[wrong] == kind
 
 
-def test_what_can_not_matter_or_a_type_checker_would_refuse_is_left_alone(functions):
+def test_equivalent_and_ill_typed_mutations_are_skipped(functions):
     """Nobody should have to explain why no test minds."""
     body = """
         assert a < 2 and not c
@@ -109,7 +109,7 @@ def gate(tmp_path):
     return module.Gate()
 
 
-def test_a_mistake_reaches_all_who_have_the_function_already(gate, tmp_path):
+def test_mutation_applies_to_already_imported_functions(gate, tmp_path):
     """Methods, properties, and what is behind a decorator; the file stays as it is."""
     path, lets, functions = tmp_path / "gates.py", gate.lets, Functions()
     assert (lets(0), lets(1)) == (True, False)
@@ -124,14 +124,14 @@ def test_a_mistake_reaches_all_who_have_the_function_already(gate, tmp_path):
     assert path.read_bytes() == _MODULE
 
 
-def test_what_was_computed_with_a_mistake_is_forgotten(functions):
+def test_reverting_a_mutation_clears_function_caches(functions):
     """Else the test that noticed it would fail without the mistake too, and not count."""
     assert acks(1, 2, 3)
     functions.replace_code([])
     assert acks.cache_info().currsize == 0
 
 
-def test_a_job_has_a_process_of_its_own():
+def test_each_job_runs_in_its_own_process():
     """It returns its result, unless it was killed."""
 
     def work(number):
@@ -205,7 +205,7 @@ def started(tmp_path):
     )
 
 
-def test_a_run_lists_what_no_test_notices(started, tmp_path):
+def test_run_lists_surviving_mutants(started, tmp_path):
     """With the place and the change. A test that fails anyway has noticed nothing."""
     told, _ = started().communicate(timeout=_DEADLINE_S)
     assert "shop/sums.py:3: a comparison is off by one: `pieces > 10` -> `pieces >= 10`" in told

@@ -31,7 +31,7 @@ def wrong_versions(statement):
         ("if (a) return b;", ";", "a special case is left out"),
     ],
 )
-def test_a_mutant_is_a_small_change(right, wrong, kind):
+def test_generates_each_kind_of_mutation(right, wrong, kind):
     assert wrong_versions(right)[wrong] == kind
 
 
@@ -48,7 +48,7 @@ def test_comments_literals_declarations_and_error_propagation_are_left_alone(sta
     assert wrong_versions(statement) == {}
 
 
-def test_the_seed_and_the_place_determine_the_mutants():
+def test_seed_and_location_determine_the_mutants():
     place = f"{NATIVE}/writer.cc"
     mutants = shuffled_mutants(1, [place])
     assert mutants == shuffled_mutants(1, [place]) != shuffled_mutants(2, [place])

@@ -50,7 +50,7 @@ def _restored(monkeypatch, tmp_path):
     monkeypatch.setattr(corpus, "FOUND", tmp_path)
 
 
-def test_a_run_in_which_all_held_says_so(capsys):
+def test_successful_run_prints_a_summary(capsys):
     """How much was simulated, and which rare paths were met."""
     assert run(1, 2, 3) == 0
     told = capsys.readouterr()
@@ -60,7 +60,7 @@ def test_a_run_in_which_all_held_says_so(capsys):
     assert "seeds/s" in told.err
 
 
-def test_a_failure_fails_the_run_and_is_kept_with_the_faults_that_are_enough(capsys, tmp_path):
+def test_failure_fails_the_run_and_is_saved_with_minimal_faults(capsys, tmp_path):
     """The others are played all the same."""
     assert run(12, 13, 14) == 1
     told = capsys.readouterr().out
@@ -83,7 +83,7 @@ def test_a_process_that_dies_or_hangs_fails_its_case_and_no_other(monkeypatch, t
     assert "nothing was heard of it for 1 s" in failures[77].report
 
 
-def test_an_interrupted_run_ends_at_once_and_says_how_to_go_on(tmp_path):
+def test_interrupted_run_stops_and_prints_how_to_resume(tmp_path):
     """It says what was done until then, and leaves no process."""
     hangs = tmp_path / "hangs"
     program = "from tests.scripts.test_simulate import run; raise SystemExit(run(1, 2, 77, 78))"
@@ -106,7 +106,7 @@ def test_an_interrupted_run_ends_at_once_and_says_how_to_go_on(tmp_path):
     assert re.search(r"^to go on: --seed (2 --seeds 77|77 --seeds 2)$", out, re.MULTILINE)
 
 
-def test_what_was_never_met_fails_a_long_run_and_no_short_one():
+def test_uncovered_path_fails_only_a_long_run():
     """A path that nothing takes any more is a check that checks nothing."""
     tally = Tally(MANY_SEEDS)
     for outcome in [Outcome(Case("histories", 1), met={"hint": 1, "orphan": 0})] * MANY_SEEDS:
@@ -117,7 +117,7 @@ def test_what_was_never_met_fails_a_long_run_and_no_short_one():
     assert tally.verdict().endswith("never met: orphan")
 
 
-def test_progress_says_when_the_run_will_be_over():
+def test_progress_shows_estimated_time_remaining():
     """From how long it took so far."""
     now_s = 0.0
     tally = Tally(40, clock=lambda: now_s)
@@ -128,14 +128,14 @@ def test_progress_says_when_the_run_will_be_over():
 
 
 @given(kind=st.sampled_from(list(KINDS)), seed=st.integers(0, 10**9), only=st.none() | _FAULTS)
-def test_a_case_is_read_as_it_is_printed(kind, seed, only):
+def test_case_round_trips_through_text(kind, seed, only):
     """What a report says can be typed."""
     case = Case(kind, seed, only)
     assert parse(str(case)) == case
 
 
 @pytest.mark.parametrize("text", ["", "17", "lifetimes", "lifetimes:", "lives:3", "lifetimes:-1"])
-def test_what_is_no_case_is_refused_with_what_one_looks_like(text):
+def test_invalid_case_is_rejected_with_the_expected_format(text):
     """Never played as something else."""
     with pytest.raises(ValueError, match="KIND:SEED"):
         parse(text)
@@ -154,7 +154,7 @@ def test_a_plan_is_reduced_to_the_faults_that_are_needed(faults, data):
     assert set(reduced(failed, replay, attempts_max=1000).failure.faults) == needed
 
 
-def test_a_reduction_comes_to_an_end():
+def test_shrinking_stops_at_the_attempt_limit():
     """With what it has found until then."""
     attempts = []
 
@@ -168,7 +168,7 @@ def test_a_reduction_comes_to_an_end():
 
 
 @pytest.mark.parametrize("error", [AssertionError("I4: it is back"), KeyError("a1")])
-def test_a_failure_says_what_is_known_of_it(error, monkeypatch):
+def test_failure_report_has_cause_faults_and_replay_command(error, monkeypatch):
     """A bug of the simulation is reported with its place, a broken promise with its notes."""
 
     def wrong(seed, plan):
@@ -191,13 +191,13 @@ _ENTRIES = entries()
 
 @pytest.mark.long
 @pytest.mark.parametrize("entry", _ENTRIES.values(), ids=_ENTRIES)
-def test_what_was_once_found_does_not_fail_again(entry):
+def test_regression_corpus_passes(entry):
     """Each case broke a promise until that was fixed; its file says which."""
     failure = play(entry.case).failure
     assert failure is None, failure.report
 
 
-def test_every_file_of_the_corpus_says_what_it_is():
+def test_every_corpus_file_has_valid_metadata():
     """A file that is not read would guard nothing."""
     assert [path.stem for path in sorted(CORPUS.iterdir()) if path.suffix == ".toml"] == [*_ENTRIES]
     assert _ENTRIES
@@ -213,7 +213,7 @@ def test_every_file_of_the_corpus_says_what_it_is():
     only=st.none() | st.lists(st.sampled_from(["n0.0", "s.1"])).map(tuple),
     found=st.text(),
 )
-def test_a_case_can_be_kept(seed, only, found, tmp_path_factory):
+def test_case_round_trips_through_a_corpus_file(seed, only, found, tmp_path_factory):
     """The file that the runner prints is read as the same case."""
     directory = tmp_path_factory.mktemp("corpus")
     case = Case("lifetimes", seed, only)

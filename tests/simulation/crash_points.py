@@ -391,7 +391,7 @@ def cut(point):
     try:
         return _play(*point).through
     except BaseException as error:
-        again = "pytest tests/simulation/test_crash_points.py -k broke"
+        again = "pytest tests/simulation/test_crash_points.py -k replay"
         error.add_note(f"replay: STELE_CUT='{point}' .venv/bin/{again}")
         raise
 

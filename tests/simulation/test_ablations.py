@@ -30,6 +30,6 @@ NAMES = [one.patch.__name__ for one in ABLATIONS]
     [ABLATIONS[0], *(pytest.param(one, marks=pytest.mark.long) for one in ABLATIONS[1:])],
     ids=NAMES,
 )
-def test_without_this_safeguard_a_promise_is_broken(ablated, monkeypatch):
+def test_disabling_a_safeguard_violates_an_invariant(ablated, monkeypatch):
     """The check must fail for the right reason."""
     ablated.must_be_caught(monkeypatch)

@@ -55,7 +55,7 @@ async def known(cluster, name, issued_s, *but):
 
 
 @simulated(TWO, seeds=3)
-async def test_a_revoked_token_is_void_everywhere_within_seconds(cluster):
+async def test_revocation_reaches_all_servers_within_seconds(cluster):
     """In all regions, and in a document service that has no node."""
     issued_s = revoke(cluster, "a2", "shop")
     cluster.nodes["b1"].serving.access_sync.set_quota("shop", Quota(5, 6))
@@ -82,7 +82,7 @@ def begun(monkeypatch):
 
 
 @simulated(seeds=4)
-async def test_a_node_that_was_down_serves_nobody_before_it_knows(cluster, begun):
+async def test_restarted_node_syncs_revocations_before_serving(cluster, begun):
     """Also if all others start with it, so that only their disks know."""
     cluster.kill("a3")
     await known(cluster, "shop", revoke(cluster, "a1", "shop"))
@@ -94,7 +94,7 @@ async def test_a_node_that_was_down_serves_nobody_before_it_knows(cluster, begun
 
 
 @simulated(seeds=4)
-async def test_a_document_service_serves_nobody_before_it_knows(cluster):
+async def test_document_service_syncs_revocations_before_serving(cluster):
     """It keeps nothing on a disk, so it has to ask at each start."""
     issued_s = revoke(cluster, "a1", "shop")
     cluster.kill(DOCS)
@@ -127,7 +127,7 @@ async def test_a_document_service_stays_ready_when_one_node_stops_responding(clu
 
 
 @simulated(seeds=2)
-async def test_a_node_that_reaches_nobody_serves_all_the_same(cluster):
+async def test_isolated_node_serves_without_syncing_revocations(cluster):
     """After a short wait. It learns the rest when it meets the others."""
     cluster.kill("a3")
     issued_s = revoke(cluster, "a1", "shop")
@@ -140,7 +140,7 @@ async def test_a_node_that_reaches_nobody_serves_all_the_same(cluster):
 
 
 @simulated(seeds=2)
-async def test_a_node_that_has_moved_is_looked_for_at_its_new_address(cluster):
+async def test_moved_node_is_dialled_at_its_new_address(cluster):
     """Also by nodes that were down when an operator said so, and by those that start later."""
     moved = Address("a3", 1, 9001, 3)
     cluster.kill("a2", "a3")
@@ -157,7 +157,7 @@ async def test_a_node_that_has_moved_is_looked_for_at_its_new_address(cluster):
 
 
 @simulated()
-async def test_a_node_that_no_layout_names_yet_is_left_to_the_one_that_lets_it_in(cluster):
+async def test_address_of_a_node_outside_the_layout_is_not_dialled(cluster):
     """Its address is known before its region is, and who connects must know both."""
     cluster.nodes["a1"].serving.access_sync.set_address("a9", Address("a9", 1, 2, 3))
     await cluster.until(

@@ -64,7 +64,7 @@ async def test_a_quiescent_cluster_repairs_nothing(cluster):
     ),
     seeds=2,
 )
-async def test_what_was_deleted_while_it_was_damaged_is_purged_in_the_end(cluster):
+async def test_document_deleted_while_corrupt_is_eventually_purged(cluster):
     """The digest of its bucket is wrong until the scrub, and no owner agrees to a purge."""
     created = [await cluster.create("a1", f"text {n}", write=3) for n in range(6)]
     sick = cluster.nodes["a2"]
@@ -81,7 +81,7 @@ async def test_what_was_deleted_while_it_was_damaged_is_purged_in_the_end(cluste
 
 
 @simulated(comparing(), seeds=2)
-async def test_a_record_that_vanished_is_missed_by_the_scrub_and_fetched_again(cluster):
+async def test_scrub_detects_a_vanished_record_and_repair_restores_it(cluster):
     """Its digest is still in the tree, so comparisons alone would never find the loss."""
     created = [await cluster.create("a1", f"text {n}", write=3) for n in range(5)]
     sick, document_id = cluster.nodes["a2"], created[2].document_id
@@ -139,7 +139,7 @@ def begins(cluster, leaving):
 
 
 @simulated(alone(), conditions=small, seeds=3)
-async def test_hints_alone_bring_all_that_a_node_has_missed(cluster):
+async def test_hinted_handoff_alone_restores_all_missed_writes(cluster):
     """Also what it misses when it is away again, or another one is."""
     for number, name in enumerate(("a3", "a3", "a2")):
         others = [other for other in cluster.nodes if other != name]
@@ -153,7 +153,7 @@ async def test_hints_alone_bring_all_that_a_node_has_missed(cluster):
 
 
 @simulated(alone(partitions=1, hints=NO_HINTS), conditions=small, seeds=2)
-async def test_comparisons_alone_bring_both_sides_what_had_no_room_as_hints(cluster):
+async def test_anti_entropy_alone_repairs_writes_after_hints_overflow(cluster):
     """Each side has had writes that the other one missed, and owes it a comparison."""
 
     def apart():
@@ -185,7 +185,7 @@ async def test_a_rebuild_alone_fills_an_empty_disk(cluster):
     conditions=small,
     seeds=2,
 )
-async def test_shipping_alone_brings_all_that_a_region_has_missed(cluster):
+async def test_cross_region_shipping_alone_delivers_all_missed_writes(cluster):
     """Hints may bring the third copy. Comparisons between regions are owed by nobody."""
 
     def missing():
@@ -201,7 +201,7 @@ async def test_shipping_alone_brings_all_that_a_region_has_missed(cluster):
 
 
 @simulated(alone(spares=1), conditions=small, seeds=2)
-async def test_a_transfer_alone_moves_all_that_changes_owners(cluster):
+async def test_rebalancing_alone_transfers_all_moved_partitions(cluster):
     """To a node that joins, and back when it leaves. Nobody keeps what it no longer owns."""
     await write_some(cluster, "before the change", "a1", "a2", "a3")
     begin(cluster, add=("a4",))

@@ -163,7 +163,7 @@ def on_disks(cluster):
 
 
 @simulated(settings_of(5), seeds=4)
-async def test_a_backup_has_all_that_was_acknowledged_before_it_began(cluster):
+async def test_backup_contains_every_write_acknowledged_before_it_started(cluster):
     """Clients go on meanwhile, and a node is killed. Owners and fallback nodes have what it had."""
     chance = cluster.loop.stream("clients")
     loop = cluster.loop
@@ -184,7 +184,7 @@ async def test_a_backup_has_all_that_was_acknowledged_before_it_began(cluster):
 
 
 @simulated(ending(), seeds=4)
-async def test_layers_add_up_to_what_is_on_the_disks(cluster):
+async def test_incremental_layers_add_up_to_the_cluster_state(cluster):
     """Between them documents are created, deleted and purged. Nothing comes back."""
     chance = cluster.loop.stream("clients")
     with TemporaryDirectory() as place:
@@ -207,7 +207,7 @@ async def test_layers_add_up_to_what_is_on_the_disks(cluster):
 
 
 @simulated(settings_of(5), seeds=2)
-async def test_what_only_a_fallback_has_is_in_the_backup(cluster):
+async def test_backup_includes_documents_stored_only_as_hints(cluster):
     """All owners of a document are away, and its hints were acknowledged."""
     owners = cluster.owners(bytes(16))
     await cluster.lose(*owners)
@@ -222,7 +222,7 @@ async def test_what_only_a_fallback_has_is_in_the_backup(cluster):
 
 
 @simulated(TWO, seeds=2)
-async def test_what_one_region_has_not_heard_of_yet_is_in_the_backup(cluster):
+async def test_backup_includes_writes_not_yet_replicated_across_regions(cluster):
     """The command reaches both, and they don't reach each other."""
     old = await cluster.create("a1", "known to all", write=2)
     await level(cluster)
@@ -245,7 +245,7 @@ async def test_what_one_region_has_not_heard_of_yet_is_in_the_backup(cluster):
 
 
 @simulated()
-async def test_what_was_read_of_too_few_owners_stays_doubtful_when_a_run_is_broken_off(cluster):
+async def test_partitions_read_without_quorum_stay_flagged_after_interruption(cluster):
     """Else the next run would not read it again."""
     await cluster.create("a1", "text", write=2)
     cluster.kill("a2", "a3")
@@ -263,7 +263,7 @@ async def test_what_was_read_of_too_few_owners_stays_doubtful_when_a_run_is_brok
 
 
 @simulated(FOUR, seeds=3)
-async def test_owners_may_change_while_a_backup_is_taken(cluster):
+async def test_backup_is_complete_during_a_layout_change(cluster):
     """What one owner hands over to another is found on one of them."""
     chance = cluster.loop.stream("clients")
     await busy(cluster, chance, [], 2.0)
@@ -281,7 +281,7 @@ async def test_owners_may_change_while_a_backup_is_taken(cluster):
 
 @pytest.mark.parametrize("part_bytes", [1, writing.PART_BYTES])
 @simulated()
-async def test_the_next_run_needs_only_what_one_that_was_broken_off_has_not_read(
+async def test_interrupted_backup_resumes_with_the_unread_partitions(
     cluster, monkeypatch, part_bytes
 ):
     """Until then the backup says what it lacks, and what it had before is as sure as ever."""
@@ -313,7 +313,7 @@ async def test_the_next_run_needs_only_what_one_that_was_broken_off_has_not_read
 
 
 @simulated()
-async def test_a_directory_that_has_something_else_is_refused(cluster):
+async def test_rejects_directory_that_is_locked_or_has_foreign_files(cluster):
     """That is another cluster's backup, a run under way, or files of any other kind.
 
     What a new disk or a share has by itself is nothing.
@@ -344,10 +344,10 @@ async def test_a_directory_that_has_something_else_is_refused(cluster):
     reading,
     "line_of",
     "deleted and there",
-    partial(test_a_backup_has_all_that_was_acknowledged_before_it_began, 0),
+    partial(test_backup_contains_every_write_acknowledged_before_it_started, 0),
 )
 def deletions_left_out(document_id, encoded):
-    """Lines say what documents were, and not that they are deleted."""
+    """The backup records deleted documents without marking them as deleted."""
     return replace(line_of(document_id, encoded), deleted_at_ms=None)
 
 
@@ -355,10 +355,10 @@ def deletions_left_out(document_id, encoded):
     Comparison,
     "_hinted",
     "only a fallback node has it",
-    partial(test_what_only_a_fallback_has_is_in_the_backup, 0),
+    partial(test_backup_includes_documents_stored_only_as_hints, 0),
 )
 async def hints_left_out(self):
-    """Only owners are asked."""
+    """The backup reads only replicas and ignores hints."""
     return {}
 
 
@@ -366,8 +366,8 @@ async def hints_left_out(self):
     BackupReader,
     "_is_absent",
     r"\[Line\(.* == \[\]",
-    partial(test_layers_add_up_to_what_is_on_the_disks, 0),
+    partial(test_incremental_layers_add_up_to_the_cluster_state, 0),
 )
 def purges_left_out(*_):
-    """What is in the backup and nowhere else stays there as it was."""
+    """A document that the cluster has purged stays in the backup."""
     return False

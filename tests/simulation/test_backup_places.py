@@ -26,7 +26,7 @@ from tests.simulation.test_lifecycle import PURGED_WITHIN_S, ending
 
 
 @simulated()
-async def test_a_backup_may_be_on_a_share(cluster, monkeypatch):
+async def test_backup_works_on_a_network_share(cluster, monkeypatch):
     """NFS locks only what is open for writing, and no other host sees that a directory is locked.
 
     The indexer of the share puts folders of its own into each directory.
@@ -70,7 +70,7 @@ async def test_the_manifest_is_only_written_under_the_lock(cluster, monkeypatch)
 
 
 @simulated()
-async def test_a_share_without_locks_is_refused_with_what_to_do(cluster, monkeypatch):
+async def test_share_without_lock_support_is_rejected_with_advice(cluster, monkeypatch):
     def flock(*_):
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
@@ -108,7 +108,7 @@ def test_a_backup_is_compared_with_its_own_cluster_only():
 
 
 @simulated()
-async def test_what_has_expired_is_neither_written_nor_counted(cluster):
+async def test_expired_documents_are_neither_backed_up_nor_counted(cluster):
     """Nodes keep it until the hour is over in which it ends."""
     await cluster.create("a1", "stays", write=3)
     for number in range(9):
@@ -127,7 +127,7 @@ async def test_what_has_expired_is_neither_written_nor_counted(cluster):
 
 
 @simulated(ending())
-async def test_what_nobody_could_tell_at_first_is_asked_again(cluster, monkeypatch):
+async def test_backup_rechecks_documents_after_an_inconclusive_read(cluster, monkeypatch):
     """Some owners were away for a moment, and the backup is whole all the same."""
     monkeypatch.setattr(taking, "_GROUPS_MIN", 1)
     is_absent, is_lost = BackupReader._is_absent, BackupReader._is_lost
@@ -145,7 +145,7 @@ async def test_what_nobody_could_tell_at_first_is_asked_again(cluster, monkeypat
         assert (layer.doubtful, layer.lost, states(Path(place))) == ([], 0, {})
 
 
-def test_what_operators_have_said_comes_along():
+def test_backup_includes_revocations_and_quotas():
     """All but the addresses of nodes, and a later run forgets nothing."""
     with TemporaryDirectory() as place:
         said = []

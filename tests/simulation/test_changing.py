@@ -42,7 +42,7 @@ def refused(do, reason):
 
 
 @simulated(FOUR)
-async def test_what_is_staged_is_planned_committed_and_followed_to_its_end(cluster):
+async def test_staged_layout_change_is_planned_committed_and_completed(cluster):
     """The job counts replicas, and can't be cancelled once the change has begun."""
     first = layout_changes(cluster)
     for number in range(20):
@@ -83,7 +83,7 @@ async def test_what_is_staged_is_planned_committed_and_followed_to_its_end(clust
 
 
 @simulated(FOUR)
-async def test_what_can_t_be_done_is_refused_before_anything_is_begun(cluster):
+async def test_infeasible_layout_change_is_rejected_before_it_starts(cluster):
     """A change that has begun can't be cancelled, so it must be one that can end."""
     first, here = layout_changes(cluster), msgspec.to_builtins(spare(cluster))
     there = msgspec.to_builtins(cluster.settings.node[0])
@@ -119,9 +119,7 @@ async def test_what_can_t_be_done_is_refused_before_anything_is_begun(cluster):
 
 
 @simulated(settings_of(nodes=4))
-async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_is_back(
-    cluster, monkeypatch
-):
+async def test_layout_change_reports_a_down_member_and_resumes_on_its_return(cluster, monkeypatch):
     """The layout names members that are waited for at once, health checks after minutes."""
     monkeypatch.setattr(health, "LAYOUT_STUCK_S", 40.0)
     await cluster.create("a2", "body", write=2)
@@ -147,7 +145,7 @@ async def test_a_change_that_a_dead_member_holds_up_is_told_and_goes_on_when_it_
 
 
 @simulated(settings_of())
-async def test_a_node_is_drained_when_an_operator_says_so(cluster):
+async def test_node_drains_on_operator_request(cluster):
     """By then it also knows which ids it has, so that reads of others are quick."""
     node = cluster.nodes["a2"].serving
     draining = node.background.drain
@@ -157,7 +155,7 @@ async def test_a_node_is_drained_when_an_operator_says_so(cluster):
 
 
 @simulated(settings_of())
-async def test_a_disk_that_is_not_trusted_is_believed_again_only_when_it_was_rebuilt(cluster):
+async def test_fenced_node_is_trusted_again_only_after_a_rebuild(cluster):
     """Its peers answer in its place meanwhile. A change can't begin without them."""
     created = [await cluster.create("a1", f"body {n}", write=3) for n in range(20)]
     node = cluster.nodes["a2"].serving

@@ -78,7 +78,7 @@ async def is_deleted(cluster, document_id):
 
 
 @each_seed(4)
-def test_wrong_clocks_break_no_promise(seed):
+def test_invariants_hold_under_random_clock_faults(seed):
     """All invariants hold by true time, and I30 to I32 (``tests.simulation.clocks``)."""
     random_clocks(seed)
 
@@ -89,9 +89,7 @@ def test_wrong_clocks_break_no_promise(seed):
 @BOTH_WAYS
 @pytest.mark.parametrize("name", ["a2", DOCS])
 @simulated(brief())
-async def test_a_server_with_a_wrong_clock_steps_aside_until_it_is_corrected(
-    cluster, name, seconds
-):
+async def test_server_with_a_wrong_clock_is_unready_until_corrected(cluster, name, seconds):
     await settled(cluster)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
     jump(cluster, seconds, name)
@@ -133,7 +131,7 @@ async def test_a_node_with_a_wrong_clock_serves_reads_that_need_no_clock(cluster
 
 @pytest.mark.parametrize("kind", ["delete", "create", "expiring create"])
 @simulated(brief(4))
-async def test_a_write_in_the_instant_of_a_jump_back_is_not_lost(cluster, kind):
+async def test_write_during_a_backward_clock_jump_is_not_lost(cluster, kind):
     """The node's next regular look at its clock comes too late for this write."""
     await purge_once(cluster)
     for name in cluster.nodes:
@@ -153,7 +151,7 @@ async def test_a_write_in_the_instant_of_a_jump_back_is_not_lost(cluster, kind):
 
 
 @simulated(brief(4))
-async def test_a_write_that_its_owners_disregard_is_not_acknowledged(cluster):
+async def test_write_that_replicas_discard_is_not_acknowledged(cluster):
     """Such records come from a document service of an older release whose clock is behind."""
     await purge_once(cluster)
     target = await cluster.create("a1", "not deleted", write=3)
@@ -194,7 +192,7 @@ async def test_a_node_that_starts_with_a_wrong_clock_is_never_ready(cluster, sec
 
 @BOTH_WAYS
 @simulated(two_regions())
-async def test_when_the_clocks_of_one_of_two_regions_jump_the_other_carries_on(cluster, seconds):
+async def test_clock_jump_in_one_region_leaves_the_other_ready(cluster, seconds):
     await settled(cluster)
     jump(cluster, seconds, *cluster.region("b"))
     await asyncio.sleep(NOTICED_S)
@@ -206,7 +204,7 @@ async def test_when_the_clocks_of_one_of_two_regions_jump_the_other_carries_on(c
 
 @pytest.mark.parametrize("restarts", [False, True])
 @simulated(brief())
-async def test_a_leap_of_all_clocks_removes_nothing(cluster, restarts):
+async def test_forward_jump_of_all_clocks_removes_no_data(cluster, restarts):
     await settled(cluster)
     expiring = await cluster.create("a1", "lives for an hour", ttl_s=3600, write=3)
     deleted = await cluster.create("a1", "deleted", write=3)
@@ -258,7 +256,7 @@ async def test_a_cluster_that_was_off_for_a_month_catches_up(cluster, operator):
 
 
 @simulated(brief())
-async def test_a_node_that_restarts_among_running_peers_does_not_wait(cluster):
+async def test_restart_among_running_peers_is_not_treated_as_a_clock_jump(cluster):
     await settled(cluster)
     await cluster.lose("a2")
     await asyncio.sleep(15.0)
@@ -267,7 +265,7 @@ async def test_a_node_that_restarts_among_running_peers_does_not_wait(cluster):
 
 
 @simulated(brief())
-async def test_after_all_clocks_jump_back_only_writes_that_will_last_are_accepted(cluster):
+async def test_writes_accepted_after_all_clocks_jump_back_are_not_lost(cluster):
     await purge_once(cluster)
     target = await cluster.create("a1", "to be deleted", write=3)
     jump(cluster, -YEAR_S)
@@ -287,7 +285,7 @@ async def test_after_all_clocks_jump_back_only_writes_that_will_last_are_accepte
 
 
 @simulated(brief())
-async def test_a_leap_does_not_expire_revocations(cluster):
+async def test_forward_clock_jump_does_not_expire_revocations(cluster):
     await settled(cluster)
     node = cluster.nodes["a1"].serving
     node.access.revoke("stolen", node.access_sync.now_s, 0)
@@ -328,7 +326,7 @@ async def test_purge_marks_in_the_future_are_repaired(cluster, deleted_ago_s):
 
 
 @simulated(brief())
-async def test_a_tombstone_outlasts_a_purge_mark_beyond_its_deadline(cluster):
+async def test_future_purge_mark_does_not_remove_a_tombstone_early(cluster):
     """As before the mark is repaired, or while older nodes keep it in the future."""
     await settled(cluster)
     created = await cluster.create("a1", "deleted", write=3)
@@ -343,7 +341,7 @@ async def test_a_tombstone_outlasts_a_purge_mark_beyond_its_deadline(cluster):
 
 
 @simulated(brief(hints=HintSettings(total_bytes_max=0)))
-async def test_a_document_that_was_dated_ahead_stays_deleted(cluster):
+async def test_future_dated_document_stays_deleted(cluster):
     """It is newer than every purged deletion, and yet it may be one of them."""
     await settled(cluster)
     jump(cluster, YEAR_S)
@@ -361,7 +359,7 @@ async def test_a_document_that_was_dated_ahead_stays_deleted(cluster):
 
 
 @simulated(two_regions())
-async def test_watermarks_return_from_the_future(cluster):
+async def test_future_watermarks_are_rewound_after_clock_correction(cluster):
     await settled(cluster)
     jump(cluster, YEAR_S)
     await asyncio.sleep(NOTICED_S)
@@ -398,7 +396,7 @@ async def test_an_id_from_the_future_does_not_slow_down_later_creates(cluster):
 
 
 @simulated(brief())
-async def test_peers_of_an_older_release_are_compared_but_vouch_for_no_leap(cluster, monkeypatch):
+async def test_older_peers_detect_clock_skew_but_cannot_confirm_a_jump(cluster, monkeypatch):
     await settled(cluster)
 
     def as_before(self, connection, request_id, timeout_s, fields):

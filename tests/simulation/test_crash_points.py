@@ -36,7 +36,7 @@ def _operations():
 
 
 @pytest.mark.parametrize(("operation", "stride"), [*_operations()])
-def test_an_operation_may_be_cut_short_at_any_step(operation, stride):
+def test_invariants_hold_after_a_crash_at_any_step(operation, stride):
     """Every promise is kept, whichever node is killed or loses power, or all at once."""
     points = list(points_of(operation, stride))
     assert {point.strike for point in points} == set(strikes_on(operation))
@@ -45,13 +45,13 @@ def test_an_operation_may_be_cut_short_at_any_step(operation, stride):
 
 
 @pytest.mark.skipif("STELE_CUT" not in os.environ, reason="no point is to be played again")
-def test_a_point_that_broke_a_promise():
+def test_replay_crash_point_from_environment():
     """The command for this is printed with the failure."""
     cut(point_of(os.environ["STELE_CUT"]))
 
 
 @pytest.mark.parametrize("operation", ["create W=3", "keyed create", "delete W=2"])
-def test_the_points_span_the_operation(operation):
+def test_crash_points_cover_the_entire_operation(operation):
     """At the first point nothing has happened yet, and at the last the client has its answer."""
     steps, everywhere = steps_of(operation), strikes_on(operation)[0]
     assert len(steps) > 20
@@ -77,7 +77,7 @@ def hint_released_when_it_was_sent(patch):
 
 @instead(Purge, "_run_proposal", "I22: ", cut_at("purge", "power", "a1", stride=50))
 async def purged_before_promises(self, original, proposal):
-    """The proposer purges first and asks later. An owner that has not promised seems absent."""
+    """The proposer purges before it has collected the promises of the other replicas."""
     self._agreement.commit(proposal)
     await self._replica.durable()
     await original(self, proposal)
@@ -85,7 +85,7 @@ async def purged_before_promises(self, original, proposal):
 
 @instead(Purge, "_handle_promise", "I22: ", cut_at("purge", "power", "a3", stride=2))
 def promise_before_it_is_durable(self, connection, request_id, _, fields):
-    """An owner that promised and lost power does not know of the purge by the others."""
+    """A replica sends its promise before it is durable, so a power loss can erase it."""
     veto = self._agreement.promise(Proposal(*fields[:-1]))
     connection.reply(request_id, [veto, self.absent()], 0)
 
@@ -93,7 +93,7 @@ def promise_before_it_is_durable(self, connection, request_id, _, fields):
 @instead(
     Incarnations, "check_in", "I22: ", cut_at("rebuild of an empty disk", "power", "a3", stride=11)
 )
-def incarnations_only_numbered(self, original, peer, incarnation, known):
-    """A wiped disk that starts twice has the number of starts that its peers wait for."""
+def incarnations_compared_by_number_only(self, original, peer, incarnation, known):
+    """Peers compare only start counts, so a wiped disk can catch up by restarting."""
     later = [one for one in self._remembered(peer) if one.number < incarnation.number]
     return original(self, peer, incarnation, [*known, *later])

@@ -173,7 +173,7 @@ async def test_content_that_an_earlier_release_dropped_leaves_after_the_upgrade(
 
 
 @simulated(erasing())
-async def test_a_cluster_that_drops_nothing_rewrites_nothing(cluster):
+async def test_no_table_is_rewritten_if_no_content_was_dropped(cluster):
     created = await cluster.create("a1", "recoverable", write=3)
     await cluster.delete("a1", created.document_id, write=3)
     cluster.kill("a2")
@@ -267,7 +267,7 @@ async def test_a_lowered_window_applies_to_earlier_deletes_once_the_format_allow
 
 @pytest.mark.long
 @simulated(erasing(4, "ab", recovery_window_s=2.0), seeds=4)
-async def test_no_trace_of_an_ended_document_outlasts_the_deadline_after_any_faults(cluster):
+async def test_erasure_deadline_holds_under_random_faults(cluster):
     keep_old_values(cluster)
     chance, ended, live = Random(cluster.loop.seed), [], []
     for number in range(40):

@@ -29,7 +29,7 @@ async def create_while_down(cluster, name, count=1):
 
 
 @simulated(seeds=2)
-async def test_what_a_node_missed_is_delivered_when_it_is_back(cluster):
+async def test_hints_are_delivered_when_the_target_returns(cluster):
     """The hints are gone once it has the writes, and counted as delivered (scenario 1)."""
     missed = await create_while_down(cluster, "a3", count=3)
     book = cluster.nodes["a1"].serving.replica.hints
@@ -46,7 +46,7 @@ async def test_what_a_node_missed_is_delivered_when_it_is_back(cluster):
 
 
 @simulated(seeds=2)
-async def test_a_hint_that_grew_while_delivered_is_delivered_again(cluster):
+async def test_hint_updated_during_delivery_is_delivered_again(cluster):
     """The target acknowledges what was sent, not what the hint contains by now."""
     (document_id,) = await create_while_down(cluster, "a3")
     target = cluster.nodes["a3"]
@@ -70,7 +70,7 @@ async def test_a_hint_that_grew_while_delivered_is_delivered_again(cluster):
 
 @pytest.mark.long  # the ablations need it
 @simulated(seeds=2)
-async def test_a_holder_that_is_restarted_still_has_its_hints(cluster):
+async def test_hints_survive_a_restart_of_their_holder(cluster):
     """They are in its database, and are counted again at the start."""
     missed = await create_while_down(cluster, "a3", count=2)
     cluster.kill("a1")
@@ -85,7 +85,7 @@ async def test_a_holder_that_is_restarted_still_has_its_hints(cluster):
 @pytest.mark.long  # the ablations need it
 @patch.object(handoff, "BATCH_HINTS", 2)
 @simulated(settings_of(hints=HintSettings(window_s=WINDOW_S)), seeds=2)
-async def test_every_hint_older_than_the_window_is_dropped_and_owed(cluster):
+async def test_expired_hints_are_dropped_and_schedule_a_repair(cluster):
     """Their target is still down, and they are searched in rounds, for new ones may come first."""
     old = await create_while_down(cluster, "a3", count=9)
     await asyncio.sleep(WINDOW_S - 1.0)
@@ -110,7 +110,7 @@ async def test_every_hint_older_than_the_window_is_dropped_and_owed(cluster):
 
 @pytest.mark.long  # the ablations need it
 @simulated(settings_of(5, hints=HintSettings(window_s=WINDOW_S)), seeds=2)
-async def test_a_document_that_only_hints_hold_outlasts_the_window(cluster):
+async def test_document_stored_only_as_hints_survives_the_hint_window(cluster):
     """Every owner was down for longer. What was acknowledged is nowhere else (I1).
 
     When the owners are back, the hints go to them before they are dropped.
@@ -130,7 +130,7 @@ async def test_a_document_that_only_hints_hold_outlasts_the_window(cluster):
 @pytest.mark.long  # the ablations need it
 @patch.object(handoff, "BATCH_HINTS", 2)
 @simulated(seeds=2)
-async def test_hints_that_their_target_refuses_hold_up_no_others(cluster):
+async def test_rejected_hints_do_not_block_other_hints(cluster):
     """A whole batch is refused. It is skipped, and tried again in the next round."""
     created = [await cluster.create("a1", f"document {n}", write=3) for n in range(6)]
     await cluster.lose("a3")
@@ -165,7 +165,7 @@ async def stop(cluster, name):
 
 
 @simulated(seeds=2)
-async def test_a_holder_that_is_stopped_hands_its_hints_on_before(cluster, monkeypatch):
+async def test_stopping_node_hands_off_its_hints_first(cluster, monkeypatch):
     """It may stay away for long, and no other node may have the writes."""
     monkeypatch.setattr(handoff.Handoff, "interval_s", 1000.0)
     missed = await create_while_down(cluster, "a3", count=3)
@@ -178,7 +178,7 @@ async def test_a_holder_that_is_stopped_hands_its_hints_on_before(cluster, monke
 
 
 @virtually
-async def test_a_target_that_hangs_or_is_down_costs_as_little_as_possible():
+async def test_unresponsive_target_gets_one_batch_and_one_hint_scan():
     """One batch is under way to it, and its hints are looked through once."""
     region = Region()
     region.wire.fates = {A2: Fate.HANGS, A4: Fate.DOWN}
@@ -191,7 +191,7 @@ async def test_a_target_that_hangs_or_is_down_costs_as_little_as_possible():
 
 
 @virtually
-async def test_a_target_that_has_taken_hints_is_trusted_again():
+async def test_backoff_resets_after_a_successful_delivery():
     """When it fails once more, the first pause is short."""
     region = Region()
     for fate in (Fate.GONE, Fate.ANSWERS, Fate.GONE):
@@ -203,7 +203,7 @@ async def test_a_target_that_has_taken_hints_is_trusted_again():
 
 
 @virtually
-async def test_each_batch_is_told_and_no_larger_than_the_budget():
+async def test_each_batch_is_logged_and_within_the_size_budget():
     """Also whether any of its hints went to another node than the one that missed the write."""
     region = Region()
     await region.miss(A2, 5)

@@ -40,38 +40,38 @@ _PRINT_DIGEST = (
 
 
 @each_seed(8)
-def test_whatever_befalls_a_cluster_it_keeps_its_promises(seed):
+def test_invariants_hold_under_random_faults(seed):
     """I1-I5, I8-I12, I15, I18 and I27 hold, and all replicas agree in the end (I16)."""
     random_history(seed)
 
 
 @each_seed(3)
-def test_whatever_befalls_disks_what_has_ended_stays_so(seed):
+def test_no_document_is_resurrected_under_random_disk_faults(seed):
     """I1-I6, I8-I12, I15-I18 and I27 hold while documents end and disks are lost in turn."""
     random_lifetimes(seed)
 
 
 @each_seed(2)
-def test_whatever_befalls_regions_they_end_alike(seed):
+def test_regions_converge_under_random_faults(seed):
     """The same and I20 hold while regions are cut off or without power, and outboxes overflow."""
     random_regions(seed)
 
 
 @each_seed(4)
-def test_whatever_hosts_come_back_their_successors_keep_the_promises(seed):
+def test_invariants_hold_when_replaced_hosts_return(seed):
     """The same hold as for any cluster, and nothing is lost that a former host acknowledged."""
     random_returns(seed)
 
 
 @pytest.mark.long
 @each_seed(2)
-def test_whatever_befalls_a_cluster_whose_owners_change_they_end_alike(seed):
+def test_replicas_converge_under_random_layout_changes(seed):
     """The same and I13, I14, I19, I23 hold while nodes join and leave, also with old disks."""
     random_layouts(seed)
 
 
 @pytest.mark.long
-def test_the_layouts_meet_what_they_are_for():
+def test_layout_histories_cover_the_rare_paths():
     """The histories must meet the rare paths of a change of owners, and of clients with tokens."""
     met = Counter()
     for seed in (9, 33):
@@ -83,14 +83,14 @@ def test_the_layouts_meet_what_they_are_for():
 
 
 @pytest.mark.long
-def test_the_regions_meet_operators_words():
+def test_region_histories_cover_regions_declared_gone_and_back():
     """The histories must meet regions that are given up, also wrongly, and come back."""
     met = met_with_words(random_regions(17))
     assert [what for what, number in met.items() if not number] == []
 
 
 @pytest.mark.long
-def test_the_lifetimes_meet_what_they_are_for(monkeypatch):
+def test_lifetime_histories_cover_the_rare_paths(monkeypatch):
     """The histories must meet what makes documents end and what makes nodes doubt their disks."""
     met = Counter({"vetoed": 0, "debt paid by comparing": 0})
     veto, repay = Purge._record_veto, Hints.complete_repair
@@ -115,7 +115,7 @@ def test_the_lifetimes_meet_what_they_are_for(monkeypatch):
 
 
 @pytest.mark.long
-def test_the_histories_meet_what_they_are_for():
+def test_random_histories_cover_the_rare_paths():
     """A checker sees only what happens, so each of these paths must be met now and then."""
     met = Counter()
     for seed in range(100, 106):
@@ -124,7 +124,7 @@ def test_the_histories_meet_what_they_are_for():
     assert [what for what, number in met.items() if not number and what not in seldom] == []
 
 
-def test_a_seed_determines_everything():
+def test_simulation_is_deterministic_for_a_seed():
     """A seed takes the same steps in any process, whatever ran there before (I28).
 
     No order comes from hashing, which differs from one interpreter to the next.
@@ -143,7 +143,7 @@ def test_a_seed_determines_everything():
 
 
 @pytest.mark.long
-def test_a_death_a_cut_and_a_new_host_in_a_large_cluster():
+def test_large_cluster_survives_crash_partition_and_host_replacement():
     """With more nodes than all tell each other everything, nodes take turns in hearing news.
 
     ``make simulate KIND=many SEEDS=4`` plays histories of a hundred.

@@ -41,7 +41,7 @@ async def attempt(cluster, via, body, *, write=2, key=KEY):
 
 @pytest.mark.parametrize("write", [2, 3])
 @simulated(seeds=12)
-async def test_of_two_bodies_that_race_at_most_one_is_ever_acknowledged(cluster, write):
+async def test_at_most_one_of_two_racing_creates_is_acknowledged(cluster, write):
     """Every quorum reads that body from then on, and the other client is told (scenario 50).
 
     The clocks of the coordinators differ, so the later body may have the earlier time.
@@ -61,7 +61,7 @@ async def test_of_two_bodies_that_race_at_most_one_is_ever_acknowledged(cluster,
 
 @pytest.mark.parametrize("down", [None, *NODES])
 @simulated(seeds=4)
-async def test_of_many_bodies_that_race_exactly_one_wins_also_with_a_node_down(cluster, down):
+async def test_exactly_one_of_many_racing_creates_wins_with_a_node_down(cluster, down):
     """Regression: with two voters left, two bodies got one vote each, and neither was stored."""
     if down is not None:
         await cluster.lose(down)
@@ -72,7 +72,7 @@ async def test_of_many_bodies_that_race_exactly_one_wins_also_with_a_node_down(c
 
 
 @simulated(seeds=2)
-async def test_a_body_with_one_vote_and_no_coordinator_does_not_block_its_key(cluster):
+async def test_abandoned_minority_vote_does_not_block_the_key(cluster):
     first, *others = cluster.owners(id_of_key(KEY))
     await cluster.lose(*others)
     assert await attempt(cluster, first, BODIES[0]) == "unknown"
@@ -81,7 +81,7 @@ async def test_a_body_with_one_vote_and_no_coordinator_does_not_block_its_key(cl
 
 
 @simulated(settings_of(5), seeds=4, conditions=Conditions(tick_ms=100))
-async def test_concurrent_creates_of_one_key_through_one_node_take_turns(cluster):
+async def test_concurrent_creates_of_a_key_on_one_node_are_serialized(cluster):
     """Regression: at W=1 and within one clock tick, the contents a, a and b were all created."""
     for via, order in product(cluster.nodes, ("aab", "bba")):
         key = f"{via} {order}"
@@ -96,7 +96,7 @@ async def test_concurrent_creates_of_one_key_through_one_node_take_turns(cluster
 
 
 @simulated(seeds=6)
-async def test_in_the_weak_mode_two_bodies_converge_to_one_and_are_counted(cluster):
+async def test_weak_mode_conflicts_converge_and_are_counted(cluster):
     """Both may be acknowledged on two sides of a cut. Then the earlier create wins everywhere."""
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
     heard = [
@@ -118,7 +118,7 @@ async def test_in_the_weak_mode_two_bodies_converge_to_one_and_are_counted(clust
 
 
 @simulated(settings_of(5), seeds=2)
-async def test_a_key_whose_voters_are_down_waits_for_them(cluster):
+async def test_keyed_create_is_unavailable_while_its_voters_are_down(cluster):
     """Fallback nodes don't vote, for they could elect another body while the owners are away."""
     key = cluster.key_of("a1", "a2", "a3")
     await cluster.lose("a1", "a2")
@@ -131,7 +131,7 @@ async def test_a_key_whose_voters_are_down_waits_for_them(cluster):
 
 
 @simulated(seeds=2)
-async def test_a_create_that_a_silent_node_may_have_stored_is_not_called_refused(cluster):
+async def test_create_with_a_lost_response_is_not_reported_as_not_applied(cluster):
     """The first owner stores it and its answer is lost. The second, cut off, stores nothing.
 
     What the second one says is true of itself, but not of the whole write.
@@ -177,7 +177,7 @@ async def test_a_fast_election_whose_responses_are_lost_has_an_unknown_outcome(c
 
 @pytest.mark.parametrize("end", ["expires", "is deleted"])
 @simulated(ending())
-async def test_a_key_takes_another_body_once_its_document_is_removed(cluster, end):
+async def test_key_is_reusable_after_its_document_is_removed(cluster, end):
     ttl_s = 2 if end == "expires" else None
     first = await cluster.create("a1", BODIES[0], key=KEY, ttl_s=ttl_s, write=3)
     if ttl_s is None:

@@ -31,7 +31,7 @@ async def shown(cluster, node, document_id):
 
 @pytest.mark.parametrize("away", ["cut off", "paused", "suspended"])
 @simulated(ending(hints=HintSettings(window_s=5.0)), seeds=4)
-async def test_a_node_that_was_away_for_long_shows_nothing_that_was_purged(cluster, away):
+async def test_long_absent_node_serves_no_purged_document(cluster, away):
     """It doubts its disk before the others purge, though requests may have waited in its sockets.
 
     The monotonic clock of a suspended machine stands still, as on Linux, but leases end.
@@ -66,7 +66,7 @@ async def test_a_node_that_was_away_for_long_shows_nothing_that_was_purged(clust
 
 
 @simulated(ending(), seeds=4)
-async def test_a_connected_owner_that_knows_more_is_waited_for(cluster):
+async def test_check_in_waits_for_all_connected_replicas(cluster):
     """One owner has missed an incarnation and answers first. The other one knows of it."""
     copy = dict(cluster.nodes["a3"].disk.values)
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
@@ -87,7 +87,7 @@ async def test_a_connected_owner_that_knows_more_is_waited_for(cluster):
 
 
 @simulated(ending(), seeds=4)
-async def test_an_owner_that_missed_an_incarnation_hears_of_it_from_another(cluster):
+async def test_replica_learns_a_missed_incarnation_from_a_peer(cluster):
     """So it recognises an old copy of that disk, even if all that met the incarnation are down."""
     copy = dict(cluster.nodes["a3"].disk.values)
     disks = [cluster.nodes[name].disk.values for name in ("a1", "a2")]
@@ -135,7 +135,7 @@ async def placed(cluster):
 
 
 @simulated(ending(), seeds=4)
-async def test_when_all_disks_are_restored_only_an_operator_can_end_the_doubt(cluster):
+async def test_restoring_all_disks_requires_an_operator_to_trust_them(cluster):
     """No node knows more than the disks. The doubt outlasts a restart, until each is trusted."""
     await placed(cluster)
     await restored(cluster, "a1", "a2", "a3")
@@ -154,7 +154,7 @@ async def test_when_all_disks_are_restored_only_an_operator_can_end_the_doubt(cl
 
 
 @simulated(ending(), seeds=4)
-async def test_a_disk_that_is_restored_alone_is_rebuilt_and_then_in_no_doubt(cluster):
+async def test_single_restored_disk_is_rebuilt_and_trusted_again(cluster):
     """This holds even if its peers were started again after the copy was made."""
     await placed(cluster)
     copy = dict(cluster.nodes["a3"].disk.values)
@@ -167,7 +167,7 @@ async def test_a_disk_that_is_restored_alone_is_rebuilt_and_then_in_no_doubt(clu
 
 
 @simulated(ending(), seeds=4)
-async def test_disks_that_are_changed_one_after_the_other_need_no_operator(cluster):
+async def test_disks_restored_one_at_a_time_need_no_operator(cluster):
     """The other nodes run on, and know what was on the disks."""
     await placed(cluster)
     for name in cluster.nodes:
@@ -179,7 +179,7 @@ OFTEN = settings_of(antientropy=AntiEntropySettings(interval_s=2.0))
 
 
 @simulated(OFTEN, seeds=3)
-async def test_a_node_is_not_rebuilt_from_one_that_is_in_doubt_of_its_own_disk(cluster):
+async def test_node_is_not_rebuilt_from_a_peer_with_an_unconfirmed_disk(cluster):
     """It answers "unknown" when records are fetched, and that does not mean that there are none."""
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2")
@@ -198,7 +198,7 @@ async def test_a_node_is_not_rebuilt_from_one_that_is_in_doubt_of_its_own_disk(c
 
 
 @simulated(OFTEN, seeds=3)
-async def test_two_replacements_say_unknown_although_neither_remembers_the_other(cluster):
+async def test_two_replaced_disks_do_not_confirm_each_other(cluster):
     """Their databases say that they are new, or each would confirm any incarnation of the other."""
     created = await cluster.create("a1", "only a3 has it", write=3)
     cluster.kill("a1", "a2", "a3")

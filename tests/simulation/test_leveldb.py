@@ -25,13 +25,13 @@ LOOK_S = 0.000_05
 
 
 @each_seed(2)
-def test_whatever_befalls_a_cluster_on_leveldb_it_keeps_its_promises(seed):
+def test_invariants_hold_on_leveldb_under_random_faults(seed):
     """The same invariants hold, and every start finds exactly what was durable."""
     with on_leveldb():
         random_history(seed)
 
 
-def test_whatever_befalls_real_files_what_has_ended_stays_so():
+def test_no_document_is_resurrected_on_leveldb_under_disk_faults():
     """Disks are also wiped, swapped and put back, and LevelDB compacts what was purged."""
     with on_leveldb():
         random_lifetimes(2)
@@ -50,7 +50,7 @@ def test_a_history_is_the_same_on_either_engine(monkeypatch):
 
 @on_leveldb(full_one_in=4)
 @simulated(seeds=3)
-async def test_what_is_acknowledged_outlasts_full_disks_and_a_power_cut(cluster):
+async def test_acknowledged_writes_survive_full_disks_and_power_loss(cluster):
     """A batch that found no space is written again, and everything was synced.
 
     The power goes while all disks are written.
@@ -80,7 +80,7 @@ async def test_what_is_acknowledged_outlasts_full_disks_and_a_power_cut(cluster)
 
 @on_leveldb(full_one_in=None)
 @simulated(seeds=2)
-async def test_a_document_that_no_owner_can_read_is_not_absent(cluster):
+async def test_document_corrupt_on_all_replicas_is_not_reported_absent(cluster):
     """Then nobody knows, and a client must not take it for deleted."""
     created = await cluster.create("a1", "in damaged blocks", write=3)
     for name in cluster.nodes:
@@ -95,7 +95,7 @@ async def test_a_document_that_no_owner_can_read_is_not_absent(cluster):
 # Each opening of the database makes a table. LevelDB would compact four of them, at any time.
 @on_leveldb(full_one_in=None)
 @simulated(OFTEN, seeds=2)
-async def test_a_node_with_damaged_files_is_filled_by_its_peers(cluster):
+async def test_node_with_corrupt_files_is_rebuilt_from_its_peers(cluster):
     """Its start puts them aside, and what they held comes from the other owners."""
     created = await cluster.create("a1", "on two sound disks", write=3)
     struck = cluster.nodes["a1"]
@@ -112,7 +112,7 @@ async def test_a_node_with_damaged_files_is_filled_by_its_peers(cluster):
 
 # The engine in memory has none of these safeguards, so it can't show that they are missing.
 
-_ACKNOWLEDGED = first_failing(test_what_is_acknowledged_outlasts_full_disks_and_a_power_cut, 16)
+_ACKNOWLEDGED = first_failing(test_acknowledged_writes_survive_full_disks_and_power_loss, 16)
 
 
 @instead(LevelDBEngine, "__init__", "a power cut costs", _ACKNOWLEDGED)
@@ -129,7 +129,7 @@ def batch_forgotten_on_a_full_disk(self, original, error):
 
 
 @instead(LevelDBEngine, "finished", "its database: .* is damaged", _ACKNOWLEDGED)
-def written_on_after_a_full_disk(self, original, error):
+def database_not_reopened_after_full_disk(self, original, error):
     """After a write that found no space, the batch is repeated without opening the database."""
     if error is not None and is_full(error):
         self._begin(self.batch_in_flight)
@@ -141,8 +141,8 @@ def written_on_after_a_full_disk(self, original, error):
     LevelDBEngine,
     "get",
     "a majority of its replicas do not have it",
-    first_failing(test_a_document_that_no_owner_can_read_is_not_absent),
+    first_failing(test_document_corrupt_on_all_replicas_is_not_reported_absent),
 )
-def checksums_of_blocks_not_compared(self, key):
-    """LevelDB returns what is in a block, even if the checksum of the block is wrong."""
+def block_checksums_not_verified(self, key):
+    """LevelDB returns the contents of a block even if its checksum is wrong."""
     return self._database.get(key)

@@ -65,7 +65,7 @@ async def purged(cluster, document_id):
 
 
 @simulated(ending(), seeds=2)
-async def test_a_document_whose_time_has_passed_is_gone_and_then_removed(cluster):
+async def test_expired_document_is_unreadable_and_then_purged(cluster):
     """That includes a replica that missed its whole life. Nothing brings the document back."""
     await cluster.lose("a3")
     created = await cluster.create("a1", "short-lived", ttl_s=10, write=2)
@@ -82,7 +82,7 @@ async def test_a_document_whose_time_has_passed_is_gone_and_then_removed(cluster
 
 
 @simulated(ending(), seeds=2)
-async def test_a_node_that_is_away_holds_up_the_purge(cluster):
+async def test_purge_waits_for_a_down_node(cluster):
     """Scenario 12, dark data: it returns with the document, and learns that it is deleted."""
     created = await cluster.create("a1", "known to all", write=3)
     document_id = created.document_id
@@ -125,7 +125,7 @@ async def test_a_purge_waits_for_a_node_that_returns_during_the_vote(cluster):
 
 
 @simulated(ending(), seeds=2)
-async def test_a_node_that_is_cut_off_from_all_other_owners_purges_nothing(cluster):
+async def test_isolated_replica_purges_nothing(cluster):
     """It takes the other owners for absent. Its purge would discredit the nodes that go on."""
     created = await cluster.create("a1", "known to all", write=3)
     document_id = created.document_id
@@ -145,9 +145,7 @@ async def test_a_node_that_is_cut_off_from_all_other_owners_purges_nothing(clust
 
 @pytest.mark.parametrize("commit_latency_s", [COMMIT_LATENCY_S, (0.3, 0.3)])
 @simulated(ending(hints=HintSettings(window_s=5.0)), seeds=3)
-async def test_a_node_that_was_away_for_too_long_is_untrusted_and_brings_nothing_back(
-    cluster, commit_latency_s
-):
+async def test_long_absent_node_is_fenced_and_resurrects_nothing(cluster, commit_latency_s):
     """Its peers have purged without it. It has the document, and never learned that it ended.
 
     What it sets aside is not served, also while that is on the way to a slow disk.
@@ -173,7 +171,7 @@ async def test_a_node_that_was_away_for_too_long_is_untrusted_and_brings_nothing
 @simulated(
     ending(hints=HintSettings(target_bytes_max=0), partitions=1, sweep_interval_s=0.02), seeds=2
 )
-async def test_a_deletion_that_only_a_returning_node_knows_of_is_not_undone(cluster):
+async def test_delete_known_only_to_a_returning_node_is_not_lost(cluster):
     """The deletion was acknowledged. The node is untrusted, but its peers learn of it there."""
     created = await cluster.create("a1", "deleted on a1 alone", write=3)
     cluster.loop.network.partition(["a1"], ["a2", "a3"])
@@ -228,7 +226,7 @@ async def test_a_copy_from_a_backup_is_quarantined_and_never_served(cluster):
 
 
 @simulated(ending(), seeds=3)
-async def test_a_node_on_an_old_copy_of_its_disk_brings_nothing_back(cluster):
+async def test_node_on_an_old_disk_snapshot_resurrects_nothing(cluster):
     """It was restored after a purge. It is untrusted before it answers, and then rebuilt."""
     doomed = await cluster.create("a1", "deleted for good", write=3)
     kept = await cluster.create("a1", "kept", write=3)
@@ -249,7 +247,7 @@ async def test_a_node_on_an_old_copy_of_its_disk_brings_nothing_back(cluster):
 
 @pytest.mark.parametrize("wiped", [True, False], ids=["wiped", "old copy"])
 @simulated(ending(), seeds=2)
-async def test_a_disk_is_doubted_however_often_it_was_started_before_anybody_saw_it(cluster, wiped):
+async def test_stale_disk_is_fenced_even_after_many_isolated_restarts(cluster, wiped):
     """With each start it gets closer to the number of starts that other nodes know (I22)."""
     copy = await cluster.copied("a3")
     created = await cluster.create("a1", "written after the copy", write=3)
@@ -316,7 +314,7 @@ _SILENT_S = SILENCE_S + 1.0
 
 
 @simulated(_SETTINGS)
-async def test_a_copy_that_is_pushed_while_its_document_is_purged_brings_nothing_back(cluster):
+async def test_copy_pushed_during_a_purge_is_not_resurrected(cluster):
     """Regression: an owner vouched for it, so it was not checked how far was purged."""
     send = Merges.send
     first, second, third = _owners(cluster)
@@ -334,7 +332,7 @@ async def test_a_copy_that_is_pushed_while_its_document_is_purged_brings_nothing
 
 
 @simulated(_SETTINGS)
-async def test_a_copy_that_is_fetched_while_its_document_is_purged_brings_nothing_back(cluster):
+async def test_copy_fetched_during_a_purge_is_not_resurrected(cluster):
     """Regression: what was requested before the purge was accepted after it."""
     send = Requester.send
     first, second, third = _owners(cluster)
@@ -423,7 +421,7 @@ async def _purged_meanwhile(cluster, behind, peer, document_id):
 
 
 @simulated(seeds=4)
-async def test_a_deletion_stores_no_id_that_nobody_can_have(cluster):
+async def test_delete_of_an_impossible_future_id_is_not_stored(cluster):
     """One from a far future would have each later create look for its own id on the disk.
 
     A node with a wrong clock makes such ids, and their documents are deleted as all others.

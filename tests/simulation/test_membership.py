@@ -51,9 +51,7 @@ _LENGTH_PLACE, _LENGTH_BITS = 1, 0x0F
 
 
 @simulated(seeds=4)
-async def test_a_frame_whose_length_was_changed_does_not_hold_up_its_connection_for_long(
-    cluster, monkeypatch
-):
+async def test_corrupt_frame_length_stalls_a_connection_only_briefly(cluster, monkeypatch):
     """Its end would come after a megabyte, hours later, and all data until then is lost."""
     waiting = {"damage"}
     carried = SimNetwork.carried
@@ -99,7 +97,7 @@ def connected(cluster, one, other):
 
 
 @simulated(settings_of(8, regions="ab"), seeds=4)
-async def test_a_node_that_hangs_is_given_up_everywhere_within_five_seconds(cluster):
+async def test_hung_node_is_detected_everywhere_within_five_seconds(cluster):
     """Four others watch it, and tell the rest of both regions."""
     await asyncio.sleep(SETTLED_S)
     cluster.pause("a5")
@@ -112,7 +110,7 @@ async def test_a_node_that_hangs_is_given_up_everywhere_within_five_seconds(clus
 
 
 @simulated(settings_of(6, regions="ab"), seeds=4)
-async def test_a_region_that_is_cut_off_is_noticed_by_each_node_within_five_seconds(cluster):
+async def test_region_partition_is_detected_everywhere_within_five_seconds(cluster):
     """Each watches one node there, and asks all others when that one is silent."""
     await asyncio.sleep(SETTLED_S)
     cluster.loop.network.partition(cluster.region("a"), cluster.region("b"))
@@ -124,7 +122,7 @@ async def test_a_region_that_is_cut_off_is_noticed_by_each_node_within_five_seco
 
 
 @simulated(settings_of(8), seeds=4)
-async def test_a_link_that_only_one_side_believes_in_is_made_anew(cluster):
+async def test_half_open_connection_is_reestablished(cluster):
     """The other one must be dialled, so it knocks."""
     await asyncio.sleep(SETTLED_S)
     dials, waits = strangers(cluster)
@@ -141,7 +139,7 @@ async def test_a_link_that_only_one_side_believes_in_is_made_anew(cluster):
 
 
 @simulated(settings_of(6), seeds=4)
-async def test_a_link_that_is_cut_one_way_makes_nobody_suspected(cluster):
+async def test_one_way_link_failure_causes_no_suspicion(cluster):
     """Both ends ask about each other, and both say that they live."""
     await asyncio.sleep(SETTLED_S)
     cluster.loop.network.cut("a1", "a2")
@@ -192,7 +190,7 @@ def believers(cluster, name):
 
 @pytest.mark.usefixtures("large")
 @simulated(SETTINGS, seeds=4)
-async def test_who_dies_or_returns_is_known_to_nodes_without_a_link(cluster):
+async def test_failures_and_recoveries_reach_nodes_without_a_direct_link(cluster):
     """One node of each region tells them."""
     await asyncio.sleep(RESTING_S)
     pairs = list(apart(cluster))
@@ -212,7 +210,7 @@ async def test_who_dies_or_returns_is_known_to_nodes_without_a_link(cluster):
 
 @pytest.mark.usefixtures("large")
 @simulated(SETTINGS, seeds=4)
-async def test_a_region_that_is_cut_off_is_gone_and_returns_whole(cluster):
+async def test_all_nodes_of_a_partitioned_region_go_down_and_rejoin(cluster):
     """Also those of its nodes that nobody had a link with."""
     await asyncio.sleep(RESTING_S)
     cluster.loop.network.partition(cluster.region("a"), cluster.region("b"))

@@ -78,7 +78,7 @@ async def _unconnected(cluster, name, *others):
 
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
-async def test_what_began_before_the_newcomer_counted_is_compared_as_well(cluster):
+async def test_write_in_flight_during_a_phase_change_reaches_the_new_replica(cluster):
     """It reaches its only owner after LEVEL has begun, so a comparison right then would miss it."""
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
@@ -108,7 +108,7 @@ async def test_what_began_before_the_newcomer_counted_is_compared_as_well(cluste
 
 
 @simulated(settings_of(nodes=4, spares=1, hints=HintSettings(window_s=3)))
-async def test_what_only_the_former_owner_has_is_given_away_before_it_is_dropped(cluster):
+async def test_old_replica_hands_over_its_only_copy_before_dropping_it(cluster):
     """The other acknowledgement was a hint, which expired before it was delivered."""
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
@@ -128,7 +128,7 @@ async def test_what_only_the_former_owner_has_is_given_away_before_it_is_dropped
 
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
-async def test_a_former_owner_takes_no_write_of_who_has_not_heard_of_that(cluster):
+async def test_old_replica_rejects_writes_from_an_outdated_coordinator(cluster):
     """The former owner may have given everything away by then, and drops what it has."""
     documents = await on_all_owners(cluster)
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
@@ -149,7 +149,7 @@ async def test_a_former_owner_takes_no_write_of_who_has_not_heard_of_that(cluste
 
 @pytest.mark.parametrize("killed", [False, True])
 @simulated(settings_of(nodes=5, spares=1))
-async def test_a_hint_for_a_former_owner_goes_to_one_of_now(cluster, killed):
+async def test_hint_for_an_old_replica_is_sent_to_a_current_one(cluster, killed):
     """It is the only copy. Its holder acknowledged it, lost power, and may be killed again.
 
     Regression: it stayed until its window had passed, for its target could not be reached.
@@ -188,7 +188,7 @@ async def test_a_hint_for_a_former_owner_goes_to_one_of_now(cluster, killed):
 
 
 @simulated(settings_of(spares=1, hints=_NO_HINTS))
-async def test_nobody_is_rebuilt_from_a_newcomer_that_has_nothing_yet(cluster):
+async def test_no_node_is_rebuilt_from_a_still_empty_new_replica(cluster):
     """A node that lost its disk would trust the empty one, and answer that there is nothing."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
@@ -214,7 +214,7 @@ async def test_nobody_is_rebuilt_from_a_newcomer_that_has_nothing_yet(cluster):
 
 
 @simulated(settings_of(nodes=4, spares=1, hints=_NO_HINTS))
-async def test_no_body_wins_by_the_vote_of_who_was_not_asked_before(cluster):
+async def test_vote_of_a_new_replica_cannot_elect_a_second_create(cluster):
     """Another body was elected without the newcomer, whose coordinator was paused since."""
     way = moved(cluster, begin(cluster, add=("a5",)), "a5")
     (via,), (one, _) = way.outside, way.stay

@@ -37,7 +37,7 @@ SELDOM = settings_of(antientropy=AntiEntropySettings(interval_s=600.0))
 
 
 @simulated(SELDOM, seeds=2)
-async def test_a_repair_is_done_when_every_peer_was_compared_to_the_end(cluster):
+async def test_repair_job_finishes_only_after_all_peers_are_compared(cluster):
     """It waits for the peer that is away, and says so."""
     antientropy = cluster.nodes["a1"].serving.background.antientropy
     await cluster.lose("a3")
@@ -52,7 +52,7 @@ async def test_a_repair_is_done_when_every_peer_was_compared_to_the_end(cluster)
 
 
 @simulated(seeds=2)
-async def test_an_operator_finds_a_tenants_document_by_the_id_that_its_client_has(cluster):
+async def test_operator_finds_a_tenants_document_by_its_client_visible_id(cluster):
     """And learns the id that logs and other views of the nodes have."""
     machine = cluster.nodes["a1"]
     (made,) = await machine.documents.of("shop").create_all(
@@ -74,7 +74,7 @@ async def test_an_operator_finds_a_tenants_document_by_the_id_that_its_client_ha
 
 
 @simulated(seeds=1)
-async def test_two_troubles_have_fields_of_their_own(cluster):
+async def test_status_reports_lag_and_identity_provider_errors_separately(cluster):
     """Monitoring reads them from the JSON of `stele status`."""
     node = cluster.nodes["a1"].serving
     assert (status(node).late, status(node).provider) == ("", "")
@@ -87,7 +87,7 @@ async def test_two_troubles_have_fields_of_their_own(cluster):
 
 
 @simulated(settings_of(4, regions="ab", between=SHIPPED), seeds=2)
-async def test_a_node_tells_of_all_regions_also_of_one_that_is_cut_off(cluster):
+async def test_admin_views_include_an_unreachable_region(cluster):
     """It shows who owns what there, who is up, and what each replica has of a document."""
     document_id = (await cluster.create("a1", "secret", write=2)).document_id
     await level(cluster)
@@ -124,7 +124,7 @@ async def test_a_node_tells_of_all_regions_also_of_one_that_is_cut_off(cluster):
 
 
 @simulated(ending(), seeds=2)
-async def test_what_was_deleted_becomes_a_new_document_once(cluster):
+async def test_deleted_document_is_recovered_once_as_a_new_document(cluster):
     """Only one owner has the content; the deletion stands, and is forgotten in the end."""
 
     def asked(name, document_id, tenant=""):
@@ -183,7 +183,7 @@ SLOW = settings_of(
 
 
 @simulated(SLOW, seeds=2)
-async def test_a_drained_node_can_be_lost_and_nothing_with_it(cluster):
+async def test_losing_a_drained_node_loses_no_data(cluster):
     """It has handed on its hints for its own region, and the writes that another region lacked."""
     missed = await create_while_down(cluster, "a3", count=40)
     cluster.nodes["a3"].start()
@@ -222,7 +222,7 @@ def fallen(before, after):
 
 
 @simulated(ending(), seeds=3)
-async def test_no_counter_of_a_node_that_lives_ever_falls(cluster):
+async def test_counters_never_decrease_while_a_node_runs(cluster):
     """Prometheus would take it for a restart, and add what the counter has after that.
 
     Documents are created, end and are purged, a peer is away, and a stale copy is released.
@@ -260,7 +260,7 @@ async def test_no_counter_of_a_node_that_lives_ever_falls(cluster):
 
 
 @simulated(settings_of())
-async def test_the_metrics_of_a_node_among_a_thousand_are_few(cluster):
+async def test_metrics_stay_small_in_a_thousand_node_cluster(cluster):
     """Prometheus would keep all of them, from each of the thousand."""
     node = cluster.nodes["a1"].serving
     others = [member(f"a{number}", number=number) for number in range(1, 1001)]
@@ -320,7 +320,7 @@ async def test_a_create_has_a_span_on_every_node_that_took_part(cluster):
 
 
 @simulated(TWO)
-async def test_what_a_node_coordinates_for_another_region_is_a_part_of_the_trace(cluster):
+async def test_trace_includes_spans_of_the_remote_regions_coordinator(cluster):
     """The spans of its replicas belong to the request that it got."""
     with traced(cluster.nodes["a1"], cluster.nodes["a1"].serving.tracer) as request:
         await cluster.create("a1", "content", write=2, sloppy=False, each_region=True)
@@ -333,7 +333,7 @@ async def test_what_a_node_coordinates_for_another_region_is_a_part_of_the_trace
 
 
 @simulated(TWO)
-async def test_what_fails_is_named_where_it_failed(cluster):
+async def test_errors_are_recorded_on_the_span_that_failed(cluster):
     """Writes that could not be shipped are shipped later, in the same trace."""
     cluster.cut_off("b")
     await asyncio.sleep(6)

@@ -66,7 +66,7 @@ def _unready(cluster, name):
 
 
 @simulated(COMPARED, seeds=2)
-async def test_a_region_that_is_gone_holds_up_nothing(cluster):
+async def test_region_declared_gone_does_not_block_the_others(cluster):
     """Its disks are lost. Once it was given up, the others go on as if it had never existed."""
     created = await cluster.create("a1", "to be deleted", write=3)
     await level(cluster)
@@ -97,7 +97,7 @@ async def test_a_region_that_is_gone_holds_up_nothing(cluster):
 
 
 @simulated(COMPARED, seeds=2)
-async def test_a_lost_region_that_is_back_is_rebuilt_and_owed_everything(cluster):
+async def test_lost_region_is_fully_rebuilt_when_it_returns(cluster):
     """It starts with empty disks, and serves nothing until an operator takes it back."""
     created = [await cluster.create("b1", f"document {n}", write=3) for n in range(6)]
     await level(cluster)
@@ -131,7 +131,7 @@ async def test_a_lost_region_that_is_back_is_rebuilt_and_owed_everything(cluster
 
 
 @simulated(COMPARED, seeds=2)
-async def test_a_wrong_word_brings_nothing_back_to_life(cluster):
+async def test_wrongly_declaring_a_region_gone_resurrects_nothing(cluster):
     """The region was only cut off. Its clients read and wrote documents that the others purged."""
     documents = [await cluster.create("a1", f"document {n}", write=3) for n in range(3)]
     dead = documents[0].document_id
@@ -173,7 +173,7 @@ async def test_a_wrong_word_brings_nothing_back_to_life(cluster):
 
 
 @simulated(COMPARED, seeds=2)
-async def test_a_wrong_word_is_heard_by_all_and_its_region_untrusted(cluster):
+async def test_region_wrongly_declared_gone_is_fenced_and_all_nodes_learn_it(cluster):
     """It was given up under traffic, without any fault, and taken back."""
     chance = cluster.loop.stream("words")
     created = [await cluster.create("b1", f"document {n}", write=3) for n in range(5)]
@@ -194,7 +194,7 @@ async def test_a_wrong_word_is_heard_by_all_and_its_region_untrusted(cluster):
 
 
 @simulated(COMPARED, seeds=2)
-async def test_a_purge_waits_until_every_other_node_has_the_word(cluster):
+async def test_purge_waits_until_all_nodes_know_the_region_is_gone(cluster):
     """A node that does not know still talks with the region, and accepts what it sends."""
     created = await cluster.create("a1", "to be deleted", write=3)
     await level(cluster)
@@ -218,7 +218,7 @@ async def test_a_purge_waits_until_every_other_node_has_the_word(cluster):
 
 
 @simulated(COMPARED, seeds=3)
-async def test_a_word_is_heard_by_all_or_by_none_though_nodes_lose_power(cluster):
+async def test_region_state_reaches_all_nodes_or_none_despite_power_loss(cluster):
     """Power fails between message and commit, at the node that was told or at one in doubt."""
     chance = cluster.loop.stream("power")
     created = await cluster.create("a1", "content", write=3)
@@ -249,7 +249,7 @@ async def test_a_word_is_heard_by_all_or_by_none_though_nodes_lose_power(cluster
 
 
 @simulated(COMPARED)
-async def test_two_regions_that_gave_each_other_up_need_an_operator_to_trust_a_disk(cluster):
+async def test_regions_that_declared_each_other_gone_need_an_operator(cluster):
     """Each may have purged without the other, so neither can be trusted by itself."""
     created = await cluster.create("a1", "content", write=3)
     await level(cluster)
@@ -280,7 +280,7 @@ async def test_two_regions_that_gave_each_other_up_need_an_operator_to_trust_a_d
 
 
 @simulated(COMPARED)
-async def test_a_session_that_saw_what_is_lost_is_refused_it(cluster):
+async def test_session_read_of_a_lost_document_fails_instead_of_404(cluster):
     """An answer with less than the session has seen is refused. Other clients get a 404."""
     cluster.cut_off("b")
     session = SimSession()
@@ -299,7 +299,7 @@ async def test_a_session_that_saw_what_is_lost_is_refused_it(cluster):
 
 
 @simulated(COMPARED, seeds=2)
-async def test_whatever_befalls_a_region_that_is_given_up_nothing_comes_to_life(cluster):
+async def test_region_declared_gone_resurrects_nothing_under_random_faults(cluster):
     """Regions are given up at any time, with cuts, deaths, pauses and lost disks, under writes."""
     await _Whims(cluster).act()
     cluster.note("every fault is over")

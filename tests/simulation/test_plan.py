@@ -19,7 +19,7 @@ _PLAY = [(random_history, 1), pytest.param(random_lifetimes, 3, marks=pytest.mar
 
 
 @pytest.mark.parametrize(("play", "seed"), _PLAY)
-def test_a_spared_fault_leaves_everything_before_it_as_it_was(play, seed):
+def test_skipping_a_fault_leaves_the_earlier_history_unchanged(play, seed):
     """Otherwise leaving one out would play another history."""
     whole = Plan()
     before = play(seed, whole)
@@ -33,7 +33,7 @@ def test_a_spared_fault_leaves_everything_before_it_as_it_was(play, seed):
     assert before.loop.trace.digest() != after.loop.trace.digest()
 
 
-def test_a_spared_fault_draws_and_waits_as_if_it_happened():
+def test_skipping_a_fault_leaves_the_other_faults_unchanged():
     """So the faults that are left strike as they did, at the same times."""
     whole = Plan()
     random_history(1, whole)
@@ -44,7 +44,7 @@ def test_a_spared_fault_draws_and_waits_as_if_it_happened():
     assert some.faults == left
 
 
-def test_a_sequence_stands_for_all_its_faults():
+def test_sequence_name_selects_all_its_faults():
     """So a plan can have all faults under the usual conditions."""
     plan = Plan(FAULTS)
     cluster = random_history(1, plan)
@@ -53,7 +53,7 @@ def test_a_sequence_stands_for_all_its_faults():
 
 
 @pytest.mark.parametrize(("play", "seed"), _PLAY)
-def test_nothing_befalls_a_cluster_whose_faults_are_all_spared(play, seed):
+def test_no_fault_is_injected_if_all_are_skipped(play, seed):
     """Every fault checks whether the plan lets it happen."""
     cluster = play(seed, Plan(()))
     assert [fault.what for fault in cluster.faults] == ["every fault is over"]
@@ -89,7 +89,7 @@ def test_a_timeline_has_faults_requests_messages_and_commits_in_their_order(seed
 ROOT = Path(__file__).parents[2]
 
 
-def test_every_size_exists_and_is_replaced_only_for_a_while():
+def test_shrunken_constants_exist_and_are_restored_afterwards():
     """A constant that was renamed would keep its size, and nobody would notice."""
     drawn = sizes.draw(Random(1))
     names = [(module, name) for module, its in sizes.SMALL.items() for name in its]
@@ -100,7 +100,7 @@ def test_every_size_exists_and_is_replaced_only_for_a_while():
     assert [getattr(importlib.import_module(module), name) for module, name in names] == before
 
 
-def test_a_size_is_made_small_wherever_it_was_imported():
+def test_constant_is_shrunk_in_every_module_that_imports_it():
     """Otherwise one side of a protocol would have another size than the other."""
     for path in [*ROOT.glob("kvnode/**/*.py"), *ROOT.glob("docservice/**/*.py")]:
         importing = ".".join(path.relative_to(ROOT).with_suffix("").parts)

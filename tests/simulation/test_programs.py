@@ -48,7 +48,7 @@ CALLS = {
 
 @pytest.mark.parametrize("create", CREATES.values(), ids=CREATES)
 @simulated(seeds=2, conditions=_OVER_HTTP)
-async def test_a_create_whose_answers_are_lost_makes_one_document(cluster, create):
+async def test_retried_create_with_lost_responses_stores_one_document(cluster, create):
     """The client can't know that it was carried out, and repeats it."""
     network = cluster.loop.network
     async with _client(cluster, try_timeout_s=0.5) as client:
@@ -65,7 +65,7 @@ async def test_a_create_whose_answers_are_lost_makes_one_document(cluster, creat
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 @simulated(conditions=_OVER_HTTP)
-async def test_a_call_ends_at_its_deadline_however_often_it_is_repeated(cluster, call):
+async def test_retries_stop_at_the_call_deadline(cluster, call):
     """First it is refused at once, again and again. Then the last node falls silent."""
     async with _client(cluster) as client:
         created = await client.create("found before")
@@ -170,7 +170,7 @@ DOORS = {
 
 @pytest.mark.parametrize("door", DOORS)
 @simulated(settings_of(4), conditions=Conditions(programs=True))
-async def test_every_way_to_ask_gives_the_same_answers(cluster, door):
+async def test_all_request_paths_return_the_same_results(cluster, door):
     """The ways share little code, so a mistake in one leaves the others right."""
     ask, said = DOORS[door](cluster), []
     for what, body, _ in TURNS:

@@ -39,7 +39,7 @@ async def create_on(cluster, *holders):
 
 
 @simulated()
-async def test_damaged_bytes_are_never_served(cluster):
+async def test_corrupt_records_are_never_served(cluster):
     """Every byte of a record is inverted in turn. The others serve, and damage is counted."""
     created = await cluster.create("a1", CONTENT, write=3)
     damaged = cluster.nodes["a1"]
@@ -63,7 +63,7 @@ async def test_damaged_bytes_are_never_served(cluster):
 
 
 @simulated(settings_of(hints=NO_HINTS), seeds=2)
-async def test_a_read_repairs_every_stale_replica_that_answered(cluster):
+async def test_read_repair_updates_every_stale_replica_that_responded(cluster):
     """That includes one that answered "the same as you sent" when more was known by then.
 
     a2 and a3 have the create, a1 alone the tombstone. a2 asks both, and a3 answers last.
@@ -84,7 +84,7 @@ async def test_a_read_repairs_every_stale_replica_that_answered(cluster):
 
 
 @simulated(seeds=2)
-async def test_a_quorum_read_that_found_a_lone_copy_spreads_it(cluster):
+async def test_quorum_read_replicates_a_copy_found_on_one_replica(cluster):
     """One replica took a create that was never acknowledged. Once read, it stays (scenario 45)."""
     document_id = await create_on(cluster, "a1")
     await cluster.read("a1", document_id, read=2)
@@ -96,7 +96,7 @@ async def test_a_quorum_read_that_found_a_lone_copy_spreads_it(cluster):
 
 
 @simulated(settings_of(5), seeds=2)
-async def test_with_every_owner_down_any_node_accepts_and_the_document_can_be_read(cluster):
+async def test_sloppy_write_is_readable_while_all_replicas_are_down(cluster):
     """Hints alone are durable and readable. The owners get them when they are back."""
     owners = ["a1", "a2", "a3"]
     key = cluster.key_of(*owners)
@@ -154,7 +154,7 @@ NOBODYS = DocumentId(bytes(16))
 
 
 @simulated(seeds=2)
-async def test_with_every_node_down_a_document_service_says_so_at_once(cluster):
+async def test_document_service_fails_fast_when_all_nodes_are_down(cluster):
     """It knows that it has no connection, so there is nothing to wait for."""
     await cluster.lose("a1", "a2", "a3")
     started_s = cluster.loop.time()
@@ -166,7 +166,7 @@ async def test_with_every_node_down_a_document_service_says_so_at_once(cluster):
 
 
 @simulated(seeds=2)
-async def test_what_a_power_cut_could_take_away_is_not_read(cluster):
+async def test_reads_never_return_data_that_is_not_durable(cluster):
     """A create is on its way to every disk. A client that read it now might have seen a phantom."""
     nodes = list(cluster.nodes)
     for machine in cluster.nodes.values():
@@ -229,7 +229,7 @@ def slow_down(cluster):
 
 
 @simulated(lambda seed: settings_of(_COUNTS[seed % 2]), seeds=8)
-async def test_the_next_request_sees_what_was_acknowledged(cluster):
+async def test_next_request_sees_an_acknowledged_write(cluster):
     """At the default level, with and without keys."""
     slow_down(cluster)
     await work(cluster, 3.0)
@@ -238,7 +238,7 @@ async def test_the_next_request_sees_what_was_acknowledged(cluster):
 
 @pytest.mark.parametrize("strike", [SimCluster.kill, SimCluster.pause, SimCluster.cut_off])
 @simulated(lambda seed: settings_of(_COUNTS[seed % 2]), seeds=4)
-async def test_a_node_that_is_away_takes_nothing_from_clients_of_the_others(cluster, strike):
+async def test_down_node_does_not_affect_clients_of_other_nodes(cluster, strike):
     """From the first moment on, also before anybody has noticed; and once it has its hints, all."""
     await work(cluster, 1.0)
     await asyncio.sleep(PROBE_RESPONSE_S)

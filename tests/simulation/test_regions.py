@@ -49,7 +49,7 @@ def logged(cluster):
 
 
 @simulated(TWO, seeds=2)
-async def test_a_watermark_is_on_disk_before_anybody_is_told(cluster):
+async def test_watermark_is_durable_before_it_is_sent(cluster):
     """After a power cut the node would log writes of an earlier time than it has promised."""
     told = {}
     for name in A:
@@ -67,7 +67,7 @@ async def test_a_watermark_is_on_disk_before_anybody_is_told(cluster):
 
 
 @simulated(TWO, seeds=3)
-async def test_a_coordinator_that_dies_ships_what_it_acknowledged_when_it_is_back(cluster):
+async def test_crashed_coordinator_ships_acknowledged_writes_after_restart(cluster):
     """Its entry is as durable as its copy. Until then the watermark shows that it is missing."""
     cluster.cut_off("b")
     created = [await cluster.create("a1", f"document {number}") for number in range(5)]
@@ -85,7 +85,7 @@ async def test_a_coordinator_that_dies_ships_what_it_acknowledged_when_it_is_bac
 
 
 @simulated(TWO, seeds=3)
-async def test_a_node_that_takes_a_batch_and_dies_leaves_no_hole(cluster):
+async def test_batch_is_resent_if_its_receiver_crashes(cluster):
     """Everything that it had stored is sent again, to another node."""
     cluster.cut_off("b")
     for number in range(40):
@@ -108,7 +108,7 @@ async def test_a_node_that_takes_a_batch_and_dies_leaves_no_hole(cluster):
     settings_of(regions="ab", between=RegionSettings(ship_interval_s=0.1, outbox_bytes_max=400)),
     seeds=2,
 )
-async def test_an_outbox_that_overflows_owes_comparisons_and_pays_them(cluster):
+async def test_outbox_overflow_schedules_and_completes_repairs(cluster):
     """Nothing is lost silently: comparing partitions finds what was dropped from the log."""
     cluster.cut_off("b")
     for number in range(60):
@@ -135,7 +135,7 @@ async def test_an_outbox_that_overflows_owes_comparisons_and_pays_them(cluster):
     settings_of(5, regions="ab", between=RegionSettings(ship_interval_s=0.1, outbox_bytes_max=400)),
     seeds=2,
 )
-async def test_what_only_a_fallback_has_stays_in_its_outbox_until_an_owner_takes_it(cluster):
+async def test_hint_only_write_stays_in_the_outbox_until_a_replica_has_it(cluster):
     """This holds however full the outbox is, for no comparison finds what no owner has."""
     owners, holder = ("a3", "a4", "a5"), "a1"
     keys = [key for _, key in zip(range(10), cluster.keys_of(*owners), strict=False)]
@@ -164,7 +164,7 @@ async def test_what_only_a_fallback_has_stays_in_its_outbox_until_an_owner_takes
     ),
     seeds=2,
 )
-async def test_what_may_have_been_purged_does_not_keep_an_outbox_too_large(cluster):
+async def test_possibly_purged_entries_do_not_keep_the_outbox_overflowing(cluster):
     """Its owners have it in quarantine, however long the other region is cut off."""
     holder, owners = "a1", ("a3", "a4", "a5")
     key = cluster.key_of(*owners)
@@ -192,7 +192,7 @@ async def test_what_may_have_been_purged_does_not_keep_an_outbox_too_large(clust
 
 
 @simulated(LEVELLED, seeds=3)
-async def test_a_region_without_power_in_the_middle_of_a_batch_leaves_no_hole(cluster):
+async def test_region_power_loss_during_a_batch_loses_no_write(cluster):
     """An acknowledgement means that a majority of the disks there has it."""
     chance = cluster.loop.stream("power")
     for name in B:
@@ -208,7 +208,7 @@ async def test_a_region_without_power_in_the_middle_of_a_batch_leaves_no_hole(cl
 
 
 @simulated(COMPARED, seeds=2)
-async def test_a_node_that_loses_its_disk_with_its_outbox_owes_all_of_it(cluster):
+async def test_lost_outbox_schedules_a_full_cross_region_repair(cluster):
     """What it had not shipped is on other disks of its region, where comparisons find it."""
     await level(cluster)
     cluster.cut_off("b")
@@ -284,7 +284,7 @@ def vetoes(cluster):
 
 
 @simulated(settings_of(regions="abc", between=SHIPPED), seeds=3)
-async def test_three_regions_pass_nothing_on(cluster):
+async def test_shipped_writes_are_not_forwarded_to_a_third_region(cluster):
     """The coordinator ships each write once to each other region."""
     for number in range(30):
         via = ("a1", "b2", "c3")[number % 3]
@@ -300,7 +300,7 @@ async def test_three_regions_pass_nothing_on(cluster):
 
 
 @simulated(TWO, seeds=2)
-async def test_what_was_just_created_is_found_from_another_region(cluster):
+async def test_new_document_is_readable_from_another_region(cluster):
     """Its id is newer than this region's watermark, so the other region is asked before a 404."""
     for number in range(10):
         created = await cluster.create(A[number % 3], f"document {number}", write=2)
@@ -317,7 +317,7 @@ THREE = settings_of(regions="abc", between=TWO.regions)
 
 
 @simulated(THREE, seeds=2)
-async def test_what_is_written_in_each_region_is_read_in_any_at_once(cluster):
+async def test_each_quorum_write_is_immediately_readable_in_every_region(cluster):
     """A quorum there returns it without asking another region. So it is with its deletion."""
     for number in range(5):
         created = await cluster.create(
@@ -335,7 +335,7 @@ async def test_what_is_written_in_each_region_is_read_in_any_at_once(cluster):
 
 
 @simulated(TWO, seeds=2)
-async def test_a_region_that_is_cut_off_is_named_with_its_counts(cluster):
+async def test_each_quorum_error_names_the_unreachable_region_and_its_acks(cluster):
     """The first answer is 504, for this region has stored it. Once the cut is known it is 503."""
     there = await cluster.create("a1", "there", write=2)
     await level(cluster)
@@ -353,7 +353,7 @@ async def test_a_region_that_is_cut_off_is_named_with_its_counts(cluster):
 
 
 @simulated(TWO, seeds=3)
-async def test_a_body_whose_coordinator_slept_after_its_election_is_no_second_one(cluster):
+async def test_coordinator_paused_after_its_election_causes_no_second_winner(cluster):
     """It is the earlier of the two, so it would replace one that was acknowledged."""
     cluster.nodes["b1"].clock.jump(-2.0)
 
@@ -384,7 +384,7 @@ def fence_all(cluster, name):
 
 
 @simulated(TWO, seeds=2)
-async def test_untrusted_owners_elsewhere_neither_vouch_nor_acknowledge(cluster):
+async def test_fenced_remote_replicas_do_not_count_towards_a_quorum(cluster):
     """Two of three owners there are being rebuilt. The third alone is no quorum of its region."""
     there = await cluster.create("a1", "there", write=2, sloppy=False, each_region=True)
     await level(cluster)

@@ -141,19 +141,19 @@ def bring_back(seed, *, tombstones=True):
 
 
 @each_seed(2)
-def test_a_backup_comes_back_in_another_shape_without_what_was_deleted(seed):
+def test_restore_into_another_topology_resurrects_nothing(seed):
     """Nothing is held back, though many documents are older than deletions are remembered."""
     bring_back(seed)
 
 
-def test_without_the_deletions_of_a_backup_a_promise_is_broken():
+def test_restore_without_tombstones_fails_the_resurrection_check():
     """The check above must notice."""
     with pytest.raises(AssertionError, match=r"on [abc]\d.* == \[\]"):
         bring_back(0, tombstones=False)
 
 
 @pytest.mark.parametrize("living_first", [True, False])
-def test_deletions_go_last_because_they_may_be_forgotten_at_once(living_first):
+def test_tombstones_are_restored_after_live_documents(living_first):
     """After that, an owner can't tell an older document from one that was purged."""
 
     async def scenario(cluster):
@@ -176,7 +176,7 @@ def test_deletions_go_last_because_they_may_be_forgotten_at_once(living_first):
 
 
 @simulated(ending(partitions=1), seeds=2)
-async def test_into_the_same_cluster_nothing_comes_back_that_was_purged(cluster):
+async def test_restore_into_the_same_cluster_resurrects_no_purged_document(cluster):
     """Neither what was deleted since, nor the deletions that the backup has."""
     kept = await cluster.create("a1", "kept", write=3)
     before = await cluster.create("a1", "deleted before the backup", write=3)
@@ -196,7 +196,7 @@ async def test_into_the_same_cluster_nothing_comes_back_that_was_purged(cluster)
 
 
 @simulated(ending(partitions=1), seeds=2)
-async def test_what_was_lost_comes_back_though_later_documents_were_purged(cluster):
+async def test_lost_document_is_restored_even_after_later_purges(cluster):
     """The backup is younger than the deletion, so it would know if this one had been deleted."""
     lost = await cluster.create("a1", "lost", write=3)
     doomed = await cluster.create("a1", "deleted", write=3)
@@ -216,7 +216,7 @@ async def test_what_was_lost_comes_back_though_later_documents_were_purged(clust
 
 
 @simulated()
-async def test_a_backup_is_never_surer_than_the_clocks_of_the_nodes(cluster):
+async def test_backup_completion_time_never_exceeds_the_node_clocks(cluster):
     """On a host whose clock is ahead, it would vouch for documents that are deleted later."""
     clock = cluster.nodes["a1"].clock
     with TemporaryDirectory() as directory:
@@ -226,7 +226,7 @@ async def test_a_backup_is_never_surer_than_the_clocks_of_the_nodes(cluster):
 
 @pytest.mark.parametrize("noticed", [True, False])
 @simulated(ending())
-async def test_old_copies_of_all_disks_are_brought_up_to_date_by_a_newer_backup(cluster, noticed):
+async def test_newer_backup_updates_old_snapshots_of_all_disks(cluster, noticed):
     """No node can know that they are old. What was deleted since is deleted again.
 
     Args:

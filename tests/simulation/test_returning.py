@@ -11,7 +11,7 @@ SECURE = Conditions(secure=True)
 
 @pytest.mark.parametrize("name", ["a1", "a3"])
 @simulated(seeds=4, conditions=SECURE)
-async def test_a_former_host_is_told_and_ends_and_its_successor_serves_on(cluster, name):
+async def test_replaced_host_exits_and_its_replacement_keeps_serving(cluster, name):
     """Also at its next start, when it knows by itself. a1 dials the others, a3 waits for them."""
     values = dict(cluster.nodes[name].disk.values)
     tell_replaced(cluster, name, "a2")
@@ -28,7 +28,7 @@ async def test_a_former_host_is_told_and_ends_and_its_successor_serves_on(cluste
 
 
 @simulated(seeds=4, conditions=SECURE)
-async def test_what_a_former_host_took_while_it_was_cut_off_is_found(cluster):
+async def test_writes_accepted_by_an_isolated_replaced_host_are_not_lost(cluster):
     """It can't know, and acknowledges what it keeps alone."""
     values = dict(cluster.nodes["a3"].disk.values)
     tell_replaced(cluster, "a3", "a1")
@@ -46,7 +46,7 @@ async def test_what_a_former_host_took_while_it_was_cut_off_is_found(cluster):
 
 
 @simulated(seeds=4, conditions=SECURE)
-async def test_a_successor_gets_the_hints_that_its_former_host_took(cluster):
+async def test_replacement_gets_hints_that_were_delivered_to_the_old_host(cluster):
     """Their holder was cut off too, and can't tell the two. When it can, the successor rebuilds."""
     network, successor = cluster.loop.network, cluster.nodes["a1"]
     values = dict(successor.disk.values)

@@ -73,7 +73,7 @@ async def changed(cluster, within_s=300.0):
 
 
 @simulated(FOUR)
-async def test_a_node_that_has_joined_stands_in_for_one_that_fails_next(cluster):
+async def test_newly_joined_node_acts_as_fallback_for_a_failed_node(cluster):
     """An earlier failure, with nobody to stand in, has left no plans behind."""
     keys = [next(cluster.keys_in(partition)) for partition in range(cluster.ring.partitions)]
     await cluster.lose("a3")
@@ -91,7 +91,7 @@ async def test_a_node_that_has_joined_stands_in_for_one_that_fails_next(cluster)
 
 
 @simulated(settings_of(spares=1), seeds=3)
-async def test_an_old_copy_of_a_disk_counts_by_no_layout_of_the_past(cluster):
+async def test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout(cluster):
     """Its node would take the former owners for a quorum, while reads ask the present ones."""
     copy = await cluster.copied("a2")
     begin(cluster, add=("a4",))
@@ -135,7 +135,7 @@ TWO_REGIONS = settings_of(regions="ab", spares=1)
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_a_newcomer_takes_writes_once_the_other_region_knows_of_it_and_from_then_on(cluster):
+async def test_new_node_accepts_writes_in_all_phases_once_other_region_knows_it(cluster):
     """Regression: in each phase it accepted none until all nodes there knew of that phase too."""
     refused = []
     begin(cluster, add=("a4",))
@@ -149,7 +149,7 @@ async def test_a_newcomer_takes_writes_once_the_other_region_knows_of_it_and_fro
 
 
 @simulated(TWO_REGIONS, seeds=2)
-async def test_what_is_given_away_before_it_was_shipped_arrives_in_the_other_region(cluster):
+async def test_write_moved_before_shipping_still_reaches_the_other_region(cluster):
     """Regression: its coordinator had no copy left, and took it for expired."""
     cluster.cut_off("b")
     documents = await on_all_owners(cluster)
@@ -177,7 +177,7 @@ async def test_what_is_given_away_before_it_was_shipped_arrives_in_the_other_reg
     ),
     seeds=2,
 )
-async def test_what_only_an_old_disk_has_of_what_it_no_longer_owns_goes_to_the_owners(cluster):
+async def test_writes_accepted_under_a_stale_layout_reach_the_current_replicas(cluster):
     """Regression: alone, it accepts writes as a former owner. They were not handed on."""
     copy = await cluster.copied("a1")
     begin(cluster, add=("a4",))
@@ -207,7 +207,7 @@ async def test_what_only_an_old_disk_has_of_what_it_no_longer_owns_goes_to_the_o
     ),
     seeds=2,
 )
-async def test_a_region_that_is_given_up_while_its_owners_change_holds_up_no_purge(cluster):
+async def test_region_declared_gone_during_rebalancing_does_not_block_purges(cluster):
     """Regression: the others waited for the end of a change that no node was left to finish."""
     doomed = await cluster.create("b1", "to be purged", write=3)
     begin(cluster, add=("a4",))
@@ -235,7 +235,7 @@ _SETTINGS = settings_of(spares=1, hints=HintSettings(total_bytes_max=0))
 
 @pytest.mark.parametrize("after_s", [0.0, 1.0])
 @simulated(_SETTINGS, seeds=2)
-async def test_no_half_reads_what_the_other_has_deleted(cluster, after_s):
+async def test_delete_is_visible_across_a_network_partition_during_rebalancing(cluster, after_s):
     """This holds while only some nodes know of a phase, and when all do."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
@@ -267,7 +267,7 @@ async def _apart(cluster, here, there, ids):
 
 
 @simulated(_SETTINGS, seeds=2)
-async def test_what_only_the_old_owner_has_is_not_left_with_it(cluster):
+async def test_write_stored_only_on_the_old_replica_reaches_the_new_one(cluster):
     """It was acknowledged at W = 1 after the new owner had been filled. A read asks all owners."""
     documents = await on_all_owners(cluster)
     layout = begin(cluster, add=("a4",))
@@ -291,7 +291,7 @@ async def test_what_only_the_old_owner_has_is_not_left_with_it(cluster):
 
 
 @simulated(_SETTINGS, seeds=2)
-async def test_what_one_quorum_has_read_no_later_one_misses(cluster):
+async def test_quorum_reads_are_monotonic_during_rebalancing(cluster):
     """One quorum asks the owners before, the other those after. What one shows, the other has."""
     layout = begin(cluster, add=("a4",))
     partitions = layout.gained_by(NodeId("a4"))

@@ -54,7 +54,7 @@ def replica_reads(monkeypatch):
 
 
 @simulated(settings_of(5), seeds=2)
-async def test_one_replica_is_read_when_it_has_what_was_seen(cluster, monkeypatch):
+async def test_session_read_uses_one_replica_if_it_is_up_to_date(cluster, monkeypatch):
     """A token costs no further read: an owner reads its own copy, other nodes ask one owner."""
     reads = replica_reads(monkeypatch)
     session = SimSession()
@@ -99,7 +99,7 @@ async def _not_found_without_a_token(cluster, via):
 
 @pytest.mark.parametrize("via", [*NODES, "a4", DOCS])
 @simulated(settings_of(4, zones=4, hints=NO_HINTS), seeds=2)
-async def test_a_read_goes_on_until_it_finds_what_was_seen(cluster, via):
+async def test_session_read_tries_more_replicas_until_it_finds_the_document(cluster, via):
     """Two of three owners have nothing: a 404 to others, but not to a client that has seen it."""
     session = SimSession()
     # Other nodes may ask the slow owner first, and wait for it.
@@ -110,7 +110,7 @@ async def test_a_read_goes_on_until_it_finds_what_was_seen(cluster, via):
 
 
 @simulated(settings_of(4), seeds=2)
-async def test_what_only_a_hint_holds_is_not_absent(cluster):
+async def test_document_stored_only_as_a_hint_is_not_reported_absent(cluster):
     """All owners say "absent", which is true. But the create was acknowledged."""
     owners, session = ("a1", "a2", "a3"), SimSession()
     key = cluster.key_of(*owners)
@@ -134,7 +134,7 @@ async def test_what_only_a_hint_holds_is_not_absent(cluster):
 
 
 @simulated(settings_of(hints=NO_HINTS), seeds=2)
-async def test_of_two_bodies_under_one_key_a_session_is_not_shown_the_older_one(cluster):
+async def test_session_never_reads_the_losing_version_of_a_key_conflict(cluster):
     """Both are stored in the weak mode. A client that has seen the one that wins sees it again."""
     key, session = "a key", SimSession()
     cluster.cut_off("a1")
@@ -157,13 +157,13 @@ async def test_of_two_bodies_under_one_key_a_session_is_not_shown_the_older_one(
 
 
 @each_seed(3)
-def test_whatever_befalls_a_cluster_a_session_sees_nothing_older(seed):
+def test_session_guarantees_hold_under_random_faults(seed):
     """I13 and I14 hold for clients that carry tokens from node to node, at R=1 and W=1."""
     random_sessions(seed)
 
 
 @pytest.mark.long
-def test_the_sessions_meet_what_they_are_for():
+def test_session_histories_cover_the_rare_paths():
     """A checker sees only what happens, so each of these paths must be met now and then."""
     met = Counter()
     for seed in (0, 2, 4):
@@ -193,7 +193,7 @@ def asked_elsewhere(cluster, region):
 
 
 @simulated(TWO, seeds=2)
-async def test_one_replica_is_read_in_any_region_that_has_what_was_seen(cluster, monkeypatch):
+async def test_session_read_stays_local_in_an_up_to_date_region(cluster, monkeypatch):
     """A token costs nothing there: one replica is read, and no other region is asked."""
     reads = replica_reads(monkeypatch)
     session = SimSession()
@@ -210,7 +210,7 @@ async def test_one_replica_is_read_in_any_region_that_has_what_was_seen(cluster,
 
 
 @simulated(LATE_TWO, seeds=2)
-async def test_what_was_created_in_one_region_is_read_at_once_in_the_other(cluster):
+async def test_session_reads_its_own_write_from_another_region(cluster):
     """Its key hides when it was created. Others get 404, but not the client that created it."""
     for number, via in enumerate(B):
         session, key = SimSession(number + 1), f"key {number}"
@@ -222,7 +222,7 @@ async def test_what_was_created_in_one_region_is_read_at_once_in_the_other(clust
 
 
 @simulated(LATE_TWO, seeds=2)
-async def test_the_other_region_looks_on_all_its_owners_for_what_was_seen(cluster):
+async def test_remote_session_read_tries_all_replicas_of_that_region(cluster):
     """The node that is asked there has missed it, or has the older of two bodies."""
     session = SimSession()
     asked_first, _, holder = cluster.owners_in("a", id_of_key("key"))
@@ -238,7 +238,7 @@ async def test_the_other_region_looks_on_all_its_owners_for_what_was_seen(cluste
 
 
 @each_seed(2)
-def test_the_region_in_which_it_was_seen_is_asked_and_no_other(seed):
+def test_session_read_queries_only_the_region_in_the_token(seed):
     """With three regions this matters, for links between regions are slow and cost by the byte."""
     asked = Counter()
     read_here = Coordinator.read_here
@@ -260,7 +260,7 @@ def test_the_region_in_which_it_was_seen_is_asked_and_no_other(seed):
 
 
 @simulated(LATE_THREE, seeds=2)
-async def test_what_was_only_seen_through_a_region_is_found_where_it_is(cluster):
+async def test_session_read_tries_other_regions_if_token_region_lacks_document(cluster):
     """Region b has shown it without having it. The token names b, and region c asks further."""
     created = await cluster.create("a1", CONTENT)
     session = SimSession()
@@ -269,7 +269,7 @@ async def test_what_was_only_seen_through_a_region_is_found_where_it_is(cluster)
 
 
 @simulated(LATE_TWO, seeds=2)
-async def test_a_node_that_hangs_in_the_other_region_is_passed_over(cluster):
+async def test_session_read_skips_a_hung_remote_node(cluster):
     """Its connections still stand, but another owner there is asked within the read's own time."""
     session = SimSession()
     created = await cluster.create("a2", CONTENT, key="key", write=3, session=session)
@@ -279,7 +279,7 @@ async def test_a_node_that_hangs_in_the_other_region_is_passed_over(cluster):
 
 
 @simulated(LATE_TWO, seeds=2)
-async def test_a_node_that_hangs_in_this_region_leaves_time_to_ask_the_other(cluster):
+async def test_hung_local_node_leaves_time_to_query_the_other_region(cluster):
     """Its answer is missing here, but what the session has seen is in the other region."""
     session = SimSession()
     created = await cluster.create("a1", CONTENT, key="key", session=session)

@@ -60,7 +60,7 @@ async def rows_of_every_kind(cluster):
 
 
 @each_seed(2)
-def test_whatever_a_row_holds_the_node_starts_or_says_why_not(seed):
+def test_node_starts_or_reports_an_error_for_any_corrupt_row(seed):
     """It starts with all its rows, or with an empty database that its peers fill."""
     loop = SimLoop(seed)
     cluster = SimCluster(loop, SETTINGS)

@@ -104,7 +104,7 @@ def owners(cluster, document_id):
 
 
 @simulated(seeds=3)
-async def test_a_node_that_hangs_unnoticed_costs_no_winner(cluster):
+async def test_take_has_one_winner_despite_an_undetected_hung_node(cluster):
     document_id = await secret(cluster)
     cluster.pause(first := cluster.owners(document_id)[0])
     vias = [name for name in cluster.nodes if name != first] * 4
@@ -113,7 +113,7 @@ async def test_a_node_that_hangs_unnoticed_costs_no_winner(cluster):
 
 
 @simulated(seeds=2)
-async def test_a_tombstone_that_overtakes_the_winner_does_not_cost_it_the_document(cluster):
+async def test_take_still_wins_if_a_tombstone_overtakes_it(cluster):
     """Its own delete, read repair and a racing delete all arrive before CONSUME."""
     document_id = await secret(cluster)
     intercept(cluster, "a1", Op.CONSUME, lambda send, _: cluster.loop.call_later(0.3, send))
@@ -125,7 +125,7 @@ async def test_a_tombstone_that_overtakes_the_winner_does_not_cost_it_the_docume
 
 
 @simulated(seeds=2)
-async def test_the_winner_is_answered_when_every_healthy_owner_has_erased_the_document(cluster):
+async def test_take_returns_after_all_healthy_replicas_erased_the_content(cluster):
     for via in cluster.machines:
         document_id = await secret(cluster)
         assert await take(cluster, via, document_id) == "won"
@@ -326,7 +326,7 @@ async def moving(cluster, phase):
 
 
 @simulated(settings_of(spares=1, **UNREPAIRED), seeds=2)
-async def test_two_halves_of_the_old_and_new_owners_are_no_majorities(cluster):
+async def test_split_between_old_and_new_replicas_gives_neither_a_majority(cluster):
     document_id = await moving(cluster, Phase.SWITCH)
     await cluster.until(lambda: not is_on_probation(cluster, "a4"), 5.0, "a4 is on probation")
     cluster.loop.network.partition(["a1", "a2"], ["a3", "a4"])

@@ -84,7 +84,7 @@ async def test_a_database_at_format_4_rejects_a_version_2_record(cluster):
 
 
 @simulated()
-async def test_the_previous_release_is_refused_after_finalizing(cluster):
+async def test_previous_release_is_rejected_after_finalizing(cluster):
     first = cluster.nodes["a1"].serving.transport
     with pytest.MonkeyPatch.context() as monkeypatch:
         run_previous_release(monkeypatch, "a3")

@@ -264,7 +264,7 @@ def test_a_fault_is_seen_everywhere_within_five_seconds(stories, name):
     assert max(seen_s.values()) <= KNOWN_WITHIN_S + 0.01, seen_s
 
 
-def test_a_sound_cluster_says_so_everywhere(stories):
+def test_healthy_cluster_is_reported_healthy_in_every_view(stories):
     """That is, before anything happens."""
     for story in stories.values():
         sound = story.looks[0]
@@ -276,7 +276,7 @@ def test_a_sound_cluster_says_so_everywhere(stories):
 @pytest.mark.skipif(
     shutil.which("promtool") is None, reason="no Prometheus here: `apt-get install prometheus`"
 )
-def test_alerts_fire_over_what_nodes_have_exported(stories, tmp_path):
+def test_alerts_fire_on_the_metrics_of_simulated_faults(stories, tmp_path):
     """Each alert is silent before its fault, fires within five seconds, and says what to do."""
     tests = [
         {

@@ -18,11 +18,11 @@ from tests.simulation.clocks import HOUR_S
 from tests.simulation.histories import random_clocks
 
 _HISTORIES = played(random_clocks, 0)
-_LEAP = partial(test_clocks.test_a_leap_of_all_clocks_removes_nothing, 0, restarts=True)
-_INSTANT = partial(test_clocks.test_a_write_in_the_instant_of_a_jump_back_is_not_lost, 0)
+_LEAP = partial(test_clocks.test_forward_jump_of_all_clocks_removes_no_data, 0, restarts=True)
+_INSTANT = partial(test_clocks.test_write_during_a_backward_clock_jump_is_not_lost, 0)
 _FUTURE_MARK = partial(test_clocks.test_purge_marks_in_the_future_are_repaired, 0, 60.0)
-_DEADLINE = partial(test_clocks.test_a_tombstone_outlasts_a_purge_mark_beyond_its_deadline, 0)
-_WATERMARKS = partial(test_clocks.test_watermarks_return_from_the_future, 0)
+_DEADLINE = partial(test_clocks.test_future_purge_mark_does_not_remove_a_tombstone_early, 0)
+_WATERMARKS = partial(test_clocks.test_future_watermarks_are_rewound_after_clock_correction, 0)
 _NEW_DISK = partial(
     test_clocks.test_a_new_disk_learns_from_its_peers_that_the_time_is_unconfirmed, 0
 )
@@ -33,7 +33,7 @@ _WRONG_START = partial(
 
 @instead(Jump, "advance", "I5: |I30: ", _HISTORIES)
 def jumps_confirmed_at_once(*_):
-    """The wall clock is believed, however it has moved."""
+    """The wall clock is trusted immediately after any jump."""
 
 
 @instead(write, "with_safe_timestamps", "I32: |I18: ", _HISTORIES)
@@ -49,18 +49,18 @@ def expiry_decided_by_a_wrong_clock(fetched, *_):
 
 
 @instead(ClockGuard, "_classify", "'a2' in", _WRONG_START)
-def peers_not_compared(*_):
-    """No peer's clock ever counts as far from this one."""
+def peer_clocks_not_compared(*_):
+    """Clock skew between nodes is never detected."""
 
 
 @instead(ClockGuard, "restore", "downtime", _LEAP)
 def jumps_confirmed_by_a_restart(*_):
-    """A node that starts believes its clock."""
+    """A node trusts its clock after a restart."""
 
 
 @instead(ClockGuard, "observe_probe", "'a3'", _NEW_DISK)
-def new_disks_not_told(self, peer, sent_ms, reply):
-    """A node without a checkpoint does not learn of a jump before its start."""
+def new_disks_miss_earlier_jumps(self, peer, sent_ms, reply):
+    """A node without a checkpoint does not learn of a clock jump that preceded its start."""
     self.observe(peer, sent_ms, reply.wall_ms)
 
 
@@ -75,7 +75,7 @@ def jumps_during_a_write_ignored(self, original, results):
     DocumentWrite,
     "_is_disregarded",
     "DID NOT RAISE",
-    partial(test_clocks.test_a_write_that_its_owners_disregard_is_not_acknowledged, 0),
+    partial(test_clocks.test_write_that_replicas_discard_is_not_acknowledged, 0),
 )
 def disregarded_writes_acknowledged(*_):
     """Owners that quarantine a document, or ignore a tombstone, count toward W."""
@@ -90,7 +90,7 @@ def future_purge_marks_kept(_):
 
 @instead(Sweep, "_first_kept_buckets", r"\[\] == ", _DEADLINE)
 def tombstones_swept_before_their_deadline(self, partition, first_kept):
-    """Whatever is below the purge mark is removed."""
+    """The sweep removes every tombstone below the purge mark, even before its deadline."""
     state = self._replica.lifecycle.purge_state(partition)
     return {EXPIRING: first_kept, DELETED: 0 if state.fenced else state.purged_up_to}
 
@@ -108,15 +108,15 @@ def tombstones_dropped_before_their_deadline(self, original, partition, lifetime
     Lifecycle,
     "may_be_purged",
     r"== \[\]",
-    partial(test_clocks.test_a_document_that_was_dated_ahead_stays_deleted, 0),
+    partial(test_clocks.test_future_dated_document_stays_deleted, 0),
 )
-def future_documents_taken_for_new(self, partition, lifetime):
+def future_documents_treated_as_new(self, partition, lifetime):
     """A rebuilt node keeps a document that is dated after every purged deletion."""
     return self.admit(partition, lifetime, vouched=False) is Admission.LATE
 
 
 @ablation("has nothing", _WATERMARKS)
 def future_watermarks_kept(patch):
-    """Regions go on believing that all writes of the next year have arrived."""
+    """Watermarks in the future are not rewound after the clocks are corrected."""
     patch.setattr(Outbox, "rewind", lambda *_: None)
     patch.setattr(Watermarks, "rewind", lambda *_: None)

@@ -16,27 +16,30 @@ from kvnode.topology.ring import Ring
 from tests.simulation import test_moving, test_ringchange
 from tests.simulation.ablations import ablation, first_failing, instead
 
-_KNOWN = partial(test_ringchange.test_no_half_reads_what_the_other_has_deleted, after_s=1.0)
-_LAST = test_ringchange.test_what_only_the_old_owner_has_is_not_left_with_it
-_SHOWN = test_ringchange.test_what_one_quorum_has_read_no_later_one_misses
-_UNDER_WAY = test_moving.test_what_began_before_the_newcomer_counted_is_compared_as_well
-_UNHEARD = test_moving.test_a_former_owner_takes_no_write_of_who_has_not_heard_of_that
-_GIVEN = test_moving.test_what_only_the_former_owner_has_is_given_away_before_it_is_dropped
-_HINTED = partial(test_moving.test_a_hint_for_a_former_owner_goes_to_one_of_now, killed=False)
-_EMPTY = test_moving.test_nobody_is_rebuilt_from_a_newcomer_that_has_nothing_yet
-_ELECTED = test_moving.test_no_body_wins_by_the_vote_of_who_was_not_asked_before
-_OLD = test_ringchange.test_an_old_copy_of_a_disk_counts_by_no_layout_of_the_past
+_KNOWN = partial(
+    test_ringchange.test_delete_is_visible_across_a_network_partition_during_rebalancing,
+    after_s=1.0,
+)
+_LAST = test_ringchange.test_write_stored_only_on_the_old_replica_reaches_the_new_one
+_SHOWN = test_ringchange.test_quorum_reads_are_monotonic_during_rebalancing
+_UNDER_WAY = test_moving.test_write_in_flight_during_a_phase_change_reaches_the_new_replica
+_UNHEARD = test_moving.test_old_replica_rejects_writes_from_an_outdated_coordinator
+_GIVEN = test_moving.test_old_replica_hands_over_its_only_copy_before_dropping_it
+_HINTED = partial(test_moving.test_hint_for_an_old_replica_is_sent_to_a_current_one, killed=False)
+_EMPTY = test_moving.test_no_node_is_rebuilt_from_a_still_empty_new_replica
+_ELECTED = test_moving.test_vote_of_a_new_replica_cannot_elect_a_second_create
+_OLD = test_ringchange.test_node_on_an_old_disk_snapshot_does_not_use_its_stale_layout
 
 
 @instead(Ring, "extra_acks", "I3", first_failing(_KNOWN))
-def no_acknowledgement_more(self, partition):
-    """W of N + 1 holders are enough while an owner changes."""
+def no_extra_ack_during_rebalancing(self, partition):
+    """A write needs only W of the N + 1 replicas of a moving partition."""
     return 0
 
 
 @instead(Layout, "ring", "I3", first_failing(_KNOWN))
-def new_owner_asked_while_it_is_filled(self, original):
-    """Reads ask the new owner instead of the old one as soon as a change begins."""
+def new_replica_read_before_it_is_filled(self, original):
+    """Reads query the new replica instead of the old one as soon as a layout change starts."""
     made = original(self)
     if self.phase is not Phase.FILL:
         return made
@@ -48,19 +51,19 @@ def new_owner_asked_while_it_is_filled(self, original):
 
 
 @ablation("I3", first_failing(_LAST))
-def not_compared_with_each_old_owner(patch):
-    """A new owner answers once it was filled, without what was acknowledged meanwhile."""
+def level_phase_repair_skipped(patch):
+    """A new replica serves reads without the writes acknowledged while it was being filled."""
     _without_work(patch, Phase.LEVEL)
 
 
 @instead(Coordinator, "_write_back", "a later one misses", first_failing(_SHOWN))
-async def shown_to_one_quorum_only(self, *_):
-    """What a read finds while readers change is not written to the other quorum as well."""
+async def read_write_back_skipped(self, *_):
+    """A read during a layout change does not write its result to the other quorum."""
 
 
 @instead(Replica, "merge_verified", "I19", first_failing(_UNHEARD))
-def taken_by_who_is_no_owner(self, original, *args, **named):
-    """A replica stores everything that it is sent, even if it is no owner."""
+def non_replica_accepts_writes(self, original, *args, **named):
+    """A node stores every record that it receives, even for partitions that it does not own."""
     owned, self._owned = self._owned, lambda _: True
     try:
         return original(self, *args, **named)
@@ -69,20 +72,20 @@ def taken_by_who_is_no_owner(self, original, *args, **named):
 
 
 @instead(LayoutProtocol, "may_talk", "I1: absent", first_failing(_OLD))
-def talks_before_it_knows_the_layout(self, peer):
+def stale_layout_used_after_restart(self, peer):
     """A node on an old copy of its disk uses the layout that it finds there."""
     return True
 
 
 @instead(Transfer, "__init__", "I3", first_failing(_UNDER_WAY))
-def compared_before_all_have_settled(self, original, *args, all_settled):
-    """A new owner compares as soon as LEVEL begins, while earlier writes are still under way."""
+def repair_starts_with_writes_in_flight(self, original, *args, all_settled):
+    """A new replica starts its repair in phase LEVEL while earlier writes are still in flight."""
     original(self, *args, all_settled=lambda: True)
 
 
 @ablation("I23", first_failing(_GIVEN))
-def dropped_without_comparing(patch):
-    """A former owner drops a partition as soon as nobody writes there, without comparing it."""
+def partition_dropped_without_repair(patch):
+    """An old replica drops a partition without first repairing the new replicas from it."""
     _without_work(patch, Phase.RETIRE)
 
 
@@ -93,15 +96,15 @@ def hints_for_former_owners_dropped(self, document_id, record):
 
 
 @instead(RepairLedger, "fence", "believes that there is nothing", first_failing(_EMPTY))
-def newcomers_not_untrusted(self, original, partitions):
-    """A new owner answers for partitions of which it has nothing yet."""
+def new_replicas_not_fenced(self, original, partitions):
+    """A new replica serves partitions whose data it has not received yet."""
     gained = self._rings.layouts[self._rings.region_of[self._node]].gained_by(self._node)
     original(self, [one for one in partitions if one not in gained])
 
 
 @ablation("both bodies were acknowledged|I9", first_failing(_ELECTED))
 def ties_decided_while_voters_change(patch):
-    """The first vote of a new owner counts as if it had voted all the time."""
+    """A new replica's vote counts as if the set of voters had never changed."""
 
     def decided(fingerprint, votes, voters, **_):
         return judge(fingerprint, votes, voters)

@@ -21,36 +21,30 @@ from tests.simulation.histories import random_lifetimes
 from tests.simulation.machine import COMMIT_LATENCY_S
 
 _AWAY = partial(
-    test_lifecycle.test_a_node_that_was_away_for_too_long_is_untrusted_and_brings_nothing_back,
+    test_lifecycle.test_long_absent_node_is_fenced_and_resurrects_nothing,
     commit_latency_s=COMMIT_LATENCY_S,
 )
-_PAUSED = partial(
-    test_leases.test_a_node_that_was_away_for_long_shows_nothing_that_was_purged, away="paused"
-)
-_ALONE = test_lifecycle.test_a_deletion_that_only_a_returning_node_knows_of_is_not_undone
-_OLD_COPY = test_lifecycle.test_a_node_on_an_old_copy_of_its_disk_brings_nothing_back
-_STARTED_OFTEN = (
-    test_lifecycle.test_a_disk_is_doubted_however_often_it_was_started_before_anybody_saw_it
-)
+_PAUSED = partial(test_leases.test_long_absent_node_serves_no_purged_document, away="paused")
+_ALONE = test_lifecycle.test_delete_known_only_to_a_returning_node_is_not_lost
+_OLD_COPY = test_lifecycle.test_node_on_an_old_disk_snapshot_resurrects_nothing
+_STARTED_OFTEN = test_lifecycle.test_stale_disk_is_fenced_even_after_many_isolated_restarts
 _BACKUP = test_lifecycle.test_a_copy_from_a_backup_is_quarantined_and_never_served
-_CUT_OFF = test_lifecycle.test_a_node_that_is_cut_off_from_all_other_owners_purges_nothing
-_KNOWS_MORE = test_leases.test_a_connected_owner_that_knows_more_is_waited_for
-_MISSED_AN_INCARNATION = (
-    test_leases.test_an_owner_that_missed_an_incarnation_hears_of_it_from_another
-)
-_PUSHED = test_lifecycle.test_a_copy_that_is_pushed_while_its_document_is_purged_brings_nothing_back
-_DAMAGED = test_antientropy.test_what_was_deleted_while_it_was_damaged_is_purged_in_the_end
+_CUT_OFF = test_lifecycle.test_isolated_replica_purges_nothing
+_KNOWS_MORE = test_leases.test_check_in_waits_for_all_connected_replicas
+_MISSED_AN_INCARNATION = test_leases.test_replica_learns_a_missed_incarnation_from_a_peer
+_PUSHED = test_lifecycle.test_copy_pushed_during_a_purge_is_not_resurrected
+_DAMAGED = test_antientropy.test_document_deleted_while_corrupt_is_eventually_purged
 
 
-@ablation("I6: ", first_failing(test_lifecycle.test_a_node_that_is_away_holds_up_the_purge))
+@ablation("I6: ", first_failing(test_lifecycle.test_purge_waits_for_a_down_node))
 def purged_without_proof(patch):
-    """Owners promise a purge without looking at their records, and no other node is asked."""
+    """Replicas agree to a purge without checking their records or querying other nodes."""
     patch.setattr(Agreement, "replica_veto", lambda self, proposal: None)
     patch.setattr(Requester, "send_all", _answer_yes)
 
 
 @instead(Replica, "purges", "I6: ", played(random_lifetimes, 3))
-def promises_told_as_purges(self):
+def promises_reported_as_purges(self):
     """A peer that has agreed to a purge counts as one that has purged."""
     every = enumerate(map(self.lifecycle.purge_state, range(self._partitions)))
     return [[one, state.promised, state.newest_deleted_ms] for one, state in every]
@@ -60,8 +54,8 @@ def promises_told_as_purges(self):
     "16 partitions are being rebuilt",
     partial(test_lifecycle.test_two_wiped_owners_are_rebuilt_from_the_third, 0),
 )
-def untrusted_owners_waited_for(patch):
-    """A partition is rebuilt only after a comparison with every owner, even with untrusted ones."""
+def rebuild_waits_for_fenced_replicas(patch):
+    """A rebuild finishes only after a repair with every replica, including fenced ones."""
     ended = RepairLedger.finish_attempt
     patch.setattr(RepairLedger, "finish_attempt", lambda *noted: ended(*noted[:-1]))
 
@@ -72,19 +66,19 @@ async def _answer_yes(self, nodes, op, fields):
 
 @instead(Lifecycle, "admit", "ORPHAN: 1>: 0", first_failing(_BACKUP))
 def stale_copies_merged(self, partition, ending, vouched):
-    """Documents that are unknown to a replica are taken for new ones."""
+    """A replica stores stale copies of purged documents as if they were new."""
     return Admission.STORE
 
 
 @instead(PurgeState, "merge_mark", "which is gone", first_failing(_AWAY))
-def unpromised_purges_not_minded(self, bucket, newest_deleted_ms):
+def unpromised_purge_adopted(self, bucket, newest_deleted_ms):
     """A node adopts a purge to which it has never agreed."""
     return self.advance(bucket, newest_deleted_ms) if bucket > self.purged_up_to else self
 
 
 @instead(Sweep, "_first_kept_buckets", "DID NOT RAISE DocumentDeleted", first_failing(_ALONE))
-def untrusted_deletions_swept(self, partition, first_kept):
-    """Deletions that only an untrusted owner knows leave its disk before others learn of them."""
+def fenced_tombstones_swept(self, partition, first_kept):
+    """A fenced replica sweeps tombstones before the other replicas have received them."""
     state = self._replica.lifecycle.purge_state(partition)
     return {Family.EXPIRING: first_kept, Family.DELETED: state.purged_up_to}
 
@@ -101,14 +95,14 @@ def later_incarnations_not_remembered(self, peer, incarnation, known):
 
 
 @ablation("which is gone", first_failing(_OLD_COPY))
-def served_before_it_is_confirmed(patch):
-    """A node answers from its disk before other nodes have told it what it missed."""
+def reads_served_without_a_lease(patch):
+    """A node serves reads from its disk before its peers have confirmed that it is current."""
     always = property(lambda self: [inf] * 16, lambda self, _: None)
     patch.setattr(Replica, "leased_until_s", always, raising=False)
 
 
 @instead(checkin, "lease_end_s", "deleted while a3 was away", first_failing(_PAUSED))
-def leases_that_never_end(answered_s, lease_s):
+def leases_never_expire(answered_s, lease_s):
     """A node that was confirmed once trusts its disk for ever."""
     return _ever(answered_s)
 
@@ -119,26 +113,26 @@ def leases_that_never_end(answered_s, lease_s):
     "a majority of its replicas do not have it",
     first_failing(_KNOWS_MORE),
 )
-def first_answer_believed(self, peer, now_s):
-    """The first answer of an owner is enough, though another one knows better."""
+def check_in_trusts_first_response(self, peer, now_s):
+    """A check-in accepts the first response, although another replica has newer information."""
     return False
 
 
 @instead(Incarnations, "newest_known", "a1 has not heard", first_failing(_MISSED_AN_INCARNATION))
-def incarnations_not_told(*_):
-    """Each node knows only the incarnations that it has met itself."""
+def incarnations_not_gossiped(*_):
+    """Each node knows only the incarnations that it has seen directly."""
     return []
 
 
 @instead(Purge, "_has_majority", r"\[\] == \['a3'\]|\(\[\], None\)", first_failing(_CUT_OFF))
 def purged_by_a_minority(self, region, partition, missing):
-    """A node that is cut off takes all others for absent, and purges alone."""
+    """An isolated node treats all other nodes as absent and purges alone."""
     return True
 
 
 @instead(Replica, "purged_up_to", r"\['a\d'\] == \[\]", first_failing(_PUSHED))
-def vouched_for_ever(self, document_id):
-    """What an owner vouched for is accepted, even if it was purged on the way."""
+def purge_in_transit_ignored(self, document_id):
+    """A record from another replica is accepted even if it was purged while in transit."""
     return ANY
 
 

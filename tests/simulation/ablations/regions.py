@@ -27,23 +27,23 @@ from tests.simulation import test_partings, test_regions
 from tests.simulation.ablations import ablation, first_failing, instead, played
 from tests.simulation.histories import random_returns
 
-_DIES = test_regions.test_a_coordinator_that_dies_ships_what_it_acknowledged_when_it_is_back
-_HOLE = test_regions.test_a_node_that_takes_a_batch_and_dies_leaves_no_hole
-_OVERFLOWS = test_regions.test_an_outbox_that_overflows_owes_comparisons_and_pays_them
-_FALLBACK = test_regions.test_what_only_a_fallback_has_stays_in_its_outbox_until_an_owner_takes_it
-_LOST = test_regions.test_a_node_that_loses_its_disk_with_its_outbox_owes_all_of_it
+_DIES = test_regions.test_crashed_coordinator_ships_acknowledged_writes_after_restart
+_HOLE = test_regions.test_batch_is_resent_if_its_receiver_crashes
+_OVERFLOWS = test_regions.test_outbox_overflow_schedules_and_completes_repairs
+_FALLBACK = test_regions.test_hint_only_write_stays_in_the_outbox_until_a_replica_has_it
+_LOST = test_regions.test_lost_outbox_schedules_a_full_cross_region_repair
 _PURGE = test_regions.test_a_purge_waits_for_a_region_that_is_cut_off
-_POWER = test_regions.test_a_region_without_power_in_the_middle_of_a_batch_leaves_no_hole
-_FOUND = test_regions.test_what_was_just_created_is_found_from_another_region
-_EACH_REGION = test_regions.test_what_is_written_in_each_region_is_read_in_any_at_once
-_ASLEEP = test_regions.test_a_body_whose_coordinator_slept_after_its_election_is_no_second_one
-_UNTRUSTED = test_regions.test_untrusted_owners_elsewhere_neither_vouch_nor_acknowledge
-_THREE = test_regions.test_three_regions_pass_nothing_on
+_POWER = test_regions.test_region_power_loss_during_a_batch_loses_no_write
+_FOUND = test_regions.test_new_document_is_readable_from_another_region
+_EACH_REGION = test_regions.test_each_quorum_write_is_immediately_readable_in_every_region
+_ASLEEP = test_regions.test_coordinator_paused_after_its_election_causes_no_second_winner
+_UNTRUSTED = test_regions.test_fenced_remote_replicas_do_not_count_towards_a_quorum
+_THREE = test_regions.test_shipped_writes_are_not_forwarded_to_a_third_region
 
 
 @instead(Outbox, "append", "assert|still", first_failing(_DIES))
-def logged_after_the_answer(self, original, document_id, record):
-    """The outbox entry is not in one batch with the coordinator's copy, but written later."""
+def outbox_entry_written_after_response(self, original, document_id, record):
+    """The outbox entry is written after the coordinator's copy instead of in the same batch."""
     asyncio.get_running_loop().call_later(0.5, original, self, document_id, record)
 
 
@@ -55,7 +55,7 @@ def cursor_moved_when_sent(self, original, target, batch):
 
 
 @instead(CoordinatorHandlers, "_store_batch", "I20|still", first_failing(_POWER))
-async def answered_before_a_majority_has_it(self, pairs, deadline_s):
+async def batch_acknowledged_before_it_is_stored(self, pairs, deadline_s):
     """The other region acknowledges a batch before its owners have stored it."""
     for document_id, encoded in pairs:
         self._coordinator.store_shipped(document_id, encoded, deadline_s)
@@ -63,30 +63,30 @@ async def answered_before_a_majority_has_it(self, pairs, deadline_s):
 
 
 @instead(Outbox, "schedule_repair", "I20|still|none is owed", first_failing(_OVERFLOWS))
-def dropped_in_silence(self, region, partition, since_ms):
-    """Entries that a full outbox drops are not compared later."""
+def outbox_overflow_schedules_no_repair(self, region, partition, since_ms):
+    """No repair is scheduled for the entries that a full outbox drops."""
 
 
 @ablation("I20", first_failing(_OVERFLOWS))
-def watermark_without_debts(patch):
-    """A region is told that it has everything while comparisons are still owed."""
+def watermark_ignores_pending_repairs(patch):
+    """The watermark advances although cross-region repairs are still pending."""
     patch.setattr(Outbox, "watermark_ms", Outbox._oldest_ms)
 
 
 @instead(Outbox, "watermark_ms", "I20", first_failing(_HOLE))
-def watermark_without_the_log(self, region):
-    """A region is told that it has everything while writes wait in the outbox."""
+def watermark_ignores_the_outbox(self, region):
+    """The watermark advances although writes are still waiting in the outbox."""
     return self._now_ms()
 
 
 @instead(Outbox, "schedule_full_repair", "I20|assert", first_failing(_LOST))
-def lost_logs_not_owed(self):
-    """A node that has lost its disk tells the others that it has nothing left to send."""
+def lost_outbox_schedules_no_repair(self):
+    """A node that lost its disk, and so its outbox, schedules no cross-region repair."""
 
 
 @ablation("I20|still", first_failing(_OVERFLOWS))
-def paid_by_one_comparison(patch):
-    """One comparison between two owners counts for all owners."""
+def repair_covers_only_one_replica(patch):
+    """A repair between two replicas counts as a repair of all replicas."""
     for asking in (RegionRepair, RepairLedger):
         make = asking.__init__
 
@@ -111,8 +111,8 @@ class _LastOwner:
 
 
 @instead(repair, "deliver", "assert", first_failing(_FALLBACK))
-async def dropped_before_an_owner_has_it(_merges, records, _deadline_s):
-    """A record leaves the outbox though perhaps no owner has it."""
+async def outbox_entry_dropped_before_delivery(_merges, records, _deadline_s):
+    """A record leaves the outbox even if no replica has stored it."""
     return [None] * len(records)
 
 
@@ -126,19 +126,19 @@ def purged_without_the_other_region(self, original, partition, answers, aware):
 
 
 @instead(Write, "__init__", r"assert \d{3,} == ", first_failing(_THREE))
-def passed_on(self, original, *args, **named):
-    """Writes from another region are logged for the other regions as well."""
+def shipped_writes_forwarded(self, original, *args, **named):
+    """Writes received from another region are added to the outbox again."""
     original(self, *args, **{**named, "shipped": False})
 
 
 @instead(OtherRegions, "possible_origins", "is absent in the other", first_failing(_FOUND))
-def misses_taken_for_absence(self, document_id):
-    """A document that no node of this region has is a 404, however new its id is."""
+def local_miss_treated_as_absent(self, document_id):
+    """A document that this region lacks gets a 404, even if it may still be in transit."""
     return []
 
 
 @instead(EachRegion, "_request_all", "assert|is absent|still", first_failing(_EACH_REGION))
-async def answered_before_each_region_has_it(self, original, op, document_id, fields, *rest):
+async def each_quorum_acknowledged_early(self, original, op, document_id, fields, *rest):
     """A write at ``each_quorum`` is acknowledged when it is on its way to the other regions."""
     if op is not Op.WRITE_HERE:
         return await original(self, op, document_id, fields, *rest)
@@ -153,57 +153,57 @@ async def answered_before_each_region_has_it(self, original, op, document_id, fi
 
 @instead(EachRegion, "elect", "both bodies were acknowledged|I9", first_failing(_ASLEEP))
 async def elected_in_one_region_only(self, document_id, fingerprint, deadline_s):
-    """At ``each_quorum`` only the owners in the coordinator's region choose between two bodies."""
+    """At ``each_quorum``, only the coordinator's region votes on conflicting creates."""
     ring = self._rings.by_region[self._region]
     return await hold_election(self._context, ring, document_id, fingerprint, deadline_s)
 
 
 @instead(Replica, "is_readable", "DID NOT RAISE", first_failing(_UNTRUSTED))
-def untrusted_copies_elsewhere_count(self, partition):
-    """A replica that is being rebuilt vouches for what it has when other regions ask."""
+def fenced_replicas_serve_remote_reads(self, partition):
+    """A replica that is being rebuilt serves reads from other regions."""
     return True
 
 
 @instead(Replica, "merge_verified", "DID NOT RAISE", first_failing(_UNTRUSTED))
-def untrusted_copies_elsewhere_acknowledged(self, original, *what, vouched=False):
+def fenced_replicas_acknowledge_remote_writes(self, original, *what, vouched=False):
     """A replica that is being rebuilt acknowledges writes from other regions."""
     return original(self, *what, vouched=True)
 
 
-_CALM = test_partings.test_a_wrong_word_is_heard_by_all_and_its_region_untrusted
-_WRONG = test_partings.test_a_wrong_word_brings_nothing_back_to_life
-_BACK = test_partings.test_a_lost_region_that_is_back_is_rebuilt_and_owed_everything
+_CALM = test_partings.test_region_wrongly_declared_gone_is_fenced_and_all_nodes_learn_it
+_WRONG = test_partings.test_wrongly_declaring_a_region_gone_resurrects_nothing
+_BACK = test_partings.test_lost_region_is_fully_rebuilt_when_it_returns
 
-_WHATEVER = test_partings.test_whatever_befalls_a_region_that_is_given_up_nothing_comes_to_life
+_WHATEVER = test_partings.test_region_declared_gone_resurrects_nothing_under_random_faults
 
 
 @ablation("I22.*know nothing", partial(_CALM, 0))
-def purged_before_all_know(patch):
-    """A purge goes on without a region that was given up, though some nodes don't know that yet."""
+def purged_before_all_know_region_is_gone(patch):
+    """A purge skips a region that was declared gone before all nodes have learned that."""
     patch.setattr(RegionLinks, "_send_states", lambda self, only=None: None)
     patch.setattr(RegionLinks, "knows_region_states", lambda self, peer: True)
 
 
 @instead(RegionLinks, "may_talk", "nobody takes it|I4|assert", first_failing(_WRONG))
-def taken_from_a_region_that_is_gone(self, peer):
-    """Writes from a region that was given up are stored."""
+def writes_from_gone_region_accepted(self, peer):
+    """Writes from a region that was declared gone are stored."""
     return True
 
 
 @instead(RegionLinks, "__init__", "I22.*believes", first_failing(_WRONG))
-def believed_after_its_region_was_given_up(self, original, context, fence_all):
-    """A node that learns that its region was given up, or is back, distrusts nothing."""
+def gone_region_not_fenced(self, original, context, fence_all):
+    """A node does not fence its partitions when its region is declared gone or back."""
     original(self, context, fence_all=lambda: None)
 
 
 @instead(Outbox, "_schedule_all_partitions", "assert 0 == 16", first_failing(_BACK))
-def nothing_owed_to_a_region_that_is_back(self, region, since_ms):
-    """A region that is back is told that it has everything that was written meanwhile."""
+def returning_region_not_repaired(self, region, since_ms):
+    """No repair is scheduled for the writes that a region missed while it was declared gone."""
 
 
 @instead(Replica, "hinted", "I4: back after it was purged", lambda: _WHATEVER(51))
-def hints_of_purged_documents_believed(self, _, document_id):
-    """A node answers from a hint, though the document may have been purged meanwhile."""
+def hints_of_purged_documents_served(self, _, document_id):
+    """A node serves a document from a hint, although it may have been purged since."""
     return self.hints.merged(document_id, 0)
 
 
@@ -213,15 +213,15 @@ def hints_of_purged_documents_believed(self, _, document_id):
     "which a former host has acknowledged, is nowhere",
     played(random_returns, 0, ["b"]),
 )
-async def hints_of_a_former_host_forgotten(self, original, within_s, dismissed_by):
-    """A node that was replaced ends, and keeps to itself what it took while it was cut off."""
+async def replaced_host_keeps_its_hints(self, original, within_s, dismissed_by):
+    """A replaced host exits without handing off the writes that it accepted while isolated."""
     if not dismissed_by:
         await original(self, within_s, dismissed_by)
 
 
 @ablation("former-.* goes on", played(random_returns, 0, ["b"]))
-def former_hosts_taken_for_their_successors(patch):
-    """Nobody compares where a node is with where it was, or one process with another."""
+def replaced_hosts_not_detected(patch):
+    """Peers check neither address nor process, so a replaced host passes for its replacement."""
     patch.setattr(AccessRegistry, "successor", lambda self, node, place: None)
     unsaid = property(lambda self: b"", lambda self, process: None)
     patch.setattr(Handshake, "peer_process", unsaid, raising=False)

@@ -64,8 +64,8 @@ def acknowledged_before_it_is_durable(self, done, *, deferrable=False):
 
 
 @instead(replacement, "truncate_torn", "a power cut costs", played(random_history, 4))
-def torn_writes_taken_for_damage(*_, **__):
-    """The unfinished write of a power cut stays in the log, so the database is put aside."""
+def torn_writes_treated_as_corruption(*_, **__):
+    """A write torn by a power loss stays in the log, so the database is set aside as corrupt."""
     return []
 
 
@@ -79,12 +79,12 @@ async def hint_dropped_without_acknowledgement(*to_whom):
     Hints,
     "release",
     "I15: ",
-    partial(test_handoff.test_a_hint_that_grew_while_delivered_is_delivered_again, 0),
+    partial(test_handoff.test_hint_updated_during_delivery_is_delivered_again, 0),
 )
 def newer_hint_dropped_with_the_one_that_was_delivered(
     self, original, target, document_id, value, fate
 ):
-    """If a newer write joins a hint during its delivery, the hint is released all the same."""
+    """A hint is released even if a newer write was merged into it during its delivery."""
     latest = self._engine.latest(hint_key(target, document_id))
     return original(self, target, document_id, latest or value, fate)
 
@@ -93,29 +93,29 @@ def newer_hint_dropped_with_the_one_that_was_delivered(
     Hints,
     "schedule_repair",
     "nowhere that it is lost",
-    partial(test_handoff.test_every_hint_older_than_the_window_is_dropped_and_owed, 0),
+    partial(test_handoff.test_expired_hints_are_dropped_and_schedule_a_repair, 0),
 )
-def lost_hints_not_remembered(*_):
-    """A hint is given up, and no comparison is owed for it."""
+def dropped_hints_schedule_no_repair(*_):
+    """No repair is scheduled when a hint is dropped."""
 
 
 @instead(
     Handoff,
     "_is_stored_locally",
     "I1: ",
-    partial(test_handoff.test_a_document_that_only_hints_hold_outlasts_the_window, 0),
+    partial(test_handoff.test_document_stored_only_as_hints_survives_the_hint_window, 0),
 )
-def overdue_hints_dropped_unasked(self, document_id, record):
-    """A hint that has expired is given up before any owner has its document."""
+def expired_hints_dropped_unchecked(self, document_id, record):
+    """An expired hint is dropped even if no replica has its document."""
     return True
 
 
 @ablation(
     "still: . are held",
-    partial(test_handoff.test_hints_that_their_target_refuses_hold_up_no_others, 0),
+    partial(test_handoff.test_rejected_hints_do_not_block_other_hints, 0),
 )
-def refused_hints_sent_again_and_again(patch):
-    """Each batch begins with the first hint that is held, even if its target has refused it."""
+def rejected_hints_block_the_queue(patch):
+    """Each batch starts at the first stored hint, even if the target has rejected that hint."""
     original = Hints.page_after
     patch.setattr(
         Hints, "page_after", lambda self, target, _, limit: original(self, target, b"", limit)
@@ -126,7 +126,7 @@ def refused_hints_sent_again_and_again(patch):
     Hints,
     "restore",
     "0 == 2",
-    partial(test_handoff.test_a_holder_that_is_restarted_still_has_its_hints, 0),
+    partial(test_handoff.test_hints_survive_a_restart_of_their_holder, 0),
 )
 def hints_forgotten_at_restart(*_):
     """Hints stay in the database, but a restarted node does not know of them."""
@@ -136,24 +136,24 @@ def hints_forgotten_at_restart(*_):
     MemoryEngine,
     "get",
     "DID NOT RAISE DocumentNotFound",
-    partial(test_reading.test_what_a_power_cut_could_take_away_is_not_read, 0),
+    partial(test_reading.test_reads_never_return_data_that_is_not_durable, 0),
 )
-def reads_of_what_is_not_durable(self, key):
-    """A read returns what a crash can still destroy."""
+def reads_return_uncommitted_data(self, key):
+    """A read returns data that is not durable yet."""
     changes = self._disk.values | self.batch_in_flight | self._pending
     return changes.get(key)
 
 
 @instead(ReadTally, "__init__", "I2: ", played(random_history, 0))
 def absence_guessed_from_one_replica(self, original, required, copies, askable):
-    """Only R replicas have to say "absent", even if that is no majority."""
+    """A read returns 404 once R replicas report the document absent, even without a majority."""
     original(self, required, copies, askable)
     self.absent_required = required
 
 
 @instead(Replica, "fetch", "I2: ", played(random_history, 0))
-def absence_vouched_for_by_anybody(self, original, document_id, known):
-    """A fallback node that holds no hint may say "absent"."""
+def fallback_nodes_report_absence(self, original, document_id, known):
+    """A fallback node that holds no hint reports the document as absent."""
     result, encoded = original(self, document_id, known)
     return (FetchResult.ABSENT if result is FetchResult.UNKNOWN else result), encoded
 
@@ -168,35 +168,35 @@ def node_counted_twice(self, node, *, hint):
 
 @instead(WriteTally, "acknowledge", "I18: ", played(random_history, 3))
 def hints_counted_as_replicas(self, original, node, *, hint):
-    """The answer does not say which acknowledgements were hints."""
+    """The response does not report which acknowledgements were hints."""
     original(self, node, hint=False)
 
 
 @instead(kvnode.replica.replica, "merge", "I5: ", played(random_history, 3))
 def create_beats_tombstone(a, b):
-    """The later write wins, whatever it is."""
+    """A create that arrives after a tombstone overwrites it."""
     return b if b.create is not None and a.create is None else merge(a, b)
 
 
 @instead(KeyedCreates, "_elect", "I8: |I9: |I12: ", played(random_history, 10))
 async def election_skipped(self, document_id, record, *_):
-    """In the strong mode too, two bodies under one key are merged without an election."""
+    """Conflicting creates of a key are merged without an election, even in strong mode."""
     return record
 
 
 @ablation("I8: |I9: |I12: ", played(random_history, 10))
-def keys_taken_for_unused(patch):
-    """A create under a key is written like any other, without a look at the key or a vote."""
+def keys_assumed_unused(patch):
+    """A create with a key is written without a lookup of the key or an election."""
     patch.setattr(KeyedCreates, "needs_election", lambda *_: False)
     patch.setattr(KeyedCreates, "_is_unused_here", lambda *_: True)
 
 
-_RACE = partial(test_keys.test_of_two_bodies_that_race_at_most_one_is_ever_acknowledged, write=2)
+_RACE = partial(test_keys.test_at_most_one_of_two_racing_creates_is_acknowledged, write=2)
 
 
 @instead(Replica, "vote_for_new", "I8: |I9: |I12: |'created', 'created'", first_failing(_RACE))
 def fast_election_ignores_other_votes(self, original, pairs):
-    """A peer stores the record of a fast election although it has voted for another body."""
+    """A peer stores the record of a fast election although it voted for different content."""
     original(self, pairs)
     return []
 
@@ -208,7 +208,7 @@ def fast_election_ignores_other_votes(self, original, pairs):
     first_failing(test_keys.test_a_record_is_sent_only_after_its_coordinators_vote_is_durable),
 )
 def record_sent_before_the_vote_is_durable(self, original):
-    """A power cut can take the coordinator's vote away, so another body may win too."""
+    """A power loss can erase the coordinator's vote, so a conflicting create may also win."""
     original(self)
     self._context.loop.call_soon(self._send)
 
@@ -225,8 +225,8 @@ async def failed_fast_election_reported_as_not_applied(self, *arguments):
 
 
 @instead(Replica, "vote", "I9: |I12: ", played(random_history, 10))
-def votes_changed(self, original, document_id, fingerprint, done):
-    """A replica votes for any body that it is asked about, even after voting for another."""
+def replicas_vote_twice(self, original, document_id, fingerprint, done):
+    """A replica votes for every create of a key, even after voting for a different one."""
     original(self, document_id, fingerprint, lambda voted, held: done(fingerprint, held))
 
 
@@ -234,7 +234,7 @@ def votes_changed(self, original, document_id, fingerprint, done):
     Read,
     "_repair",
     "a majority of its replicas do not have it",
-    partial(test_reading.test_a_quorum_read_that_found_a_lone_copy_spreads_it, 0),
+    partial(test_reading.test_quorum_read_replicates_a_copy_found_on_one_replica, 0),
 )
 def stale_replicas_not_repaired(self, merged, *_, **__):
     """Reads report stale replicas as repaired without repairing them."""
@@ -245,29 +245,31 @@ def stale_replicas_not_repaired(self, merged, *_, **__):
 
 
 @ablation("I12: ", played(random_history, 1))
-def leftovers_called_nothing(patch):
-    """A write that may have been stored somewhere is reported as refused."""
+def unknown_outcome_reported_as_not_applied(patch):
+    """A write that some replica may have stored is reported as not applied."""
     patch.setattr(kvnode.coordinator.write, "WriteTimeout", Unavailable)
 
 
 @instead(DeadlineSweep, "_sweep", "I27: ", played(random_history, 0))
-def deadlines_not_watched(self):
-    """A request to a silent node never ends."""
+def deadlines_not_enforced(self):
+    """A request to an unresponsive node never times out."""
 
 
-@ablation("DID NOT RAISE Unavailable", partial(test_reading.test_damaged_bytes_are_never_served, 0))
-def damaged_bytes_not_looked_at(patch):
-    """Checksums are not compared."""
+@ablation(
+    "DID NOT RAISE Unavailable", partial(test_reading.test_corrupt_records_are_never_served, 0)
+)
+def record_checksums_not_verified(patch):
+    """Record checksums are not verified."""
     for module in (kvnode.codec, kvnode.replica.replica):
         patch.setattr(module, "verify", lambda document_id, encoded: None)
 
 
 @ablation(
     "after 10 s still: .*'deleted'",
-    partial(test_reading.test_a_read_repairs_every_stale_replica_that_answered, 0),
+    partial(test_reading.test_read_repair_updates_every_stale_replica_that_responded, 0),
 )
-def same_as_you_sent_taken_for_all_that_is_known(patch):
-    """A replica that has all that was sent to it does not get what others added."""
+def read_repair_skips_matching_replicas(patch):
+    """Read repair skips a replica that matched the first copy, although another had a newer one."""
     without_comparing(patch)
     original = Read._take
 
@@ -281,9 +283,9 @@ def same_as_you_sent_taken_for_all_that_is_known(patch):
     DocumentWrite,
     "_keep_hint",
     "0 == 3",
-    partial(test_handoff.test_what_a_node_missed_is_delivered_when_it_is_back, 0),
+    partial(test_handoff.test_hints_are_delivered_when_the_target_returns, 0),
 )
-def misses_not_remembered(self, primary):
+def no_hint_without_a_fallback(self, primary):
     """No hint is kept for an owner that has no fallback node."""
 
 
@@ -302,8 +304,8 @@ def incarnations_not_counted(*arguments):
     "assert",
     partial(test_silence.test_local_process_pause_does_not_make_peers_suspect, 5.0, is_doubt=False),
 )
-def own_pause_not_excused(patch):
-    """A node that was paused takes all others for silent."""
+def own_pause_blamed_on_peers(patch):
+    """A node that was paused treats all its peers as unresponsive."""
     patch.setattr(liveness, "_PAUSE_THRESHOLD_S", inf)
 
 
@@ -311,48 +313,48 @@ def own_pause_not_excused(patch):
     Transport,
     "doubt",
     "still connected to a5",
-    partial(test_membership.test_a_node_that_hangs_is_given_up_everywhere_within_five_seconds, 0),
+    partial(test_membership.test_hung_node_is_detected_everywhere_within_five_seconds, 0),
 )
-def doubts_not_heeded(self, nodes):
-    """Who hears that a node is silent goes on trusting its own link to that node."""
+def suspicions_ignored(self, nodes):
+    """A node ignores reports that a peer is unresponsive, and keeps its connection to it."""
 
 
 @instead(
     Membership,
     "refute",
     "member.suspected",
-    partial(test_membership.test_a_link_that_is_cut_one_way_makes_nobody_suspected, 0),
+    partial(test_membership.test_one_way_link_failure_causes_no_suspicion, 0),
 )
-def doubts_not_refuted(self, incarnation, heartbeat):
-    """A node that hears that it is doubted says nothing."""
+def suspicions_not_refuted(self, incarnation, heartbeat):
+    """A node does not refute a suspicion about itself."""
 
 
-healthy = first_failing(test_reading.test_the_next_request_sees_what_was_acknowledged)
+healthy = first_failing(test_reading.test_next_request_sees_an_acknowledged_write)
 
 
 @instead(ReadTally, "miss", "I29: not found", healthy)
 def a_majority_is_enough_for_absence(self, original):
-    """A read that finds nothing is answered as soon as a majority has nothing."""
+    """A read returns 404 as soon as a majority lacks the document, without waiting for the rest."""
     self.had_time = True
     original(self)
 
 
 @instead(Write, "start", "I29: still there", healthy)
-def a_delete_waits_for_its_level_only(self, original, **options):
-    """Other owners may get the tombstone after the answer."""
+def delete_waits_only_for_its_quorum(self, original, **options):
+    """A delete returns before the remaining healthy replicas have the tombstone."""
     self.awaits_all = False
     original(self, **options)
 
 
 @instead(RequestContext, "straggler_deadline_s", "I29: ", healthy)
-def owners_have_no_time_to_answer(self, _):
-    """Slow owners count as if they were not well."""
+def slow_replicas_not_awaited(self, _):
+    """The coordinator does not wait for slow but healthy replicas."""
     return self.clock.monotonic_s()
 
 
-_LOST = test_programs.test_a_create_whose_answers_are_lost_makes_one_document
-_DEADLINE = test_programs.test_a_call_ends_at_its_deadline_however_often_it_is_repeated
-_STANDS_IN = test_ringchange.test_a_node_that_has_joined_stands_in_for_one_that_fails_next
+_LOST = test_programs.test_retried_create_with_lost_responses_stores_one_document
+_DEADLINE = test_programs.test_retries_stop_at_the_call_deadline
+_STANDS_IN = test_ringchange.test_newly_joined_node_acts_as_fallback_for_a_failed_node
 _RETURNS = test_lifecycle.test_a_purge_waits_for_a_node_that_returns_during_the_vote
 
 
@@ -362,8 +364,8 @@ _RETURNS = test_lifecycle.test_a_purge_waits_for_a_node_that_returns_during_the_
     "assert",
     first_failing(test_antientropy.test_a_rebuild_alone_fills_an_empty_disk, 4),
 )
-def comparison_stops_after_a_full_page(self, original, op, fields, size_bytes=0):
-    """Of a place with more records than a page has, only the first ones are compared."""
+def repair_stops_after_one_page(self, original, op, fields, size_bytes=0):
+    """Anti-entropy repair compares only the first page of records in a range."""
     asked = original(self, op, fields, size_bytes)
     if op is not Op.PAGE or not fields[1]:
         return asked
@@ -373,32 +375,30 @@ def comparison_stops_after_a_full_page(self, original, op, fields, size_bytes=0)
 
 
 @instead(Placement, "adopt", "3 are required", partial(_STANDS_IN, 0))
-def fallbacks_kept_across_a_change_of_owners(self, original, *new):
-    """Who stands in for whom is still that of the last ring."""
+def stale_fallbacks_kept_after_layout_change(self, original, *new):
+    """The coordinator keeps using the fallback nodes of the previous layout."""
     before = getattr(self, "_fallbacks", {})
     original(self, *new)
     self._fallbacks = before
 
 
 @instead(wire, "creating", "assert", partial(_LOST, 0, test_programs.CREATES["create_many"]))
-def bulk_creates_without_a_key_of_their_own(original, document, *refused):
-    """The client repeats a create in a bulk request, and the server takes it for another one."""
+def bulk_creates_without_generated_keys(original, document, *refused):
+    """The client generates no idempotency keys for bulk creates, so a retry creates duplicates."""
     made = original(document, *refused)
     return {name: one for name, one in made.items() if document.key or "key" not in name}
 
 
 @ablation("assert", partial(_DEADLINE, 0, test_programs.CALLS["get_many"]))
-def deadline_begun_anew_by_each_retry(patch):
-    """Each request of a bulk call has all the time that the call has."""
+def deadline_reset_by_each_retry(patch):
+    """Each request of a bulk call gets the full timeout instead of the remaining time."""
     original = AsyncClient._call
     patch.setattr(AsyncClient, "_call", lambda self, request, _=None: original(self, request))
 
 
-@ablation(
-    "not on its disk", partial(test_regions.test_a_watermark_is_on_disk_before_anybody_is_told, 0)
-)
-def watermark_told_before_it_is_durable(patch):
-    """A region hears a watermark while it is still being written."""
+@ablation("not on its disk", partial(test_regions.test_watermark_is_durable_before_it_is_sent, 0))
+def watermark_sent_before_it_is_durable(patch):
+    """A watermark is sent to another region before it is on disk."""
     original = WatermarkTree._send_directly
 
     async def at_once():
@@ -423,7 +423,7 @@ class _Unlisted(list[Any]):
 
 @instead(Purge, "_run_proposal", "assert|I6: ", partial(_RETURNS, 0))
 async def purged_without_a_node_that_has_returned(self, original, proposal):
-    """Nobody looks after the vote whether those who were not asked are still away."""
+    """A purge does not check after the vote whether the absent nodes have returned."""
     absent = _Unlisted(Purge.absent(self))
     with pytest.MonkeyPatch.context() as during:
         during.setattr(self, "absent", lambda: absent)

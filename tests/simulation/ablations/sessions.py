@@ -18,7 +18,7 @@ from tests.simulation.histories import random_sessions
 
 @instead(Session, "known", "I13: |I14: ", played(random_sessions, 0))
 def token_ignored(self, document_id):
-    """A read ignores what its client has seen."""
+    """A read ignores the session token."""
 
 
 @instead(DocumentService, "read", "I13: |I14: ", played(random_sessions, 0))
@@ -34,14 +34,14 @@ async def token_of_another_region_ignored(
 
 @instead(Session, "note", "I13: |I14: ", played(random_sessions, 0))
 def deletions_not_kept_in_the_token(self, original, document_id, known):
-    """A session remembers what it has read and created, but not what was deleted."""
+    """The session token records reads and creates, but not deletes."""
     if not known.deleted:
         original(self, document_id, known)
 
 
 @instead(SeenCreate, "is_in", "I14: ", played(random_sessions, 2))
-def absence_taken_for_what_was_seen(self, original, record):
-    """If a majority has nothing, the answer is 404, whatever the session has seen."""
+def absence_satisfies_the_session(self, original, record):
+    """A read returns 404 if a majority lacks the document, even if the session has seen it."""
     return record is None or original(self, record)
 
 
@@ -49,10 +49,12 @@ def absence_taken_for_what_was_seen(self, original, record):
     Read,
     "_is_behind",
     "not found, though it can be reached",
-    partial(test_sessions.test_a_read_goes_on_until_it_finds_what_was_seen, 1, "a1"),
+    partial(
+        test_sessions.test_session_read_tries_more_replicas_until_it_finds_the_document, 1, "a1"
+    ),
 )
-def search_ended_by_a_majority(self):
-    """A read stops when a majority says "absent", before it has found what the session has seen."""
+def session_read_stops_at_a_majority(self):
+    """A session read stops querying replicas once a majority reports the document absent."""
     return False
 
 
@@ -60,10 +62,10 @@ def search_ended_by_a_majority(self):
     SeenCreate,
     "is_in",
     "DID NOT RAISE",
-    partial(test_sessions.test_of_two_bodies_under_one_key_a_session_is_not_shown_the_older_one, 0),
+    partial(test_sessions.test_session_never_reads_the_losing_version_of_a_key_conflict, 0),
 )
-def any_body_taken_for_what_was_seen(self, record):
-    """A session accepts either of two bodies under one key."""
+def any_version_satisfies_the_session(self, record):
+    """A session read accepts either of two conflicting documents with the same key."""
     return record is not None
 
 
@@ -71,7 +73,7 @@ def any_body_taken_for_what_was_seen(self, record):
     Rings,
     "other_regions",
     "not found, though it can be reached",
-    partial(test_sessions.test_what_was_created_in_one_region_is_read_at_once_in_the_other, 0),
+    partial(test_sessions.test_session_reads_its_own_write_from_another_region, 0),
 )
 def other_regions_not_asked(self, node):
     """If no owner here has a document, the read fails, though the token names another region."""
@@ -82,7 +84,7 @@ def other_regions_not_asked(self, node):
     regions,
     "region_tag",
     "who was asked",
-    partial(test_sessions.test_the_region_in_which_it_was_seen_is_asked_and_no_other, 0),
+    partial(test_sessions.test_session_read_queries_only_the_region_in_the_token, 0),
 )
 def region_of_the_token_ignored(region):
     """All regions are asked, although the token names one."""
@@ -93,7 +95,7 @@ def region_of_the_token_ignored(region):
     OtherRegions,
     "_read_regions",
     "not found, though it can be reached",
-    partial(test_sessions.test_what_was_only_seen_through_a_region_is_found_where_it_is, 0),
+    partial(test_sessions.test_session_read_tries_other_regions_if_token_region_lacks_document, 0),
 )
 async def only_the_region_of_the_token_asked(self, original, regions, document_id, seen, *rest):
     """Only the region that the token names is asked."""
@@ -105,11 +107,11 @@ async def only_the_region_of_the_token_asked(self, original, regions, document_i
 @ablation(
     "not found, though it can be reached",
     first_failing(
-        test_sessions.test_the_other_region_looks_on_all_its_owners_for_what_was_seen, seeds=24
+        test_sessions.test_remote_session_read_tries_all_replicas_of_that_region, seeds=24
     ),
 )
-def other_region_not_told_what_was_seen(patch):
-    """The other region does not learn what the session has seen, and answers from one replica."""
+def session_not_sent_to_other_region(patch):
+    """The other region does not receive the session's state, and reads only one replica."""
     without_comparing(patch)
     patch.setattr(SeenCreate, "fields", None)
 
@@ -118,7 +120,7 @@ def other_region_not_told_what_was_seen(patch):
     regions,
     "request_in_turn",
     "not found, though it can be reached",
-    partial(test_sessions.test_a_node_that_hangs_in_the_other_region_is_passed_over, 0),
+    partial(test_sessions.test_session_read_skips_a_hung_remote_node, 0),
 )
 async def one_node_of_the_other_region_asked(transport, clock, nodes, *rest):
     """Only the first owner in the other region is asked, even if it does not answer."""
@@ -129,7 +131,7 @@ async def one_node_of_the_other_region_asked(transport, clock, nodes, *rest):
     regions,
     "attempt_deadline_s",
     "not found, though it can be reached",
-    partial(test_sessions.test_a_node_that_hangs_in_this_region_leaves_time_to_ask_the_other, 0),
+    partial(test_sessions.test_hung_local_node_leaves_time_to_query_the_other_region, 0),
 )
 def no_time_left_for_other_regions(now_s, deadline_s):
     """The read waits for this region until the request's deadline."""

@@ -41,9 +41,9 @@ def votes_without_a_reservation(patch):
     Reservations,
     "consume",
     "'unknown' == 'won'",
-    _played(test_takes.test_a_tombstone_that_overtakes_the_winner_does_not_cost_it_the_document),
+    _played(test_takes.test_take_still_wins_if_a_tombstone_overtakes_it),
 )
-def the_first_tombstone_is_the_vote(self, original, document_id, token, tombstone, done):
+def vote_requires_the_first_tombstone(self, original, document_id, token, tombstone, done):
     """An owner votes only if CONSUME itself brings its first tombstone."""
     is_first = not self._is_deleted(document_id)
     original(self, document_id, token, tombstone, lambda vote: done(vote and is_first))
@@ -51,7 +51,7 @@ def the_first_tombstone_is_the_vote(self, original, document_id, token, tombston
 
 @ablation(_TWO_WINNERS, _played(test_takes.test_an_owner_that_missed_a_take_gives_no_second_winner))
 def one_vote_wins(patch):
-    """A take needs no majority, and does not wait for more than the first owner."""
+    """A take wins with the first replica's vote instead of a majority."""
     patch.setattr(_Attempt, "_is_majority", lambda self, nodes: bool(nodes))
 
 
@@ -71,7 +71,7 @@ def takes_in_one_region(original, context, document_id):
     take,
     "electorates_of",
     _TWO_WINNERS,
-    _played(test_takes.test_two_halves_of_the_old_and_new_owners_are_no_majorities),
+    _played(test_takes.test_split_between_old_and_new_replicas_gives_neither_a_majority),
 )
 def no_extra_vote_while_owners_change(original, context, document_id):
     """Two of the four holders of a moving partition are a majority."""
@@ -100,8 +100,8 @@ def probation_ends_with_a_restart(self):
 
 
 @instead(ProbationReview, "_has_enough_repairs", _TWO_WINNERS, _REBUILT)
-def probation_ends_without_comparisons(self, partition, after):
-    """Probation only lasts for a time."""
+def probation_ends_without_repairs(self, partition, after):
+    """Probation ends after a fixed time, even if no repair has completed."""
     return True
 
 
@@ -110,7 +110,7 @@ def probation_ends_without_comparisons(self, partition, after):
     _played(test_takes.test_a_disk_that_is_lost_and_rebuilt_during_a_take_gives_no_second_winner),
 )
 def probation_shorter_than_a_take(patch):
-    """Comparisons count that start while a take may still be in flight."""
+    """Repairs count towards ending probation even if a take may still be in flight."""
     patch.setattr(probation, "WAIT_S", 0.0)
 
 
@@ -121,7 +121,7 @@ def probation_shorter_than_a_take(patch):
     _played(test_takes.test_taking_an_absent_expired_or_deleted_document_changes_nothing),
 )
 def reservations_not_released(self):
-    """A take that does not go on keeps its reservations until they expire."""
+    """An abandoned take keeps its reservations until they expire."""
 
 
 @instead(
@@ -131,5 +131,5 @@ def reservations_not_released(self):
     _played(test_takes.test_a_service_that_lost_the_winning_response_does_not_report_deleted),
 )
 async def lost_responses_forgotten(original, *arguments):
-    """A document service reports the result of its last try."""
+    """A document service reports the last attempt's result, ignoring earlier lost responses."""
     return (await original(*arguments))._replace(maybe_applied=False)

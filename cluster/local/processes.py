@@ -27,7 +27,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -82,6 +82,15 @@ class Process:
             lock_holder(self.path / "LOCK") == self.pid
         )
 
+    def has_lost_database(self) -> bool:
+        """Return whether a serving node's open database is no longer the one in its directory.
+
+        This happens when files are restored while the node runs. The node does not notice, because
+        the kernel keeps removed files for as long as a process has them open.
+        """
+        lock = self.path / "LOCK"
+        return lock_holder(lock) != self.pid or _has_opened_another_link(self.pid, lock)
+
     def poll(self) -> int | None:
         """Like ``Popen.poll``, but the exit code is unknown and reported as 0."""
         return None if self.is_alive() else 0
@@ -103,6 +112,21 @@ class Process:
                 raise OutOfReach(
                     f"process {self.pid} belongs to another user. Run this command as that user."
                 ) from error
+
+
+def _has_opened_another_link(pid: int, file: Path) -> bool:
+    """Return whether a process opened a file through another hard link, as after ``cp -al``."""
+    # Another user's descriptors cannot be listed, and a descriptor may be closed at any time.
+    with suppress(OSError):
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                if descriptor.samefile(file):
+                    opened = descriptor.readlink()
+                    # The kernel appends this suffix if the link has been removed.
+                    if opened.name == f"{file.name} (deleted)":
+                        return True
+                    return opened.samefile(file) and not opened.parent.samefile(file.parent)
+    return False
 
 
 def _read_proc_file(pid: int, name: str) -> bytes:

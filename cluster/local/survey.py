@@ -97,7 +97,7 @@ def _query_node(
         is_down = trouble.code in ("down", "taken")
         state = NodeState.DOWN if is_down else NodeState.SILENT
         return NodeView(node, state, None, trouble, process)
-    if process is not None and processes.lock_holder(process.path / "LOCK") != process.pid:
+    if process is not None and process.has_lost_database():
         return NodeView(
             node, NodeState.NOT_READY, status, make_finding("removed", node.id), process
         )

@@ -112,6 +112,24 @@ def test_finds_a_node_by_its_database_lock_but_not_by_a_copy(var, started, tmp_p
     assert processes.running(copy) == {}
 
 
+@pytest.mark.parametrize("original", ["removed", "moved"])
+@pytest.mark.parametrize("copy", [shutil.copy, os.link])
+def test_detects_a_database_restored_under_a_running_node(var, started, tmp_path, copy, original):
+    """A copy made of hard links (``cp -al``) shares the lock, but not the files created later."""
+    directory, backup = var.node_directory("a1"), tmp_path / "backup"
+    lock = LOCKED.format(str(directory / "LOCK"))
+    _sleeper(started, _as_node(var), lock, noted=var.pid_file("a1"))
+    shutil.copytree(directory, backup, copy_function=copy)
+    assert not processes.find(var, "a1").has_lost_database()
+
+    if original == "removed":
+        shutil.rmtree(directory)
+    else:
+        directory.rename(tmp_path / "old")
+    shutil.copytree(backup, directory, copy_function=copy)
+    assert processes.find(var, "a1").has_lost_database()
+
+
 def test_node_locked_from_another_container_does_not_count_as_stopped(var, monkeypatch):
     """In another container: what would follow is a directory taken away from it."""
     (var.node_directory("a1") / "LOCK").touch()

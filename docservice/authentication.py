@@ -1,6 +1,6 @@
 """Checks the bearer tokens of clients, for any protocol.
 
-A token is never logged or sent back. The log has its name if the signature was valid.
+A token is never logged or echoed. The log contains a token's name only if its signature is valid.
 """
 
 from typing import Final
@@ -38,7 +38,7 @@ class ScopeMissing(StoreError):
 
 
 class TooManyTokens(StoreError):
-    """So many recent tokens were invalid that unknown ones are not checked for a moment."""
+    """So many recent tokens were invalid that new tokens are not verified for a moment."""
 
     code = "too-many-tokens"
     retryable = True
@@ -54,45 +54,45 @@ class Authenticator:
         self._checks = TokenCache(verifier, clock)
         self._clock = clock
         self._log = log
-        self._lines = Sampler(_LINES_PER_S)
+        self._log_sampler = Sampler(_LINES_PER_S)
         #: The number of rejected requests by reason, for the metrics.
         self.refused = dict.fromkeys([*map(str, Reason), _MISSING, _SCOPE, _TOO_MANY], 0)
         verifier.changed.append(self._checks.forget)
 
     def grant(self, token: str, address: str) -> Grant:
-        """Return what a token permits. ``address`` is that of the client.
+        """Verify a token and return its permissions. ``address`` is the client's IP address.
 
         Raises Unauthorized, TooManyTokens, or Unavailable if the token can't be checked now.
         """
         if not token:
-            self._count(_MISSING, address=address)
+            self._count_rejection(_MISSING, address=address)
             raise TokenMissing
         try:
             grant = self._checks.grant(token, address)
         except Unverifiable as error:
             raise Unavailable(str(error)) from error
         except TooManyInvalidTokens:
-            self._count(_TOO_MANY, address=address)
+            self._count_rejection(_TOO_MANY, address=address)
             raise TooManyTokens from None
         except Rejected as error:
-            self._count(error.reason, error.name, address)
+            self._count_rejection(error.reason, error.name, address)
             raise Unauthorized(str(error)) from None
         if self.access.is_revoked(grant.name, grant.issued_s):
-            self._count(Reason.REVOKED, grant.name, address)
+            self._count_rejection(Reason.REVOKED, grant.name, address)
             raise Unauthorized("The token was revoked.")
         return grant
 
     def require(self, grant: Grant, scope: Scope) -> None:
         """Raise ScopeMissing unless a grant includes the scope."""
         if scope not in grant.scopes:
-            self._count(_SCOPE, grant.name)
+            self._count_rejection(_SCOPE, grant.name)
             raise ScopeMissing(scope)
 
-    def _count(self, reason: str, name: str = "", address: str = "") -> None:
-        """Count a rejected request, and log it unless there are many."""
+    def _count_rejection(self, reason: str, name: str = "", address: str = "") -> None:
+        """Count a rejected request, and log it, up to a number of lines per second."""
         self.refused[reason] += 1
-        unlogged = self._lines.admit(self._clock.monotonic_s())
+        unlogged = self._log_sampler.admit(self._clock.monotonic_s())
         if unlogged is not None:
             fields = {"name": name, "client": address, "unlogged": unlogged}
-            known = {key: value for key, value in fields.items() if value}
-            self._log.info("request.unauthorized", reason=str(reason), **known)
+            present = {key: value for key, value in fields.items() if value}
+            self._log.info("request.unauthorized", reason=str(reason), **present)

@@ -1,12 +1,12 @@
-"""Limits and counts what each tenant uses of one node.
+"""Enforces per-tenant rate limits on one node, and counts each tenant's usage.
 
 Rules
 -----
 1. A quota applies to one node: how many requests, and how many bytes of bodies in both directions,
    a tenant may use each second. Each operation of a bulk request counts as a request.
-2. A request is rejected only before it starts. What it turns out to need is charged afterwards. So
-   a tenant can overdraw its quota, and must then wait longer.
-3. Metrics name the first TENANTS_NAMED tenants. All others are counted together.
+2. A request can be rejected only before it starts. Its actual cost is charged afterwards, so a
+   tenant can overdraw its quota, and must then wait longer.
+3. The first TENANTS_NAMED tenants get their own metric label. All others are counted together.
 """
 
 import math
@@ -39,7 +39,7 @@ class QuotaExceeded(StoreError):
 
 
 class Usage(msgspec.Struct):
-    """The counts of one metric label since the process started."""
+    """The requests, bytes and rejections of one metric label since the process started."""
 
     request_count: int = 0
     byte_count: int = 0
@@ -57,7 +57,7 @@ class _Bucket:
         self._filled_s = now_s
 
     def wait_s(self, now_s: float) -> float:
-        """Refill the bucket, and return how long it will stay empty. Negative if it is not."""
+        """Refill the bucket, and return the seconds until it has a token (negative if it has)."""
         if not self._per_s:
             return -math.inf
         self.left = min(self._size, self.left + (now_s - self._filled_s) * self._per_s)
@@ -69,7 +69,7 @@ class _Bucket:
 
 
 class Account:
-    """What is left of one tenant's quota."""
+    """One tenant's remaining quota on this node."""
 
     __slots__ = ("__weakref__", "_bytes", "_clock", "_is_limited", "_requests", "_usage")
 
@@ -90,7 +90,7 @@ class Account:
         self._requests.left -= 1
 
     def charge(self, size: int, requests: int = 0) -> None:
-        """Charge bytes, and further requests, to a request that was admitted."""
+        """Charge bytes, and any additional requests, after a request was admitted."""
         usage = self._usage
         usage.byte_count += size
         self._bytes.left -= size
@@ -103,8 +103,7 @@ class Account:
         bucket = max(self._requests, self._bytes, key=lambda limit: limit.wait_s(now_s))
         wait_s = math.ceil(bucket.wait_s(now_s))
         return QuotaExceeded(
-            f"This node takes {bucket} a second of this tenant; send the request again in "
-            f"{wait_s} s.",
+            f"The tenant's quota on this node is {bucket} per second; retry in {wait_s} s.",
             wait_s,
         )
 
@@ -116,10 +115,11 @@ class Quotas:
         self._access, self._clock = access, clock
         #: An account lives as long as a token of its tenant is cached.
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
-        #: What tenants have used, by metric label.
+        #: The usage of tenants, by metric label.
         self.usage = {DEFAULT: Usage(), OTHER: Usage()}
 
     def account(self, tenant: str) -> Account:
+        """Return a tenant's account, and create it if necessary."""
         account = self._accounts.get(tenant)
         if account is None:
             label = tenant or DEFAULT

@@ -2,7 +2,7 @@
 
 An adapter such as ``docservice.http`` parses a request, calls ``admit`` and then one method of the
 caller's ``documents``, charges the bytes to the caller's ``account``, and formats the result.
-Authentication, quotas, tenants, sessions, events, call metrics and batching all lie behind this.
+Every protocol thus gets authentication, quotas, tenants, sessions, events, metrics and batching.
 
 Callers are cached by token until the token expires, or until revocations, quotas or the keys of an
 identity provider change. The least recently used ones are evicted first. A signature is verified
@@ -28,7 +28,7 @@ from kvnode.store import DocumentStore, OwnDisk
 from kvnode.topology.settings import ClusterSettings
 
 _CALLERS_BYTES_MAX: Final = 32 * 1024 * 1024
-#: The memory of a cached caller without its token, if it is the only one of its tenant.
+#: The memory that a cached caller needs at most, not counting its token.
 _CALLER_BYTES: Final = 2048
 
 
@@ -69,12 +69,12 @@ class Service:
         self.own = own
         #: The metrics of calls to the store, if they are collected.
         self.counts = counts
-        #: Reads and writes session tokens.
+        #: Encodes and decodes session tokens.
         self.sessions = Tokens(secret)
         self.authenticator = authenticator
         self.quotas: Quotas | None = None
         self._wall_ms = clock.wall_ms
-        #: Those of the default tenant. Adapters use the ``documents`` of a caller.
+        #: The default tenant's documents. Adapters use the ``documents`` of a caller.
         self.documents = DocumentService(
             store,
             settings,
@@ -86,7 +86,7 @@ class Service:
             own=own,
             events=DocumentEvents(log, clock, settings.log.documents_per_s),
         )
-        #: The caller of every request, if the cluster has no tokens.
+        #: The caller of all requests in a cluster without tokens; otherwise None.
         self.anonymous = Caller(self.documents) if authenticator is None else None
         self._callers: RecentCache[tuple[Caller, Grant, Account]] = RecentCache(_CALLERS_BYTES_MAX)
         if authenticator is not None:

@@ -1,20 +1,20 @@
-"""Session tokens record what a client has seen, so that no later answer is older.
+"""Session tokens record what a client has seen, for read-your-writes and monotonic reads.
 
-The client sends the token of its last answer with its next request, to any node.
+The client sends the token of its last response with its next request, to any node.
 
 Rules
 -----
-1. A token lists the ENTRIES_MAX documents that the client has read or written last, each as
-   existing or as deleted. The answer "not found" adds nothing, because absence is not a state.
-2. A document that was seen is answered with itself or its deletion, and one that was seen as
-   deleted is never shown again.
-3. But once a deleted document was purged, its idempotency key may create a new one. That is what
-   was created after ``until_ms``, and it replaces the deleted one in the token. As clocks differ by
-   at most ``clock_skew_ms``, a deleted document seems to be created at most that long after its
-   end.
-4. A token is authenticated, but not secret: its ids are those that the client knows, never those
-   under which a tenant's documents are stored.
-5. A client that uses several tenants may send the tokens of all to any, for their ids differ.
+1. A token lists the ENTRIES_MAX documents that the client has most recently read or written, each
+   as live or as deleted. A "not found" adds no entry, because absence is not a state.
+2. After a client has seen a document, it gets that document or its deletion. After it has seen the
+   deletion, it never gets the document again.
+3. Once a deleted document is purged, however, its idempotency key may create a new one. A document
+   counts as new if it was created after the entry's ``until_ms``, and then it replaces the deleted
+   one in the token. Clocks differ by at most ``clock_skew_ms``, so a document's creation time can
+   be at most that much later than the time of its deletion.
+4. A token is authenticated but not encrypted. It contains the ids that the client knows, never the
+   ids under which a tenant's documents are stored.
+5. A client may use one session for several tenants, because their document ids differ.
 
 A token is MAGIC, rows of equal size with the newest first, and the tag, in base64. The size of each
 part is a multiple of three, so there is no padding, and a row is found without decoding the others.
@@ -36,7 +36,7 @@ from kvnode.record import NEVER_MS, Create, Record, SeenCreate
 from kvnode.topology.ids import DOCUMENT_ID_BYTES
 
 ENTRIES_MAX: Final = 32
-#: Most tokens in one request, which may combine those of several clients.
+#: The limit on tokens in one request, which may combine those of several clients.
 TOKENS_MAX: Final = 32
 MAGIC: Final = b"\x5e\x01"
 TAG_BYTES: Final = 16
@@ -46,37 +46,37 @@ _SECONDS_MAX: Final = 2**32 - 1
 #: The id, deleted, region, seen_s, until_ms, created_at_ms and the first bytes of the checksum.
 _ROW: Final = Struct(">16s?2sIQQ3s")
 _ROWS_BYTES_MAX: Final = ENTRIES_MAX * _ROW.size
-_REST_BYTES_MAX: Final = _ROWS_BYTES_MAX - _ROW.size
+_OLDER_ROWS_BYTES_MAX: Final = _ROWS_BYTES_MAX - _ROW.size
 
 
 class InvalidToken(Exception):
-    """The token is from another cluster, or was changed."""
+    """The session token is from another cluster, or was modified."""
 
 
 class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a session has recorded of one document."""
+    """The state in which a client has last seen one document."""
 
     deleted: bool
     #: The region in which it was seen, as ``kvnode.record.region_tag``.
     region: bytes
     #: When it was seen, in seconds since 1970.
     seen_s: int
-    #: An existing document can't be purged before this time. If a document was deleted, one that
-    #: was created up to this time is the deleted one.
+    #: For a live document, the time before which it can't be purged. For a deleted one, any
+    #: document with this id that was created up to this time is the deleted one.
     until_ms: int
-    #: This and the next field identify an existing document; see ``kvnode.record.SeenCreate``.
+    #: This and the next field identify a live document; see ``kvnode.record.SeenCreate``.
     created_at_ms: int = 0
     checksum_head: bytes = bytes(SeenCreate.HEAD_BYTES)
 
     @property
     def seen_create(self) -> SeenCreate | None:
-        """What a replica must hold to be as new as this, or None if anything will do."""
+        """The create that a read must find to satisfy this entry, or None for a deletion."""
         if self.deleted:
             return None
         return SeenCreate(self.created_at_ms, self.checksum_head, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
-        """Whether a replica's record is older than this, because it lacks the document."""
+        """Whether the client has seen a document that a replica's record lacks."""
         seen_create = self.seen_create
         return seen_create is not None and not seen_create.is_in(record)
 
@@ -88,7 +88,7 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 def live_entry(
     create: Create, *, region: bytes, now_ms: int, retention_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
-    """Record that the client has read or created a document."""
+    """Build the entry for a document that the client has read or created."""
     until_ms = create.created_at_ms + max(retention_ms, clock_skew_ms)
     if create.expires_at_ms != NEVER_MS:
         until_ms = min(until_ms, create.expires_at_ms)
@@ -99,7 +99,7 @@ def live_entry(
 def deleted_entry(
     record: Record | None, *, region: bytes, now_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
-    """Record that the client has deleted a document, or was told that it is deleted.
+    """Build the entry for a document that the client has deleted, or has found deleted.
 
     ``record`` is the record with the tombstone, or the expired one, if it is known.
     """
@@ -115,21 +115,24 @@ def deleted_entry(
 
 
 def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
-    for one, other in ((a, b), (b, a)):
-        if one.created_at_ms > other.until_ms:
-            # It was created anew after the other one was purged; see rule 3.
-            return one
+    """Merge two entries for the same document. The order of the arguments does not matter."""
+    for entry, other in ((a, b), (b, a)):
+        if entry.created_at_ms > other.until_ms:
+            # The key was reused after the other document was purged; see rule 3.
+            return entry
     if a.deleted != b.deleted:
         return a if a.deleted else b
     if a.deleted:
-        return min(a, b, key=lambda known: (-known.until_ms, *_when(known)))
-    return min(a, b, key=lambda known: (known.created_at_ms, known.checksum_head, *_when(known)))
+        return min(a, b, key=lambda entry: (-entry.until_ms, *_recency_key(entry)))
+    return min(
+        a, b, key=lambda entry: (entry.created_at_ms, entry.checksum_head, *_recency_key(entry))
+    )
 
 
 class Session(msgspec.Struct, gc=False, eq=False):
     """What one client has seen: the content of its token, and what this request adds.
 
-    The content of the token stays known until the end of the request, however much is added.
+    The token's entries stay available until the end of the request, however many are added.
     """
 
     #: The rows of the client's token, and those that this request has added, newest first.
@@ -137,29 +140,29 @@ class Session(msgspec.Struct, gc=False, eq=False):
     noted: bytes = b""
 
     def known(self, document_id: bytes) -> SessionEntry | None:
-        """What the client has seen of a document, or None."""
+        """Return the entry for a document, or None if the client has not seen it."""
         for rows in (self.noted, self.received):
-            if rows and (at := _find(rows, document_id)) >= 0:
+            if rows and (at := _find_row(rows, document_id)) >= 0:
                 return _unpack(rows, at)
         return None
 
     def note(self, document_id: bytes, known: SessionEntry) -> None:
-        """Add what the client is about to be told of a document, as the newest entry."""
+        """Add the state of a document that the response reports, as the newest entry."""
         before = self.known(document_id)
         if before is not None:
             known = join(before, known)
         row, rest = _pack(document_id, known), self.noted
-        self.noted = row + _without(rest, document_id)[:_REST_BYTES_MAX] if rest else row
+        self.noted = row + _without_row(rest, document_id)[:_OLDER_ROWS_BYTES_MAX] if rest else row
 
     def merge(self, other: Self) -> None:
-        """Add the content of another token from the same request."""
-        known_by_id: dict[bytes, SessionEntry] = {}
+        """Merge the entries of another token from the same request into this session."""
+        entries: dict[bytes, SessionEntry] = {}
         for rows in (self.received, other.received):
             for at in range(0, len(rows), _ROW.size):
                 document_id, known = rows[at : at + DOCUMENT_ID_BYTES], _unpack(rows, at)
-                before = known_by_id.get(document_id)
-                known_by_id[document_id] = known if before is None else join(before, known)
-        newest = sorted(known_by_id.items(), key=lambda item: (-item[1].seen_s, item[0]))
+                before = entries.get(document_id)
+                entries[document_id] = known if before is None else join(before, known)
+        newest = sorted(entries.items(), key=lambda item: (-item[1].seen_s, item[0]))
         self.received = b"".join(_pack(*item) for item in newest)
 
     @property
@@ -167,22 +170,23 @@ class Session(msgspec.Struct, gc=False, eq=False):
         """The rows for the next token: those that were added, then the newest of the old ones."""
         rows, noted = self.received, self.noted
         for at in range(0, len(noted), _ROW.size):
-            rows = _without(rows, noted[at : at + DOCUMENT_ID_BYTES])
+            rows = _without_row(rows, noted[at : at + DOCUMENT_ID_BYTES])
         return (noted + rows)[:_ROWS_BYTES_MAX]
 
 
 class Tokens:
-    """Writes and reads the tokens of a cluster, whose key is derived from its secret."""
+    """Encodes and decodes session tokens, with a key derived from the cluster's secret."""
 
     def __init__(self, secret: bytes) -> None:
         self.key = key = hmac.digest(secret, _PURPOSE, "sha256")
-        # This is HMAC with the key hashed in advance. The copies of hmac.new's take a third longer.
+        # This is HMAC with the key hashed in advance. Copying an hmac object takes a third longer.
         block = key.ljust(_SHA256_BLOCK_BYTES, b"\0")
         self._inner = hashlib.sha256(bytes(byte ^ 0x36 for byte in block))
         self._outer = hashlib.sha256(bytes(byte ^ 0x5C for byte in block))
         self._native = native.core.Tokens(key) if native.core is not None else None
 
     def write(self, session: Session) -> str:
+        """Encode a session as a token."""
         if self._native is not None:
             token: str = self._native.write(session.noted, session.received)
             return token
@@ -190,7 +194,7 @@ class Tokens:
         return b2a_base64(body + self._tag(body), newline=False).decode()
 
     def read(self, tokens: str) -> Session:
-        """Decode one token, or combine several with commas between. Raises InvalidToken."""
+        """Decode one token, or merge several separated by commas. Raises InvalidToken."""
         if "," not in tokens:
             return self._read(tokens)
         parts = tokens.split(",")
@@ -223,11 +227,11 @@ class Tokens:
         return outer.digest()[:TAG_BYTES]
 
 
-def _when(known: SessionEntry) -> tuple[int, int, bytes]:
+def _recency_key(known: SessionEntry) -> tuple[int, int, bytes]:
     return -known.seen_s, known.until_ms, known.region
 
 
-def _find(rows: bytes, document_id: bytes) -> int:
+def _find_row(rows: bytes, document_id: bytes) -> int:
     """Find the start of a document's row, or return -1. A match across two rows does not count."""
     at = rows.find(document_id)
     while at > 0 and at % _ROW.size:
@@ -235,8 +239,8 @@ def _find(rows: bytes, document_id: bytes) -> int:
     return at
 
 
-def _without(rows: bytes, document_id: bytes) -> bytes:
-    at = _find(rows, document_id)
+def _without_row(rows: bytes, document_id: bytes) -> bytes:
+    at = _find_row(rows, document_id)
     return rows[:at] + rows[at + _ROW.size :] if at >= 0 else rows
 
 

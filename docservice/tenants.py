@@ -1,8 +1,8 @@
-"""``TenantStore``: the way from the document service to the store, for the documents of one tenant.
+"""``TenantStore`` connects one tenant's document service to the store.
 
-Reads, deletes and takes bring the tenant's ids, and it makes those of the store from them
-(``kvnode.topology.ids``, rule 4). New documents have them already. It counts each call by its
-duration and outcome, and leaves a span of each document if the request is traced.
+It translates the tenant's ids into stored ids (``kvnode.topology.ids``, rule 4), except for new
+documents, which already have stored ids. It records the duration and outcome of each call in the
+metrics, and a span for each document if the request is traced.
 """
 
 from collections.abc import Awaitable, Coroutine, Sequence
@@ -33,9 +33,9 @@ _Options = ReadOptions | WriteOptions | None
 
 
 class TenantStore:
-    """A ``DocumentStore`` for the ids of one tenant, which keeps its documents in ``store``.
+    """A view of a ``DocumentStore`` that accepts one tenant's ids.
 
-    ``mask`` is that of ``mask_of_tenant``, and 0 for the default tenant.
+    ``mask`` comes from ``mask_of_tenant``, and is 0 for the default tenant.
     """
 
     def __init__(
@@ -55,6 +55,7 @@ class TenantStore:
         self.mint_partition, self.batch = store.mint_partition, store.batch
 
     def of(self, tenant: str, mask: int) -> "TenantStore":
+        """Return the view of the same store for another tenant."""
         return TenantStore(self._store, self._clock, self._counts, tenant, mask)
 
     def stored_id(self, document_id: bytes) -> bytes:
@@ -64,87 +65,89 @@ class TenantStore:
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
-        """Create documents whose ids are those of the store already."""
-        begun_s = self._now_s()
+        """Create documents. Their ids must already be stored ids."""
+        started_s = self._now_s()
         creating: Awaitable[Sequence[Result]] = self._store.create(records, options, deadline_s)
         if CURRENT.get() is not None:
-            ids = [masked(one, self._mask) for one in records.ids]
-            creating = self._traced("create", ids, options, creating)
+            ids = [masked(stored_id, self._mask) for stored_id in records.ids]
+            creating = self._trace("create", ids, options, creating)
         results = await creating
         if self._counts is not None:
-            count, seconds = self._count_of("create", options), self._now_s() - begun_s
+            count, seconds = self._histogram("create", options), self._now_s() - started_s
             if isinstance(results, UniformResults):
                 count.add_all([seconds] * len(results))
             else:
                 for result in results:
-                    _add(count, seconds, result)
+                    _record_call(count, seconds, result)
         return results
 
     def read(
         self, document_id: bytes, options: ReadOptions, deadline_s: float
     ) -> Coroutine[Any, Any, Fetched]:
+        """Read a record, as ``DocumentStore.read`` does."""
         stored_id = self.stored_id(document_id)
         reading = self._store.read(stored_id, options, deadline_s)
-        return self._observed("read", document_id, options, reading)
+        return self._measure("read", document_id, options, reading)
 
     def delete(
         self, document_id: bytes, record: Record, options: WriteOptions, deadline_s: float
     ) -> Coroutine[Any, Any, Stored]:
         stored_id = self.stored_id(document_id)
         deleting = self._store.delete(stored_id, record, options, deadline_s)
-        return self._observed("delete", document_id, options, deleting)
+        return self._measure("delete", document_id, options, deleting)
 
     def take(
         self, document_id: bytes, record: Record, deadline_s: float
     ) -> Coroutine[Any, Any, Taken]:
+        """Return a document once and erase it, as ``DocumentStore.take`` does."""
         stored_id = self.stored_id(document_id)
         taking = self._store.take(stored_id, record, deadline_s)
-        return self._observed("take", document_id, None, taking)
+        return self._measure("take", document_id, None, taking)
 
-    async def _observed(
+    async def _measure(
         self, name: str, document_id: bytes, options: _Options, call: Awaitable[T]
     ) -> T:
-        begun_s = self._now_s()
+        started_s = self._now_s()
         if CURRENT.get() is not None:
-            call = self._traced(name, [document_id], options, call)
+            call = self._trace(name, [document_id], options, call)
         try:
-            answer = await call
+            result = await call
         except StoreError as error:
-            self._count(name, options, begun_s, error)
+            self._count(name, options, started_s, error)
             raise
-        self._count(name, options, begun_s, None)
-        return answer
+        self._count(name, options, started_s, None)
+        return result
 
-    def _count(self, name: str, options: _Options, begun_s: float, result: object) -> None:
+    def _count(self, name: str, options: _Options, started_s: float, result: object) -> None:
         if self._counts is not None:
-            _add(self._count_of(name, options), self._now_s() - begun_s, result)
+            _record_call(self._histogram(name, options), self._now_s() - started_s, result)
 
-    def _count_of(self, name: str, options: _Options) -> DurationHistogram:
+    def _histogram(self, name: str, options: _Options) -> DurationHistogram:
         counts = self._counts
         assert counts is not None
         if options is None or options.each_region:
             return counts.each_region[name]
         return counts.own_region[name][options.quorum]
 
-    async def _traced(
+    async def _trace(
         self, name: str, ids: Sequence[bytes], options: _Options, call: Awaitable[T]
     ) -> T:
-        """Await a call, and leave a span of each document. What it does is a part of the first."""
-        spans = [self._span(name, one, options) for one in ids]
+        """Await a call, and record a span for each document. Its child spans go to the first."""
+        spans = [self._start_span(name, document_id, options) for document_id in ids]
         results: Sequence[object] = ()
         try:
             with use_span(spans[0]):
-                answer = await call
-            results = answer if isinstance(answer, Sequence) else (answer,)
+                result = await call
+            results = result if isinstance(result, Sequence) else (result,)
         except StoreError as error:
             results = (error,)
             raise
         finally:
-            for span, result in zip_longest(spans, results):
-                _end(span, result)
-        return answer
+            for span, outcome in zip_longest(spans, results):
+                _end_span(span, outcome)
+        return result
 
-    def _span(self, name: str, document_id: bytes, options: _Options) -> OpenSpan:
+    def _start_span(self, name: str, document_id: bytes, options: _Options) -> OpenSpan:
         request = CURRENT.get()
         assert request is not None, "the request is traced"
         span = request.child(f"coordinator.{name}", document=format_document_id(document_id))
@@ -162,16 +165,16 @@ class TenantStore:
         return span
 
 
-def _add(count: DurationHistogram, seconds: float, result: object) -> None:
+def _record_call(count: DurationHistogram, seconds: float, result: object) -> None:
     if isinstance(result, StoreError):
         count.add_failure(seconds, result.code)
     else:
         count.add(seconds)
 
 
-def _end(span: OpenSpan, result: object) -> None:
-    """End a span. It has failed only if a retry may succeed, or if nobody waited for its end."""
-    failed = ""
+def _end_span(span: OpenSpan, result: object) -> None:
+    """End a span. It counts as failed only after a retryable error or a cancellation."""
+    error_code = ""
     match result:
         case Stored():
             span.note(acked=result.acked, required=result.required)
@@ -186,7 +189,7 @@ def _end(span: OpenSpan, result: object) -> None:
             span.note(code=result.code, outcome=result.outcome)
             if isinstance(result, Unavailable):
                 span.note(acked=result.acked, required=result.required)
-            failed = result.code if result.retryable else ""
+            error_code = result.code if result.retryable else ""
         case _:
-            failed = "abandoned"
-    span.end(failed)
+            error_code = "abandoned"
+    span.end(error_code)

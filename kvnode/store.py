@@ -29,7 +29,7 @@ _YEAR_9999_S: Final = 253_402_300_799
 TOGETHER_MAX: Final = 64
 
 
-class ReadOptions(msgspec.Struct, frozen=True, gc=False):
+class ReadOptions(msgspec.Struct, frozen=True):
     """The options of a read. The deadline is separate, so that requests can share an instance."""
 
     #: The number of replicas that must respond.

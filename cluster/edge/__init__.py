@@ -1,8 +1,8 @@
 """The load balancer in front of the nodes.
 
-    policy.py    what it does with a request, whichever program it is
-    envoy.py     that policy as a configuration of Envoy; envoy_replies.py has its error responses
-    haproxy.py   that policy as a configuration of HAProxy
+    policy.py    how requests are routed and retried, for both programs
+    envoy.py     that policy as an Envoy configuration; envoy_replies.py has its error responses
+    haproxy.py   that policy as an HAProxy configuration
 
-The rule: what may have been carried out is repeated only if it may be carried out twice.
+A request that may have reached a node is retried only if it is idempotent.
 """

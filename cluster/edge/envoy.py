@@ -1,8 +1,8 @@
-"""The configuration of the edge for Envoy, made from a cluster file as a plain value.
+"""Generates the Envoy configuration of the load balancer from a cluster file.
 
-Envoy reads it as JSON. ``cluster.edge.policy`` says what the edge does; this module says how to
-tell Envoy. Envoy can send a request to a second node while it still waits for the first
-(``hedge_policy``), so a node that hangs costs a client half a second instead of its deadline.
+The result is a plain value, which Envoy reads as JSON. It implements ``cluster.edge.policy``. Envoy
+can send a request to a second node while it still waits for the first (``hedge_policy``), so a hung
+node delays a request by half a second instead of its entire timeout.
 """
 
 from collections.abc import Iterator, Mapping
@@ -10,7 +10,7 @@ from typing import Final
 
 from cluster.edge import policy
 from cluster.edge.envoy_replies import Value, header_matcher, reply_mappers
-from cluster.edge.policy import SecureEdge, is_name
+from cluster.edge.policy import SecureEdge, is_dns_name
 from kvnode.config import ports
 from kvnode.config.ports import Listener
 from kvnode.security.identity import ANY_NODE
@@ -18,15 +18,15 @@ from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import EDGE, ClusterSettings, NodeSettings
 
 _TYPES: Final = "type.googleapis.com/envoy"
-#: A retry picks among all nodes. If it picks one that has failed already, it picks anew, at most
-#: this often.
+#: A retry picks among all nodes. If it picks one that has already failed, it picks again, at most
+#: this many times.
 _PICKS_MAX: Final = 5
-#: What one client may have under way on a connection of HTTP/2, in requests and in bytes.
+#: The limits on requests and bytes in flight on one HTTP/2 connection.
 _STREAMS_MAX: Final = 100
 _STREAM_BYTES: Final = 64 * 1024
 _CONNECTION_BYTES: Final = 1024 * 1024
 #: An address that is reserved for documentation (RFC 5737), so no client has it.
-_NOBODY: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
+_UNUSED_ADDRESS: Final = {"address_prefix": "192.0.2.0", "prefix_len": 32}
 
 
 def _seconds(seconds: float) -> str:
@@ -39,10 +39,10 @@ _OUTLIER_DETECTION: Final[Value] = {
     "enforcing_consecutive_5xx": 0,
     "enforcing_success_rate": 0,
     "interval": _seconds(policy.CHECK_INTERVAL_S),
-    "base_ejection_time": _seconds(policy.LEFT_OUT_S),
-    "max_ejection_time": _seconds(policy.LEFT_OUT_S),
-    "max_ejection_percent": policy.LEFT_OUT_PERCENT_MAX,
-    # A node whose connections fail stays out for the whole time, even if its health check succeeds.
+    "base_ejection_time": _seconds(policy.EJECTION_S),
+    "max_ejection_time": _seconds(policy.EJECTION_S),
+    "max_ejection_percent": policy.EJECTED_PERCENT_MAX,
+    # A node whose connections fail stays ejected for the full time, even if its checks succeed.
     "successful_active_health_check_uneject_host": False,
 }
 
@@ -52,10 +52,10 @@ def envoy_configuration(
     nodes_files: Mapping[str, str] | None = None,
     secure: SecureEdge | None = None,
 ) -> Value:
-    """Envoy's bootstrap for the edge of a cluster.
+    """Return Envoy's bootstrap configuration for a cluster.
 
-    From ``nodes_files`` (``envoy_nodes``), one for each region, Envoy reads the nodes, anew when
-    one is replaced. Without them, the nodes are those of the cluster file, and never change.
+    ``nodes_files`` names a file for each region, with the content of ``envoy_nodes``. Envoy reloads
+    such a file when it is replaced. Without them, the nodes are fixed to those in the cluster file.
     """
     host = policy.statistics_host(settings, secure)
     return {
@@ -66,7 +66,7 @@ def envoy_configuration(
                 _extension(
                     "envoy.resource_monitors.global_downstream_max_connections",
                     "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
-                    # Twice what nodes serve, for idle ones are cheap.
+                    # Twice the nodes' limit, because idle connections are cheap.
                     max_active_downstream_connections=2
                     * len(settings.node)
                     * policy.connections_per_node(settings),
@@ -74,9 +74,11 @@ def envoy_configuration(
             ]
         },
         "static_resources": {
-            "listeners": [_listener(settings, one, secure) for one in ports.listeners(settings)],
+            "listeners": [
+                _listener(settings, listener, secure) for listener in ports.listeners(settings)
+            ],
             "clusters": [
-                _cluster(settings, region, secure) | _whom(settings, region, nodes_files)
+                _cluster(settings, region, secure) | _discovery(settings, region, nodes_files)
                 for region in settings.region_names
             ],
         },
@@ -84,7 +86,7 @@ def envoy_configuration(
 
 
 def envoy_nodes(settings: ClusterSettings, region: str) -> Value:
-    """The nodes behind a region's listener, as Envoy reads them from a separate file."""
+    """Return the nodes behind a region's listener, as the content of an EDS file."""
     kind = f"{_TYPES}.config.endpoint.v3.ClusterLoadAssignment"
     return {"resources": [{"@type": kind, **_assignment(settings, region)}]}
 
@@ -92,10 +94,10 @@ def envoy_nodes(settings: ClusterSettings, region: str) -> Value:
 def _listener(settings: ClusterSettings, listener: Listener, secure: SecureEdge | None) -> Value:
     chain: Value = {"filters": [_http(settings, listener)]}
     if secure:
-        certificate, key = ({"filename": one} for one in (secure.certificate, secure.key))
-        shown = {"certificate_chain": certificate, "private_key": key}
+        certificate, key = ({"filename": path} for path in (secure.certificate, secure.key))
+        presented = {"certificate_chain": certificate, "private_key": key}
         chain |= _tls(
-            "DownstreamTlsContext", tls_certificates=[shown], alpn_protocols=["h2", "http/1.1"]
+            "DownstreamTlsContext", tls_certificates=[presented], alpn_protocols=["h2", "http/1.1"]
         )
     return {
         "name": listener.name,
@@ -117,8 +119,7 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
         "http_protocol_options": {
             "accept_http_10": True,
             "default_host_for_http_10": EDGE,
-            # Nodes don't upgrade connections; they answer as if nothing had been asked (RFC 9110,
-            # 7.8).
+            # Nodes ignore offers to upgrade the protocol (RFC 9110, section 7.8).
             "ignore_http_11_upgrade": [{"safe_regex": {"regex": ".*"}}],
         },
         "http2_protocol_options": {
@@ -132,14 +133,14 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
         "path_with_escaped_slashes_action": "KEEP_UNCHANGED",
         "server_header_transformation": "PASS_THROUGH",
         "generate_request_id": False,
-        # Forwarding headers of clients are not trusted, and no client counts as internal: internal
-        # clients could choose in headers what is retried. Without a range, Envoy would take every
-        # private address for internal.
+        # Clients' forwarding headers are not trusted, and no client counts as internal, because
+        # internal clients could control retries through headers. Without a range here, Envoy would
+        # treat every private address as internal.
         "use_remote_address": True,
-        "internal_address_config": {"cidr_ranges": [_NOBODY]},
+        "internal_address_config": {"cidr_ranges": [_UNUSED_ADDRESS]},
         "request_headers_timeout": _seconds(http.header_timeout_s),
         "request_timeout": _seconds(http.header_timeout_s + http.body_timeout_s),
-        "stream_idle_timeout": _seconds(policy.patience_s(settings) + http.body_timeout_s),
+        "stream_idle_timeout": _seconds(policy.response_timeout_s(settings) + http.body_timeout_s),
         "common_http_protocol_options": {"idle_timeout": _seconds(http.idle_timeout_s)},
         "local_reply_config": {"mappers": reply_mappers(settings.http.cors_origins)},
         "route_config": {
@@ -174,10 +175,10 @@ def _http(settings: ClusterSettings, listener: Listener) -> Value:
 
 
 def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[Value]:
-    """The first route that matches counts.
+    """Yield a listener's routes, of which Envoy uses the first that matches.
 
-    So regions that a client names come before the listener's own, and creates without a key before
-    requests that may be repeated.
+    Regions that a client names therefore come before the listener's own, and creates without a key
+    before idempotent requests.
     """
     keyless = [
         header_matcher(":method", "POST"),
@@ -188,20 +189,20 @@ def _routes(settings: ClusterSettings, listener: Listener) -> Iterator[Value]:
         "retry_policy": _retries(
             "connect-failure,reset,refused-stream,retriable-status-codes",
             retriable_status_codes=[policy.UNAVAILABLE["status"]],
-            per_try_timeout=_seconds(policy.SILENCE_S),
+            per_try_timeout=_seconds(policy.HEDGE_AFTER_S),
         ),
         "hedge_policy": {"hedge_on_per_try_timeout": True},
     }
     # Envoy tries each route in turn, so the listener's own region gets no named routes.
     others = [region for region in settings.region_names if region != listener.region]
     for region, named in [*((other, True) for other in others), (listener.region, False)]:
-        hint = [header_matcher(policy.REGION_HEADER, region)] if named else []
-        for headers, how in (([*hint, *keyless], once), (hint, repeatable)):
+        region_header = [header_matcher(policy.REGION_HEADER, region)] if named else []
+        for headers, retries in (([*region_header, *keyless], once), (region_header, repeatable)):
             route = {
                 "cluster": policy.cluster_of(region),
-                "timeout": _seconds(policy.patience_s(settings)),
+                "timeout": _seconds(policy.response_timeout_s(settings)),
             }
-            yield {"match": {"prefix": "/", "headers": headers}, "route": route | how}
+            yield {"match": {"prefix": "/", "headers": headers}, "route": route | retries}
 
 
 def _retries(on: str, **more: object) -> Value:
@@ -215,7 +216,7 @@ def _retries(on: str, **more: object) -> Value:
                 "retry.host.previous_hosts.v3.PreviousHostsPredicate",
             )
         ],
-        # The last attempt goes to another region: two nodes that fail may be all nodes of this one.
+        # The last attempt goes to another region, in case this region has no third node.
         "retry_priority": _extension(
             "envoy.retry_priorities.previous_priorities",
             "retry.priority.previous_priorities.v3.PreviousPrioritiesConfig",
@@ -227,37 +228,37 @@ def _retries(on: str, **more: object) -> Value:
 
 
 def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) -> Value:
-    """A region's nodes and, behind them, those of all other regions."""
+    """Return the Envoy cluster for a region: its nodes, with all other nodes as a fallback."""
     per_node = policy.connections_per_node(settings)
-    bounds = ("max_connections", "max_requests", "max_pending_requests")
-    thresholds: Value = dict.fromkeys(bounds, len(settings.node) * per_node)
+    limits = ("max_connections", "max_requests", "max_pending_requests")
+    thresholds: Value = dict.fromkeys(limits, len(settings.node) * per_node)
     thresholds["retry_budget"] = {
         "budget_percent": {"value": policy.RETRY_SHARE_PERCENT},
         "min_retry_concurrency": policy.RETRIES_ALLOWED_MIN,
     }
-    verified = {}
+    upstream_tls = {}
     if secure:
-        # Health checks go over TLS too, for they use the same sockets.
+        # Health checks use the same transport socket, so they use TLS too.
         context = {
             "trusted_ca": {"filename": secure.authority},
             "match_typed_subject_alt_names": [
                 {"san_type": "DNS", "matcher": {"exact": ANY_NODE}},
             ],
         }
-        verified = _tls("UpstreamTlsContext", validation_context=context)
+        upstream_tls = _tls("UpstreamTlsContext", validation_context=context)
     return {
-        **verified,
+        **upstream_tls,
         "name": policy.cluster_of(region),
         "connect_timeout": _seconds(policy.CONNECT_TIMEOUT_S),
         "lb_policy": "LEAST_REQUEST",
         "common_lb_config": {
-            # Never send requests to a node whose check fails. One that serves without being ready
+            # Never send requests to a node whose check fails. A node that serves but is not ready
             # passes it as degraded, and gets requests only if no node is ready.
             "healthy_panic_threshold": {"value": 0},
             # Apply a change of health at once. Envoy would otherwise collect changes for a second.
             "update_merge_window": _seconds(0),
         },
-        # A node is taken out of the file only after it has left its region.
+        # A node is removed from the file only after it has left its region.
         "ignore_health_on_host_removal": True,
         "typed_extension_protocol_options": {
             "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": {
@@ -266,8 +267,8 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
                     "idle_timeout": _seconds(policy.idle_upstream_s(settings))
                 },
                 "explicit_http_config": {"http_protocol_options": {}},
-                # Answers don't count against a node, for no node sends this status. Only
-                # connections that break or time out count.
+                # No node sends this status, so responses never count against a node. Only
+                # connections that break or time out do.
                 "outlier_detection": {
                     "error_matcher": {
                         "http_response_headers_match": {
@@ -277,8 +278,8 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
                 },
             }
         },
-        # Beyond its own bound a node closes connections, perhaps with a create on its way. Requests
-        # wait in Envoy instead, or are refused there.
+        # Beyond its own limit a node closes connections, possibly with a create in flight. These
+        # limits make requests wait in Envoy instead, or fail there.
         "circuit_breakers": {
             "thresholds": [thresholds],
             "per_host_thresholds": [{"max_connections": per_node}],
@@ -289,11 +290,11 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
                 "no_traffic_interval": _seconds(policy.CHECK_INTERVAL_S),
                 "no_traffic_healthy_interval": _seconds(policy.UNUSED_CHECK_INTERVAL_S),
                 "timeout": _seconds(policy.CHECK_TIMEOUT_S),
-                "unhealthy_threshold": policy.CHECKS_UNANSWERED_MAX,
+                "unhealthy_threshold": policy.CHECK_FAILURES_MAX,
                 "healthy_threshold": 1,
                 "http_health_check": {
                     "path": policy.SERVING_PATH,
-                    # Nodes of another cluster on the same ports refuse it, so they get no traffic.
+                    # Nodes of another cluster on the same ports reject it, so they get no traffic.
                     "request_headers_to_add": [
                         {"header": {"key": CLUSTER_HEADER, "value": settings.cluster_id}}
                     ],
@@ -304,10 +305,12 @@ def _cluster(settings: ClusterSettings, region: str, secure: SecureEdge | None) 
     }
 
 
-def _whom(settings: ClusterSettings, region: str, nodes_files: Mapping[str, str] | None) -> Value:
+def _discovery(
+    settings: ClusterSettings, region: str, nodes_files: Mapping[str, str] | None
+) -> Value:
     nodes = {"load_assignment": _assignment(settings, region)}
-    if any(is_name(node.host) for node in settings.node):
-        # Only this type looks names up, and it has the nodes from no file.
+    if any(is_dns_name(node.host) for node in settings.node):
+        # Only this type resolves DNS names, and it can't read the nodes from a file.
         return {"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED", **nodes}
     if nodes_files is None:
         return {"type": "STATIC", **nodes}
@@ -316,14 +319,14 @@ def _whom(settings: ClusterSettings, region: str, nodes_files: Mapping[str, str]
 
 
 def _assignment(settings: ClusterSettings, region: str) -> Value:
-    elsewhere = [node for node in settings.node if node.region != region]
+    remote_nodes = [node for node in settings.node if node.region != region]
     return {
         "cluster_name": policy.cluster_of(region),
-        # Stay in the own region as long as one of its nodes can take requests.
+        # Stay in this region as long as one of its nodes is available.
         "policy": {"overprovisioning_factor": 100 * len(settings.node)},
         "endpoints": [
             {"priority": priority, "lb_endpoints": list(map(_endpoint, nodes))}
-            for priority, nodes in enumerate((settings.region_nodes(region), elsewhere))
+            for priority, nodes in enumerate((settings.region_nodes(region), remote_nodes))
             if nodes
         ],
     }
@@ -341,9 +344,9 @@ def _endpoint(node: NodeSettings) -> Value:
 
 
 def _address(host: str, port: int) -> Value:
-    # Where Envoy listens, and in clusters without other names, it looks none up.
-    number = "127.0.0.1" if host == "localhost" else host
-    return {"socket_address": {"address": number, "port_value": port}}
+    # Envoy resolves no names in listeners, nor in clusters of type STATIC or EDS.
+    ip = "127.0.0.1" if host == "localhost" else host
+    return {"socket_address": {"address": ip, "port_value": port}}
 
 
 def _extension(name: str, kind: str, **config: object) -> Value:

@@ -25,13 +25,13 @@ def header_matcher(name: str, value: str | None) -> Value:
 def _cases() -> Iterator[tuple[Value, policy.Problem]]:
     """Yield a filter for each kind of failure, and the problem that reports it."""
     unreachable = _flags("UH", "UF", "URX")
-    repeated = _any_of(
+    is_retried_write = _any_of(
         _header(":method", "DELETE"), _header(":method", "PUT"), _header(policy.KEY_HEADER)
     )
     yield _flags("UO"), policy.OVERLOADED
     yield _flags("UT"), policy.NO_ANSWER
     yield _flags("UC", "UR", "UPE"), policy.NODE_LOST
-    yield _all_of(unreachable, repeated), policy.UNAVAILABLE_AT_LAST
+    yield _all_of(unreachable, is_retried_write), policy.UNAVAILABLE_AFTER_RETRY
     yield unreachable, policy.UNAVAILABLE
     for problem in (policy.MALFORMED, policy.TOO_SLOW, policy.HEADERS_TOO_LARGE):
         yield _status("EQ", problem["status"]), problem
@@ -91,5 +91,5 @@ def _status(comparison: str, status: int) -> Value:
 
 
 def _flags(*flags: str) -> Value:
-    """A filter for what went wrong, by the flags that Envoy shows as ``%RESPONSE_FLAGS%``."""
+    """Match failures by the flags that Envoy logs as ``%RESPONSE_FLAGS%``."""
     return {"response_flag_filter": {"flags": list(flags)}}

@@ -1,8 +1,8 @@
-"""The configuration of the edge for HAProxy, made from a cluster file as text.
+"""Generates the HAProxy configuration of the load balancer from a cluster file.
 
-``cluster.edge.policy`` says what the edge does. HAProxy can't send a request to a second node while
-it waits for the first, so it gives up a request that may be repeated after ``TRY_S``, and sends it
-again. A node that accepts no connection is left out at once, until its next check succeeds.
+It implements ``cluster.edge.policy``. HAProxy can't send a request to a second node while it waits
+for the first, so it abandons an idempotent request after ``ATTEMPT_TIMEOUT_S`` and retries it. A
+node that refuses a connection is taken out of rotation at once, until its next check succeeds.
 """
 
 import json
@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from cluster.edge import policy
-from cluster.edge.policy import Problem, SecureEdge, is_name
+from cluster.edge.policy import Problem, SecureEdge, is_dns_name
 from docservice.http.problems import MEDIA_TYPE
 from kvnode.config import ports
 from kvnode.config.ports import Listener
@@ -18,8 +18,8 @@ from kvnode.security.identity import ANY_NODE
 from kvnode.topology.ids import CLUSTER_HEADER
 from kvnode.topology.settings import ClusterSettings, NodeSettings, host_and_port
 
-#: Less than a node's deadline. Otherwise a node that hangs would use up all of it.
-TRY_S: Final = 2.0
+#: Shorter than a node's request timeout, so that a hung node leaves time for a retry.
+ATTEMPT_TIMEOUT_S: Final = 2.0
 _WEIGHT_MAX: Final = 256
 #: Holds the largest create with its headers.
 _REQUEST_BYTES_MAX: Final = 48 * 1024
@@ -34,49 +34,49 @@ _PROBLEMS: Final = (
     policy.TOO_SLOW,
 )
 
-#: HAProxy knows no longer times than 24 days.
-_KEPT: Final = "20d"
+#: How long a resolved address is kept. HAProxy's timers are limited to 24 days.
+_DNS_HOLD: Final = "20d"
 _RESOLVERS: Final = (
     "resolvers dns",
     [
         "parse-resolv-conf",
-        "# A node keeps its address while DNS is away.",
-        *(f"hold {status} {_KEPT}" for status in ("nx", "refused", "timeout", "other")),
+        "# A node keeps its address while DNS is unavailable.",
+        *(f"hold {status} {_DNS_HOLD}" for status in ("nx", "refused", "timeout", "other")),
     ],
 )
 
-#: How a name is looked up: one that is unknown must not keep HAProxy from starting.
-_AT_START: Final = " init-addr last,libc,none"
-_FOLLOWED: Final = f"{_AT_START} resolvers dns resolve-prefer ipv4"
+#: Server options for DNS names. An unknown name must not prevent HAProxy from starting.
+_RESOLVE_AT_START: Final = " init-addr last,libc,none"
+_RESOLVE_CONTINUOUSLY: Final = f"{_RESOLVE_AT_START} resolvers dns resolve-prefer ipv4"
 
-_HEAD: Final = """\
-# The edge of a Stele cluster for HAProxy 2.6 or newer, written by `stele edge config --for haproxy`
-# from the cluster file. What it does and why: docs/edge.md.
+_PREAMBLE: Final = """\
+# The load balancer of a Stele cluster, for HAProxy 2.6 or newer. Generated from the cluster file by
+# `stele edge config --for haproxy`. See docs/edge.md.
 """
 
 
 def haproxy_configuration(settings: ClusterSettings, secure: SecureEdge | None = None) -> str:
-    """The text of haproxy.cfg for the edge of a cluster.
+    """Return the text of haproxy.cfg for a cluster.
 
     Args:
-        secure: For a secure cluster. HAProxy looks for the key in the file of the certificate, and
-            then in the one beside it whose name ends in ``.key`` instead.
+        secure: The TLS files of a secure cluster. HAProxy looks for the private key in the
+            certificate's file, and then in the file with the same name and the extension ``.key``.
     """
-    found = ["ssl-load-extra-del-ext"] if secure else []
+    key_lookup = ["ssl-load-extra-del-ext"] if secure else []
     sections = [
-        # HAProxy sets its limit of connections by the number of files that it may open.
-        ("global", [f"tune.bufsize {_REQUEST_BYTES_MAX}", *found]),
-        *([_RESOLVERS] if any(is_name(node.host) for node in settings.node) else []),
+        # There is no maxconn, because HAProxy derives it from its limit on open files.
+        ("global", [f"tune.bufsize {_REQUEST_BYTES_MAX}", *key_lookup]),
+        *([_RESOLVERS] if any(is_dns_name(node.host) for node in settings.node) else []),
         _defaults(settings, secure),
         *(_frontend(settings, listener, secure) for listener in ports.listeners(settings)),
         _statistics(settings, secure),
         *(
-            (f"backend {policy.cluster_of(region)}", _sending(settings, region))
+            (f"backend {policy.cluster_of(region)}", _backend_lines(settings, region))
             for region in settings.region_names
         ),
-        *(_last_resort(settings, region) for region in settings.region_names),
+        *(_unready_section(settings, region) for region in settings.region_names),
     ]
-    return _HEAD + "".join(
+    return _PREAMBLE + "".join(
         f"\n{title}\n" + "".join(f"    {line}\n" for line in lines) for title, lines in sections
     )
 
@@ -88,51 +88,50 @@ def _defaults(settings: ClusterSettings, secure: SecureEdge | None) -> Section:
     http = settings.http
     verified = []
     if secure:
-        words = f"verify required ca-file {_quoted(secure.authority)} verifyhost {ANY_NODE}"
-        # Without a name for SNI, newer releases take the Host of the client's request, and then
-        # look for that in the node's certificate.
-        named = f"sni str({ANY_NODE}) check-sni {ANY_NODE}"
-        verified = [f"default-server ssl check-ssl {words} {named}"]
+        verify = f"verify required ca-file {_quoted(secure.authority)} verifyhost {ANY_NODE}"
+        # Without an explicit SNI name, newer releases use the Host of the client's request, and
+        # then expect that name in the node's certificate.
+        sni = f"sni str({ANY_NODE}) check-sni {ANY_NODE}"
+        verified = [f"default-server ssl check-ssl {verify} {sni}"]
     return "defaults", [
         "mode http",
         f"timeout connect {_ms(policy.CONNECT_TIMEOUT_S)}",
-        f"timeout client {_ms(policy.patience_s(settings) + http.body_timeout_s)}",
+        f"timeout client {_ms(policy.response_timeout_s(settings) + http.body_timeout_s)}",
         f"timeout http-request {_ms(http.header_timeout_s + http.body_timeout_s)}",
         f"timeout http-keep-alive {_ms(http.idle_timeout_s)}",
         f"timeout queue {_ms(policy.CONNECT_TIMEOUT_S)}",
-        "# For creates without a key. Other requests have a shorter one: see the backends.",
-        f"timeout server {_ms(policy.patience_s(settings))}",
-        "# A connection that may break while a request is sent is not used for one that can't be",
-        "# repeated.",
+        "# For creates without a key. The backends set a shorter timeout for other requests.",
+        f"timeout server {_ms(policy.response_timeout_s(settings))}",
+        "# A request that can't be retried never uses a connection that may just be closing.",
         "http-reuse safe",
-        "# A request can be sent again only if HAProxy has all of it.",
+        "# A request can be retried only if HAProxy has buffered all of it.",
         "option http-buffer-request",
-        "# Nodes believe it from the addresses in http.trusted_proxies.",
+        "# Nodes trust this header from the addresses in http.trusted_proxies.",
         "option forwardfor",
-        "# Retries go to another node. For a request that may not be repeated, only the",
+        "# Retries go to another node. For a request that is not idempotent, only the",
         "# connection is retried.",
         "option redispatch 1",
         f"retries {policy.RETRIES_MAX}",
         f"retry-on conn-failure empty-response response-timeout {policy.UNAVAILABLE['status']}",
         f"timeout check {_ms(policy.CHECK_TIMEOUT_S)}",
         "option httpchk",
-        "# A node of another cluster on the same port refuses this check.",
+        "# A node of another cluster on the same port rejects this check.",
         *_check(settings, policy.READY_PATH),
         " ".join(
             (
                 f"default-server check inter {_ms(policy.CHECK_INTERVAL_S)}",
-                f"fastinter {_ms(policy.CHECK_INTERVAL_S / 2)} fall {policy.CHECKS_UNANSWERED_MAX}",
+                f"fastinter {_ms(policy.CHECK_INTERVAL_S / 2)} fall {policy.CHECK_FAILURES_MAX}",
                 "rise 1 observe layer4 error-limit 1 on-error mark-down",
             )
         ),
         *verified,
-        *(_reply(problem) for problem in _PROBLEMS),
+        *(_error_response(problem) for problem in _PROBLEMS),
     ]
 
 
 def _check(settings: ClusterSettings, path: str) -> list[str]:
-    whose = f"hdr {CLUSTER_HEADER} {settings.cluster_id}"
-    return [f"http-check send meth GET uri {path} {whose}", "http-check expect status 200"]
+    cluster_header = f"hdr {CLUSTER_HEADER} {settings.cluster_id}"
+    return [f"http-check send meth GET uri {path} {cluster_header}", "http-check expect status 200"]
 
 
 def _frontend(settings: ClusterSettings, listener: Listener, secure: SecureEdge | None) -> Section:
@@ -142,24 +141,24 @@ def _frontend(settings: ClusterSettings, listener: Listener, secure: SecureEdge 
         f"bind {host_and_port(settings.edge.host, listener.port)}{tls}",
         *_cors(settings.http.cors_origins),
         f"monitor-uri {policy.READY_PATH}",
-        f"monitor fail if {_none_in(here)} {_none_in(_serving(listener.region))}",
-        # The outcome in the answer 503, which `http-error status 503` below reads.
+        f"monitor fail if {_none_in(here)} {_none_in(_unready_backend(listener.region))}",
+        # The outcome for a 503 response, which `http-error status 503` in the defaults reads.
         f"http-request set-var({_OUTCOME}) str({policy.UNAVAILABLE['outcome']})",
-        f"http-request set-var({_OUTCOME}) str({policy.UNAVAILABLE_AT_LAST['outcome']})"
+        f"http-request set-var({_OUTCOME}) str({policy.UNAVAILABLE_AFTER_RETRY['outcome']})"
         f" if {{ method DELETE PUT }} or {_KEYED}",
         *(
             f"use_backend {backend} if {{ req.hdr({policy.REGION_HEADER}) {region} }}{unless}"
             for region in settings.region_names
             for ready in [policy.cluster_of(region)]
-            for backend, unless in ((_serving(region), f" {_none_in(ready)}"), (ready, ""))
+            for backend, unless in ((_unready_backend(region), f" {_none_in(ready)}"), (ready, ""))
         ),
-        f"use_backend {_serving(listener.region)} if {_none_in(here)}",
+        f"use_backend {_unready_backend(listener.region)} if {_none_in(here)}",
         f"default_backend {here}",
     ]
 
 
 def _cors(origins: Sequence[str]) -> Iterator[str]:
-    """Rules that let pages of these origins read the responses that HAProxy sends itself."""
+    """Yield rules that let pages of these origins read the responses that HAProxy sends itself."""
     if not origins:
         return
     yield "# CORS headers for HAProxy's own responses. Rules of http-request would run too late"
@@ -184,7 +183,7 @@ def _cors(origins: Sequence[str]) -> Iterator[str]:
         yield f"http-after-response set-header {name} {_quoted(value)} {preflight}"
 
 
-def _serving(region: str) -> str:
+def _unready_backend(region: str) -> str:
     return f"{policy.cluster_of(region)}-unready"
 
 
@@ -201,53 +200,59 @@ def _statistics(settings: ClusterSettings, secure: SecureEdge | None) -> Section
     ]
 
 
-def _last_resort(settings: ClusterSettings, region: str) -> Section:
-    """The nodes for the time when none is ready: all that serve.
+def _unready_section(settings: ClusterSettings, region: str) -> Section:
+    """Return the backend that is used while no node is ready: all nodes that are still serving.
 
-    Those with names are there twice, also with the address that they had at the start: HAProxy
-    gives up names that only ``/etc/hosts`` has when ``_KEPT`` is over.
+    A node with a DNS name is listed a second time, with the address that it had at start-up.
+    HAProxy drops a name that is only in ``/etc/hosts`` once ``_DNS_HOLD`` has passed.
     """
-    return f"backend {_serving(region)}", [
+    return f"backend {_unready_backend(region)}", [
         *_check(settings, policy.SERVING_PATH),
         f"default-server inter {_ms(policy.UNUSED_CHECK_INTERVAL_S)}",
-        *_sending(settings, region),
+        *_backend_lines(settings, region),
         *(
-            _server(settings, node, region, f"{node.id}-as-started", _AT_START)
+            _server(settings, node, region, f"{node.id}-as-started", _RESOLVE_AT_START)
             for node in policy.nearest_first(settings, region)
-            if is_name(node.host)
+            if is_dns_name(node.host)
         ),
     ]
 
 
-def _sending(settings: ClusterSettings, region: str) -> list[str]:
+def _backend_lines(settings: ClusterSettings, region: str) -> list[str]:
     return [
         "# Not leastconn: a node whose connections break would always have the fewest.",
         "balance roundrobin",
         "option allbackups",
         f"http-request disable-l7-retry if {_CREATE} !{_KEYED}",
-        f"http-request set-timeout server {_ms(TRY_S)} if !{_CREATE} or {_KEYED}",
+        f"http-request set-timeout server {_ms(ATTEMPT_TIMEOUT_S)} if !{_CREATE} or {_KEYED}",
         *(
-            _server(settings, node, region, node.id, _FOLLOWED if is_name(node.host) else "")
+            _server(
+                settings,
+                node,
+                region,
+                node.id,
+                _RESOLVE_CONTINUOUSLY if is_dns_name(node.host) else "",
+            )
             for node in policy.nearest_first(settings, region)
         ),
     ]
 
 
 def _server(
-    settings: ClusterSettings, node: NodeSettings, region: str, name: str, looked_up: str
+    settings: ClusterSettings, node: NodeSettings, region: str, name: str, resolution: str
 ) -> str:
     weight = min(_WEIGHT_MAX, max(1, round(node.weight)))
     return (
         f"server {name} {host_and_port(node.host, node.http_port)} port {node.ops_port}"
         f" weight {weight} maxconn {policy.connections_per_node(settings)}"
-        f"{looked_up}{' backup' if node.region != region else ''}"
+        f"{resolution}{' backup' if node.region != region else ''}"
     )
 
 
-def _reply(problem: Problem) -> str:
-    """The answer to a problem.
+def _error_response(problem: Problem) -> str:
+    """Return the ``http-error`` line for a problem.
 
-    HAProxy selects it by status alone, so whether something was written comes from a variable.
+    HAProxy selects the response by status alone, so the outcome of a 503 comes from a variable.
     """
     kind = "string"
     if problem is policy.UNAVAILABLE:

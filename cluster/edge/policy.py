@@ -1,30 +1,28 @@
-"""The edge, one address for clients in front of all nodes: what it does with requests.
+"""How the load balancer (the "edge") routes, retries and rejects requests.
 
 ``cluster.edge.envoy`` and ``cluster.edge.haproxy`` turn these rules into configurations.
 
 Rules
 -----
-1. A request goes to the nodes of its region, and to another region only if none of them can take
-   it. The region is the one that ``Stele-Region`` names, or else the listener's.
-2. Each node says itself, on ``/readyz``, whether it can take requests; the edge asks often. In
-   between, the edge learns from requests: a node whose connections fail is left out for a moment.
-   Answers never count against a node. A 503 tells about the cluster, and a node that is cut off
-   from the others says so on ``/readyz``. While no node at all is ready, requests go to those that
-   serve nevertheless, for one node alone may still take creates and answer reads.
-3. Nothing is done twice unless twice is as good as once. A take, or a create without an
-   idempotency key, is retried only if no byte of it can have reached a node. Reads, deletes, puts
-   and creates with a key are retried on another node: when the connection broke, when the node
-   returned 503, and when it has not responded for a while.
-4. Retries are a limited share of the traffic, so that they don't add much load to a cluster in
-   trouble.
-5. Nodes enforce deadlines: the edge gives up later than any node does.
-6. The edge's own answers have the form of a node's: a problem with its outcome.
-7. In front of a secure cluster the edge takes HTTPS from clients and passes their tokens on. It
-   sends nothing to a node that the cluster's authority has not certified. Only its own machine can
-   reach its statistics, which ask for no token.
-8. Pages of the origins in ``http.cors_origins`` can read the edge's own error responses. If no node
-   responds to a preflight of such a page, the edge grants it, or the browser would hide the error.
-   Responses of nodes pass unchanged.
+1. A request goes to the nodes of its region, and to another region only if none of them is
+   available. Its region is the one in the ``Stele-Region`` header, or else the listener's.
+2. The load balancer polls each node's ``/readyz``. Between checks, it briefly ejects a node whose
+   connections fail. Responses never count against a node: a 503 describes the cluster, and a node
+   that is cut off from the others reports that on ``/readyz``. While no node is ready, requests go
+   to the nodes that are still serving, because a single node may still accept creates and reads.
+3. Only idempotent requests are retried. A take, or a create without an idempotency key, is retried
+   only if no byte of it can have reached a node. Reads, deletes, puts and creates with a key are
+   retried on another node if the connection breaks, the node returns 503, or it is slow to respond.
+4. Retries are limited to a share of the traffic, so that they don't overload a struggling cluster.
+5. Nodes enforce deadlines. The load balancer times out later than any node does.
+6. The load balancer's own error responses have the same form as a node's: a problem with an
+   outcome.
+7. In front of a secure cluster, the load balancer accepts HTTPS and forwards the clients' tokens.
+   It sends requests only to nodes with a certificate from the cluster's authority. Its statistics
+   need no token, so they are served only on loopback.
+8. Pages of the origins in ``http.cors_origins`` can read the load balancer's own error responses.
+   If no node responds to a preflight from such a page, the load balancer grants it, because the
+   browser would otherwise hide the error. Responses of nodes pass unchanged.
 """
 
 from collections.abc import Iterator
@@ -36,40 +34,40 @@ from docservice.client.errors import CATALOGUE, TYPE_PREFIX
 from kvnode.errors import Outcome
 from kvnode.topology.settings import ClusterSettings, NodeSettings, is_address, is_loopback
 
-#: ``/readyz`` is asked this often. A node that is not ready is left out at once; one that is
-#: silent, after this many checks.
+#: The interval of health checks. A node that reports "not ready" is taken out of rotation at once,
+#: and an unresponsive node after CHECK_FAILURES_MAX checks.
 CHECK_INTERVAL_S: Final = 0.5
-#: A node that is ready is asked less often on behalf of a region that no client has named yet, for
-#: each region asks all nodes. That is still soon enough for a node that is about to stop.
+#: Each region's backend checks all nodes, so a backend without traffic checks ready nodes less
+#: often. That is still soon enough to notice a node that is draining.
 UNUSED_CHECK_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 0.3
-CHECKS_UNANSWERED_MAX: Final = 2
+CHECK_FAILURES_MAX: Final = 2
 
 CONNECT_TIMEOUT_S: Final = 0.5
-#: If the first node is silent for this long, a request that may be repeated goes to a second one
-#: too.
-SILENCE_S: Final = 0.5
+#: If the first node has not responded after this time, an idempotent request also goes to a second
+#: node.
+HEDGE_AFTER_S: Final = 0.5
 RETRIES_MAX: Final = 2
 RETRY_SHARE_PERCENT: Final = 25
-#: This many retries at the same time are always allowed, for a share of little traffic would be
-#: none.
+#: This many concurrent retries are always allowed, because a share of low traffic would round to
+#: zero.
 RETRIES_ALLOWED_MIN: Final = 64
-#: A node is left out after this many failed connections in a row, and for this long.
+#: A node is ejected after this many consecutive connection failures, for EJECTION_S.
 FAILURES_MAX: Final = 5
-LEFT_OUT_S: Final = 3.0
-#: At most this share of all nodes is left out. If all are slow, leaving out most makes it worse.
-LEFT_OUT_PERCENT_MAX: Final = 50
-#: The edge waits this much longer than a node's deadline.
-PATIENCE_S: Final = 1.0
+EJECTION_S: Final = 3.0
+#: At most this share of nodes is ejected. If all are slow, ejecting most would make things worse.
+EJECTED_PERCENT_MAX: Final = 50
+#: The load balancer waits this much longer than a node's deadline.
+TIMEOUT_MARGIN_S: Final = 1.0
 
-#: Headers of clients: the first allows the edge to repeat a create, the second names a region.
+#: Request headers. The first makes a create safe to retry, and the second selects a region.
 KEY_HEADER: Final = "idempotency-key"
 REGION_HEADER: Final = "stele-region"
-#: The edge answers this path itself: whether any node can take requests. DNS, or another load
-#: balancer in front, can ask it.
+#: The load balancer serves this path itself, and reports whether any node can accept requests. DNS
+#: health checks or another load balancer can poll it.
 READY_PATH: Final = "/readyz"
-#: A node answers this with 200 as long as it serves, and with ``DEGRADED_HEADER`` unless it is
-#: ready. Nodes of earlier releases take it for ``READY_PATH``.
+#: A node returns 200 here as long as it is serving, and adds ``DEGRADED_HEADER`` unless it is
+#: ready. Nodes of earlier releases treat this path like ``READY_PATH``.
 SERVING_PATH: Final = f"{READY_PATH}?serving"
 
 #: The value in ``http.cors_origins`` that allows every origin.
@@ -78,32 +76,33 @@ ALLOW_ORIGIN_HEADER: Final = "access-control-allow-origin"
 #: An OPTIONS request with this header is a CORS preflight.
 PREFLIGHT_HEADER: Final = "access-control-request-method"
 PREFLIGHT_STATUS: Final = 204
-#: The headers with which the edge grants a preflight. The wildcard never covers Authorization.
-#: Browsers must not cache the permission, so that nodes decide again as soon as they are back.
+#: The headers with which the load balancer grants a preflight. The wildcard never covers
+#: Authorization. Browsers must not cache the permission, so that nodes decide again as soon as they
+#: are back.
 PREFLIGHT_GRANTED: Final = {
     "access-control-allow-methods": "GET, HEAD, POST, PUT, DELETE",
     "access-control-allow-headers": "Authorization, *",
     "access-control-max-age": "0",
 }
 
-#: The body of a problem, as JSON has it.
+#: The JSON body of an error response.
 Problem = dict[str, Any]
 
 
 class SecureEdge(msgspec.Struct, frozen=True):
-    """The files that an edge in front of a secure cluster needs, as paths on its machine."""
+    """The TLS files that the load balancer of a secure cluster needs, as paths on its machine."""
 
     #: The certificate of the cluster's authority.
     authority: str
-    #: What the edge shows to clients, and the key of that.
+    #: The certificate that the load balancer presents to clients, and its private key.
     certificate: str
     key: str
 
 
 def _problem(code: str, detail: str, outcome: Outcome | None = None) -> Problem:
-    """An answer of the edge when no node gives one: a problem of the API's catalogue.
+    """Build one of the load balancer's own error responses from the API's problem catalogue.
 
-    What only a node can know is null in it.
+    Fields that only a node can fill are null.
     """
     kind = CATALOGUE[code]
     return {
@@ -118,65 +117,70 @@ def _problem(code: str, detail: str, outcome: Outcome | None = None) -> Problem:
     }
 
 
-_NOT_KNOWN: Final = (
-    "Whether anything was written is not known. Repeat a create with its idempotency key."
+_OUTCOME_UNKNOWN: Final = (
+    "A write may or may not have been applied. Retry a create with its idempotency key."
 )
 UNAVAILABLE: Final = _problem(
     "unavailable", "No node could be reached. Nothing was written. Send it again after a moment."
 )
-#: The same for a write that may be repeated, of which an earlier attempt may have reached a node.
-UNAVAILABLE_AT_LAST: Final = _problem(
+#: Replaces UNAVAILABLE for an idempotent write, whose earlier attempt may have reached a node.
+UNAVAILABLE_AFTER_RETRY: Final = _problem(
     "unavailable",
-    "No node can be reached any more. Whether anything was written is not known.",
+    "No node can be reached any more. The write may or may not have been applied.",
     "unknown",
 )
 OVERLOADED: Final = _problem(
     "overloaded",
-    "The nodes have as many requests as they take. Nothing was started; send it again later.",
+    "The nodes are at their request limit. Nothing was started; send it again later.",
 )
-NODE_LOST: Final = _problem("node-lost", _NOT_KNOWN)
-NO_ANSWER: Final = _problem("no-answer", _NOT_KNOWN)
+NODE_LOST: Final = _problem("node-lost", _OUTCOME_UNKNOWN)
+NO_ANSWER: Final = _problem("no-answer", _OUTCOME_UNKNOWN)
 MALFORMED: Final = _problem(
-    "malformed-request", "The bytes do not follow HTTP/1.1 (RFC 9112). Nothing was done."
+    "malformed-request", "The request is not valid HTTP/1.1 (RFC 9112). Nothing was done."
 )
 TOO_SLOW: Final = _problem(
-    "request-timeout", "The header or the body took longer than the edge waits. Nothing was done."
+    "request-timeout", "The headers or the body did not arrive in time. Nothing was done."
 )
 HEADERS_TOO_LARGE: Final = _problem(
-    "headers-too-large", "The header lines are longer than any node would read. Nothing was done."
+    "headers-too-large", "The request's headers are too large. Nothing was done."
 )
 
 
 def cluster_of(region: str) -> str:
+    """Return the name of the backend (in Envoy, the cluster) for requests from a region."""
     return f"from-{region}"
 
 
 def nearest_first(settings: ClusterSettings, region: str) -> Iterator[NodeSettings]:
+    """Yield the nodes of a region, and then the nodes of all other regions."""
     yield from settings.region_nodes(region)
     yield from (node for node in settings.node if node.region != region)
 
 
-def is_name(host: str) -> bool:
+def is_dns_name(host: str) -> bool:
+    """Whether a host must be resolved by DNS, because it is neither an address nor localhost."""
     return not (is_address(host) or is_loopback(host))
 
 
 def statistics_host(settings: ClusterSettings, secure: SecureEdge | None) -> str:
+    """Return the address of the statistics listener, which is loopback in a secure cluster."""
     return "127.0.0.1" if secure else settings.edge.host
 
 
-def patience_s(settings: ClusterSettings) -> float:
-    return settings.http.request_timeout_ms / 1000 + PATIENCE_S
+def response_timeout_s(settings: ClusterSettings) -> float:
+    """Return how long the load balancer waits for a node's response."""
+    return settings.http.request_timeout_ms / 1000 + TIMEOUT_MARGIN_S
 
 
 def idle_upstream_s(settings: ClusterSettings) -> float:
-    """How long a connection to a node may be idle before the edge closes it.
+    """Return how long the load balancer keeps an idle connection to a node.
 
-    That is before the node would: a create without a key must not be sent into a connection that is
-    being closed.
+    It must close the connection before the node does. Otherwise a create without a key, which can't
+    be retried, could be sent on a connection that is being closed.
     """
     return settings.http.idle_timeout_s * 0.8
 
 
 def connections_per_node(settings: ClusterSettings) -> int:
-    """How many of a node's connections the edge uses. The rest is for clients without an edge."""
+    """Return the load balancer's connection limit per node. The rest is for direct clients."""
     return max(1, settings.http.connections_max * 9 // 10)

@@ -1,16 +1,17 @@
 """Serves the document API over HTTP.
 
     server/            the HTTP server, which knows nothing about documents
-    serving.py         composes and starts everything  application.py    what the server calls
+    serving.py         builds and starts the listener  application.py    the steps of every request
     traces.py          which requests are traced       cors.py           web pages of other origins
     api.py             routes a request                bulk.py           many operations at once
-    objects.py         raw content at /objects/KEY
+    objects.py         raw content at /objects/KEY     localreads.py     the fast path of reads
+    routing.py         tells clients which partitions this node serves
     headers.py         headers and the query string    conditions.py     preconditions
     credentials.py     bearer tokens, client addresses providerkeys.py   keys of other issuers
     bodies.py          request and response bodies     diagnostics.py    why a body was rejected
     replies.py         responses as bytes              problems.py       every error response
-    pages.py           describes the API to people     openapi.py        and to programs
+    pages.py           the pages at /docs              openapi.py        the OpenAPI description
 
-The rule: a module here reads a request, makes one call to ``docservice.service``, or formats the
-response. Who may do what, and what happens to a document, is decided there.
+Modules here only parse a request, call ``docservice.service``, or format the response. The service
+decides who may do what, and what happens to a document.
 """

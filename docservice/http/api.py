@@ -5,9 +5,9 @@ Rules
 1. A path is compared exactly as it was sent. It is never percent-decoded or normalised, so a path
    with dots or encoded slashes does not match an id. Only ids may be in upper or lower case (RFC
    9562, section 4); responses have them in lower case.
-2. Every exception is caught here and becomes the response that the catalogue of problems defines.
-   An unexpected one is logged and gets status 500.
-3. The deadline of a request counts from the moment when its body is complete. The store gets it
+2. Every exception is caught here and becomes the response that the problem catalogue defines. An
+   unexpected exception is logged and gets status 500.
+3. A request's timeout starts when its body is complete. The deadline is passed to the store
    unchanged.
 4. In a secure cluster the token is checked first, and the body is read only if it is valid. From
    then on, the request sees only the documents of the token's tenant.
@@ -28,8 +28,8 @@ from docservice.http.bodies import (
     create_bytes_max,
     new_document,
 )
-from docservice.http.bulk import BulkRequest, BulkRunner, cost_of_bulk, require_document_id
-from docservice.http.conditions import CONDITIONS, condition_of_delete, is_not_modified
+from docservice.http.bulk import BulkRequest, BulkRunner, bulk_memory_bytes, require_document_id
+from docservice.http.conditions import CONDITIONS, delete_condition, is_not_modified
 from docservice.http.headers import (
     ACCEPT,
     IDEMPOTENCY_KEY,
@@ -37,20 +37,20 @@ from docservice.http.headers import (
     PREFER,
     SESSION,
     TIMEOUT_MS,
-    consistency_in,
     idempotency_key,
-    origin_of,
+    log_fields,
+    parse_consistency,
+    parse_session,
+    pop_erase,
+    pop_key,
     require_json_accepted,
     require_json_body,
-    session_of,
-    take_erase,
-    take_key,
     timeout_ms,
     wants_representation,
 )
 from docservice.http.objects import CONTENT_COPIES, ObjectApi
 from docservice.http.pages import Pages
-from docservice.http.problems import explained, method_not_allowed
+from docservice.http.problems import method_not_allowed, rejection
 from docservice.http.replies import (
     BULK,
     DOCUMENT,
@@ -72,7 +72,7 @@ from kvnode.topology.ids import DocumentId
 from kvnode.topology.settings import HttpSettings
 from kvnode.work import await_callback
 
-_ID_AT: Final = len("/documents/")
+_ID_OFFSET: Final = len("/documents/")
 _DOCUMENT_METHODS: Final = ("GET", "HEAD", "DELETE")
 #: How many parsed query strings are cached. Clients use only a few different ones.
 _QUERIES_MAX: Final = 256
@@ -80,7 +80,7 @@ _QUERIES_MAX: Final = 256
 #: The admitted client, or the reason why it was rejected. None for pages and CORS preflights, which
 #: need no token.
 Admission = Caller | Exception | None
-#: Gets the response, or None if the client has disconnected.
+#: A callback that receives the response, or None if the client has disconnected.
 _OnReply = Callable[[Reply | None], None]
 
 
@@ -138,12 +138,12 @@ class DocumentApi:
         request, replies = exchange.request, self.replies
         method, headers, session, cors = request.method, request.headers, None, replies.cors
         if route is DOCUMENTS and method == "POST" and isinstance(caller, Caller):
-            # Only a traced create comes this way, because its span needs a coroutine.
+            # Only a traced create takes this path, because its span needs a coroutine.
             return await await_callback(partial(self.create, exchange, caller, query))
         try:
             if isinstance(caller, Caller):
                 sessions = self._service.sessions
-                session = session_of(headers, sessions) if SESSION in headers else Session()
+                session = parse_session(headers, sessions) if SESSION in headers else Session()
                 if route is DOCUMENT or route is DOCUMENTS:
                     reply = await self._document(
                         request, caller.documents, session, path, query, attempt
@@ -155,19 +155,19 @@ class DocumentApi:
                 else:
                     reply = await self._take(request, caller, session, path, query)
             elif caller is not None:
-                reply = replies.refused(caller, headers)
+                reply = replies.error(caller, headers)
             elif cors is not None and (lines := cors.preflight(method, headers)):
                 return replies.no_content(lines + cors.lines(headers))
             else:
-                reply = self._pages.answer(method, path, headers)
+                reply = self._pages.respond(method, path, headers)
         except ClientGone:
             return None
         except Exception as error:  # noqa: BLE001 (see rule 2)
-            reply = replies.refused(error, headers, session)
+            reply = replies.error(error, headers, session)
         return self.complete(reply, route, request, caller)
 
     def complete(self, reply: Reply, route: str, request: Request, caller: Admission) -> Reply:
-        """Label a response, add its CORS headers, and charge its body to the caller."""
+        """Set a response's route, add its CORS headers, and charge its body to the caller."""
         reply.route, cors = route, self.replies.cors
         if cors is not None and not reply.code:
             reply.head += cors.lines(request.headers).encode()
@@ -191,14 +191,14 @@ class DocumentApi:
             allowed = "GET, HEAD, POST, DELETE" if by_key else "GET, HEAD, DELETE"
             raise method_not_allowed(method, allowed)
         if by_key:
-            key, query = take_key(query)
+            key, query = pop_key(query)
             document_id = documents.id_of_key(key)
         else:
-            document_id = require_document_id(path[_ID_AT:])
+            document_id = require_document_id(path[_ID_OFFSET:])
         if method == "DELETE":
             reply = await self._delete(documents, document_id, query, session, headers)
             reply.head += self._routing.line(document_id, documents.tenant)
-            return replies.located(reply, document_id) if by_key else reply
+            return replies.add_content_location(reply, document_id) if by_key else reply
         if attempt is None:
             options = self.quorums(query).read
             deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
@@ -215,7 +215,7 @@ class DocumentApi:
             reply = replies.document(document_id, found, session, by_key=by_key)
         reply.native = is_local
         reply.head += self._routing.line(document_id, documents.tenant)
-        return replies.located(reply, document_id) if by_key else reply
+        return replies.add_content_location(reply, document_id) if by_key else reply
 
     async def _delete(
         self,
@@ -225,12 +225,12 @@ class DocumentApi:
         session: Session,
         headers: Headers,
     ) -> Reply:
-        erase, query = take_erase(query) if query else (False, "")
+        erase, query = pop_erase(query) if query else (False, "")
         quorums, within_ms = self.quorums(query), timeout_ms(headers, self.timeout_ms_max)
-        condition, request_id = condition_of_delete(headers), self.replies.new_request_id()
+        condition, request_id = delete_condition(headers), self.replies.new_request_id()
         deadline_s, origin = (
             self._now_s() + within_ms / 1000,
-            partial(origin_of, headers, request_id),
+            partial(log_fields, headers, request_id),
         )
         stored = await documents.delete(
             document_id, quorums, deadline_s, session, condition, origin, erase=erase
@@ -240,21 +240,21 @@ class DocumentApi:
     async def _take(
         self, request: Request, caller: Caller, session: Session, path: str, query: str
     ) -> Reply:
-        """Return a document and erase it. Every check comes first, since a take can't be undone."""
+        """Return a document and erase it. All checks come first, as a take can't be undone."""
         headers, documents, replies = request.headers, caller.documents, self.replies
         if request.method != "POST":
             raise method_not_allowed(request.method, "POST")
         self._service.require(caller, Scope.READ)
         self._service.require(caller, Scope.DELETE)
         if path == TAKE_BY_KEY:
-            key, query = take_key(query)
+            key, query = pop_key(query)
             document_id = documents.id_of_key(key)
         else:
-            document_id = require_document_id(path[_ID_AT : -len(TAKE_SUFFIX)])
+            document_id = require_document_id(path[_ID_OFFSET : -len(TAKE_SUFFIX)])
         if query:
-            raise explained("invalid-query", "A take has no parameters except key")
+            raise rejection("invalid-query", "A take has no parameters except key")
         if IDEMPOTENCY_KEY in headers or not CONDITIONS.isdisjoint(headers):
-            # Load balancers would repeat a request that has an idempotency key.
+            # Load balancers would retry a request that has an idempotency key.
             detail = "A take can't be repeated or conditional; remove Idempotency-Key and If-*"
             raise RequestRefused("invalid-header", detail)
         if ORIGIN in headers:
@@ -262,11 +262,11 @@ class DocumentApi:
             require_json_body(headers)
         require_json_accepted(headers)
         deadline_s = self._now_s() + timeout_ms(headers, self.timeout_ms_max) / 1000
-        origin = partial(origin_of, headers, None)
+        origin = partial(log_fields, headers, None)
         found = await documents.take(document_id, deadline_s, session, origin)
         # As after a read by key, no cache may store the response.
         reply = replies.document(document_id, found, session, by_key=True)
-        return replies.located(reply, document_id) if path == TAKE_BY_KEY else reply
+        return replies.add_content_location(reply, document_id) if path == TAKE_BY_KEY else reply
 
     def create(self, exchange: Exchange, caller: Caller, query: str, done: _OnReply) -> None:
         """Serve a create. Its steps are callbacks, which cost less CPU than a coroutine."""
@@ -274,7 +274,7 @@ class DocumentApi:
         headers, body, within_ms = request.headers, request.body, self.timeout_ms_max
         try:
             sessions = self._service.sessions
-            session = session_of(headers, sessions) if SESSION in headers else Session()
+            session = parse_session(headers, sessions) if SESSION in headers else Session()
             require_json_body(headers)
             if ACCEPT in headers:
                 require_json_accepted(headers)
@@ -283,15 +283,15 @@ class DocumentApi:
             if TIMEOUT_MS in headers:
                 within_ms = timeout_ms(headers, within_ms)
         except Exception as error:  # noqa: BLE001 (see rule 2)
-            refusal = self.replies.refused(error, headers, session)
-            done(self.complete(refusal, DOCUMENTS, request, caller))
+            reply = self.replies.error(error, headers, session)
+            done(self.complete(reply, DOCUMENTS, request, caller))
             return
         call = _CreateCall(request, caller, session, key, options, within_ms, done)
         if isinstance(body, bytes) and len(body) <= CREATE_BYTES_MAX:
             self._on_body(call, body)
         else:
             exchange.read_body(
-                self._create_bytes_max, partial(self._on_body, call), _cost_of_create
+                self._create_bytes_max, partial(self._on_body, call), _create_memory_bytes
             )
 
     def _on_body(self, call: _CreateCall, body: bytes | Exception) -> None:
@@ -304,7 +304,7 @@ class DocumentApi:
         try:
             fields, request_id = self._bodies.create(body), self.replies.new_create_id()
             if fields.idempotency_key:
-                key = _only_key(key, fields.idempotency_key)
+                key = _reconcile_keys(key, fields.idempotency_key)
             new = new_document(fields, key)
         except Exception as error:  # noqa: BLE001 (see rule 2)
             self._on_created(call, "", error)
@@ -314,7 +314,7 @@ class DocumentApi:
             call.options,
             self._now_s() + call.within_ms / 1000,
             call.session,
-            partial(origin_of, call.request.headers, request_id),
+            partial(log_fields, call.request.headers, request_id),
             partial(self._on_created, call, request_id),
         )
 
@@ -328,12 +328,12 @@ class DocumentApi:
                     tenant = call.caller.documents.tenant
                     reply.head += self._routing.line(result.document_id, tenant)
             except Exception as error:  # noqa: BLE001 (see rule 2)
-                reply = replies.refused(error, headers, call.session)
+                reply = replies.error(error, headers, call.session)
         elif isinstance(result, ClientGone):
             call.done(None)
             return
         else:
-            reply = replies.refused(result, headers, call.session)
+            reply = replies.error(result, headers, call.session)
         call.done(self.complete(reply, DOCUMENTS, call.request, call.caller))
 
     async def _bulk(
@@ -346,29 +346,30 @@ class DocumentApi:
         require_json_accepted(headers)
         if IDEMPOTENCY_KEY in headers:
             raise RequestRefused(
-                "invalid-header", "a bulk request has an idempotency_key for each operation"
+                "invalid-header",
+                "Idempotency-Key is not allowed here; set idempotency_key in each operation",
             )
         quorums = self.quorums(query)
         within_ms = timeout_ms(headers, self.timeout_ms_max)
         body: bytes = await await_callback(
-            partial(exchange.read_body, BULK_BYTES_MAX, cost=cost_of_bulk)
+            partial(exchange.read_body, BULK_BYTES_MAX, cost=bulk_memory_bytes)
         )
         operations = self._bodies.bulk(body)
         if caller.account is not None:
             caller.account.charge(len(body), requests=max(0, len(operations) - 1))
-        deadline_s, origin = self._now_s() + within_ms / 1000, partial(origin_of, headers, None)
+        deadline_s, origin = self._now_s() + within_ms / 1000, partial(log_fields, headers, None)
         bulk = BulkRequest(
-            caller, session, quorums, deadline_s, headers, origin, exchange.take_room
+            caller, session, quorums, deadline_s, headers, origin, exchange.reserve_memory
         )
         reply = self.replies.bulk(await self._bulks.run(operations, bulk), session)
         reply.native = self.replies.bodies.is_native and not bulk.needed_python
         return reply
 
     def _parse_query(self, query: str) -> Quorums:
-        return self._service.documents.quorums(**consistency_in(query) if query else {})
+        return self._service.documents.quorums(**parse_consistency(query) if query else {})
 
 
-def _only_key(in_header: str | None, in_body: str) -> str:
+def _reconcile_keys(in_header: str | None, in_body: str) -> str:
     if in_header not in (None, in_body):
         raise RequestRefused(
             "invalid-header",
@@ -377,6 +378,6 @@ def _only_key(in_header: str | None, in_body: str) -> str:
     return in_body
 
 
-def _cost_of_create(length: int) -> int:
+def _create_memory_bytes(length: int) -> int:
     """Estimate the memory of a create: the body, its content, the record and the messages."""
     return CONTENT_COPIES * length if length > CREATE_BYTES_MAX else 0

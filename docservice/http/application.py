@@ -1,7 +1,8 @@
-"""``DocumentApplication`` is what the HTTP server calls. Every request takes the same steps here.
+"""``DocumentApplication`` receives all requests from the HTTP server, and runs their common steps.
 
-It is routed, admitted by the service, and possibly traced. A read is then tried on this node's own
-database (``LocalReads``). All else goes to ``DocumentApi``. Finally the request is counted.
+A request is routed, admitted by the service, and possibly traced. A read is then tried on this
+node's own database (``LocalReads``). Everything else goes to ``DocumentApi``. Finally the request
+is counted in the metrics.
 """
 
 from collections.abc import Mapping
@@ -42,14 +43,14 @@ _SCOPES: Final[Mapping[str, Scope]] = {
     "PUT": Scope.CREATE,
     "DELETE": Scope.DELETE,
 }
-#: All other routes are pages.
-_OF_DOCUMENTS: Final = (DOCUMENT, DOCUMENTS, BULK, OBJECT, TAKE, TAKE_BY_KEY)
-#: ``DocumentApi`` checks the scopes of these routes: each operation has its own, or needs two.
-_SEVERAL_SCOPES: Final = (BULK, TAKE, TAKE_BY_KEY)
+#: The routes that need a token in a secure cluster. All others are public pages.
+_DOCUMENT_ROUTES: Final = (DOCUMENT, DOCUMENTS, BULK, OBJECT, TAKE, TAKE_BY_KEY)
+#: ``DocumentApi`` checks the scopes here: a take needs two, and each bulk operation has its own.
+_MULTI_SCOPE_ROUTES: Final = (BULK, TAKE, TAKE_BY_KEY)
 
 
 class DocumentApplication:
-    """Implements ``docservice.http.server.messages.Application``."""
+    """The document API, as a ``docservice.http.server.messages.Application``."""
 
     header_names: tuple[str, ...] = HEADER_NAMES
 
@@ -74,6 +75,7 @@ class DocumentApplication:
             self._local = LocalReads(service, service.own, self._api, self._traces, metrics)
 
     def respond(self, exchange: Exchange, end: bytes) -> Outcome[Reply]:
+        """Route, admit and serve a request, on the fastest path that applies to it."""
         request = exchange.request
         path, _, query = request.target.partition("?")
         route = route_of(path)
@@ -81,7 +83,7 @@ class DocumentApplication:
             path = _path_of_absolute_form(path)
             route = route_of(path)
         method, caller = request.method, self._anonymous
-        if route not in _OF_DOCUMENTS or (method == "OPTIONS" and self._is_preflight(request)):
+        if route not in _DOCUMENT_ROUTES or (method == "OPTIONS" and self._is_preflight(request)):
             caller = None
         elif caller is None:
             caller = self._admit(exchange, route)
@@ -105,7 +107,7 @@ class DocumentApplication:
 
     def _admit(self, exchange: Exchange, route: str) -> Admission:
         request = exchange.request
-        scope = None if route in _SEVERAL_SCOPES else _SCOPES.get(request.method)
+        scope = None if route in _MULTI_SCOPE_ROUTES else _SCOPES.get(request.method)
         address = partial(self._proxies.client_address, exchange)
         try:
             return self._service.admit(bearer_token(request.headers), scope, address)
@@ -113,7 +115,8 @@ class DocumentApplication:
             return error
 
     def reject(self, error: RequestRefused, headers: Headers, target: str) -> Reply:
-        reply = self._replies.refused(error, headers)
+        """Build the error response to a request that the server has rejected."""
+        reply = self._replies.error(error, headers)
         reply.route = route_of(target.partition("?")[0]) if target else UNMATCHED
         return reply
 
@@ -123,15 +126,16 @@ class DocumentApplication:
         method = request.method if request and request.method in METHODS else OTHER_METHOD
         self._metrics.observe(method, response.route, status, seconds, response.native)
         if (seconds >= self._traces.slow_s or status >= 500) and request:
-            self._traces.note_untraced(request, response, started_s, seconds)
+            self._traces.record_untraced(request, response, started_s, seconds)
 
     def tick(self) -> None:
+        """Add recent local reads to the metrics."""
         if self._local is not None:
-            self._local.count()
+            self._local.flush_metrics()
 
 
 def _path_of_absolute_form(target: str) -> str:
-    """Cut the path out of ``http://host/path``, as proxies send it. Keep any other text."""
+    """Return the path of a target such as ``http://host/path``, and other targets unchanged."""
     _, scheme_end, rest = target.partition("://")
     _, slash, path = rest.partition("/")
     return slash + path if scheme_end else target

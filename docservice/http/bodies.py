@@ -1,21 +1,21 @@
-"""The bodies of requests and of answers. The OpenAPI page is generated from their types.
+"""The JSON bodies of requests and responses. The OpenAPI description is generated from them.
 
 Requests are decoded from strict JSON, and their types checked, in one pass.
 
 Rules
 -----
-1. msgspec decodes directly into the type, so a valid body is read only once. It refuses invalid
+1. msgspec decodes directly into the type, so a valid body is read only once. It rejects invalid
    UTF-8, a byte order mark, lone surrogates, NaN, trailing bytes and endless nesting.
 2. If an object has the same key twice, msgspec keeps the last value. Repeated keys are found by
    counting quotation marks: a body with known fields has a known number of strings, and a repeated
    key adds at least one more.
-3. Only a refused body is read a second time, to distinguish malformed JSON (400) from a wrong type
-   (422). JSON that is nested too deeply counts as malformed. Each Python gives up at another
-   depth, so DEPTH_MAX is below all of them.
-4. A bulk request is parsed completely before any operation begins. Malformed JSON anywhere refuses
-   the whole request. If an element is valid JSON but no valid operation, only that one fails. So
-   each is decoded by itself.
-5. An optional field that is null counts as left out.
+3. Only a rejected body is parsed a second time, to distinguish malformed JSON (400) from a wrong
+   type (422). JSON that is nested too deeply counts as malformed. Each Python version has a
+   different recursion limit, so DEPTH_MAX is below all of them.
+4. A bulk request is parsed completely before any operation starts. Malformed JSON anywhere rejects
+   the entire request. If an element is valid JSON but not a valid operation, only that operation
+   fails, so each element is decoded separately.
+5. An optional field that is null counts as omitted.
 6. A response has content in base64 only if its bytes are not valid UTF-8, and then says so in
    ``encoding``. A request may use base64 for any content.
 """
@@ -33,7 +33,7 @@ from msgspec import UNSET, Meta, UnsetType
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_key
 from docservice.creation import NewDocument
 from docservice.http import diagnostics
-from docservice.http.problems import Problem, explained, quoted
+from docservice.http.problems import Problem, quoted, rejection
 from docservice.http.server.messages import RequestRefused
 from kvnode import native
 from kvnode.attributes import NO_ATTRIBUTES, Attributes, decode_attributes
@@ -49,28 +49,29 @@ CREATE_BYTES_MAX: Final = 16 * 1024
 _ESCAPE_BYTES: Final = 6
 BULK_BYTES_MAX: Final = 4 * 1024 * 1024
 OPERATIONS_MAX: Final = 1000
-#: How many objects and arrays may be within each other.
+#: The maximum nesting depth of objects and arrays.
 DEPTH_MAX: Final = 100
 _REPEATED: Final = "An object has the same field twice"
-_COMPLAINT_MAX: Final = 160
-#: The strings of ``"op": "get"``.
+_DECODER_MESSAGE_LENGTH_MAX: Final = 160
+#: The number of JSON strings in an operation's tag, such as ``"op": "get"``.
 _TAG_STRINGS: Final = 2
 
 _LIMIT: Final = f"{V1_CONTENT_BYTES_MAX} bytes, unless documents.content_bytes_max allows more"
 _Content = Annotated[
     str,
     Meta(
-        description=f"Kept byte for byte. In UTF-8, or after decoding, at most {_LIMIT}.",
+        description=f"Stored byte for byte. In UTF-8, or after base64 decoding, at most {_LIMIT}.",
         # The limit is in bytes, which JSON Schema can't express. The service enforces it.
         extra_json_schema={"maxLength": 4 * -(-CONTENT_BYTES_MAX // 3)},
     ),
 ]
 _Encoding = Annotated[
-    Literal["base64"], Meta(description="Content is any bytes, in base64. Left out for text.")
+    Literal["base64"],
+    Meta(description="Set if the content is binary data in base64. Omitted for text."),
 ]
 _TtlSeconds = Annotated[
     int,
-    Meta(ge=1, le=TTL_SECONDS_MAX, description="Seconds until the document is deleted by itself."),
+    Meta(ge=1, le=TTL_SECONDS_MAX, description="TTL: seconds until the document expires."),
 ]
 # The schema is for clients. The limit is in bytes, which ``is_key`` checks.
 _KEY: Final = {"minLength": 1, "maxLength": KEY_LENGTH_MAX}
@@ -86,7 +87,7 @@ _Id = Annotated[str, Meta(extra_json_schema={"format": "uuid"})]
 _KeyOfCreate = Annotated[
     str,
     Meta(
-        description="The idempotency key of the create, in the place of the id.",
+        description="The idempotency key that the document was created with, instead of its id.",
         extra_json_schema=_KEY,
     ),
 ]
@@ -113,21 +114,21 @@ class _RawAttributes(msgspec.Struct):
     attributes: msgspec.Raw
 
 
-class _Existing(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op"):
+class _OperationOnExisting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="op"):
     id: _Id | UnsetType | None = UNSET
     key: _KeyOfCreate | UnsetType | None = UNSET
 
     def __post_init__(self) -> None:
         _require_key(self.key)
         if isinstance(self.id, str) == isinstance(self.key, str):
-            raise ValueError("Expected an id, or the key of a create")
+            raise ValueError("Expected exactly one of id and key")
 
 
-class GetOperation(_Existing, frozen=True, tag="get"):
+class GetOperation(_OperationOnExisting, frozen=True, tag="get"):
     """Read a document, by its id or by the key that it was created with."""
 
 
-class DeleteOperation(_Existing, frozen=True, tag="delete"):
+class DeleteOperation(_OperationOnExisting, frozen=True, tag="delete"):
     """Delete a document, by its id or by the key that it was created with."""
 
     erase: _Erase | UnsetType | None = UNSET
@@ -148,8 +149,8 @@ class _BulkEnvelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     operations: list[msgspec.Raw]
 
 
-#: The number of seconds whose texts are cached. To format one takes a microsecond.
-_SECONDS_MAX: Final = 4096
+#: How many formatted timestamps (whole seconds) are cached. Formatting one takes a microsecond.
+_SECONDS_CACHE_SIZE: Final = 4096
 
 _Time = Annotated[
     str, Meta(description="UTC, with milliseconds.", extra_json_schema={"format": "date-time"})
@@ -157,7 +158,7 @@ _Time = Annotated[
 _DeleteAt = Annotated[
     str | None,
     Meta(
-        description="When the document deletes itself; null when it never does.",
+        description="When the document expires; null if it has no TTL.",
         extra_json_schema={"format": "date-time"},
     ),
 ]
@@ -165,7 +166,7 @@ _Checksum = Annotated[str, Meta(description="SHA-256 of the content's bytes.")]
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
-    """A document that can be read."""
+    """A live document with its content: the response to a read."""
 
     id: _Id
     content: str
@@ -178,7 +179,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer to a create. ``Prefer: return=representation`` adds the content."""
+    """The response to a create. ``Prefer: return=representation`` adds the content."""
 
     id: _Id
     content: str | UnsetType = UNSET
@@ -193,7 +194,7 @@ class CreatedDocument(msgspec.Struct, frozen=True, kw_only=True):
 class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one operation. ``status`` determines the other fields."""
 
-    #: The status that the same operation would have had in a request of its own.
+    #: The status that the same operation would have had as a separate request.
     status: int
     # After a create, with status 201, and after a delete by key, with 204:
     id: _Id | UnsetType = UNSET
@@ -217,13 +218,13 @@ class BulkResponse(msgspec.Struct, frozen=True, kw_only=True):
     results: list[BulkResult]
 
 
-#: Writes any of these as JSON.
-encoded: Final = msgspec.json.Encoder().encode
+#: Encodes any of the types above as JSON.
+encode_json: Final = msgspec.json.Encoder().encode
 
 
 def document_json(document_id: bytes, create: Create) -> bytes:
     """Encode a ``Document``."""
-    fields, stored = fields_of(document_id, create), decode_attributes(create.attributes)
+    fields, stored = metadata_fields(document_id, create), decode_attributes(create.attributes)
     if stored.binary:
         fields |= {
             "content": b2a_base64(create.content, newline=False).decode(),
@@ -233,21 +234,21 @@ def document_json(document_id: bytes, create: Create) -> bytes:
         fields["content"] = create.content.decode()
     if create.attributes and (attributes := stored.public) != NO_ATTRIBUTES:
         fields["attributes"] = attributes
-    return encoded(Document(status="ACTIVE", **fields))
+    return encode_json(Document(status="ACTIVE", **fields))
 
 
 def created_json(document_id: bytes, create: Create) -> bytes:
     """Encode a ``CreatedDocument`` without its content."""
-    return encoded(CreatedDocument(status="ACTIVE", **fields_of(document_id, create)))
+    return encode_json(CreatedDocument(status="ACTIVE", **metadata_fields(document_id, create)))
 
 
 def create_result_json(document_id: bytes, create: Create) -> bytes:
-    """Encode the ``BulkResult`` of a create that was no replay."""
-    return encoded(BulkResult(status=201, **fields_of(document_id, create)))
+    """Encode the ``BulkResult`` of a create that was not a replay."""
+    return encode_json(BulkResult(status=201, **metadata_fields(document_id, create)))
 
 
 class BodyWriter:
-    """``document_json`` and ``create_result_json``, or the native core's versions of them."""
+    """Encodes documents and create results as JSON, with the native core if it is available."""
 
     def __init__(self) -> None:
         core = native.core
@@ -261,12 +262,12 @@ class BodyWriter:
 
 
 def create_bytes_max(content_bytes_max: int) -> int:
-    """Return the size limit of a create's body, which any valid content fits in any spelling."""
+    """Return the size limit of a create's body. Any valid content fits, however it is escaped."""
     return CREATE_BYTES_MAX + _ESCAPE_BYTES * (content_bytes_max - V1_CONTENT_BYTES_MAX)
 
 
 def new_document(create: CreateRequest, key: str | None) -> NewDocument:
-    """Convert a create for the service. Raises RequestRefused."""
+    """Convert a decoded create into the service's ``NewDocument``. Raises RequestRefused."""
     return NewDocument(
         _decode_base64(create.content) if create.encoding else create.content,
         create.ttl_seconds or None,
@@ -285,28 +286,30 @@ def _decode_base64(content: str) -> bytes:
         ) from None
 
 
-def fields_of(document_id: bytes, create: Create) -> dict[str, Any]:
+def metadata_fields(document_id: bytes, create: Create) -> dict[str, Any]:
     """Return the fields that every response about a document has."""
     expires_at_ms = create.expires_at_ms
     return {
         "id": format_document_id(document_id),
-        "created_at": _time(create.created_at_ms),
-        "delete_at": None if expires_at_ms == NEVER_MS else _time(expires_at_ms),
+        "created_at": _format_time(create.created_at_ms),
+        "delete_at": None if expires_at_ms == NEVER_MS else _format_time(expires_at_ms),
         "checksum": create.checksum.hex(),
     }
 
 
-def _time(wall_ms: int) -> str:
+def _format_time(wall_ms: int) -> str:
     """Format a time as in RFC 3339, with milliseconds."""
-    return f"{_second(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
+    return f"{_format_second(wall_ms // 1000)}.{wall_ms % 1000:03d}Z"
 
 
-@lru_cache(_SECONDS_MAX)
-def _second(second: int) -> str:
+@lru_cache(_SECONDS_CACHE_SIZE)
+def _format_second(second: int) -> str:
     return datetime.fromtimestamp(second, UTC).replace(tzinfo=None).isoformat()
 
 
 class BodyReader:
+    """Decodes and validates the JSON bodies of creates and bulk requests."""
+
     def __init__(self) -> None:
         self._create = msgspec.json.Decoder(CreateRequest)
         self._bulk = msgspec.json.Decoder(_BulkEnvelope)
@@ -317,81 +320,81 @@ class BodyReader:
 
     def create(self, body: bytes) -> CreateRequest:
         """Decode the body of POST /documents. Raises RequestRefused."""
-        request = _decoded(self._create, body, len(body), diagnostics.explain_create)
+        request = _decode(self._create, body, len(body), diagnostics.explain_create)
         strings = self._strings_in(body)
         if strings != (2 if request.ttl_seconds is UNSET else 3):
             _check_create(request, body, strings)
         return request
 
     def bulk(self, body: bytes) -> Sequence[Operation | RequestRefused]:
-        """Decode the operations of a bulk request. An invalid one is replaced by its refusal.
+        """Decode the operations of a bulk request. An invalid one is replaced by its error.
 
-        Raises RequestRefused if none of them may be carried out.
+        Raises RequestRefused if the request as a whole is invalid.
         """
-        given = _decoded(self._bulk, body, len(body), diagnostics.explain_bulk).operations
+        given = _decode(self._bulk, body, len(body), diagnostics.explain_bulk).operations
         if len(given) > OPERATIONS_MAX:
-            count = f"{len(given):,} operations came, and at most {OPERATIONS_MAX:,}"
-            raise RequestRefused("body-too-large", f"{count} are taken")
+            count = f"The request has {len(given):,} operations"
+            raise RequestRefused("body-too-large", f"{count}; send at most {OPERATIONS_MAX:,}")
         operations: list[Operation | RequestRefused] = []
-        # One is the key "operations".
+        # The first string is the key "operations".
         strings = 1
         for raw in given:
             try:
-                operation = _decoded(self._operation, raw, len(body), diagnostics.explain_operation)
-            except RequestRefused as refused:
-                if refused.code == "malformed-json":
+                operation = _decode(self._operation, raw, len(body), diagnostics.explain_operation)
+            except RequestRefused as error:
+                if error.code == "malformed-json":
                     raise
-                operations.append(refused)
+                operations.append(error)
                 strings += self._strings_in(bytes(raw))
             else:
                 operations.append(operation)
-                strings += _strings_of(operation, raw)
+                strings += _expected_strings(operation, raw)
         if strings != self._strings_in(body):
             named = (diagnostics.explain_repetition(bytes(raw)) for raw in given)
-            raise explained("malformed-json", next(filter(None, named), _REPEATED))
+            raise rejection("malformed-json", next(filter(None, named), _REPEATED))
         return operations
 
 
 def _check_create(request: CreateRequest, body: bytes, strings: int) -> None:
-    """Check a create that has other fields than content and TTL. Raises RequestRefused."""
-    if strings != _strings_of(request, body) - _TAG_STRINGS:
-        raise explained("malformed-json", diagnostics.explain_repetition(body) or _REPEATED)
+    """Check a create that has fields besides content and TTL. Raises RequestRefused."""
+    if strings != _expected_strings(request, body) - _TAG_STRINGS:
+        raise rejection("malformed-json", diagnostics.explain_repetition(body) or _REPEATED)
     if isinstance(request.idempotency_key, str) and not is_key(request.idempotency_key):
         detail = diagnostics.explain_create(body) or f"idempotency_key must be {KEY_RULE}."
         raise RequestRefused("invalid-document", detail)
 
 
-def _decoded(
+def _decode(
     decoder: msgspec.json.Decoder[T],
     part: bytes | msgspec.Raw,
     length: int,
     explain: Callable[[bytes], str],
 ) -> T:
-    """Decode a part of a body of this length. Raises RequestRefused, by rule 3."""
+    """Decode JSON that is all or part of a body of ``length`` bytes. Raises RequestRefused."""
     try:
         return decoder.decode(part)
     except msgspec.ValidationError as error:
-        if fault := _fault_in(bytes(part), length):
-            raise explained("malformed-json", fault) from None
-        # The error may have the name of a field.
-        complaint = quoted(str(error), _COMPLAINT_MAX)[1:-1]
-        detail = explain(bytes(part)) or f"{complaint}; see /docs for the fields"
+        if cause := _syntax_error(bytes(part), length):
+            raise rejection("malformed-json", cause) from None
+        # The decoder's message may contain a field name that the client has chosen.
+        message = quoted(str(error), _DECODER_MESSAGE_LENGTH_MAX)[1:-1]
+        detail = explain(bytes(part)) or f"{message}; see /docs for the fields"
         raise RequestRefused("invalid-document", detail) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         cause = diagnostics.explain_encoding(bytes(part)) or str(error)
-        raise explained("malformed-json", cause) from None
+        raise rejection("malformed-json", cause) from None
 
 
-def _fault_in(part: bytes, length: int) -> str:
-    """Say why JSON with a wrong type in it is malformed as well. Empty if it is not."""
+def _syntax_error(part: bytes, length: int) -> str:
+    """Return why JSON that has a type error is also malformed, or an empty string."""
     try:
         if length > CREATE_BYTES_MAX:
-            # To make its values could take seconds, so only the syntax is checked.
+            # Building its values could take seconds, so only the syntax is checked.
             msgspec.json.decode(part, type=msgspec.Raw)
             return ""
         value = msgspec.json.decode(part)
-        json.loads(part, object_pairs_hook=_unique, parse_int=str)
-        return f"There are more than {DEPTH_MAX} levels" if _depth(value) > DEPTH_MAX else ""
+        json.loads(part, object_pairs_hook=_unique_fields, parse_int=str)
+        return f"JSON is nested over {DEPTH_MAX} levels deep" if _depth(value) > DEPTH_MAX else ""
     except _RepeatedField:
         return diagnostics.explain_repetition(part) or _REPEATED
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -399,7 +402,7 @@ def _fault_in(part: bytes, length: int) -> str:
 
 
 def _depth(value: object) -> int:
-    """Return how many objects and arrays are within each other."""
+    """Return the nesting depth of a decoded JSON value."""
     inner = list(value.values()) if isinstance(value, dict) else value
     return 1 + max(map(_depth, inner), default=0) if isinstance(inner, list) else 0
 
@@ -408,27 +411,27 @@ class _RepeatedField(Exception):
     """An object has the same field twice."""
 
 
-def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    """Make an object of its keys and values. Raises _RepeatedField."""
-    if len(made := dict(pairs)) < len(pairs):
+def _unique_fields(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """Build a dict from a JSON object's members. Raises _RepeatedField."""
+    if len(fields := dict(pairs)) < len(pairs):
         raise _RepeatedField
-    return made
+    return fields
 
 
 def _require_key(key: object) -> None:
-    """Refuse what is no idempotency key. ``msgspec`` makes a ValidationError of the error."""
+    """Raise ValueError for an invalid key. msgspec turns that into a ValidationError."""
     if isinstance(key, str) and not is_key(key):
         raise ValueError(f"Expected a key of {KEY_RULE}")
 
 
-def _strings_of(operation: Operation | CreateRequest, raw: bytes | msgspec.Raw) -> int:
+def _expected_strings(operation: Operation | CreateRequest, raw: bytes | msgspec.Raw) -> int:
     """Count the strings that an operation has in JSON if no field is repeated."""
     given = [value for value in msgspec.structs.astuple(operation) if value is not UNSET]
     count = _TAG_STRINGS + len(given) + sum(isinstance(value, str) for value in given)
     if isinstance(operation, CreateRequest) and operation.attributes:
-        # The struct does not tell an attribute that is null from one that was left out.
+        # The struct does not distinguish a null attribute from an omitted one.
         attributes = msgspec.json.decode(raw, type=_RawAttributes).attributes
-        count += strings_in(encoded(msgspec.json.decode(attributes)))
+        count += strings_in(encode_json(msgspec.json.decode(attributes)))
     return count
 
 

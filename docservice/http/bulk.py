@@ -1,14 +1,14 @@
-"""Carries out the operations of a bulk request.
+"""Executes the operations of a bulk request.
 
 Rules
 -----
 1. Operations run concurrently, so that their writes can share a group commit. They take effect in
    any order. Their results are in the order of the request.
 2. Each operation succeeds or fails on its own. There is no transaction.
-3. All operations share the session of the request. Each respects what the session had seen before,
-   and the session keeps the latest of their results.
-4. The number of operations under way is bounded. Creates that stand together are one call to the
-   service, and have one task. Consecutive gets share a task too.
+3. All operations share the request's session. Each respects what the session had seen before the
+   request, and the session keeps the newest of their results.
+4. The number of operations in flight is limited. Consecutive creates share one call to the service
+   and one task. Consecutive gets share a task too.
 5. Memory is limited in bytes. The larger documents may be, the fewer operations are in flight. A
    response has at most RESPONSE_BYTES_MAX of documents, and further gets fail as ``response-full``.
 """
@@ -32,11 +32,11 @@ from docservice.http.bodies import (
     DeleteOperation,
     GetOperation,
     Operation,
-    encoded,
-    fields_of,
+    encode_json,
+    metadata_fields,
     new_document,
 )
-from docservice.http.problems import explained, quoted
+from docservice.http.problems import quoted, rejection
 from docservice.http.replies import ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
 from docservice.service import Caller, Service
@@ -47,8 +47,8 @@ from kvnode.store import TOGETHER_MAX
 from kvnode.topology.ids import DocumentId, format_document_id, parse_document_id
 from kvnode.work import all_of
 
-#: Most operations under way at once. All bulk requests share this number. Otherwise several large
-#: ones could keep the event loop busy for seconds, while other clients wait.
+#: The limit on operations in flight, shared by all bulk requests. Without it, several large
+#: requests could keep the event loop busy for seconds while other clients wait.
 CONCURRENT_MAX: Final = 256
 #: The most content that operations in flight may be fetching, at ``documents.content_bytes_max``.
 IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -56,8 +56,8 @@ IN_FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Results up to this size are covered by the memory reserved for the request. Only the content of
 #: documents makes them larger.
-RESULT_BYTES_SMALL: Final = 512
-#: The length of a short operation, and the memory needed to carry one out.
+SMALL_RESULT_BYTES: Final = 512
+#: The length of a short operation, and the memory needed to execute one.
 _OPERATION_BYTES_MIN: Final = 50
 _OPERATION_BYTES: Final = 2 * 1024
 
@@ -68,12 +68,12 @@ _SCOPES: Final = {
 }
 
 _Result = BulkResult | bytes | Exception
-#: Holds the place of a result that is not known yet.
+#: A placeholder for a result that is not known yet.
 _PENDING: Final = b"pending"
 
 
 class BulkRequest(msgspec.Struct):
-    """What all operations of a request share."""
+    """The state that all operations of one bulk request share."""
 
     caller: Caller
     session: Session
@@ -81,69 +81,71 @@ class BulkRequest(msgspec.Struct):
     deadline_s: float
     headers: Headers
     origin: Origin
-    #: Reserves memory. If there is none for a document, its result is a refusal.
-    take_room: Callable[[int], bool]
+    #: Reserves memory. If that fails for a document, its result is an error.
+    reserve_memory: Callable[[int], bool]
     has_errors: bool = False
     #: The size of the documents in the results so far.
     document_bytes: int = 0
-    #: Whether any operation was more than a create, or a read from this node's database.
+    #: Whether any operation was neither a successful create nor a read of this node's database.
     needed_python: bool = False
 
 
 class BulkRunner:
+    """Executes the bulk requests of one listener, and limits their operations in flight."""
+
     def __init__(self, service: Service, replies: ReplyWriter) -> None:
         self._service = service
         self._replies = replies
-        #: How many requests are being carried out.
-        self._running = 0
+        #: How many bulk requests are being executed.
+        self._running_count = 0
         by_size = IN_FLIGHT_BYTES_MAX // service.documents.content_bytes_max
         self._concurrent_max = min(CONCURRENT_MAX, by_size)
 
     async def run(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
     ) -> bytes:
-        """Carry out operations, and return a ``BulkResponse`` with one result for each.
+        """Execute operations, and return an encoded ``BulkResponse`` with one result for each.
 
-        An invalid operation is given as its refusal.
+        An operation that could not be decoded is passed as its error.
         """
         loop = asyncio.get_running_loop()
-        under_way: deque[tuple[int, asyncio.Task[list[bytes]]]] = deque()
+        in_flight: deque[tuple[int, asyncio.Task[list[bytes]]]] = deque()
         results: list[bytes] = []
         at = count = 0
-        self._running += 1
+        self._running_count += 1
         try:
-            while under_way or at < len(operations):
-                room = max(1, self._concurrent_max // self._running) - count
-                # If the client has left, the rest is not begun.
-                if room > 0 and at < len(operations) and request.take_room(0):
-                    together = _together(operations[at : at + min(room, TOGETHER_MAX)])
-                    carrying_out = self._carry_out(together, request)
-                    under_way.append((len(together), loop.create_task(carrying_out)))
-                    at += len(together)
-                    count += len(together)
-                elif under_way:
-                    size, oldest = under_way.popleft()
+            while in_flight or at < len(operations):
+                free_slots = max(1, self._concurrent_max // self._running_count) - count
+                # If the client has disconnected, the remaining operations are not started.
+                if free_slots > 0 and at < len(operations) and request.reserve_memory(0):
+                    group = _next_group(operations[at : at + min(free_slots, TOGETHER_MAX)])
+                    running = self._run_group(group, request)
+                    in_flight.append((len(group), loop.create_task(running)))
+                    at += len(group)
+                    count += len(group)
+                elif in_flight:
+                    size, oldest = in_flight.popleft()
                     results += await oldest
                     count -= size
                 else:
                     break
         finally:
-            self._running -= 1
-            for _, task in under_way:
+            self._running_count -= 1
+            for _, task in in_flight:
                 task.cancel()
         has_errors = b"true" if request.has_errors else b"false"
         return b'{"errors":%b,"results":[%b]}' % (has_errors, b",".join(results))
 
-    async def _carry_out(
+    async def _run_group(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
     ) -> list[bytes]:
-        """Carry out operations that stand together, and return their results."""
+        """Execute one group from ``_next_group``, and return the encoded results."""
         results: Sequence[_Result]
         try:
             results = await self._results(operations, request)
         except Exception as error:  # noqa: BLE001 (see rule 2)
             results = [error] * len(operations)
-        return [self._written(result, request) for result in results]
+        return [self._encode_result(result, request) for result in results]
 
     async def _results(
         self, operations: Sequence[Operation | RequestRefused], request: BulkRequest
@@ -177,33 +179,33 @@ class BulkRunner:
         )
         encode = self._replies.bodies.document
 
-        def result_of(document_id: DocumentId, found: Found) -> bytes:
+        def encode_found(document_id: DocumentId, found: Found) -> bytes:
             result = b'{"status":200,"document":%b}' % encode(document_id, found.create)
             request.document_bytes += len(result)
-            _require_room(request)
+            _check_response_size(request)
             return result
 
         async def read(document_id: DocumentId) -> _Result:
             try:
                 found = await documents.read(document_id, options, request.deadline_s, session)
-                return result_of(document_id, found)
+                return encode_found(document_id, found)
             except Exception as error:  # noqa: BLE001 (see rule 2)
                 return error
 
         results: list[_Result] = []
 
-        def others() -> Iterator[Coroutine[Any, Any, _Result]]:
-            """Do the local reads, and yield the others.
+        def remote_reads() -> Iterator[Coroutine[Any, Any, _Result]]:
+            """Do the local reads, and yield a coroutine for each other read.
 
-            Each of those starts at once, so the session lists documents in the same order with and
+            Each coroutine starts at once, so the session lists documents in the same order with and
             without the native core.
             """
             for operation in operations:
                 try:
                     document_id = _id_of(operation, documents)
-                    _require_room(request)
+                    _check_response_size(request)
                     found = documents.read_local(document_id, options, session)
-                    results.append(_PENDING if found is None else result_of(document_id, found))
+                    results.append(_PENDING if found is None else encode_found(document_id, found))
                 except Exception as error:  # noqa: BLE001 (see rule 2)
                     results.append(error)
                     continue
@@ -211,16 +213,16 @@ class BulkRunner:
                     request.needed_python = True
                     yield read(document_id)
 
-        awaited = iter(await all_of(others()))
-        return [next(awaited) if result is _PENDING else result for result in results]
+        remote_results = iter(await all_of(remote_reads()))
+        return [next(remote_results) if result is _PENDING else result for result in results]
 
     async def _create(self, operations: Sequence[Any], request: BulkRequest) -> Sequence[_Result]:
         wanted, invalid = [], []
         for at, operation in enumerate(operations):
             try:
                 wanted.append(new_document(operation, operation.idempotency_key or None))
-            except RequestRefused as refused:
-                invalid.append((at, refused))
+            except RequestRefused as error:
+                invalid.append((at, error))
         encode = self._replies.bodies.create_result
         results: list[_Result] = []
         for created in await request.caller.documents.create_all(
@@ -229,44 +231,45 @@ class BulkRunner:
             if isinstance(created, StoreError):
                 results.append(created)
             elif created.replayed:
-                fields = fields_of(created.document_id, created.create)
+                fields = metadata_fields(created.document_id, created.create)
                 results.append(BulkResult(status=201, replayed=True, **fields))
             else:
                 results.append(encode(created.document_id, created.create))
-        for at, error in invalid:
-            results.insert(at, error)
+        for at, rejected in invalid:
+            results.insert(at, rejected)
         return results
 
-    def _written(self, result: _Result, request: BulkRequest) -> bytes:
-        """Return a result as it is answered: an error is written as a problem."""
+    def _encode_result(self, result: _Result, request: BulkRequest) -> bytes:
+        """Encode a result as JSON. An error is encoded as a problem."""
         if isinstance(result, BulkResult | bytes):
-            written = encoded(result) if isinstance(result, BulkResult) else result
-            if len(written) <= RESULT_BYTES_SMALL or request.take_room(len(written)):
-                return written
+            result_json = encode_json(result) if isinstance(result, BulkResult) else result
+            if len(result_json) <= SMALL_RESULT_BYTES or request.reserve_memory(len(result_json)):
+                return result_json
             result = RequestRefused("short-of-memory")
         request.has_errors = request.needed_python = True
         problem = self._replies.problem(result, request.headers)
-        return encoded(BulkResult(status=problem.status, problem=problem))
+        return encode_json(BulkResult(status=problem.status, problem=problem))
 
 
-def _require_room(request: BulkRequest) -> None:
+def _check_response_size(request: BulkRequest) -> None:
     if request.document_bytes > RESPONSE_BYTES_MAX:
         raise RequestRefused("response-full")
 
 
-def _together(
+def _next_group(
     operations: Sequence[Operation | RequestRefused],
 ) -> Sequence[Operation | RequestRefused]:
-    """Return the creates or gets at the beginning, as far as they go together, or one delete."""
+    """Return the leading operations that can share a task: creates, gets, or a single delete."""
     if isinstance(operations[0], GetOperation):
-        return list(takewhile(lambda one: isinstance(one, GetOperation), operations))
+        return list(takewhile(lambda operation: isinstance(operation, GetOperation), operations))
     keys: set[str] = set()
     count = 0
     for operation in operations:
         if not isinstance(operation, CreateOperation):
             break
         key = operation.idempotency_key or ""
-        # All have keys, or none has. The first one under a key is stored before others are judged.
+        # Either all creates of a group have keys, or none has. A repeated key starts a new group,
+        # so that the first create is stored before the next is compared with it.
         if count and (bool(key) != bool(keys) or key in keys):
             break
         if key:
@@ -282,11 +285,11 @@ def _id_of(operation: GetOperation | DeleteOperation, documents: DocumentService
     return require_document_id(operation.id or "")
 
 
-def cost_of_bulk(length: int) -> int:
-    """Estimate the memory that a request with a body of this length needs until it is answered.
+def bulk_memory_bytes(length: int) -> int:
+    """Estimate the memory needed to serve a bulk request with a body of this length.
 
-    This includes its body, the decoded operations, and for each operation the work and a short
-    result. Memory for the content of documents is reserved when they have been read.
+    This includes the body, the decoded operations, and for each operation its state and a short
+    result. Memory for the content of documents is reserved after they have been read.
     """
     return 3 * length + min(OPERATIONS_MAX, length // _OPERATION_BYTES_MIN) * _OPERATION_BYTES
 
@@ -295,5 +298,5 @@ def require_document_id(text: str) -> DocumentId:
     """Parse an id from a client. Raises RequestRefused."""
     document_id = parse_document_id(text)
     if document_id is None:
-        raise explained("invalid-id", f"The id is {quoted(text)}")
+        raise rejection("invalid-id", f"The id is {quoted(text)}")
     return document_id

@@ -6,8 +6,8 @@ Rules
    without it. If-None-Match comes next; without it, reads use If-Modified-Since.
 2. A document never changes. So its entity tag is its checksum, and it was last modified when it was
    created, rounded down to the whole seconds of HTTP dates.
-3. If-Match and If-None-Match decide what a delete destroys, so it is refused if one of them can't
-   be parsed. A read ignores them then. An invalid date is always ignored, as the RFC demands.
+3. If-Match and If-None-Match decide what a delete destroys, so a delete is rejected if either can't
+   be parsed. A read ignores such a header. An invalid date is always ignored, as the RFC requires.
 
 Source: RFC 9110 sections 5.6.7 (dates), 8.8.3.2 (comparison) and 13.
 """
@@ -23,13 +23,13 @@ from docservice.http.headers import (
     IF_MODIFIED_SINCE,
     IF_NONE_MATCH,
     IF_UNMODIFIED_SINCE,
-    listed,
+    joined_values,
 )
 from docservice.http.problems import quoted
 from docservice.http.server.messages import Headers, RequestRefused
 from kvnode.record import Create
 
-#: Returns whether a request may be carried out on a document, or on None if there is none.
+#: Returns whether a request may proceed, given the document or None if there is none.
 Condition = Callable[[Create | None], bool]
 
 #: A request without any of these fields has no precondition.
@@ -40,7 +40,7 @@ _ENTITY_TAGS = re.compile(rf"[ \t,]*{_ENTITY_TAG}(?:[ \t]*,[ \t,]*{_ENTITY_TAG})
 _TAG = re.compile(r'(?:W/)?"[^"]*"')
 _ANY: Final = "*"
 _TIME = r"[0-9]{2}:[0-9]{2}:[0-9]{2}"
-#: The present form of an HTTP date, and the two obsolete ones that servers must still accept.
+#: The current form of an HTTP date, and the two obsolete ones that servers must still accept.
 _DATE = re.compile(
     rf"[A-Z][a-z]{{2}}, [0-9]{{2}} [A-Z][a-z]{{2}} [0-9]{{4}} {_TIME} GMT"
     rf"|[A-Z][a-z]{{5,8}}, [0-9]{{2}}-[A-Z][a-z]{{2}}-[0-9]{{2}} {_TIME} GMT"
@@ -49,54 +49,57 @@ _DATE = re.compile(
 
 
 def etag_of(create: Create) -> str:
+    """Return a document's entity tag: its quoted checksum."""
     return f'"{create.checksum.hex()}"'
 
 
-def condition_of_delete(headers: Headers) -> Condition | None:
-    """Parse the preconditions of a delete. None: there are none. Raises RequestRefused."""
-    holds = _precondition(headers, strict=True)
+def delete_condition(headers: Headers) -> Condition | None:
+    """Parse the preconditions of a delete, or return None if it has none. Raises RequestRefused."""
+    precondition = _precondition(headers, strict=True)
     if IF_NONE_MATCH not in headers:
-        return holds
-    others = _tags(headers, IF_NONE_MATCH, strict=True)
+        return precondition
+    excluded = _parse_etags(headers, IF_NONE_MATCH, strict=True)
     return lambda create: (
-        (holds is None or holds(create))
-        and (create is None or not _has(others, etag_of(create), weak=True))
+        (precondition is None or precondition(create))
+        and (create is None or not _matches(excluded, etag_of(create), weak=True))
     )
 
 
 def is_not_modified(headers: Headers, create: Create) -> bool:
-    """Whether a reader has the document already, by If-None-Match or If-Modified-Since.
+    """Whether the client already has the document, according to its conditional headers.
 
     Raises RequestRefused if If-Match or If-Unmodified-Since does not hold.
     """
-    holds = _precondition(headers, strict=False)
-    if holds is not None and not holds(create):
+    precondition = _precondition(headers, strict=False)
+    if precondition is not None and not precondition(create):
         raise RequestRefused("precondition-failed")
     value = headers.get(IF_NONE_MATCH)
     if value is None:
         since_s = _date_s(headers, IF_MODIFIED_SINCE)
         return since_s is not None and create.created_at_ms // 1000 <= since_s
     etag = etag_of(create)
-    return value == etag or _has(_tags(headers, IF_NONE_MATCH, strict=False), etag, weak=True)
+    return value == etag or _matches(
+        _parse_etags(headers, IF_NONE_MATCH, strict=False), etag, weak=True
+    )
 
 
 def _precondition(headers: Headers, *, strict: bool) -> Condition | None:
-    """Return what If-Match demands, or If-Unmodified-Since without it. None: nothing."""
+    """Return the condition in If-Match, or else in If-Unmodified-Since, or else None."""
     if IF_MATCH in headers:
-        tags = _tags(headers, IF_MATCH, strict=strict)
+        tags = _parse_etags(headers, IF_MATCH, strict=strict)
         if not tags:
             return None
-        return lambda create: create is not None and _has(tags, etag_of(create), weak=False)
+        return lambda create: create is not None and _matches(tags, etag_of(create), weak=False)
     since_s = _date_s(headers, IF_UNMODIFIED_SINCE)
     if since_s is None:
         return None
-    # Without a document it holds, because there is no date.
+    # If there is no document, there is no date to compare, so the condition is met.
     return lambda create: create is None or create.created_at_ms // 1000 <= since_s
 
 
-def _tags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
-    """Return the entity tags in a header, or ``*``. If it has neither, none or a refusal."""
-    value = listed(headers, name)
+def _parse_etags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
+    """Return the entity tags in a header, or ``*``. An invalid header raises only if ``strict``."""
+    value = joined_values(headers, name)
     if value.strip() == _ANY:
         return (_ANY,)
     if _ENTITY_TAGS.fullmatch(value):
@@ -104,14 +107,13 @@ def _tags(headers: Headers, name: str, *, strict: bool) -> Sequence[str]:
     if strict:
         raise RequestRefused(
             "invalid-header",
-            f"{name.title()} is {quoted(value)}, and has to be * or ETags with their quotation "
-            "marks",
+            f"{name.title()} is {quoted(value)}; it must be * or ETags in quotation marks",
         )
     return ()
 
 
-def _has(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
-    """Whether a document's tag is among these. In the strong comparison, a weak one is no match."""
+def _matches(tags: Sequence[str], etag: str, *, weak: bool) -> bool:
+    """Whether ``tags`` match a document's ETag. A weak tag matches only if ``weak`` is set."""
     return _ANY in tags or etag in tags or (weak and f"W/{etag}" in tags)
 
 

@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_network
 from typing import Final
 
 from docservice.authentication import ScopeMissing, TokenMissing, Unauthorized
-from docservice.http.headers import AUTHORIZATION, FORWARDED_FOR, first, listed
+from docservice.http.headers import AUTHORIZATION, FORWARDED_FOR, first_value, joined_values
 from docservice.http.server.messages import Exchange, Headers
 
 _CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="stele"'
@@ -20,14 +20,14 @@ _CHALLENGE: Final = 'WWW-Authenticate: Bearer realm="stele"'
 
 def bearer_token(headers: Headers) -> str:
     """Return the token, or an empty string if the request has none."""
-    scheme, _, token = first(headers.get(AUTHORIZATION, "")).partition(" ")
+    scheme, _, token = first_value(headers.get(AUTHORIZATION, "")).partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
 def challenge(error: Exception) -> str:
     """Return the WWW-Authenticate line for an error, or an empty string if it needs none."""
     if isinstance(error, TokenMissing):
-        # RFC 6750 wants no error code if no token was sent.
+        # RFC 6750 recommends no error code if no token was sent.
         return f"{_CHALLENGE}\r\n"
     if isinstance(error, Unauthorized):
         return f'{_CHALLENGE}, error="invalid_token", error_description="{error}"\r\n'
@@ -43,8 +43,9 @@ class Proxies:
         self._networks = tuple(ip_network(network, strict=False) for network in networks)
 
     def client_address(self, exchange: Exchange) -> str:
+        """Return the client's IP address, looking past trusted load balancers."""
         address = exchange.address()
-        for earlier in reversed(listed(exchange.request.headers, FORWARDED_FOR).split(",")):
+        for earlier in reversed(joined_values(exchange.request.headers, FORWARDED_FOR).split(",")):
             if not address or not self._is_proxy(address):
                 break
             try:
@@ -58,5 +59,5 @@ class Proxies:
             return False
         parsed = ip_address(address)
         # A listener for both families sees IPv4 addresses mapped into IPv6.
-        plain = getattr(parsed, "ipv4_mapped", None) or parsed
-        return any(plain in network for network in self._networks)
+        unmapped = getattr(parsed, "ipv4_mapped", None) or parsed
+        return any(unmapped in network for network in self._networks)

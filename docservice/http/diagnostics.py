@@ -76,7 +76,7 @@ def explain_bulk(body: bytes) -> str:
 
 def explain_operation(part: bytes) -> str:
     """Explain why valid JSON is not an operation of a bulk request."""
-    fields = _fields_of(part)
+    fields = _split_object(part)
     if fields is None:
         return _explain_object(part, {}, "op")
     if "op" not in fields:
@@ -93,19 +93,19 @@ def explain_operation(part: bytes) -> str:
 def _explain_object(part: bytes, checks: Mapping[str, _Check], required: str) -> str:
     if not part.lstrip().startswith(b"{"):
         return f"Expected an object with {required}, not {_type_of(part.lstrip())}."
-    fields = _fields_of(part)
+    fields = _split_object(part)
     if fields is None:
         return ""
     for name, value in fields.items():
         if name not in checks:
             return f"Unknown field {quoted(name)}. Allowed fields: {', '.join(checks)}."
-        is_left_out = value == _NULL and name != required
-        if not is_left_out and (problem := checks[name](value)):
+        is_omitted = value == _NULL and name != required
+        if not is_omitted and (problem := checks[name](value)):
             return f"{name} {problem}."
     return "" if required in fields else f"The field {required} is missing."
 
 
-def _fields_of(part: bytes) -> dict[str, bytes] | None:
+def _split_object(part: bytes) -> dict[str, bytes] | None:
     """Split an object into its fields. Returns None for any other value, or a large object."""
     if len(part) > _EXAMINED_BYTES_MAX:
         return None
@@ -123,7 +123,7 @@ def _check_string(value: bytes) -> str:
 def _check_encoding(value: bytes) -> str:
     if _text_of(value) == "base64":
         return ""
-    return f'is {_shown(value)}; it must be "base64", or left out for text'
+    return f'is {_describe_value(value)}; it must be "base64", or omitted for text'
 
 
 def _check_attributes(value: bytes) -> str:
@@ -136,7 +136,11 @@ def _check_attributes(value: bytes) -> str:
 
 
 def _check_boolean(value: bytes) -> str:
-    return "" if value in {b"true", b"false"} else f"is {_shown(value)}; it must be true or false"
+    return (
+        ""
+        if value in {b"true", b"false"}
+        else f"is {_describe_value(value)}; it must be true or false"
+    )
 
 
 def _check_array(value: bytes) -> str:
@@ -153,13 +157,14 @@ def _check_key(value: bytes) -> str:
 def _check_ttl(value: bytes) -> str:
     if _TTL.fullmatch(value) and int(value) <= TTL_SECONDS_MAX:
         return ""
-    return f"is {_shown(value)}; it must be a whole number of seconds from 1 to {TTL_SECONDS_MAX}"
+    allowed = f"a whole number of seconds from 1 to {TTL_SECONDS_MAX}"
+    return f"is {_describe_value(value)}; it must be {allowed}"
 
 
 def _check_op(value: bytes) -> str:
     if _text_of(value) in _OPERATIONS:
         return ""
-    return f"is {_shown(value)}; it must be one of: {', '.join(_OPERATIONS)}"
+    return f"is {_describe_value(value)}; it must be one of: {', '.join(_OPERATIONS)}"
 
 
 def _type_of(value: bytes) -> str:
@@ -174,7 +179,7 @@ def _text_of(value: bytes) -> str:
         return ""
 
 
-def _shown(value: bytes) -> str:
+def _describe_value(value: bytes) -> str:
     """Quote a short scalar, and name the type of any other value."""
     if len(value) > _SHOWN_BYTES_MAX or value.startswith((b"[", b"{")):
         return _type_of(value)

@@ -1,15 +1,15 @@
 """Parses the query string and most request headers.
 
-Preconditions, tokens and origins have modules of their own.
+Preconditions, tokens and origins are parsed in ``conditions``, ``credentials`` and ``cors``.
 
 Rules
 -----
-1. A header with its usual value is only compared, and not parsed.
-2. A header that changes the effect of a request, like a key or a deadline, is refused if it is
-   invalid or repeated. A traceparent only adds to the answer, and is ignored then.
-3. A parameter of the query string that is unknown, empty or repeated is refused. Otherwise a client
-   that misspelled ``w=all`` would believe that it got what it asked for. Only /objects ignores
-   unknown ones, because build tools add their own.
+1. The most common value of a header is recognised by a comparison, without parsing.
+2. A header that changes the effect of a request, such as a key or a timeout, is rejected if it is
+   invalid or repeated. A traceparent has no such effect, so an invalid one is ignored.
+3. A query parameter that is unknown, empty or repeated is rejected. Otherwise a client that
+   misspelled ``w=all`` would silently get a weaker guarantee. Only /objects ignores unknown
+   parameters, because build tools add their own.
 4. Only an idempotency key is percent-decoded. All other valid values are plain ASCII, and each has
    only one spelling.
 
@@ -25,7 +25,7 @@ from urllib.parse import unquote_to_bytes
 
 from docservice.client.arguments import KEY_LENGTH_MAX, KEY_RULE, TTL_SECONDS_MAX, is_header, is_key
 from docservice.client.model import Consistency
-from docservice.http.problems import explained, quoted
+from docservice.http.problems import quoted, rejection
 from docservice.http.server.messages import REPEATED, Headers, RequestRefused
 from docservice.session import TOKENS_MAX, InvalidToken, Session, Tokens
 from kvnode.tracing import CURRENT, TRACE_ID_BYTES
@@ -57,19 +57,19 @@ HEADER_NAMES: Final = (
 )
 
 _JSON: Final = "application/json"
-_ACCEPTS_USUAL: Final = ("*/*", _JSON)
+_COMMON_ACCEPTS: Final = ("*/*", _JSON)
 #: Media ranges that include JSON. A larger number means a more specific range.
 _JSON_RANGES: Final = {"*/*": 0, "application/*": 1, _JSON: 2}
 
-#: A browser's Accept takes longer to parse than a read. So many results are cached, for values up
-#: to this length.
-_ACCEPTS_MAX: Final = 64
-_ACCEPT_CACHED_MAX: Final = 512
+#: Parsing a browser's Accept header takes longer than a read, so results are cached. These are the
+#: number of entries, and the length limit of a cached value.
+_ACCEPT_CACHE_SIZE: Final = 64
+_ACCEPT_CACHED_LENGTH_MAX: Final = 512
 
 _SF_STRING = re.compile(r'"([ !#-\[\]-~]*(?:\\["\\][ !#-\[\]-~]*)*)"')
 _SF_ESCAPE = re.compile(r"\\(.)")
 _DIGITS = re.compile(r"[0-9]+")
-#: A number with more digits is a longer time than any server waits.
+#: A timeout or TTL with more digits exceeds every limit, so it is not converted.
 _DIGITS_MAX: Final = 12
 _CONTENT_TYPE = re.compile(
     r'application/json[ \t]*(?:;[ \t]*charset=(?:utf-8|"utf-8")[ \t]*)?', re.IGNORECASE
@@ -89,7 +89,7 @@ _QUORUMS: Final = {
     **{name: name for name in ("one", "quorum", "all")},
     **{str(count): count for count in range(10)},
 }
-#: What the values of each parameter mean.
+#: For each query parameter, its valid spellings and their parsed values.
 _PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
     "consistency": {level: level for level in get_args(Consistency)},
     "r": _QUORUMS,
@@ -98,12 +98,12 @@ _PARAMETERS: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 
 
-def first(value: str) -> str:
+def first_value(value: str) -> str:
     """Return the first value of a field that may have been repeated."""
     return value.partition(REPEATED)[0]
 
 
-def listed(headers: Headers, name: str) -> str:
+def joined_values(headers: Headers, name: str) -> str:
     """Return all values of a list-valued field, joined by commas. Empty if there is none."""
     return headers.get(name, "").replace(REPEATED, ",")
 
@@ -112,31 +112,31 @@ def idempotency_key(headers: Headers) -> str | None:
     """Return the idempotency key, or None if there is none. Raises RequestRefused."""
     if IDEMPOTENCY_KEY not in headers:
         return None
-    key = _single(headers, IDEMPOTENCY_KEY)
+    key = _single_value(headers, IDEMPOTENCY_KEY)
     if key.startswith('"'):
         inner = _SF_STRING.fullmatch(key)
         key = _SF_ESCAPE.sub(r"\1", inner[1]) if inner else ""
     if not 0 < len(key) <= KEY_LENGTH_MAX or not is_header(key):
-        # It may be all that keeps somebody else's document apart, so it is not repeated.
+        # A key may be the only secret that protects a document, so the error does not quote it.
         raise RequestRefused(
             "invalid-header",
             f"Idempotency-Key takes 1 to {KEY_LENGTH_MAX} printable ASCII characters; send any "
-            "other key as idempotency_key in the body. If the header begins with a quotation mark, "
-            'it ends with another one, and inside " and \\ have a \\ before them.',
+            "other key as idempotency_key in the body. A quoted key needs a closing quotation "
+            'mark, and each " or \\ inside it must be escaped with \\.',
         )
     return key
 
 
 def timeout_ms(headers: Headers, ms_max: int) -> int:
-    """Return the time that the request may take. ``ms_max`` is the default, too."""
+    """Return the request's timeout. ``ms_max`` is both the limit and the default."""
     if TIMEOUT_MS not in headers:
         return ms_max
-    value = _single(headers, TIMEOUT_MS)
+    value = _single_value(headers, TIMEOUT_MS)
     digits = value.lstrip("0")
     if not digits or not _DIGITS.fullmatch(digits):
         raise RequestRefused(
             "invalid-header",
-            f"Stele-Timeout-Ms is {quoted(value)}, and has to be a whole number of milliseconds, "
+            f"Stele-Timeout-Ms is {quoted(value)}; it must be a whole number of milliseconds, "
             "at least 1",
         )
     return min(int(digits), ms_max) if len(digits) <= _DIGITS_MAX else ms_max
@@ -146,7 +146,7 @@ def ttl_s(headers: Headers, default_s: int) -> int | None:
     """Return the TTL in Stele-TTL, or else the default. None, like 0, means no expiry."""
     if TTL not in headers:
         return default_s or None
-    value = _single(headers, TTL)
+    value = _single_value(headers, TTL)
     if not _DIGITS.fullmatch(value) or len(value) > _DIGITS_MAX or int(value) > TTL_SECONDS_MAX:
         raise RequestRefused(
             "invalid-header",
@@ -156,34 +156,35 @@ def ttl_s(headers: Headers, default_s: int) -> int | None:
     return int(value) or None
 
 
-def session_of(headers: Headers, tokens: Tokens) -> Session:
+def parse_session(headers: Headers, tokens: Tokens) -> Session:
     """Decode the Stele-Session field, which must be present. Raises RequestRefused."""
-    value = listed(headers, SESSION)
+    value = joined_values(headers, SESSION)
     try:
         return tokens.read(value)
     except InvalidToken:
-        cause = "A token is of another cluster, or was changed or cut short on its way"
+        cause = "The session token is from another cluster, or was modified or truncated"
         if value.count(",") >= TOKENS_MAX:
-            cause = f"There are more than {TOKENS_MAX} tokens"
-        raise explained("invalid-session", cause) from None
+            cause = f"Stele-Session has more than {TOKENS_MAX} tokens"
+        raise rejection("invalid-session", cause) from None
 
 
 def require_json_body(headers: Headers) -> None:
+    """Reject a request whose body is not declared as uncompressed JSON in UTF-8."""
     if CONTENT_ENCODING in headers:
-        coding = first(headers[CONTENT_ENCODING])
-        raise explained("unsupported-media-type", f"Content-Encoding is {quoted(coding)}")
+        coding = first_value(headers[CONTENT_ENCODING])
+        raise rejection("unsupported-media-type", f"Content-Encoding is {quoted(coding)}")
     value = headers.get(CONTENT_TYPE, "")
     if value != _JSON and not _CONTENT_TYPE.fullmatch(value):
-        raise explained("unsupported-media-type", f"Content-Type is {quoted(value)}")
+        raise rejection("unsupported-media-type", f"Content-Type is {quoted(value)}")
 
 
-def _single(headers: Headers, name: str) -> str:
+def _single_value(headers: Headers, name: str) -> str:
     """Return the value of a field that must not be repeated. Raises RequestRefused."""
     value = headers[name]
     if REPEATED in value:
         count = value.count(REPEATED) + 1
         raise RequestRefused(
-            "invalid-header", f"{name.title()} is there {count} times; send it once"
+            "invalid-header", f"{name.title()} appears {count} times; send it once"
         )
     return value
 
@@ -191,17 +192,19 @@ def _single(headers: Headers, name: str) -> str:
 def require_json_accepted(headers: Headers) -> None:
     """Reject a request whose Accept excludes JSON."""
     value = headers.get(ACCEPT)
-    if value is None or value in _ACCEPTS_USUAL:
+    if value is None or value in _COMMON_ACCEPTS:
         return
-    accepts = _accepts_json if len(value) <= _ACCEPT_CACHED_MAX else _accepts_json.__wrapped__
+    accepts = (
+        _accepts_json if len(value) <= _ACCEPT_CACHED_LENGTH_MAX else _accepts_json.__wrapped__
+    )
     if not accepts(value):
-        raise explained("not-acceptable", f"Accept is {quoted(first(value))}")
+        raise rejection("not-acceptable", f"Accept is {quoted(first_value(value))}")
 
 
-@lru_cache(_ACCEPTS_MAX)
+@lru_cache(_ACCEPT_CACHE_SIZE)
 def _accepts_json(value: str) -> bool:
     """Whether an Accept value includes JSON. The most specific media range decides."""
-    if first(value).strip() in {"", "*/*", _JSON}:
+    if first_value(value).strip() in {"", "*/*", _JSON}:
         return True
     best, accepted = -1, False
     for item in value.replace(REPEATED, ",").split(","):
@@ -214,15 +217,15 @@ def _accepts_json(value: str) -> bool:
 
 
 def prefers_html(headers: Headers) -> bool:
-    """Whether the client is a browser. Browsers accept text/html, and programs don't ask for it."""
-    return "text/html" in first(headers.get(ACCEPT, "")).lower()
+    """Whether the client is a browser. Only browsers list text/html in their Accept header."""
+    return "text/html" in first_value(headers.get(ACCEPT, "")).lower()
 
 
 def wants_representation(headers: Headers) -> bool:
     """Whether Prefer has ``return=representation``. If ``return`` is repeated, the first counts."""
     if PREFER not in headers:
         return False
-    for item in listed(headers, PREFER).split(","):
+    for item in joined_values(headers, PREFER).split(","):
         preference = item.split(";")[0].replace(" ", "").replace('"', "").lower()
         if preference.startswith("return="):
             return preference == "return=representation"
@@ -230,11 +233,11 @@ def wants_representation(headers: Headers) -> bool:
 
 
 class TraceParent(NamedTuple):
-    """The client's span, to which the request belongs."""
+    """A parsed traceparent header, which names the client's span."""
 
     #: The ids of the trace and of the span, as in ``kvnode.tracing``.
     context: bytes
-    #: Whether the client records the trace, and so wants this server to do it as well.
+    #: Whether the client records the trace, in which case this server records it too.
     sampled: bool
 
 
@@ -247,13 +250,13 @@ def trace_parent(headers: Headers) -> TraceParent | None:
     return TraceParent(bytes.fromhex(found[2] + found[3]), bool(int(found[4], 16) & _SAMPLED))
 
 
-def origin_of(headers: Headers, request_id: str | None) -> dict[str, str | None]:
+def log_fields(headers: Headers, request_id: str | None) -> dict[str, str | None]:
     """Return the log fields of a request; see ``docservice.events.Origin``."""
     return {"request_id": request_id, "trace_id": trace_id(headers)}
 
 
 def trace_id(headers: Headers) -> str | None:
-    """Return the id of the request's trace, or of that of its client, in hexadecimal digits."""
+    """Return the hexadecimal id of the current trace, or else of the client's trace, or None."""
     span = CURRENT.get()
     if span is not None:
         return span.trace_id.hex()
@@ -261,20 +264,20 @@ def trace_id(headers: Headers) -> str | None:
     return parent.context[:TRACE_ID_BYTES].hex() if parent is not None else None
 
 
-def take_key(query: str) -> tuple[str, str]:
-    """Take the idempotency key out of the query string of a request that names no id.
+def pop_key(query: str) -> tuple[str, str]:
+    """Return the ``key`` parameter of a query string, and the remaining parameters.
 
-    As in forms, a plus sign stands for a space. Returns the rest as well. Raises RequestRefused.
+    As in HTML forms, a plus sign stands for a space. Raises RequestRefused.
     """
     if simple := _SIMPLE_KEY.fullmatch(query):
         return simple[1], simple[2] or ""
     items = query.split("&")
     values = [item.partition("=")[2] for item in items if item.partition("=")[0] == "key"]
     if len(values) != 1:
-        raise explained("invalid-query", "The parameter key is missing, or there twice")
+        raise rejection("invalid-query", "The parameter key is missing or repeated")
     key = decode_key(values[0].replace("+", " "))
     if key is None:
-        raise explained("invalid-query", f"The parameter key is not {KEY_RULE}, percent-encoded")
+        raise rejection("invalid-query", f"The parameter key must be {KEY_RULE}, percent-encoded")
     return key, "&".join(item for item in items if item.partition("=")[0] != "key")
 
 
@@ -285,32 +288,37 @@ def decode_key(text: str) -> str | None:
     return key if is_key(key) and not _LONE_PERCENT.search(text) else None
 
 
-def take_erase(query: str) -> tuple[bool, str]:
-    """Take ``erase`` out of the query string of a delete, and return the rest as well."""
+def pop_erase(query: str) -> tuple[bool, str]:
+    """Return the ``erase`` parameter of a delete's query string, and the remaining parameters."""
     items = query.split("&")
     given = [item for item in items if item.partition("=")[0] == "erase"]
     if given not in ([], ["erase=true"], ["erase=false"]):
-        raise explained("invalid-query", "The parameter erase must be true or false, once")
+        raise rejection(
+            "invalid-query", "The parameter erase must be true or false, and appear only once"
+        )
     return given == ["erase=true"], "&".join(item for item in items if item not in given)
 
 
 def known_parameters(query: str) -> str:
-    """Drop the parameters of a query string that ``consistency_in`` does not know."""
+    """Drop the parameters of a query string that ``parse_consistency`` does not know."""
     return "&".join(item for item in query.split("&") if item.partition("=")[0] in _PARAMETERS)
 
 
-def consistency_in(query: str) -> dict[str, Any]:
+def parse_consistency(query: str) -> dict[str, Any]:
     """Parse the query string. Returns arguments of ``quorums_of``. Raises RequestRefused."""
     given: dict[str, Any] = {}
     for item in query.split("&"):
         name, _, value = item.partition("=")
-        meanings = _PARAMETERS.get(name, {})
-        if name in given or value not in meanings:
-            # Behind an unknown name may stand a key, which is never quoted.
-            wrong = quoted(item if meanings else name)
-            raise explained("invalid-query", f"{wrong} is unknown, or there twice")
-        given[name] = meanings[value]
+        allowed = _PARAMETERS.get(name, {})
+        if name in given or value not in allowed:
+            # The value of an unknown parameter may be a key, which must never be quoted.
+            wrong = quoted(item if allowed else name)
+            raise rejection("invalid-query", f"{wrong} is unknown or repeated")
+        given[name] = allowed[value]
     level = given.get("consistency")
     if (level and given.keys() & {"r", "w"}) or (level == "each_quorum" and given.get("sloppy")):
-        raise explained("invalid-query", "Two parameters exclude each other")
+        raise rejection(
+            "invalid-query",
+            "consistency can't be combined with r or w, nor each_quorum with sloppy=true",
+        )
     return given

@@ -24,8 +24,8 @@ from typing import Any, Final
 
 from docservice.http.api import DocumentApi, LocalAttempt
 from docservice.http.conditions import CONDITIONS
-from docservice.http.headers import SESSION, TIMEOUT_MS, require_json_accepted, take_key, timeout_ms
-from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, acks
+from docservice.http.headers import SESSION, TIMEOUT_MS, pop_key, require_json_accepted, timeout_ms
+from docservice.http.replies import DOCUMENT, DOCUMENTS, Reply, acks_header
 from docservice.http.server.messages import Exchange, Outcome, RequestRefused
 from docservice.http.traces import RequestTraces
 from docservice.service import Caller, Service
@@ -63,9 +63,9 @@ class LocalReads:
             documents.region,
             documents.kept_ms,
             documents.partitions,
-            *api.replies.parts_of_local_read(),
-            acks(1, 1, documents.copies),
-            acks(_CONFIRMED, _CONFIRMED, documents.copies),
+            *api.replies.local_read_parts(),
+            acks_header(1, 1, documents.copies),
+            acks_header(_CONFIRMED, _CONFIRMED, documents.copies),
         )
         #: The durations of reads at R=1 that the metrics don't have yet, by route.
         self._durations_s: dict[str, list[float]] = {DOCUMENT: [], DOCUMENTS: []}
@@ -91,7 +91,7 @@ class LocalReads:
             if query:
                 parameters = query
                 if route is DOCUMENTS:
-                    key, parameters = take_key(query)
+                    key, parameters = pop_key(query)
                     name = caller.documents.id_of_key(key)
                 options = self._api.quorums(parameters).read
             if headers:
@@ -120,7 +120,7 @@ class LocalReads:
                 self._durations_s[route].append(seconds)
                 if seconds >= self._traces.slow_s:
                     reply = Reply(200, response[:-body_bytes], route=route)
-                    self._traces.note_untraced(exchange.request, reply, started_s, seconds)
+                    self._traces.record_untraced(exchange.request, reply, started_s, seconds)
                 return response  # type: ignore[no-any-return]
         elif options.quorum == _CONFIRMED:
             found = self._core.prepare(database, mask, now_ms, name, session)
@@ -155,7 +155,7 @@ class LocalReads:
 
         self._own.confirm(partition, stored_id, header, options, deadline_s, on_confirmed)
 
-    def count(self) -> None:
+    def flush_metrics(self) -> None:
         """Add the reads at R=1 since the last call to the metrics."""
         for route, durations_s in self._durations_s.items():
             if durations_s:

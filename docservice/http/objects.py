@@ -21,17 +21,17 @@ from docservice.client.arguments import KEY_RULE
 from docservice.consistency import Quorums
 from docservice.creation import NewDocument
 from docservice.documents import ContentTooLarge, Created, DocumentDeleted, DocumentService
-from docservice.http.conditions import CONDITIONS, condition_of_delete, is_not_modified
+from docservice.http.conditions import CONDITIONS, delete_condition, is_not_modified
 from docservice.http.headers import (
     CONTENT_ENCODING,
     CONTENT_RANGE,
     CONTENT_TYPE,
     IF_NONE_MATCH,
     decode_key,
-    first,
+    first_value,
     known_parameters,
-    origin_of,
-    take_erase,
+    log_fields,
+    pop_erase,
     timeout_ms,
     ttl_s,
 )
@@ -93,13 +93,13 @@ class ObjectApi:
         document_id = documents.id_of_key(key)
         try:
             if request.method == "DELETE":
-                erase, _ = take_erase(query)
+                erase, _ = pop_erase(query)
                 reply = await self._delete(request, documents, session, document_id, quorums, erase)
             else:
                 reply = await self._get(request, documents, session, document_id, quorums.read)
         except DocumentDeleted as deleted:
             raise RequestRefused("not-found", str(deleted)) from None
-        return self._replies.located(reply, document_id)
+        return self._replies.add_content_location(reply, document_id)
 
     async def _get(
         self,
@@ -125,15 +125,15 @@ class ObjectApi:
     ) -> Reply:
         headers, documents, replies = exchange.request.headers, caller.documents, self._replies
         attributes, exclusive = _attributes_of(headers), _is_exclusive(headers)
-        life_s, timeout_s = ttl_s(headers, self._ttl_s), self._timeout_s(headers)
+        ttl_seconds, timeout_s = ttl_s(headers, self._ttl_s), self._timeout_s(headers)
         content = await _read_content(exchange, documents.content_bytes_max)
         if caller.account is not None:
             caller.account.charge(len(content))
         new, request_id = (
-            NewDocument(content, life_s, key, attributes, exclusive),
+            NewDocument(content, ttl_seconds, key, attributes, exclusive),
             replies.new_create_id(),
         )
-        deadline_s, origin = self._now_s() + timeout_s, partial(origin_of, headers, request_id)
+        deadline_s, origin = self._now_s() + timeout_s, partial(log_fields, headers, request_id)
         try:
             result: Created | Unchanged = await await_callback(
                 partial(put, documents, new, quorums, deadline_s, session, origin)
@@ -159,7 +159,7 @@ class ObjectApi:
         erase: bool,
     ) -> Reply:
         headers, request_id = request.headers, self._replies.new_request_id()
-        condition = condition_of_delete(headers)
+        condition = delete_condition(headers)
         deadline_s = self._now_s() + self._timeout_s(headers)
         try:
             # The tombstone of an absent key would block that key.
@@ -168,7 +168,7 @@ class ObjectApi:
             # The content of a deleted document is still recoverable, so it can be erased.
             if not erase:
                 raise
-        origin = partial(origin_of, headers, request_id)
+        origin = partial(log_fields, headers, request_id)
         stored = await documents.delete(
             document_id, quorums, deadline_s, session, condition, origin, erase=erase
         )
@@ -183,8 +183,8 @@ async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
         content: bytes = await await_callback(
             partial(exchange.read_body, bytes_max, cost=lambda length: CONTENT_COPIES * length)
         )
-    except RequestRefused as refused:
-        if refused.code != "body-too-large":
+    except RequestRefused as error:
+        if error.code != "body-too-large":
             raise
         body = exchange.request.body
         size = len(body) if isinstance(body, bytes) else body.length
@@ -195,7 +195,7 @@ async def _read_content(exchange: Exchange, bytes_max: int) -> bytes:
 def _attributes_of(headers: Headers) -> Attributes:
     """Check the headers that describe the body of a PUT. Raises RequestRefused."""
     if CONTENT_ENCODING in headers:
-        coding = quoted(first(headers[CONTENT_ENCODING]))
+        coding = quoted(first_value(headers[CONTENT_ENCODING]))
         detail = f"Content-Encoding is {coding}; leave it out to store the bytes as they are"
         raise RequestRefused("unsupported-media-type", detail)
     if CONTENT_RANGE in headers:

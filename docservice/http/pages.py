@@ -4,7 +4,7 @@ Rules
 -----
 1. A page loads no scripts, styles, fonts or images from elsewhere. Its Content-Security-Policy
    forbids that, and allows the scripts and styles within the page by their hashes.
-2. Pages are built when the listener starts. Only that of a problem gets its texts later.
+2. Pages are built when the listener starts. Only a problem's page is filled in per request.
 """
 
 import base64
@@ -27,13 +27,15 @@ from docservice.http.replies import DOCS, OPENAPI, ROOT, Reply, ReplyWriter
 from docservice.http.server.messages import Headers, RequestRefused
 
 _HTML: Final = "text/html; charset=utf-8"
-#: What only the page of a secure cluster has, and the marks around it.
+#: The parts of a page that only a secure cluster shows, and the markers around them.
 _SECURE_PART = re.compile(r"<!-- secure -->\n.*?<!-- /secure -->\n", re.DOTALL)
 _SECURE_MARK = re.compile(r"<!-- /?secure -->\n")
 _INLINE = re.compile(r"<(script|style)>(.*?)</\1>", re.DOTALL)
 
 
 class Pages:
+    """Serves /docs, /openapi.json and the page of each problem type."""
+
     def __init__(self, replies: ReplyWriter, *, secure: bool, content_bytes_max: int) -> None:
         self._replies = replies
         problem = _template("problem.html")
@@ -46,12 +48,12 @@ class Pages:
         self._problem_headers = _html_headers(problem)
         self._openapi = openapi_json(secure=secure)
 
-    def answer(self, method: str, target: str, headers: Headers) -> Reply:
+    def respond(self, method: str, target: str, headers: Headers) -> Reply:
         """Return the page at a path. Raises RequestRefused."""
         kind = CATALOGUE.get(target.removeprefix(TYPE_PREFIX))
         if kind is None and target not in {ROOT, DOCS, OPENAPI}:
             raise RequestRefused(
-                "no-such-page", f"the path is {quoted(target)}; /docs lists all there are"
+                "no-such-page", f"the path is {quoted(target)}; /docs lists all paths"
             )
         # HAProxy's `option httpchk` sends this request.
         if method == "OPTIONS" and target == ROOT:
@@ -64,7 +66,7 @@ class Pages:
             return self._replies.ok(self._openapi, "application/json")
         if target == DOCS:
             return self._replies.ok(self._docs, _HTML, self._docs_headers)
-        return self._replies.found(DOCS)
+        return self._replies.redirect(DOCS)
 
     def _explain(self, kind: Problem, headers: Headers) -> Reply:
         facts = {
@@ -102,7 +104,7 @@ def _problem_rows(*, secure: bool) -> str:
 
 
 def _html_headers(page: str) -> str:
-    """Build the header lines that enforce rule 1 for a page."""
+    """Build a page's security headers, which allow only its own inline scripts and styles."""
     sources: dict[str, list[str]] = {"script": [], "style": []}
     for element, text in _INLINE.findall(page):
         digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()

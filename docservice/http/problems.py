@@ -1,9 +1,9 @@
-"""Makes the body of every error answer, by ``docservice.client.errors.CATALOGUE`` (RFC 9457).
+"""Builds the body of every error response (RFC 9457) from ``docservice.client.errors.CATALOGUE``.
 
 Rules
 -----
-1. An answer says what is wrong with the request. Of the request it quotes only the wrong name or
-   value, shortened and escaped (``quoted``), and only in the body. It never quotes the content of a
+1. A response states what is wrong with the request. It quotes only the offending name or value,
+   shortened and escaped (``quoted``), and only in the body. It never quotes the content of a
    document, an idempotency key or a token.
 2. Clients decide by ``outcome`` whether and how to retry: ``not_applied``, ``unknown`` or
    ``applied``. If the store raised the error, ``outcome`` and ``retryable`` come from that error.
@@ -21,12 +21,12 @@ from kvnode.errors import Outcome, StoreError
 
 MEDIA_TYPE: Final = "application/problem+json"
 _QUOTED_MAX: Final = 60
-#: Only a secure cluster answers with these.
+#: The codes of problems that occur only in a secure cluster.
 WITH_TOKENS: Final = ("unauthorized", "scope-missing", "quota-exceeded", "too-many-tokens")
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
-    """The body of an error answer, ``application/problem+json``."""
+    """The body of an error response, ``application/problem+json``."""
 
     #: The path on this server that explains this kind of problem.
     type: str
@@ -34,31 +34,32 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     status: int
     #: What happened this time.
     detail: str
-    #: Identifies this answer. Its last part is the X-Request-Id.
+    #: Identifies this response. Its last part is the X-Request-Id.
     instance: str
     code: str
     #: Whether the unchanged request may succeed later.
     retryable: bool
     outcome: Outcome
-    #: How many replicas answered in time, and how many were required. Null if none were asked.
+    #: How many replicas responded in time, and how many were required. Null if none was queried.
     acks: int | None
     required: int | None
     trace_id: str
 
 
 def quoted(text: str, length_max: int = _QUOTED_MAX) -> str:
-    """Quote a text from a client, shortened and escaped, so that it can't harm its reader."""
+    """Quote a client's text, shortened and escaped so that it is safe to log and display."""
     shown = text if len(text) <= length_max else f"{text[:length_max]}..."
     # This escapes everything that can't be printed, including bytes that are not text.
     return repr(shown)
 
 
-def explained(code: str, cause: str) -> RequestRefused:
-    """Refuse a request with a cause, and with what the catalogue says of such requests."""
+def rejection(code: str, cause: str) -> RequestRefused:
+    """Build an error whose detail is ``cause``, followed by the catalogue's advice for the code."""
     return RequestRefused(code, f"{cause}. {CATALOGUE[code].detail}")
 
 
 def method_not_allowed(method: str, allowed: str) -> RequestRefused:
+    """Build the 405 error. ``allowed`` is the value of its Allow header."""
     return RequestRefused(
         "method-not-allowed",
         f"{quoted(method)} is not allowed at this path; allowed: {allowed}",
@@ -67,11 +68,11 @@ def method_not_allowed(method: str, allowed: str) -> RequestRefused:
 
 
 def problem_of(error: Exception, *, instance: str, trace_id: str) -> Problem:
-    """Describe an error to the client. It is ``internal`` if it is not expected."""
-    said = error if isinstance(error, StoreError) else None
+    """Convert an exception into a problem. An unexpected exception gets the code ``internal``."""
+    store_error = error if isinstance(error, StoreError) else None
     code = error.code if isinstance(error, StoreError | RequestRefused) else ""
     kind = CATALOGUE.get(code, CATALOGUE["internal"])
-    detail = error.detail if isinstance(error, RequestRefused) else str(said or "")
+    detail = error.detail if isinstance(error, RequestRefused) else str(store_error or "")
     if isinstance(error, TokenMissing):
         detail = "The request has no token; send the header Authorization: Bearer TOKEN."
     return Problem(
@@ -81,9 +82,9 @@ def problem_of(error: Exception, *, instance: str, trace_id: str) -> Problem:
         detail=detail or kind.detail,
         instance=instance,
         code=kind.code,
-        retryable=(said or kind).retryable,
-        outcome=(said or kind).outcome,
-        acks=getattr(said, "acked", None),
-        required=getattr(said, "required", None),
+        retryable=(store_error or kind).retryable,
+        outcome=(store_error or kind).outcome,
+        acks=getattr(store_error, "acked", None),
+        required=getattr(store_error, "required", None),
         trace_id=trace_id,
     )

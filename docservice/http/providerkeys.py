@@ -2,15 +2,15 @@
 
 Rules
 -----
-1. Keys are fetched every REFRESH_S, and soon after a fetch has failed, or a token has named an
-   unknown key, for then the provider may have a new one. But PAUSE_S lie between two fetches,
-   whatever clients send, or RETRY_S as long as there are no keys at all.
+1. Keys are fetched every REFRESH_S. They are fetched sooner after a failed fetch, or when a token
+   names an unknown key, because the provider may have rotated its keys. Whatever clients send,
+   fetches are at least FETCH_INTERVAL_MIN_S apart, or RETRY_S while there are no keys at all.
 2. A fetch has a deadline, and reads at most KEYS_BYTES_MAX. Redirects are not followed, because the
    settings name the one address that is trusted.
-3. If a fetch fails, the keys of before still count, however long the provider is away. A node has
-   them on its disk, with the settings that they belong to, so they also count after a restart.
-4. A start waits for the first fetch, but no longer than START_WITHIN_S. Without any keys, requests
-   get 503 and not 401 (``kvnode.security.provider``), for their tokens may be right.
+3. If a fetch fails, the previous keys stay valid, however long the provider is unavailable. A node
+   caches them on disk together with the provider's settings, so they also survive a restart.
+4. Start-up waits for the first fetch, but no longer than START_WITHIN_S. Without any keys, requests
+   get 503 rather than 401 (``kvnode.security.provider``), because their tokens may be valid.
 """
 
 import asyncio
@@ -28,19 +28,19 @@ from kvnode.security.provider import IdentityProvider, UnusableKeys
 from kvnode.topology.settings import AuthSettings
 
 REFRESH_S: Final = 300.0
-PAUSE_S: Final = 30.0
+FETCH_INTERVAL_MIN_S: Final = 30.0
 RETRY_S: Final = 5.0
 FETCH_WITHIN_S: Final = 30.0
 START_WITHIN_S: Final = 5.0
 KEYS_BYTES_MAX: Final = 256 * 1024
-#: The file in a node's directory that has the last keys.
-KEPT: Final = "provider-keys.json"
+#: The file in a node's directory that caches the last keys.
+CACHE_FILE: Final = "provider-keys.json"
 _OK: Final = 200
 _UNKNOWN_AUTHORITY: Final = (
-    "its certificate is by no authority that is known here; SSL_CERT_FILE can name a file with it"
+    "its certificate is from an unknown authority; set SSL_CERT_FILE to the authority's certificate"
 )
 
-#: Returns what the provider publishes. Raises OSError, TimeoutError or aiohttp's errors.
+#: Returns the provider's key set (JWKS). Raises OSError, TimeoutError or aiohttp's errors.
 Fetch = Callable[[], Awaitable[bytes]]
 
 
@@ -52,47 +52,47 @@ async def identity_provider(
     disk: Path | None = None,
     fetch: Fetch | None = None,
 ) -> AsyncIterator[IdentityProvider | None]:
-    """Give the provider of the settings, if there is one, and keep its keys up to date.
+    """Yield the configured identity provider or None, and refresh its keys in the background.
 
     Args:
-        directory: A path in the settings may be relative to it.
-        disk: The directory in which the keys are kept for the next start, if there is one.
-        fetch: By default, gets the keys from where the settings say.
+        directory: The base of a relative path in the settings.
+        disk: The directory in which the keys are cached for the next start, if any.
+        fetch: Fetches the keys. By default it reads the URL or file in the settings.
     """
     if not settings.jwks:
         yield None
         return
     if fetch is None and settings.jwks.startswith("https://"):
-        fetch = partial(fetched, settings.jwks)
+        fetch = partial(download_keys, settings.jwks)
     elif fetch is None:
         fetch = partial(asyncio.to_thread, _read, directory / settings.jwks)
-    keeper = _Keeper(settings, fetch, log, disk / KEPT if disk else None)
-    task = asyncio.create_task(keeper.run(), name="provider-keys")
+    refresher = _KeyRefresher(settings, fetch, log, disk / CACHE_FILE if disk else None)
+    task = asyncio.create_task(refresher.run(), name="provider-keys")
     try:
         with suppress(TimeoutError):
             async with asyncio.timeout(START_WITHIN_S):
-                await keeper.asked.wait()
-        if not keeper.provider.has_keys:
-            keeper.recall()
-        yield keeper.provider
+                await refresher.first_fetch_done.wait()
+        if not refresher.provider.has_keys:
+            refresher.load_cached()
+        yield refresher.provider
     finally:
         task.cancel()
         await asyncio.wait([task])
 
 
-async def fetched(url: str) -> bytes:
-    """Get the keys from a server, through the proxy that HTTPS_PROXY names; see rule 2."""
+async def download_keys(url: str) -> bytes:
+    """Download a key set without following redirects, through HTTPS_PROXY if that is set."""
     async with (
         aiohttp.ClientSession(trust_env=True) as session,
         session.get(url, allow_redirects=False) as response,
     ):
         if response.status != _OK:
-            raise UnusableKeys(f"The server answers with status {response.status}.")
+            raise UnusableKeys(f"The server responded with status {response.status}.")
         body = bytearray()
         async for chunk in response.content.iter_any():
             body += chunk
             if len(body) > KEYS_BYTES_MAX:
-                raise UnusableKeys(f"The answer is longer than {KEYS_BYTES_MAX:,} bytes.")
+                raise UnusableKeys(f"The response is longer than {KEYS_BYTES_MAX:,} bytes.")
         return bytes(body)
 
 
@@ -101,16 +101,16 @@ def _read(path: Path) -> bytes:
         return file.read(KEYS_BYTES_MAX)
 
 
-class _Kept(msgspec.Struct):
-    """The file ``KEPT``: the settings to which the keys belong, and the keys as published."""
+class _CachedKeys(msgspec.Struct):
+    """The content of the cache file: the provider's settings, and its keys as published."""
 
     jwks: str
     issuer: str
     published: bytes
 
 
-class _Keeper:
-    """Fetches the keys, and keeps the last ones on the disk."""
+class _KeyRefresher:
+    """Fetches an identity provider's keys periodically, and caches them on disk."""
 
     def __init__(self, settings: AuthSettings, fetch: Fetch, log: Log, path: Path | None) -> None:
         self.provider = IdentityProvider(settings)
@@ -118,69 +118,69 @@ class _Keeper:
         self._fetch = fetch
         self._log = log
         self._path = path
-        self._written = b""
-        self._missed = asyncio.Event()
-        self.provider.on_unknown_key = self._missed.set
+        self._saved = b""
+        self._unknown_key_seen = asyncio.Event()
+        self.provider.on_unknown_key = self._unknown_key_seen.set
         #: Set when the first fetch has succeeded or failed.
-        self.asked = asyncio.Event()
-        #: What the log says about the last fetch, so that it says nothing twice.
-        self._told: tuple[str, object] = "", None
+        self.first_fetch_done = asyncio.Event()
+        #: The last event that was logged, so that it is not repeated for every fetch.
+        self._last_logged: tuple[str, object] = "", None
 
     async def run(self) -> None:
         while True:
-            self._missed.clear()
+            self._unknown_key_seen.clear()
             await self._refresh()
-            self.asked.set()
-            await asyncio.sleep(PAUSE_S if self.provider.has_keys else RETRY_S)
+            self.first_fetch_done.set()
+            await asyncio.sleep(FETCH_INTERVAL_MIN_S if self.provider.has_keys else RETRY_S)
             if not self.provider.trouble:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(REFRESH_S - PAUSE_S):
-                        await self._missed.wait()
+                    async with asyncio.timeout(REFRESH_S - FETCH_INTERVAL_MIN_S):
+                        await self._unknown_key_seen.wait()
 
     async def _refresh(self) -> None:
-        """Fetch the keys once; see rule 3."""
+        """Fetch the keys once. After a failure, the previous keys stay in use."""
         try:
             async with asyncio.timeout(FETCH_WITHIN_S):
                 published = await self._fetch()
             count = self.provider.use(published)
         except (aiohttp.ClientError, TimeoutError, OSError, UnusableKeys) as error:
             self.provider.trouble = reason = _reason(error)
-            self._tell("provider.keys_missing", self._log.warning, reason=reason)
+            self._log_change("provider.keys_missing", self._log.warning, reason=reason)
         else:
-            self._tell("provider.keys_read", self._log.info, count=count)
-            self._keep(published)
+            self._log_change("provider.keys_read", self._log.info, count=count)
+            self._save(published)
 
-    def recall(self) -> None:
-        """Use the keys that the disk has from before. Those of other settings don't count."""
+    def load_cached(self) -> None:
+        """Use the keys that are cached on disk, unless they belong to another provider."""
         if self._path is None or not self._path.exists():
             return
         trouble, settings = self.provider.trouble, self._settings
         try:
-            kept = msgspec.json.decode(self._path.read_bytes(), type=_Kept)
-            if (kept.jwks, kept.issuer) != (settings.jwks, settings.issuer):
+            cached = msgspec.json.decode(self._path.read_bytes(), type=_CachedKeys)
+            if (cached.jwks, cached.issuer) != (settings.jwks, settings.issuer):
                 raise UnusableKeys(f"{self._path} has the keys of another provider.")  # noqa: TRY301
-            count = self.provider.use(kept.published)
+            count = self.provider.use(cached.published)
         except (OSError, UnusableKeys, msgspec.MsgspecError) as error:
             self._log.warning("provider.keys_not_recalled", reason=str(error))
         else:
             self.provider.trouble = trouble
             self._log.info("provider.keys_recalled", source=settings.jwks, count=count)
 
-    def _keep(self, published: bytes) -> None:
-        if self._path is None or published == self._written:
+    def _save(self, published: bytes) -> None:
+        if self._path is None or published == self._saved:
             return
-        kept = _Kept(self._settings.jwks, self._settings.issuer, published)
+        cached = _CachedKeys(self._settings.jwks, self._settings.issuer, published)
         draft = self._path.with_suffix(".draft")
         try:
-            draft.write_bytes(msgspec.json.encode(kept))
+            draft.write_bytes(msgspec.json.encode(cached))
             draft.replace(self._path)
         except OSError as error:
             self._log.warning("provider.keys_not_kept", reason=str(error))
-        self._written = published
+        self._saved = published
 
-    def _tell(self, event: str, log: Callable[..., object], **fields: object) -> None:
-        if (event, fields) != self._told:
-            self._told = event, fields
+    def _log_change(self, event: str, log: Callable[..., object], **fields: object) -> None:
+        if (event, fields) != self._last_logged:
+            self._last_logged = event, fields
             log(event, source=self._settings.jwks, **fields)
 
 
@@ -188,5 +188,5 @@ def _reason(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return _UNKNOWN_AUTHORITY
     if isinstance(error, TimeoutError):
-        return f"no answer within {FETCH_WITHIN_S:g} s"
+        return f"no response within {FETCH_WITHIN_S:g} s"
     return str(error) or type(error).__name__

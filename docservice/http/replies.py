@@ -1,13 +1,12 @@
-"""Formats answers as bytes.
+"""Formats the responses of the document API as bytes.
 
 Rules
 -----
-1. Headers stand in a fixed order. Of the request they have only what was checked before, such as an
-   id, an origin or a media type, so no client can add a line.
-2. The connection that sends the answer adds Connection and Date. It also leaves out the body after
-   a HEAD request.
-3. Every answer has an X-Request-Id of its own, never one from the client. The ``instance`` of a
-   problem ends with it.
+1. Headers have a fixed order. They contain only validated parts of the request, such as an id, an
+   origin or a media type, so a client can't inject a header line.
+2. The server adds Connection and Date, and omits the body after a HEAD request.
+3. Every response gets a new X-Request-Id, never the client's. The ``instance`` of a problem ends
+   with this id.
 """
 
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from typing import Final
 
 from docservice.client.errors import TYPE_PREFIX
 from docservice.documents import Created, Found
-from docservice.http.bodies import BodyWriter, created_json, encoded
+from docservice.http.bodies import BodyWriter, created_json, encode_json
 from docservice.http.cors import Cors
 from docservice.http.credentials import challenge
 from docservice.http.headers import trace_id
@@ -30,10 +29,10 @@ from kvnode.attributes import decode_attributes
 from kvnode.log import Log
 from kvnode.ports import Entropy
 from kvnode.record import Create
-from kvnode.store import Stored
+from kvnode.store import Fetched, Stored
 from kvnode.topology.ids import format_document_id
 
-# The values of labels with which requests are counted.
+# The routes, as they appear in metric labels.
 DOCUMENTS: Final = "/documents"
 DOCUMENT: Final = "/documents/{id}"
 BULK: Final = "/documents/_bulk"
@@ -54,8 +53,8 @@ TAKE_SUFFIX: Final = "/take"
 _INSTANCE: Final = "urn:stele:request:"
 _JSON: Final = "Content-Type: application/json\r\n"
 _REVALIDATED: Final = "Cache-Control: private, no-cache\r\n"
-#: For a read by key. Under the same URL, other tenants and clusters have other documents, which
-#: have the same ETag if their content is the same.
+#: For reads by key. At the same URL, other tenants and clusters have other documents, which have
+#: the same ETag if their content is the same.
 _NOT_CACHED: Final = "Cache-Control: no-store\r\n"
 _REQUEST_ID: Final = "X-Request-Id: "
 _PAGES: Final = (ROOT, DOCS, OPENAPI)
@@ -66,39 +65,40 @@ _PROBLEM: Final = (
     f"Content-Type: {MEDIA_TYPE}\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
 )
 #: Stored HTML or SVG must never run in a browser: it would share an origin with the API.
-_INERT: Final = (
+_SANDBOXED: Final = (
     "X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox; default-src 'none'\r\n"
 )
-_ANY_BYTES: Final = "application/octet-stream"
-_ANY_TEXT: Final = "text/plain; charset=utf-8"
+_DEFAULT_BINARY_TYPE: Final = "application/octet-stream"
+_DEFAULT_TEXT_TYPE: Final = "text/plain; charset=utf-8"
 _RETRY_AFTER: Final = {429: "Retry-After: 1\r\n", 503: "Retry-After: 1\r\n"}
-#: Refusals that many clients get at the same time. Successive ones get different values of
-#: Retry-After, up to _SPREAD_S seconds, so that the clients don't all return at the same time.
-_CROWDED: Final = frozenset({"too-many-connections", "short-of-memory", "overloaded"})
-_SPREAD_S: Final = 4
-#: How many texts of Stele-Acks are kept. There are few different ones.
-_ACKS_MAX: Final = 256
+#: Errors that many clients get at the same time. Successive responses have different Retry-After
+#: values, so that the clients don't all retry at once.
+_OVERLOAD_CODES: Final = frozenset({"too-many-connections", "short-of-memory", "overloaded"})
+_RETRY_AFTER_MAX_S: Final = 4
+#: How many Stele-Acks lines are cached. There are only a few different ones.
+_ACKS_CACHE_SIZE: Final = 256
 
 
 class Reply(Response, gc=False):
-    """A response, with what metrics and traces record of it."""
+    """A response, with the additional fields that metrics and traces need."""
 
     #: Whether the native core has read or built the documents in it.
     native: bool = False
     #: The pattern of the path, for the metrics.
     route: str = ""
-    #: The code of a problem, and the trace that it names.
+    #: For an error response, the problem's code and trace id.
     code: str = ""
     trace_id: str = ""
     #: Whether the request has a span already.
     traced: bool = False
 
     def request_id(self) -> str:
+        """Return the value of the X-Request-Id header."""
         return self.head.decode().partition(_REQUEST_ID)[2].partition("\r")[0]
 
 
 class ReplyWriter:
-    """Formats answers for one listener."""
+    """Builds the responses of one listener, and generates their request ids."""
 
     def __init__(
         self,
@@ -109,86 +109,91 @@ class ReplyWriter:
         log: Log,
         cors: Cors | None = None,
     ) -> None:
-        #: Adds lines to each refusal here, and to other answers in ``DocumentApi``.
+        #: This class adds CORS headers to errors, and ``DocumentApi`` to all other responses.
         self.cors = cors
         self._tokens = tokens
         self._entropy = entropy
         self._log = log
         self.bodies = BodyWriter()
-        # An id is a random prefix and a count, which makes it unique over processes and restarts.
+        # An id is a random prefix and a count, which makes it unique across processes and restarts.
         self._id_prefix = self._new_prefix()
         self._id_count = 0
-        # The settings have checked the name of the region, so it has no line break.
-        always = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID}"
-        self._starts = {
-            status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{always}"
+        # The region's name was validated with the settings, so it contains no line break.
+        common_lines = f"Server: stele\r\nStele-Region: {region}\r\n{_REQUEST_ID}"
+        self._head_prefixes = {
+            status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n{common_lines}"
             for status in HTTPStatus
         }
         #: Returns the request id for ``created``. It is needed earlier, for the create's log line.
         self.new_create_id: Callable[[], str] = self.new_request_id
-        self._created_natively = None
+        self._native_created = None
         if native.core is not None:
             # The core counts its responses itself, so it has its own prefix.
-            core = native.core.CreateResponder(tokens.key, self._new_prefix(), self._starts[201])
-            self.new_create_id, self._created_natively = core.new_request_id, core.respond
+            core = native.core.CreateResponder(
+                tokens.key, self._new_prefix(), self._head_prefixes[201]
+            )
+            self.new_create_id, self._native_created = core.new_request_id, core.respond
 
     def document(
         self, document_id: bytes, found: Found, session: Session, *, by_key: bool
     ) -> Reply:
-        """Build the response 200 to a read."""
+        """Build the 200 response to a read, with the document as JSON."""
         create, fetched = found.create, found.fetched
         body = self.bodies.document(document_id, create)
         head = (
-            f"{self._starts[200]}{self.new_request_id()}\r\n"
+            f"{self._head_prefixes[200]}{self.new_request_id()}\r\n"
             f"{_JSON}{_NOT_CACHED if by_key else _REVALIDATED}"
             f'ETag: "{create.checksum.hex()}"\r\n'
-            f"{acks(fetched.answered, fetched.required, fetched.copies)}"
+            f"{_read_acks(fetched)}"
             f"Stele-Session: {self._tokens.write(session)}\r\nContent-Length: {len(body)}\r\n"
         )
         return Reply(200, head.encode(), body)
 
     def content(self, found: Found, session: Session) -> Reply:
-        """Build the response 200 whose body is a document's content."""
+        """Build the 200 response whose body is a document's content."""
         create, fetched = found.create, found.fetched
         stored = decode_attributes(create.attributes)
-        media_type = stored.media_type or (_ANY_BYTES if stored.binary else _ANY_TEXT)
+        media_type = stored.media_type or (
+            _DEFAULT_BINARY_TYPE if stored.binary else _DEFAULT_TEXT_TYPE
+        )
         lines = (
-            f'{_NOT_CACHED}{_INERT}ETag: "{create.checksum.hex()}"\r\n'
-            f"{acks(fetched.answered, fetched.required, fetched.copies)}{self._session(session)}"
+            f'{_NOT_CACHED}{_SANDBOXED}ETag: "{create.checksum.hex()}"\r\n'
+            f"{_read_acks(fetched)}{self._session(session)}"
         )
         return self.ok(create.content, media_type, lines)
 
     def unchanged(self, document_id: bytes, create: Create, session: Session) -> Reply:
-        """Build the response 200 to a PUT of the content that its key already has."""
+        """Build the 200 response to a PUT of the content that its key already has."""
         lines = f'ETag: "{create.checksum.hex()}"\r\n{_REPLAYED}{self._session(session)}'
         return self.ok(created_json(document_id, create), "application/json", lines)
 
-    def parts_of_local_read(self) -> tuple[str, ...]:
-        """Return the constant parts of ``document``, for the native core's version of it.
+    def local_read_parts(self) -> tuple[str, ...]:
+        """Return the constant parts of a read's response, for the native core.
 
         They are a new prefix for request ids, the head up to that id, and the next lines for a read
         by id and by key.
         """
         by_id, by_key = _JSON + _REVALIDATED, _JSON + _NOT_CACHED
-        return self._new_prefix(), self._starts[200], by_id, by_key
+        return self._new_prefix(), self._head_prefixes[200], by_id, by_key
 
     def not_modified(self, found: Found, session: Session, *, by_key: bool) -> Reply:
+        """Build the 304 response to a conditional read."""
         fetched = found.fetched
         head = (
-            f"{self._start(304)}{_NOT_CACHED if by_key else _REVALIDATED}"
+            f"{self._head_start(304)}{_NOT_CACHED if by_key else _REVALIDATED}"
             f'ETag: "{found.create.checksum.hex()}"\r\n'
-            f"{acks(fetched.answered, fetched.required, fetched.copies)}{self._session(session)}"
+            f"{_read_acks(fetched)}{self._session(session)}"
         )
         return Reply(304, head.encode())
 
     def created(
         self, created: Created, session: Session, request_id: str, representation: bool
     ) -> Reply:
-        """Build the response 201. A replay gets the same body, and a header that marks it."""
+        """Build the 201 response. A replay gets the same body and an extra header."""
         create, stored = created.create, created.stored
-        replicas = acks(stored.acked, stored.required, stored.copies, stored.hints)
-        if self._created_natively is not None and not (created.replayed or representation):
-            parts = self._created_natively(
+        replicas = acks_header(stored.acked, stored.required, stored.copies, stored.hints)
+        if self._native_created is not None and not (created.replayed or representation):
+            parts = self._native_created(
                 request_id, created.document_id, create, replicas, session.noted, session.received
             )
             if parts is not None:
@@ -196,7 +201,7 @@ class ReplyWriter:
         encode = self.bodies.document if representation else created_json
         body = encode(created.document_id, create)
         head = (
-            f"{self._starts[201]}{request_id}\r\n"
+            f"{self._head_prefixes[201]}{request_id}\r\n"
             f"{_JSON}Location: /documents/{format_document_id(created.document_id)}\r\n"
             f'ETag: "{create.checksum.hex()}"\r\n'
             f"{_REPLAYED if created.replayed else ''}{_REPRESENTATION if representation else ''}"
@@ -205,39 +210,42 @@ class ReplyWriter:
         return Reply(201, head.encode(), body, self.bodies.is_native)
 
     def deleted(self, stored: Stored, session: Session, request_id: str) -> Reply:
+        """Build the 204 response to a delete."""
         head = (
-            f"{self._starts[204]}{request_id}\r\n"
-            f"{acks(stored.acked, stored.required, stored.copies, stored.hints)}"
+            f"{self._head_prefixes[204]}{request_id}\r\n"
+            f"{acks_header(stored.acked, stored.required, stored.copies, stored.hints)}"
             f"{self._session(session)}"
         )
         return Reply(204, head.encode())
 
-    def located(self, reply: Reply, document_id: bytes) -> Reply:
+    def add_content_location(self, reply: Reply, document_id: bytes) -> Reply:
         """Add the document's path to the response to a request by key."""
         reply.head += f"Content-Location: /documents/{format_document_id(document_id)}\r\n".encode()
         return reply
 
     def bulk(self, body: bytes, session: Session) -> Reply:
+        """Build the 200 response to a bulk request from its encoded results."""
         return self.ok(body, "application/json", self._session(session))
 
     def ok(self, body: bytes, media_type: str, headers: str = "") -> Reply:
-        """Answer 200 with any body. ``headers`` are more header lines, each ending in CRLF."""
+        """Build a 200 response. ``headers`` are additional header lines, each ending in CRLF."""
         head = (
-            f"{self._start(200)}Content-Type: {media_type}\r\n{headers}"
+            f"{self._head_start(200)}Content-Type: {media_type}\r\n{headers}"
             f"Content-Length: {len(body)}\r\n"
         )
         return Reply(200, head.encode(), body)
 
     def no_content(self, headers: str) -> Reply:
-        """Answer 204. ``headers`` are more header lines, each ending in CRLF."""
-        return Reply(204, f"{self._start(204)}{headers}".encode(), route=UNMATCHED)
+        """Build a 204 response. ``headers`` are additional header lines, each ending in CRLF."""
+        return Reply(204, f"{self._head_start(204)}{headers}".encode(), route=UNMATCHED)
 
-    def found(self, location: str) -> Reply:
-        head = f"{self._start(302)}Location: {location}\r\nContent-Length: 0\r\n"
+    def redirect(self, location: str) -> Reply:
+        """Build a 302 response."""
+        head = f"{self._head_start(302)}Location: {location}\r\nContent-Length: 0\r\n"
         return Reply(302, head.encode())
 
     def problem(self, error: Exception, headers: Headers) -> Problem:
-        """Describe an error for the client. An unexpected one is logged."""
+        """Describe an error for the client. An unexpected error is also logged."""
         problem = problem_of(
             error,
             instance=f"{_INSTANCE}{self.new_request_id()}",
@@ -247,23 +255,23 @@ class ReplyWriter:
             self._log.error("request.failed", trace_id=problem.trace_id, exc_info=error)
         return problem
 
-    def refused(self, error: Exception, headers: Headers, session: Session | None = None) -> Reply:
-        """Answer a request that failed.
+    def error(self, error: Exception, headers: Headers, session: Session | None = None) -> Reply:
+        """Build the response to a request that has failed.
 
-        If the client's session is known, this answer has its token as well, so that a client can
-        always use the token of its last answer.
+        If the client's session is known, the response includes its token, so that a client can
+        always use the token of its last response.
         """
         problem = self.problem(error, headers)
-        body = encoded(problem)
-        more = error.headers if isinstance(error, RequestRefused) else challenge(error)
+        body = encode_json(problem)
+        extra = error.headers if isinstance(error, RequestRefused) else challenge(error)
         retry_after_s = error.retry_after_s if isinstance(error, QuotaExceeded) else 0
         if session is not None:
-            more += self._session(session)
+            extra += self._session(session)
         if self.cors is not None:
-            more += self.cors.lines(headers)
+            extra += self.cors.lines(headers)
         head = (
-            f"{self._starts[problem.status]}{problem.instance.removeprefix(_INSTANCE)}\r\n"
-            f"{_PROBLEM}{self._retry_after(problem, retry_after_s)}{more}"
+            f"{self._head_prefixes[problem.status]}{problem.instance.removeprefix(_INSTANCE)}\r\n"
+            f"{_PROBLEM}{self._retry_after(problem, retry_after_s)}{extra}"
             f"Content-Length: {len(body)}\r\n"
         )
         return Reply(
@@ -273,8 +281,8 @@ class ReplyWriter:
     def _retry_after(self, problem: Problem, seconds: int) -> str:
         if seconds:
             return f"Retry-After: {seconds}\r\n"
-        if problem.code in _CROWDED:
-            return f"Retry-After: {1 + self._id_count % _SPREAD_S}\r\n"
+        if problem.code in _OVERLOAD_CODES:
+            return f"Retry-After: {1 + self._id_count % _RETRY_AFTER_MAX_S}\r\n"
         return _RETRY_AFTER.get(problem.status, "")
 
     def _session(self, session: Session) -> str:
@@ -288,12 +296,12 @@ class ReplyWriter:
     def _new_prefix(self) -> str:
         return f"{self._entropy.random_bytes(6).hex()}-"
 
-    def _start(self, status: int) -> str:
-        return f"{self._starts[status]}{self.new_request_id()}\r\n"
+    def _head_start(self, status: int) -> str:
+        return f"{self._head_prefixes[status]}{self.new_request_id()}\r\n"
 
 
 def route_of(path: str) -> str:
-    """Return the pattern of a path. For documents it is one of the constants above itself."""
+    """Return the route of a path. Callers may compare document routes with ``is``."""
     # In Python 3.11, comparing slices is faster than startswith and endswith.
     if path[:11] == "/documents/":
         if path[-5:] == TAKE_SUFFIX:
@@ -308,7 +316,11 @@ def route_of(path: str) -> str:
     return PROBLEM if path.startswith(TYPE_PREFIX) else UNMATCHED
 
 
-@lru_cache(_ACKS_MAX)
-def acks(acked: int, required: int, copies: int, hints: int = 0) -> str:
-    """Format the header that says how many replicas have answered."""
+def _read_acks(fetched: Fetched) -> str:
+    return acks_header(fetched.answered, fetched.required, fetched.copies)
+
+
+@lru_cache(_ACKS_CACHE_SIZE)
+def acks_header(acked: int, required: int, copies: int, hints: int = 0) -> str:
+    """Format the Stele-Acks line, which reports how many replicas have responded."""
     return f"Stele-Acks: {acked}/{required}; n={copies}; hints={hints}\r\n"

@@ -1,7 +1,7 @@
 """Tells clients which partitions this node serves, after a request that needed an extra hop.
 
-``docservice.client.routing`` describes the header Stele-Routing and its use. The salt is the
-cluster id, which is no secret: every token names it, and tenants are kept apart by their masks.
+``docservice.client.routing`` describes the Stele-Routing header and its use. The salt is the
+cluster id. It is not secret: every token contains it, and tenants are isolated by their masks.
 """
 
 from collections.abc import Callable

@@ -36,7 +36,7 @@ async def serve_documents(
     """Serve a service's documents on ``host:port``. Port 0 picks a free one. Raises OSError.
 
     Args:
-        tls: Has the certificate that clients see. With None, the listener does not use TLS.
+        tls: The context with the server's certificate, or None to serve without TLS.
     """
     cors = Cors(http.cors_origins) if http.cors_origins else None
     replies = ReplyWriter(

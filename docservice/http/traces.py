@@ -1,13 +1,13 @@
-"""Decides which requests are traced, and records the first span of each.
+"""Decides which requests are traced, and records the root span of each.
 
 Rules
 -----
-1. If a request has a traceparent, that says whether the client records the trace, and this server
-   does the same. Of the other requests a small share is traced (``[trace] sample_ratio``). In both
-   cases the number per second is bounded, so that tracing can't be used to slow a node down.
-2. A request that is not traced costs only a search in its headers and a count.
-3. A traced request is answered as a part of its span (``kvnode.tracing.CURRENT``). A problem and
-   lines in the log name its trace.
+1. If a request has a traceparent, the server follows the client's sampling decision. A small share
+   of the other requests is sampled (``[trace] sample_ratio``). In both cases the number of traces
+   per second is limited, so that tracing can't be used to slow a node down.
+2. A request that is not traced costs only a header lookup and a counter decrement.
+3. A traced request is served within its span (``kvnode.tracing.CURRENT``). Error responses and log
+   lines include its trace id.
 4. If a request that was not traced took long or failed with 5xx, one span is recorded afterwards.
 
 Source: W3C Trace Context level 2.
@@ -23,29 +23,29 @@ from docservice.http.server.messages import Headers, Request
 from kvnode.tracing import DOCUMENT, OpenSpan, Tracer, Value, use_span
 
 _VERSION: Final = "00"
-#: The flags of a traceparent: sampled, and the trace id is random if this server made it.
-_OF_CLIENT, _OF_SERVER = "01", "03"
-#: The usual ends of a traceparent that the client does not record. Such a one need not be parsed.
+#: The traceparent flags of a response: sampled, plus "random id" if this server began the trace.
+_CLIENT_TRACE_FLAGS, _SERVER_TRACE_FLAGS = "01", "03"
+#: Common endings of a traceparent that is not sampled. Such a header need not be parsed.
 _UNSAMPLED: Final = ("-00", "-02")
-#: The path of a document, in the answer to a create or in another request.
+#: A document's path, as it appears in a request's target or in the response to a create.
 _PATH: Final = re.compile(
     r"/documents/([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\b", re.IGNORECASE
 )
 
 
 class RequestTraces:
-    """Starts and ends the first span of a request."""
+    """Starts and ends the root spans of requests."""
 
     def __init__(self, tracer: Tracer) -> None:
         self.tracer = tracer
-        self._is_next = tracer.should_sample
-        #: A request that takes this long gets a span by rule 4.
+        self._should_sample = tracer.should_sample
+        #: A request that takes this long gets a span even if it was not sampled.
         self.slow_s = tracer.slow_s
 
-    def note_untraced(
+    def record_untraced(
         self, request: Request, reply: Reply, started_s: float, seconds: float
     ) -> None:
-        """Record a span for a request that took long or failed, by rule 4."""
+        """Record a span afterwards for an untraced request that was slow or failed."""
         if reply.traced or not self.tracer.admits_late():
             return
         parent = trace_parent(request.headers)
@@ -61,21 +61,27 @@ class RequestTraces:
         span.end(reply.code, seconds=seconds)
 
     def begin(self, headers: Headers) -> OpenSpan | None:
-        """Start a span for a request that has a traceparent, or whose turn it is; see rule 1."""
+        """Start the root span of a request, or return None if it is not to be traced."""
         if headers.get(TRACEPARENT, "").endswith(_UNSAMPLED):
             return None
         parent = trace_parent(headers)
         # An invalid traceparent counts as none.
-        is_chosen = parent.sampled if parent else TRACEPARENT not in headers or self._is_next()
-        if not is_chosen or not self.tracer.admits():
+        is_sampled = (
+            parent.sampled if parent else TRACEPARENT not in headers or self._should_sample()
+        )
+        if not is_sampled or not self.tracer.admits():
             return None
         return self.tracer.begin("", "server", parent=parent.context if parent else b"")
 
     async def trace(
         self, span: OpenSpan, request: Request, respond: Callable[[], Awaitable[Reply | None]]
     ) -> Reply | None:
-        """Serve a request as a part of its span, and end the span."""
-        flags = _OF_CLIENT if trace_parent(request.headers) is not None else _OF_SERVER
+        """Serve a request within its span, and end the span."""
+        flags = (
+            _CLIENT_TRACE_FLAGS
+            if trace_parent(request.headers) is not None
+            else _SERVER_TRACE_FLAGS
+        )
         with use_span(span):
             reply = await respond()
         if reply is None:

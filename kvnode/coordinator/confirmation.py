@@ -99,9 +99,11 @@ class Confirmation:
         if isinstance(outcome, list) or outcome.code == "timeout":
             context.latencies.add(self.target.node, context.clock.monotonic_s() - self._sent_s)
         if context.hedge_sweep.pop(self._hedge_number) is None:
-            # The caller has stopped waiting for a confirmation.
-            if self._reader is not None:
-                self._reader(outcome)
+            # The caller has stopped waiting for a confirmation. Dropping the reader avoids a
+            # reference cycle through the traceback of a failed read.
+            reader, self._reader = self._reader, None
+            if reader is not None:
+                reader(outcome)
         elif outcome == _SAME and not context.placement.ring.extra_acks(self._partition):
             self._variables.run(self._done, None)
         else:

@@ -1,20 +1,20 @@
-"""``Read``: one read under way, from the first replica asked to the repair of stale ones.
+"""``Read`` is one quorum read in flight, from the first request to the read repair.
 
 Rules
 -----
-1. A read asks as many replicas as R still needs, nearest first. After a miss it asks all the
-   others, because absence is never guessed. It waits for each of them that is well
-   (``RequestContext.straggler_deadline_s``): only one may have what was acknowledged a moment ago.
-2. When the replicas that were asked take longer than their usual 95th percentile, one more is
-   asked. This holds for repairs, too, that the answer waits for (rule 4).
-3. The answers are merged. Replicas that answered with something older, or with nothing, get the
-   merged record afterwards.
-4. With R > 1 the answer waits until R of the replicas that answered have the merged record on disk.
-   Otherwise a later quorum could miss what this read has shown. As a rule they have it already.
-   This holds for tombstones too, but any tombstone will do.
-5. A client that has seen the document before gets what it has seen, or more. While the merged
-   record has less, the read goes on to every replica. It ends with less only when all owners have
-   answered.
+1. A read queries as many replicas as R still needs, nearest first. After a miss it queries all the
+   others, because absence is never guessed. It then waits for every healthy replica
+   (``RequestContext.straggler_deadline_s``), as a very recent write may be on only one.
+2. If a replica takes longer than its 95th percentile, the read hedges by querying one more. The
+   same applies to repairs that the result waits for (rule 4).
+3. The responses are merged. Replicas that returned an older record or none get the merged record
+   afterwards (read repair).
+4. With R > 1, the result waits until R of the responding replicas have the merged record on disk.
+   Otherwise a later quorum could miss what this read has returned. Usually they already have it.
+   For a deleted document, any tombstone counts.
+5. A client that has seen the document gets the same state or a newer one. While the merged record
+   is older, the read goes on to every replica. It returns an older state only if all owners have
+   responded.
 
 Source of rule 4: Attiya, Bar-Noy and Dolev, "Sharing memory robustly in message-passing systems",
 JACM 1995: a reader writes back what it read.
@@ -45,7 +45,7 @@ _REPAIR_WITHIN_S: Final = 1.0
 
 
 class Read:
-    """A read under way. The caller awaits ``answer``."""
+    """One read in flight. The caller starts it, and awaits ``answer``."""
 
     def __init__(
         self,
@@ -65,22 +65,22 @@ class Read:
         self._span = CURRENT.get()
         self._merged: Record | None = None
         #: The first record found, and its header. Requests carry the header, so that a replica with
-        #: an equal copy need not send it. The merged record may hold more by then.
+        #: an equal copy need not send it. The merged record may be newer by then.
         self._first: Record | None = None
         self._header: bytes | None = None
-        #: The record of each owner that answered; None when the owner has none.
-        self._seen: list[tuple[NodeId, Record | None]] = []
-        self._owners_heard = 0
-        self._seen_before = seen
+        #: The record of each owner that has responded; None if the owner has none.
+        self._owner_records: list[tuple[NodeId, Record | None]] = []
+        self._owner_responses = 0
+        self._seen_by_client = seen
         #: Records of fallback nodes. They count, but fallback nodes are not repaired.
-        self._held_for_others: list[Record] = []
-        #: The merged record while the answer waits for repairs; see rule 4.
+        self._fallback_records: list[Record] = []
+        #: The merged record while the result waits for repairs; see rule 4.
         self._being_repaired: Record | None = None
         #: How many replicas have that record on disk.
         self._holders = 0
-        #: How many repairs have not ended yet.
-        self._unrepaired = 0
-        self._asked_count = 0
+        #: How many repairs have neither succeeded nor failed yet.
+        self._repairs_in_flight = 0
+        self._queried_count = 0
         self._outstanding = 0
         self._timed_out = False
         #: When to hedge, or to give up the repairs (``kvnode.rpc.timers.Expiring``).
@@ -89,8 +89,8 @@ class Read:
         self.answer: asyncio.Future[Fetched] = context.loop.create_future()
 
     def start(self) -> None:
-        """Ask the first replicas."""
-        self._progress()
+        """Query the first replicas."""
+        self._advance()
 
     def resume(self, confirmation: Confirmation) -> None:
         """Start like ``start``, but use the request that a confirmation has already sent."""
@@ -102,33 +102,34 @@ class Read:
             and self._targets[1:2] == (confirmation.target,)
             and (not is_slow or confirmation.request_deadline_s <= self._deadline_s)
         ):
-            self._asked_count, self._outstanding = 2, 1
+            self._queried_count, self._outstanding = 2, 1
             confirmation.forward(partial(self._on_outcome, confirmation.target, 0.0))
         else:
-            self._progress()
-        if is_slow and self._asked_count < len(self._targets):
+            self._advance()
+        if is_slow and self._queried_count < len(self._targets):
             # The time for the first hedge has already passed.
-            self._unwatch()
+            self._stop_timer()
             self.expire()
 
     def expire(self) -> None:
-        """Ask one more replica, or give up the repairs that the answer waits for."""
+        """Handle the timer: hedge, or stop waiting for slow replicas or for repairs."""
         self._hedge_number = 0
         if self.answer.done():
             return
         if self._being_repaired is not None and self.deadline_s >= self._deadline_s:
-            self._lose_repair()
+            self._fail_repair()
             return
-        if self._asked_count < len(self._targets):
+        if self._queried_count < len(self._targets):
             self._context.counts.hedged_reads += 1
-            self._ask_next()
-        elif self._is_missed:
+            self._query_next()
+        elif self._has_only_misses:
             self._tally.had_time = True
-            self._progress()
+            self._advance()
             return
-        self._watch()
+        self._start_timer()
 
-    def _progress(self) -> None:
+    def _advance(self) -> None:
+        """Take the next step after a response: query more replicas, repair, or finish."""
         if self._being_repaired is not None and not self.answer.done():
             self._repair(self._being_repaired, self._deadline_s, awaited=1)
             self._await_repair(self._being_repaired)
@@ -137,73 +138,76 @@ class Read:
             return
         verdict = self._verdict()
         if verdict is Verdict.PENDING:
-            wanted = self._wanted()
-            while self._outstanding < wanted and self._asked_count < len(self._targets):
-                self._ask_next()
-            self._watch()
+            wanted = self._wanted_in_flight()
+            while self._outstanding < wanted and self._queried_count < len(self._targets):
+                self._query_next()
+            self._start_timer()
             return
-        self._unwatch()
+        self._stop_timer()
         if verdict is not Verdict.REACHED:
-            self._lose()
-        elif self._merged is None or self._is_shown_enough(self._merged):
+            self._fail()
+        elif self._merged is None or self._has_quorum(self._merged):
             self._succeed(self._merged)
         else:
             self._being_repaired = self._merged
             self._repair(self._merged, self._deadline_s, awaited=1)
-            # When only fallback nodes have less, no repair begins and no reply would lead here.
+            # If only fallback nodes are stale, no repair starts, so no response would call this.
             self._await_repair(self._merged)
         self._repair_when_complete()
 
     def _verdict(self) -> Verdict:
-        """The tally's verdict, as long as the merged record has all that the client has seen.
+        """Return the tally's verdict, unless the merged record is older than the client's session.
 
-        While it has less, more replicas are asked, and the read is LOST if some owner can't be
-        heard.
+        In that case more replicas are queried, and the read is LOST if any owner does not respond.
         """
         verdict = self._tally.verdict
         if verdict is not Verdict.REACHED or not self._is_behind():
             return verdict
-        if self._owners_heard >= self._context.copies:
+        if self._owner_responses >= self._context.copies:
             return verdict
-        more = self._outstanding or self._asked_count < len(self._targets)
+        more = self._outstanding or self._queried_count < len(self._targets)
         return Verdict.PENDING if more else Verdict.LOST
 
     def _is_behind(self) -> bool:
-        """Whether the client has seen more than was found up to now."""
-        return self._seen_before is not None and not self._seen_before.is_in(self._merged)
+        """Whether the client has seen a newer state than the replicas have returned so far."""
+        return self._seen_by_client is not None and not self._seen_by_client.is_in(self._merged)
 
     @property
-    def _is_missed(self) -> bool:
-        """Whether all that is known is that some owner has nothing."""
+    def _has_only_misses(self) -> bool:
+        """Whether an owner has reported the document absent, and no replica has returned it."""
         return self._tally.absent > 0 and not self._tally.found
 
-    def _unwatch(self) -> None:
+    def _stop_timer(self) -> None:
         if self._hedge_number:
             self._context.hedge_sweep.pop(self._hedge_number)
             self._hedge_number = 0
 
     def _succeed(self, record: Record | None) -> None:
         tally = self._tally
-        answered = tally.found + tally.absent
-        self.answer.set_result(Fetched(record, answered, tally.required, self._context.copies))
+        responses = tally.found + tally.absent
+        self.answer.set_result(Fetched(record, responses, tally.required, self._context.copies))
 
-    # Rule 4 -------------------------------------------------------------------------------------
+    # Read repair --------------------------------------------------------------------------------
 
-    def _is_shown_enough(self, merged: Record) -> bool:
-        """Whether R of the replicas that answered have the merged record, or a tombstone."""
-        held = [record for _, record in self._seen] + self._held_for_others
+    def _has_quorum(self, merged: Record) -> bool:
+        """Whether R of the responding replicas have the merged record, or a tombstone."""
+        held = [record for _, record in self._owner_records] + self._fallback_records
         self._holders = held.count(merged)
-        deleted = sum(one is not None and one.tombstone is not None for one in held)
+        deleted = sum(record is not None and record.tombstone is not None for record in held)
         return max(self._holders, deleted) >= self._tally.required
 
     def _repair(self, merged: Record, deadline_s: float, *, awaited: int) -> None:
-        """Send the merged record to the replicas that have answered with less."""
-        stale = [node for node, record in self._seen if record is None or not _has(record, merged)]
-        self._seen = []
+        """Send the merged record to the owners that have returned an older one or none."""
+        stale = [
+            node
+            for node, record in self._owner_records
+            if record is None or not _contains(record, merged)
+        ]
+        self._owner_records = []
         if not stale:
             return
         context, span = self._context, self._span
-        self._unrepaired += len(stale)
+        self._repairs_in_flight += len(stale)
         context.counts.stale_reads += 1
         flat = [self._document_id, encode(self._document_id, merged)]
         for node in stale:
@@ -211,54 +215,54 @@ class Read:
             if node != context.node:
                 context.merges.send([target], flat, deadline_s, self, awaited=awaited, span=span)
             elif isinstance(context.merge_here(flat, target, self, span).get(0), Lost):
-                # The replica is low on disk or being rebuilt, or the copy is late. The next read
+                # The replica is low on disk or being rebuilt, or the copy is stale. The next read
                 # finds the difference again.
                 continue
             context.counts.read_repairs += 1
 
     def on_sent(self, target: Target, exceptions: Exceptions) -> None:  # noqa: ARG002
         """Count a replica that was repaired, or could not be (``kvnode.rpc.merges.Sender``)."""
-        self._unrepaired -= 1
+        self._repairs_in_flight -= 1
         self._holders += not isinstance(exceptions.get(0), Lost)
         if self._being_repaired is not None and not self.answer.done():
             self._await_repair(self._being_repaired)
 
     def _await_repair(self, merged: Record) -> None:
-        """Answer when R replicas have the merged record. Ask more if too few can be repaired."""
+        """Finish once R replicas have the merged record. Query more if too few can be repaired."""
         if self._holders >= self._tally.required:
-            self._unwatch()
+            self._stop_timer()
             self._succeed(merged)
             return
-        if not (self._unrepaired or self._outstanding):
-            if self._asked_count >= len(self._targets):
-                self._unwatch()
-                self._lose_repair()
+        if not (self._repairs_in_flight or self._outstanding):
+            if self._queried_count >= len(self._targets):
+                self._stop_timer()
+                self._fail_repair()
                 return
-            self._ask_next()
-        self._watch()
+            self._query_next()
+        self._start_timer()
 
-    def _lose_repair(self) -> None:
+    def _fail_repair(self) -> None:
         required = self._tally.required
-        detail = f"{self._holders} of {required} replicas have what was found"
+        detail = f"{self._holders} of {required} replicas have stored the newest record"
         self.answer.set_exception(ReadTimeout(detail, acked=self._holders, required=required))
 
-    # Asking replicas ----------------------------------------------------------------------------
+    # Querying replicas --------------------------------------------------------------------------
 
-    def _wanted(self) -> int:
-        """How many replies to wait for at once: those that R lacks, or all after a miss."""
+    def _wanted_in_flight(self) -> int:
+        """Return how many requests should be in flight: what R still needs, or all after a miss."""
         tally = self._tally
-        answered = tally.found + tally.absent
-        if answered and (not tally.found or self._is_behind()):
+        responses = tally.found + tally.absent
+        if responses and (not tally.found or self._is_behind()):
             return len(self._targets)
         return tally.required - tally.found - tally.absent
 
-    def _ask_next(self) -> None:
-        target = self._targets[self._asked_count]
-        self._asked_count += 1
+    def _query_next(self) -> None:
+        target = self._targets[self._queried_count]
+        self._queried_count += 1
         self._outstanding += 1
-        if self._asked_count == len(self._targets):
-            # Nobody is left to ask when the one before is slow.
-            self._unwatch()
+        if self._queried_count == len(self._targets):
+            # No replica is left for a hedge.
+            self._stop_timer()
         context = self._context
         if target.node == context.node:
             outcome = list(context.replica.fetch(self._document_id, None))
@@ -276,21 +280,21 @@ class Read:
         )
 
     def take_local(self, target: Target, record: Record | None, encoded: bytes | None) -> None:
-        """Count this node's own copy, which was read before this object was needed."""
-        assert self._asked_count == 0
+        """Count this node's own record, which the caller has already read."""
+        assert self._queried_count == 0
         assert self._targets[0] is target
-        self._asked_count = 1
+        self._queried_count = 1
         self._take(target, record, encoded)
 
-    def _on_outcome(self, target: Target, asked_s: float, outcome: Outcome) -> None:
+    def _on_outcome(self, target: Target, sent_s: float, outcome: Outcome) -> None:
         self._outstanding -= 1
-        if asked_s and (isinstance(outcome, list) or outcome.code == "timeout"):
+        if sent_s and (isinstance(outcome, list) or outcome.code == "timeout"):
             context = self._context
-            context.latencies.add(target.node, context.clock.monotonic_s() - asked_s)
+            context.latencies.add(target.node, context.clock.monotonic_s() - sent_s)
         if isinstance(outcome, Lost):
             self._timed_out = self._timed_out or outcome.code == "timeout"
             self._tally.fail()
-            self._progress()
+            self._advance()
             return
         result, encoded = outcome[0], outcome[1]
         if result == FetchResult.SAME:
@@ -304,19 +308,20 @@ class Read:
                 self._tally.fail()
         else:
             self._tally.fail()
-        self._progress()
+        self._advance()
 
     def _take(self, target: Target, record: Record | None, encoded: bytes | None) -> None:
+        """Count a replica's record, or its report that there is none, and merge it."""
         if target.hint_for is None:
-            self._seen.append((target.node, record))
-            self._owners_heard += 1
+            self._owner_records.append((target.node, record))
+            self._owner_responses += 1
         elif record is not None:
-            self._held_for_others.append(record)
+            self._fallback_records.append(record)
         if record is None:
             self._tally.miss()
             return
         if self._being_repaired is not None:
-            self._holders += _has(record, self._being_repaired)
+            self._holders += _contains(record, self._being_repaired)
         if self._merged is None:
             self._merged = self._first = record
             self._header = header_of(encoded) if encoded is not None else None
@@ -324,45 +329,45 @@ class Read:
             self._merged = merge(self._merged, record)
         self._tally.find()
 
-    def _watch(self) -> None:
-        """Ask one more replica when the last one asked takes longer than it usually does."""
-        if self._hedge_number or not (self._outstanding or self._unrepaired):
+    def _start_timer(self) -> None:
+        """Schedule ``expire`` for the next hedge or time limit, if there is one."""
+        if self._hedge_number or not (self._outstanding or self._repairs_in_flight):
             return
         context = self._context
-        # Peers answer by the deadline or count as lost. A repair of this node's own disk may take
+        # Peers respond by the deadline or count as lost. A repair of this node's own disk may take
         # longer.
         until_s = self._deadline_s if self._being_repaired is not None else inf
-        if self._asked_count < len(self._targets):
-            asked = self._targets[self._asked_count - 1].node
-            hedge_s = context.clock.monotonic_s() + context.latencies.hedge_delay_s(asked)
+        if self._queried_count < len(self._targets):
+            last_queried = self._targets[self._queried_count - 1].node
+            hedge_s = context.clock.monotonic_s() + context.latencies.hedge_delay_s(last_queried)
             until_s = min(until_s, hedge_s)
-        elif self._is_missed and not self._tally.had_time:
+        elif self._has_only_misses and not self._tally.had_time:
             until_s = context.straggler_deadline_s(self._deadline_s)
         if until_s < inf:
             self.deadline_s = until_s
             self._hedge_number = context.hedge_sweep.add(self)
 
-    def _lose(self) -> None:
+    def _fail(self) -> None:
         tally = self._tally
-        answered = tally.found + tally.absent
+        responses = tally.found + tally.absent
         required = tally.required if tally.found else tally.absent_required
         if self._is_behind():
             required = self._context.copies
-            detail = f"{answered} of {required} replicas answered, none with what was seen before"
+            detail = f"{responses} of {required} replicas responded, and all lag behind the session"
         elif tally.found:
-            detail = f"{answered} of {required} required replicas answered"
+            detail = f"{responses} of {required} required replicas responded"
         else:
-            detail = f"{tally.absent} replicas have nothing, {required} must say so for a 'no'"
+            detail = f"{tally.absent} replicas lack the document; 'not found' needs {required}"
         kind = ReadTimeout if self._timed_out else Unavailable
-        self.answer.set_exception(kind(detail, acked=answered, required=required))
+        self.answer.set_exception(kind(detail, acked=responses, required=required))
 
     def _repair_when_complete(self) -> None:
-        """Repair the replicas that answered with less, once no more answers will come."""
+        """Repair the stale replicas in the background, once no more responses are expected."""
         if self._merged is not None and not self._outstanding:
             deadline_s = self._context.clock.monotonic_s() + _REPAIR_WITHIN_S
             self._repair(self._merged, deadline_s, awaited=0)
 
 
-def _has(held: Record, wanted: Record) -> bool:
+def _contains(held: Record, wanted: Record) -> bool:
     """Whether ``held`` contains everything that ``wanted`` does."""
     return held is wanted or merge(held, wanted) is held

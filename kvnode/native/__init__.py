@@ -1,26 +1,26 @@
 """The native core: optional C++ versions of the steps that cost Python the most.
 
     core.cc            the module ``kvnode.native.core``, which is built with the installation
-    database.cc        Python's classes for databases, as plyvel has them
+    database.cc        the Python classes for LevelDB, compatible with plyvel
     writer.cc          the thread that writes batches
-    env.cc, pace.h     LevelDB's surroundings, which leave the disk and the processor to requests
+    env.cc, pace.h     throttles compactions, so that requests get the disk and the CPU
     readonly.h         opens a database without writing, for a full disk
     http.cc            parses the head of an HTTP request
     reads.cc           reads a live document from this node's database
     responses.cc       formats the responses to a read and to a create
-    documents.cc       the ids and the records of new documents
-    records.cc         the plain creates and deletions of a batch, merged with what is stored
-    presence.cc        which ids may be stored
-    hashtree.cc        the digests of new records in the hash trees
-    python.h, bytes.h  what the others need of Python, and how they read bytes
+    documents.cc       builds the ids and the records of new documents
+    records.cc         merges a batch's ordinary creates and tombstones with stored records
+    presence.cc        an in-memory index that tells when an id is certainly not stored
+    hashtree.cc        adds the digests of new records to the Merkle trees
+    python.h, bytes.h  helpers for the Python C API, and for reading and writing bytes
     arguments.h        converts arguments for the functions that run for every request
-    codec.h, keys.h, session.cc, representation.cc    bytes that Python describes as well, in the
-                       modules of the same names
+    codec.h, keys.h, session.cc, representation.cc    the formats of records, database keys, session
+                       tokens and JSON documents; each names its Python counterpart
     blake2b.cc, crc32c.cc, sha256.h    hashes
 
-The rule: each function does one step completely, or declines and changes nothing. Python can do
-every step itself, with the same result. The core has no clock and no randomness of its own, and
-keeps nothing of a request.
+Each function either does one step completely, or declines and changes nothing. Python can do every
+step itself, with the same result. The core has no clock and no randomness of its own, and no
+request affects how it treats the next.
 """
 
 from importlib import import_module
@@ -28,7 +28,7 @@ from importlib.resources import files
 from importlib.util import find_spec
 from typing import Any, Final
 
-#: An older core may be left from before the source was updated.
+#: Must equal kInterface in core.cc. An older core may be left over after the source is updated.
 _INTERFACE: Final = 12
 
 
@@ -49,8 +49,8 @@ def _load() -> tuple[Any, str]:
 
 core, _problem = _load()
 
-#: LevelDB by the classes of plyvel. Where the core wasn't built, plyvel serves, or plyvel-next: the
-#: same for releases of Python for which the other has no wheels. All open the same databases.
+#: The LevelDB binding: the core, or else plyvel, or else plyvel-next, a fork with wheels for newer
+#: Python versions. All three open the same databases.
 leveldb: Any = core or import_module("plyvel_next" if find_spec("plyvel_next") else "plyvel")
 
 #: Why the core is not running, and the remedy; empty if it is running.

@@ -86,7 +86,7 @@ bool Unpack(PyObject* const* arguments, Py_ssize_t count, Values*... to) {
   return (Convert(*arguments++, to) && ...);
 }
 
-// The same for the items of a tuple.
+// Converts all items of a tuple. Returns false after it has set an error.
 template <typename... Values>
 bool UnpackTuple(PyObject* tuple, Values*... to) {
   if (!PyTuple_Check(tuple) || PyTuple_Size(tuple) != sizeof...(to)) {

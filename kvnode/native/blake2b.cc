@@ -10,12 +10,12 @@ namespace {
 using leveldb::Slice;
 
 constexpr size_t kBlockBytes = 128;
-// Where the person begins among the parameters.
+// The offset of the personalisation string in the parameter block.
 constexpr size_t kPersonAt = 48;
-constexpr std::array<uint64_t, 8> kStart = {
+constexpr std::array<uint64_t, 8> kInitialState = {
     0x6a09e667f3bcc908, 0xbb67ae8584caa73b, 0x3c6ef372fe94f82b, 0xa54ff53a5f1d36f1,
     0x510e527fade682d1, 0x9b05688c2b3e6c1f, 0x1f83d9abfb41bd6b, 0x5be0cd19137e2179};
-constexpr uint8_t kOrder[10][16] = {{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15},
+constexpr uint8_t kSigma[10][16] = {{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15},
                                     {14, 10, 4, 8, 9, 15, 13, 6, 1, 12, 0, 2, 11, 7, 5, 3},
                                     {11, 8, 12, 0, 5, 2, 15, 13, 10, 14, 3, 6, 7, 1, 9, 4},
                                     {7, 9, 3, 1, 13, 12, 11, 14, 2, 6, 5, 10, 4, 0, 15, 8},
@@ -30,10 +30,10 @@ uint64_t Rotated(uint64_t word, int bits) { return word >> bits | word << (64 - 
 
 class Hash {
  public:
-  // Words are in the order of the processor, which is little-endian everywhere that Stele runs.
+  // Words are in native byte order, which is little-endian everywhere that Stele runs.
   explicit Hash(const std::array<char, 64>& parameters) {
     std::memcpy(state_.data(), parameters.data(), sizeof state_);
-    for (size_t at = 0; at < state_.size(); at++) state_[at] ^= kStart[at];
+    for (size_t at = 0; at < state_.size(); at++) state_[at] ^= kInitialState[at];
   }
 
   void Add(const Slice& part, bool is_last) {
@@ -41,7 +41,7 @@ class Hash {
     std::memcpy(message.data(), part.data(), part.size());
     byte_count_ += is_last ? part.size() : kBlockBytes;
     std::copy(state_.begin(), state_.end(), work.begin());
-    std::copy(kStart.begin(), kStart.end(), work.begin() + 8);
+    std::copy(kInitialState.begin(), kInitialState.end(), work.begin() + 8);
     work[12] ^= byte_count_;
     if (is_last) work[14] = ~work[14];
     const auto mix = [&work](size_t a, size_t b, size_t c, size_t d, uint64_t x, uint64_t y) {
@@ -55,7 +55,7 @@ class Hash {
       work[b] = Rotated(work[b] ^ work[c], 63);
     };
     for (size_t round = 0; round < 12; round++) {
-      const auto word = [&message, order = kOrder[round % 10]](size_t at) {
+      const auto word = [&message, order = kSigma[round % 10]](size_t at) {
         return message[order[at]];
       };
       mix(0, 4, 8, 12, word(0), word(1));

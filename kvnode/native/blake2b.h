@@ -10,8 +10,8 @@
 
 namespace stele {
 
-// Returns a digest of which the first `size` bytes count. `person` tells digests for one purpose
-// from those for others.
+// Returns a digest in the first `size` bytes of the result. `person` is the personalisation string,
+// which separates digests for different purposes.
 std::array<char, 64> Blake2b(const leveldb::Slice& message, size_t size,
                              const leveldb::Slice& key = {}, const leveldb::Slice& person = {});
 

@@ -1,5 +1,4 @@
-// Reads bytes that may come from anybody, and writes numbers as records, frames and tokens have
-// them.
+// Reads untrusted bytes with bounds checks, and writes big-endian numbers and hexadecimal digits.
 
 #ifndef STELE_NATIVE_BYTES_H_
 #define STELE_NATIVE_BYTES_H_
@@ -12,15 +11,15 @@
 
 namespace stele {
 
-// Takes one part after the other. What is not there is empty or 0, and `IsWhole` tells it at the
-// end. So each check stands here, and no caller can forget one.
+// Reads consecutive fields. A field beyond the end is empty or 0, and `IsComplete` reports that
+// afterwards. All bounds checks are here, so no caller can forget one.
 class Fields {
  public:
   explicit Fields(leveldb::Slice bytes) : left_(bytes) {}
 
   leveldb::Slice Take(size_t size) {
     if (size > left_.size()) {
-      is_whole_ = false;
+      is_complete_ = false;
       left_.clear();
       return {};
     }
@@ -29,7 +28,7 @@ class Fields {
     return taken;
   }
 
-  // A number with the highest byte first.
+  // Reads a big-endian number.
   template <typename Number>
   Number TakeNumber() {
     const leveldb::Slice bytes = Take(sizeof(Number));
@@ -42,12 +41,12 @@ class Fields {
 
   leveldb::Slice Rest() { return Take(left_.size()); }
 
-  // Whether all was there that has been taken.
-  bool IsWhole() const { return is_whole_; }
+  // Whether every field that was taken lay within the input.
+  bool IsComplete() const { return is_complete_; }
 
  private:
   leveldb::Slice left_;
-  bool is_whole_ = true;
+  bool is_complete_ = true;
 };
 
 // Writes a big-endian number to a buffer that has space for it.
@@ -69,8 +68,8 @@ inline void Append(std::string* to, const leveldb::Slice& bytes) {
   to->append(bytes.data(), bytes.size());
 }
 
-// Makes room at the end, and returns where it begins. To add each byte alone costs several times as
-// much.
+// Extends a string, and returns a pointer to the new part. Appending byte by byte costs several
+// times as much.
 inline char* Grow(std::string* text, size_t size) {
   const size_t before = text->size();
   text->resize(before + size);
@@ -87,7 +86,7 @@ inline void AppendHex(std::string* to, const leveldb::Slice& bytes) {
   }
 }
 
-// The value of a hexadecimal digit, or -1 if it is none.
+// Returns the value of a hexadecimal digit, or -1 for any other character.
 inline int HexValue(char digit) {
   if (digit >= '0' && digit <= '9') return digit - '0';
   const char lower = static_cast<char>(digit | 0x20);

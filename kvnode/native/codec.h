@@ -1,4 +1,4 @@
-// The bytes of a record: see kvnode/codec.py, which has the rules.
+// Encodes and decodes version 1 records. kvnode/codec.py defines the format.
 
 #ifndef STELE_NATIVE_CODEC_H_
 #define STELE_NATIVE_CODEC_H_
@@ -11,7 +11,7 @@
 #include "bytes.h"
 
 namespace leveldb::crc32c {
-// LevelDB's library has it, and its headers don't.
+// The LevelDB library defines this function, but its public headers don't declare it.
 uint32_t Extend(uint32_t checksum, const char* data, size_t size);
 }  // namespace leveldb::crc32c
 
@@ -20,7 +20,7 @@ namespace stele {
 constexpr size_t kContentBytesMax = 2048, kChecksumBytes = 32, kFingerprintBytes = 16;
 constexpr uint64_t kNeverMs = 0;
 
-// A document as it was created, and not deleted since.
+// The fields of a record's create: kvnode.record.Create.
 struct Create {
   uint64_t created_at_ms;
   uint64_t expires_at_ms;
@@ -30,14 +30,14 @@ struct Create {
 };
 
 constexpr char kVersion = 1, kHasCreate = 1, kHasTombstone = 2;
-// Behind the checksum of all others.
+// Offsets in a record, which starts with a CRC of four bytes.
 constexpr size_t kVersionAt = 4, kFlagsAt = 5;
 constexpr size_t kTombstoneAt = 4 + 2 + 8 + 8 + 32 + 16, kHeaderBytes = kTombstoneAt + 8 + 8;
 
 // Returns whether these bytes have the form of a record that has a create, and no tombstone.
 inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
   Fields fields(encoded);
-  fields.Take(4);  // the checksum of the others
+  fields.Take(4);  // the CRC
   const auto version = fields.TakeNumber<char>(), flags = fields.TakeNumber<char>();
   create->created_at_ms = fields.TakeNumber<uint64_t>();
   create->expires_at_ms = fields.TakeNumber<uint64_t>();
@@ -45,14 +45,14 @@ inline bool DecodeCreate(const leveldb::Slice& encoded, Create* create) {
   create->fingerprint = fields.Take(kFingerprintBytes);
   fields.Take(8 + 8);  // the times of a tombstone
   create->content = fields.Rest();
-  return fields.IsWhole() && create->content.size() <= kContentBytesMax && version == kVersion &&
+  return fields.IsComplete() && create->content.size() <= kContentBytesMax && version == kVersion &&
          flags == kHasCreate;
 }
 
-// A deletion of a document, of which it need not know anything.
+// The fields of a record's tombstone: kvnode.record.Tombstone.
 struct Tombstone {
   uint64_t deleted_at_ms;
-  uint64_t delete_at_ms;
+  uint64_t purge_at_ms;
 };
 
 // Returns whether these bytes have the form of a record that has a tombstone, and no create.
@@ -60,12 +60,12 @@ inline bool DecodeTombstone(const leveldb::Slice& encoded, Tombstone* tombstone)
   Fields fields(encoded);
   fields.Take(kTombstoneAt);
   tombstone->deleted_at_ms = fields.TakeNumber<uint64_t>();
-  tombstone->delete_at_ms = fields.TakeNumber<uint64_t>();
-  return fields.IsWhole() && fields.Rest().size() <= kContentBytesMax &&
+  tombstone->purge_at_ms = fields.TakeNumber<uint64_t>();
+  return fields.IsComplete() && fields.Rest().size() <= kContentBytesMax &&
          encoded[kVersionAt] == kVersion && encoded[kFlagsAt] == kHasTombstone;
 }
 
-// Returns the CRC of a record whose first bytes have room for it.
+// Computes the CRC of a record, which covers the id and everything after the CRC field.
 inline uint32_t ChecksumOf(const leveldb::Slice& document_id, const leveldb::Slice& encoded) {
   const uint32_t of_id = leveldb::crc32c::Extend(0, document_id.data(), document_id.size());
   return leveldb::crc32c::Extend(of_id, encoded.data() + kVersionAt, encoded.size() - kVersionAt);
@@ -78,7 +78,7 @@ inline void Seal(const leveldb::Slice& document_id, std::string* encoded) {
   encoded->replace(0, checksum.size(), checksum);
 }
 
-// Returns the record of a document that exists, after it was merged with that of its deletion.
+// Returns the merge of a live record with a record that has only a tombstone.
 inline std::string MergeDeletion(const leveldb::Slice& document_id, const leveldb::Slice& existing,
                                  const leveldb::Slice& deletion) {
   std::string merged = existing.ToString();
@@ -89,19 +89,19 @@ inline std::string MergeDeletion(const leveldb::Slice& document_id, const leveld
   return merged;
 }
 
-// Returns whether a record is what was written under an id.
-inline bool HasItsChecksum(const leveldb::Slice& document_id, const leveldb::Slice& encoded) {
+// Returns whether a record's CRC matches its bytes and its id.
+inline bool HasValidChecksum(const leveldb::Slice& document_id, const leveldb::Slice& encoded) {
   return encoded.size() >= kHeaderBytes &&
          Fields(encoded).TakeNumber<uint32_t>() == ChecksumOf(document_id, encoded);
 }
 
-// Returns whether these bytes are the record of a document that exists. All others are left to
-// Python: damaged ones, and those with a tombstone.
-inline bool DecodeExisting(const leveldb::Slice& document_id, const leveldb::Slice& encoded,
-                           uint64_t now_ms, Create* create) {
+// Returns whether these bytes are an intact record of a live document. Python handles all others:
+// corrupt, expired, deleted and version 2 records.
+inline bool DecodeLive(const leveldb::Slice& document_id, const leveldb::Slice& encoded,
+                       uint64_t now_ms, Create* create) {
   return DecodeCreate(encoded, create) &&
          (create->expires_at_ms == kNeverMs || create->expires_at_ms > now_ms) &&
-         HasItsChecksum(document_id, encoded);
+         HasValidChecksum(document_id, encoded);
 }
 
 }  // namespace stele

@@ -18,7 +18,7 @@
 namespace stele {
 namespace {
 
-// Raise it, here and in __init__.py, when Python has to call the core in another way.
+// Increase this, here and in __init__.py, whenever the interface to Python changes.
 constexpr int kInterface = 12;
 
 PyMethodDef functions[] = {Method<AddLeaves>("add_leaves", METH_FASTCALL),

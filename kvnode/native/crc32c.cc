@@ -1,7 +1,7 @@
 // CRC-32C with the processor's own instruction, where it has one.
 //
-// LevelDB's library computes it with tables, in ten times as long, for each record that it writes
-// and each block that it reads. It is linked with this function in the place of its own.
+// LevelDB checksums every record that it writes and every block that it reads. Its own table-based
+// function takes ten times as long, so the core links this one in its place.
 
 #include <cstdint>
 #include <cstring>

@@ -1,4 +1,4 @@
-// An open database, and the Python classes for it: those of plyvel, as far as the engine uses them.
+// An open LevelDB database, and the subset of plyvel's Python classes that the engine uses.
 
 #ifndef STELE_NATIVE_DATABASE_H_
 #define STELE_NATIVE_DATABASE_H_
@@ -21,18 +21,18 @@
 
 namespace stele {
 
-// LevelDB, and what it needs as long as it is open.
+// A LevelDB database, and the objects that must live as long as it is open.
 class Database : public std::enable_shared_from_this<Database> {
  public:
   ~Database() { env.Closing(); }
 
-  // Reads the record under a key. Those that are read repeatedly are cached, because LevelDB looks
-  // for a key in its buffers and in a table of each level, which takes as long as all else that the
-  // core does for a read.
+  // Reads the record under a key. Records that are read repeatedly are cached, because LevelDB
+  // searches its memtables and one table per level, which takes as long as the rest of a native
+  // read.
   leveldb::Status GetRecord(const std::string& key, std::string* record);
 
-  // These do what LevelDB does, and all reads of a key and all writes have to come this way. An
-  // exception in there leaves LevelDB's locks in any state, so it ends the process.
+  // All point reads and all writes must go through these wrappers. An exception inside LevelDB
+  // leaves its locks in an unknown state, so it terminates the process.
   leveldb::Status Get(const leveldb::ReadOptions& options, const leveldb::Slice& key,
                       std::string* value) noexcept {
     return leveldb->Get(options, key, value);
@@ -47,23 +47,23 @@ class Database : public std::enable_shared_from_this<Database> {
   std::unique_ptr<leveldb::DB> leveldb;
 
  private:
-  // Returns whether a key was probably read recently, and notes that it was now.
+  // Returns whether a key was probably read recently, and records this read.
   bool IsRepeated(const std::string& key);
 
   // Fingerprints of recent keys. A record that is read once bypasses the cache, where it would only
   // cost time and evict others.
   std::array<std::atomic<uint16_t>, 8192> fingerprints_{};
   const std::unique_ptr<leveldb::Cache> recent_{leveldb::NewLRUCache(4 << 20)};
-  // Held to add and remove records there, and to count writes. What was read while one was under
-  // way may be old, and is not kept.
+  // Guards changes to the cache, and the counts of writes. A record that was read during a write
+  // may be stale, so it is not cached.
   std::mutex mutex_;
-  uint64_t writes_begun_ = 0, writes_ended_ = 0;
+  uint64_t writes_started_ = 0, writes_finished_ = 0;
 };
 
-// Returns what an object of the class DB has open, or null after it has set an error.
+// Returns the open database of a DB object, or null after it has set an error.
 Database* DatabaseOf(PyObject* database);
 
-// Returns the exception that tells what LevelDB said, or None if all went well.
+// Returns the Python exception for a LevelDB status, or None if the status is OK.
 PyObject* ErrorOf(const leveldb::Status& status);
 
 // Adds the classes DB, Error, IOError and CorruptionError to a module. Returns false after it has

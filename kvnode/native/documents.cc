@@ -23,7 +23,7 @@ void SetVersion(DocumentId* id, unsigned version) {
   (*id)[8] = static_cast<char>(0x80 | ((*id)[8] & 0x3F));
 }
 
-// `uuid7` in kvnode/topology/ids.py.
+// Builds a time-ordered id in a partition, like `uuid7` in kvnode/topology/ids.py.
 DocumentId IdInPartition(uint64_t now_ms, const Slice& random, unsigned partition,
                          unsigned partitions) {
   DocumentId id;
@@ -37,21 +37,21 @@ DocumentId IdInPartition(uint64_t now_ms, const Slice& random, unsigned partitio
   return id;
 }
 
-// `uuid8_of_key`, ibidem.
+// Derives an id from an idempotency key, like `uuid8_of_key` in kvnode/topology/ids.py.
 DocumentId IdOfKey(const Slice& cluster_id, const Slice& tenant, const Slice& key) {
-  std::string named;
-  AppendNumber(&named, static_cast<uint16_t>(tenant.size()));
-  Append(&named, tenant);
-  Append(&named, key);
+  std::string message;
+  AppendNumber(&message, static_cast<uint16_t>(tenant.size()));
+  Append(&message, tenant);
+  Append(&message, key);
   DocumentId id;
-  const auto digest = Blake2b(named, id.size(), cluster_id, "stele-id");
+  const auto digest = Blake2b(message, id.size(), cluster_id, "stele-id");
   std::copy_n(digest.begin(), id.size(), id.begin());
   SetVersion(&id, 8);
   return id;
 }
 
-// `encode` in kvnode/codec.py, for a new document.
-std::string Encoded(const DocumentId& id, const Slice& content, uint64_t now_ms, uint64_t life_s,
+// Encodes the record of a new document, like `encode` in kvnode/codec.py.
+std::string Encoded(const DocumentId& id, const Slice& content, uint64_t now_ms, uint64_t ttl_s,
                     bool is_keyed) {
   const auto checksum = Sha256(content);
   const Slice checksum_bytes(checksum.data(), checksum.size());
@@ -59,11 +59,11 @@ std::string Encoded(const DocumentId& id, const Slice& content, uint64_t now_ms,
   encoded.reserve(kHeaderBytes + content.size());
   encoded.append(kVersionAt, '\0').append({kVersion, kHasCreate});
   AppendNumber(&encoded, now_ms);
-  AppendNumber(&encoded, life_s == 0 ? kNeverMs : now_ms + 1000 * life_s);
+  AppendNumber(&encoded, ttl_s == 0 ? kNeverMs : now_ms + 1000 * ttl_s);
   Append(&encoded, checksum_bytes);
   if (is_keyed) {
     std::string hashed = checksum_bytes.ToString();
-    AppendNumber(&hashed, life_s);
+    AppendNumber(&hashed, ttl_s);
     encoded.append(Blake2b(hashed, kFingerprintBytes).data(), kFingerprintBytes);
   } else {
     encoded.append(kFingerprintBytes, '\0');

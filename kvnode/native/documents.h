@@ -1,4 +1,4 @@
-// The ids and the records of new documents: see docservice/creation.py.
+// Builds the ids and the records of new documents, like docservice/creation.py.
 
 #ifndef STELE_NATIVE_DOCUMENTS_H_
 #define STELE_NATIVE_DOCUMENTS_H_

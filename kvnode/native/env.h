@@ -1,22 +1,22 @@
-// The surroundings in which LevelDB works: it leaves the disk and the processor to requests.
+// A leveldb::Env that throttles compactions, so that requests get the disk and the CPU.
 //
-// Left alone, LevelDB writes a table as fast as it can, and hands all of it to the disk at the end.
-// The commits of all that share the disk then wait for tens of milliseconds.
+// By default LevelDB writes a table as fast as it can, and syncs all of it at the end. The commits
+// of every process on that disk then wait for tens of milliseconds.
 //
-// 1. A table is written in pieces. LevelDB's thread waits for each until the disk has it. Nobody
-//    else can have it wait: asked for the same from outside, the kernel still takes all at once.
-// 2. Between pieces it rests, at a pace (pace.h), but not while the database is being opened.
+// 1. A table is written in pieces, and LevelDB's thread syncs each piece. Syncing from another
+//    thread would not slow it down, because the kernel would still accept all of its writes.
+// 2. The thread sleeps between pieces (pace.h), except while the database is being opened.
 // 3. The throttle yields to whoever waits for LevelDB's thread: a commit that needs a new write
 //    buffer, or a shutdown. It also yields while LevelDB is behind: eight unsorted tables slow
-//    writes down, and twelve stop them. The thread then works without pieces, rests or rule 5.
-// 4. A file that was removed is freed in steps. LevelDB 1.23 lets go of its lock meanwhile.
-// 5. LevelDB's thread has a lower priority than the event loop, if it may take its own back.
-// 6. While commits are small, a log ends with zeros, over which the next ones are written. To sync
-//    a file that grows, the kernel also has to find room for it and to write down its size. That
-//    took as long as the rest, and as much processor time. On a full copy-on-write file system a
-//    write over these zeros can fail halfway. The log is truncated before that record when closed.
+//    writes down, and twelve stop them. The thread then works without pieces, sleeps or rule 5.
+// 4. A removed file is truncated in steps. LevelDB 1.23 releases its mutex during a removal.
+// 5. LevelDB's thread has a lower priority than the event loop, if it is allowed to raise it again.
+// 6. While commits are small, the log is preallocated with zeros. To sync a growing file, the
+//    kernel must also allocate blocks and write the new size, which doubled the time and CPU of a
+//    commit. On a full copy-on-write file system, a write over these zeros can fail halfway. The
+//    log is then truncated before that record when it is closed.
 //
-// What LevelDB syncs, and when, stays as it is. Files have the same content once they are closed.
+// No sync of LevelDB is dropped or delayed, and closed files have the same content as without this.
 
 #ifndef STELE_NATIVE_ENV_H_
 #define STELE_NATIVE_ENV_H_
@@ -35,7 +35,7 @@ class Env final : public leveldb::EnvWrapper {
  public:
   using leveldb::EnvWrapper::EnvWrapper;
 
-  // Begins to hold LevelDB back. `database` is what was opened with this Env.
+  // Starts the throttle. `database` is the one that was opened with this Env.
   void Opened(leveldb::DB* database) { database_ = database; }
 
   // Ends the throttle permanently. Must be called before the database is deleted.
@@ -58,13 +58,13 @@ class Env final : public leveldb::EnvWrapper {
   leveldb::Status RemoveFile(const std::string& name) override;
   void Schedule(void (*function)(void*), void* argument) override;
 
-  // Notes that the log has grown.
+  // Records that the log has grown.
   void Logged(size_t bytes) {
     logged_bytes_ += bytes;
     SetCommitWaiting(false);
   }
 
-  // Waits for the disk and rests after a piece of a table. LevelDB writes one table at a time.
+  // Syncs a piece of a table, and then sleeps. LevelDB writes one table at a time.
   leveldb::Status EndPiece(leveldb::WritableFile* table, size_t bytes);
 
  private:

@@ -14,7 +14,7 @@ using leveldb::Slice;
 // The longest row: an id, and the header of a record.
 constexpr size_t kRowBytesMax = 128;
 
-// An array of numbers that belongs to Python.
+// A writable view of a Python array of 64-bit numbers.
 class Numbers {
  public:
   ~Numbers() {
@@ -51,7 +51,7 @@ PyObject* AddLeaves(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
   }
   if (!leaves.Hold(arguments[1]) || !roots.Hold(arguments[2])) return nullptr;
   if (leaves.size() != 65'536 || roots.size() == 0 || leaves.size() % roots.size() != 0) {
-    PyErr_SetString(PyExc_ValueError, "there are 65,536 leaves, and as many for each root");
+    PyErr_SetString(PyExc_ValueError, "expected 65,536 leaves, divided evenly among the roots");
     return nullptr;
   }
   const size_t width = leaves.size() / roots.size();
@@ -60,7 +60,7 @@ PyObject* AddLeaves(PyObject*, PyObject* const* arguments, Py_ssize_t count) {
     Slice row;
     if (!ToSlice(PyList_GetItem(arguments[0], at), &row)) return nullptr;
     if (row.size() < std::tuple_size_v<DocumentId> || row.size() > kRowBytesMax) {
-      PyErr_SetString(PyExc_ValueError, "a row has an id and the header of a record");
+      PyErr_SetString(PyExc_ValueError, "a row must be an id followed by a record header");
       return nullptr;
     }
     const uint64_t digest = DigestOf(row);

@@ -1,4 +1,4 @@
-// The leaves of the hash trees: see kvnode/replica/hashtree.py.
+// Updates the leaves of the Merkle trees, like kvnode/replica/hashtree.py.
 
 #ifndef STELE_NATIVE_HASHTREE_H_
 #define STELE_NATIVE_HASHTREE_H_

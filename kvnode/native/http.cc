@@ -15,7 +15,7 @@ using std::string_view;
 
 constexpr string_view kMethods[] = {"GET", "POST", "DELETE", "HEAD", "PUT", "PATCH", "OPTIONS"};
 constexpr string_view kVersions[] = {"1.0", "1.1"};
-// So a length fits into 64 bits.
+// With this limit, Content-Length fits into 64 bits.
 constexpr size_t kLengthDigitsMax = 18;
 // Limits of the tables below.
 constexpr size_t kFieldsMax = 64, kNameBytesMax = 40;
@@ -23,9 +23,10 @@ constexpr size_t kFieldsMax = 64, kNameBytesMax = 40;
 // The lower-case form of each character that a field name may contain, and 0 for all others.
 constexpr std::array<char, 256> kTokenCharacters = [] {
   std::array<char, 256> table{};
-  for (const char one : string_view("!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyz")) {
-    table[static_cast<uint8_t>(one)] = one;
-    if (one >= 'a' && one <= 'z') table[static_cast<uint8_t>(one - 'a' + 'A')] = one;
+  for (const char character : string_view("!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyz")) {
+    table[static_cast<uint8_t>(character)] = character;
+    if (character >= 'a' && character <= 'z')
+      table[static_cast<uint8_t>(character - 'a' + 'A')] = character;
   }
   return table;
 }();
@@ -60,11 +61,11 @@ class Scanner {
   }
 
   string_view TakeToken() {
-    return TakeWhile(0, [](uint8_t one) { return kTokenCharacters[one] != 0; });
+    return TakeWhile(0, [](uint8_t character) { return kTokenCharacters[character] != 0; });
   }
 
   string_view TakeTarget() {
-    return TakeWhile(0, [](uint8_t one) { return one > ' ' && one < 0x7F; });
+    return TakeWhile(0, [](uint8_t character) { return character > ' ' && character < 0x7F; });
   }
 
   // Takes everything up to the next control character other than a tab.
@@ -78,8 +79,9 @@ class Scanner {
       const uint64_t low = eight - kEach * ' ', deleted = (eight ^ kEach * 0x7F) - kEach;
       if ((low | deleted) & ~eight & kEach * 0x80) break;
     }
-    return TakeWhile(checked,
-                     [](uint8_t one) { return (one >= ' ' && one != 0x7F) || one == '\t'; });
+    return TakeWhile(checked, [](uint8_t character) {
+      return (character >= ' ' && character != 0x7F) || character == '\t';
+    });
   }
 
  private:

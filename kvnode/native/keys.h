@@ -1,4 +1,4 @@
-// The keys of the database: see kvnode/storage/keys.py.
+// Builds database keys. kvnode/storage/keys.py defines their format.
 
 #ifndef STELE_NATIVE_KEYS_H_
 #define STELE_NATIVE_KEYS_H_
@@ -14,7 +14,7 @@ using DocumentId = std::array<char, 16>;
 
 inline leveldb::Slice SliceOf(const DocumentId& id) { return {id.data(), id.size()}; }
 
-// Returns under which id a tenant's document is stored, and the other way round.
+// Converts a tenant's id into the stored id, or back.
 inline DocumentId Masked(DocumentId id, const DocumentId& mask) {
   for (size_t at = 0; at < id.size(); at++) id[at] = static_cast<char>(id[at] ^ mask[at]);
   return id;
@@ -38,10 +38,10 @@ inline std::string RecordKey(const DocumentId& id) {
 // The number of a bucket has six bytes.
 constexpr uint64_t kBuckets = uint64_t{1} << 48;
 
-// The families of records that end: `Family` in kvnode/codec.py.
+// The families of records that are eventually removed: `Family` in kvnode/codec.py.
 enum class Family : char { kExpiring = 1, kDeleted = 2 };
 
-// The key in the index of records by the time at which they end.
+// Returns a record's key in the index that orders records by their expiry or purge time.
 inline std::string EndingKey(Family family, uint16_t partition, uint64_t bucket,
                              const DocumentId& id) {
   std::string key{'e', static_cast<char>(family)};

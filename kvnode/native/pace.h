@@ -1,10 +1,10 @@
-// How fast LevelDB may write tables.
+// Limits the rate at which LevelDB writes tables.
 //
-// A disk that gets all that LevelDB has to write at once makes commits queue behind it. So tables
-// are written at a pace that leaves room. Each second allows some bytes. So does each byte of the
-// log, because LevelDB writes a record several times, and would fall behind otherwise.
+// If LevelDB writes everything at once, commits queue behind it on the disk. Tables therefore get a
+// budget of bytes per second. Each byte of the log adds to the budget, because LevelDB rewrites a
+// record several times and would otherwise fall behind.
 //
-// Only decisions: how much was written and the time are arguments.
+// This class does no IO: the byte counts and the time are arguments.
 
 #ifndef STELE_NATIVE_PACE_H_
 #define STELE_NATIVE_PACE_H_
@@ -19,10 +19,10 @@ class Pace {
   static constexpr double kBytesPerSecond = 30e6;
   static constexpr double kTimesLog = 8;
 
-  // Notes that more of a table was written. Returns how many microseconds to rest before the next
-  // piece. What was allowed and not used is lost, so that no burst follows a pause.
+  // Records that more of a table was written, and returns how many microseconds to sleep before the
+  // next piece. Unused budget is dropped, so that no burst follows a pause.
   //
-  // `logged_bytes` is how much the log has grown by since the beginning.
+  // `logged_bytes` is the total number of bytes written to the log so far.
   int Written(uint64_t bytes, uint64_t logged_bytes, uint64_t now_micros) {
     const double allowed = static_cast<double>(now_micros - seen_micros_) * kBytesPerSecond / 1e6 +
                            static_cast<double>(logged_bytes - seen_logged_bytes_) * kTimesLog;

@@ -15,17 +15,17 @@ constexpr unsigned kBitsPerId = 16, kWordBits = 64, kBitsSet = 5;
 
 bool IsMinted(const DocumentId& id) { return static_cast<uint8_t>(id[6]) >> 4 == 7; }
 
-// Clients choose the ids that they delete. If they knew this, all of those could have one place,
-// and each look would go through them.
-uint64_t secret = 0;
+// A secret seed for the hash function. Clients choose the ids that they delete. If they knew the
+// seed, they could make all of these collide, and every lookup would have to scan them.
+uint64_t hash_seed = 0;
 
-// A part of an id as a number. Ids are random but for the time and the version.
+// Returns eight bytes of an id as a number. Ids are random except for the time and the version.
 uint64_t NumberIn(const DocumentId& id, size_t at) {
   return Fields(Slice(id.data() + at, sizeof(uint64_t))).TakeNumber<uint64_t>();
 }
 
-// The last id that can be minted in a millisecond. `id` begins with its number.
-DocumentId LastOfItsTime(DocumentId id) {
+// Returns the largest id that can be minted in the same millisecond as `id`.
+DocumentId LastOfSameMillisecond(DocumentId id) {
   std::fill(id.begin() + kMintedBytes, id.end(), '\xff');
   return id;
 }
@@ -35,10 +35,10 @@ DocumentId LastOfMillisecond(uint64_t minted_ms) {
   AppendNumber(&minted, minted_ms << 16);
   DocumentId id{};
   std::copy_n(minted.begin(), kMintedBytes, id.begin());
-  return LastOfItsTime(id);
+  return LastOfSameMillisecond(id);
 }
 
-// Ids are in the order of their minting, as Python compares bytes.
+// Compares ids as Python compares bytes, which orders them by the time of minting.
 bool IsLater(const DocumentId& id, const DocumentId& than) {
   return Slice(id.data(), id.size()).compare(Slice(than.data(), than.size())) > 0;
 }
@@ -55,42 +55,42 @@ uint64_t BitsOf(const DocumentId& id) {
 }  // namespace
 
 size_t IdSet::Find(const DocumentId& id) const {
-  const auto product = static_cast<unsigned __int128>(NumberIn(id, 0) ^ secret) *
-                       (NumberIn(id, 8) ^ secret * 0x9E3779B97F4A7C15);
-  size_t at = static_cast<size_t>(product >> 64 ^ product) & (places_.size() - 1);
-  while (places_[at] != id && places_[at] != DocumentId{}) at = (at + 1) & (places_.size() - 1);
+  const auto product = static_cast<unsigned __int128>(NumberIn(id, 0) ^ hash_seed) *
+                       (NumberIn(id, 8) ^ hash_seed * 0x9E3779B97F4A7C15);
+  size_t at = static_cast<size_t>(product >> 64 ^ product) & (slots_.size() - 1);
+  while (slots_[at] != id && slots_[at] != DocumentId{}) at = (at + 1) & (slots_.size() - 1);
   return at;
 }
 
 bool IdSet::Add(const DocumentId& id) {
-  // First, because there may be no memory for it.
-  if (2 * (size_ + 1) > places_.size()) {
-    std::vector<DocumentId> before(2 * places_.size());
-    std::swap(before, places_);
-    for (const DocumentId& one : before) {
-      if (one != DocumentId{}) places_[Find(one)] = one;
+  // The set grows first, so that a failed allocation leaves it unchanged.
+  if (2 * (size_ + 1) > slots_.size()) {
+    std::vector<DocumentId> before(2 * slots_.size());
+    std::swap(before, slots_);
+    for (const DocumentId& moved : before) {
+      if (moved != DocumentId{}) slots_[Find(moved)] = moved;
     }
   }
-  DocumentId& place = places_[Find(id)];
-  if (place == id) return false;
-  place = id;
+  DocumentId& slot = slots_[Find(id)];
+  if (slot == id) return false;
+  slot = id;
   size_++;
   return true;
 }
 
 void IdSet::Clear() {
-  std::fill(places_.begin(), places_.end(), DocumentId{});
+  std::fill(slots_.begin(), slots_.end(), DocumentId{});
   size_ = 0;
 }
 
 IdFilter::IdFilter(size_t capacity)
     : capacity_(capacity),
-      room_(capacity),
+      free_count_(capacity),
       words_(std::max<size_t>(1, capacity * kBitsPerId / kWordBits)) {}
 
 void IdFilter::Add(const DocumentId& id) {
   words_[NumberIn(id, 8) & (words_.size() - 1)] |= BitsOf(id);
-  room_--;
+  free_count_--;
 }
 
 bool IdFilter::MayHave(const DocumentId& id) const {
@@ -117,13 +117,13 @@ void Presence::LowerFloor() {
 
 bool Presence::IsSurelyAbsent(const DocumentId& id) const {
   if (IsMinted(id)) {
-    if (!IsLater(id, floor_) || young_.Has(id) || old_.Has(id)) return false;
+    if (!IsLater(id, floor_) || current_.Has(id) || previous_.Has(id)) return false;
     if (!has_future_) return true;
   } else if (!is_complete) {
     return false;
   }
   return std::none_of(filters_.begin(), filters_.end(),
-                      [&id](const auto& one) { return one.MayHave(id); });
+                      [&id](const auto& filter) { return filter.MayHave(id); });
 }
 
 bool Presence::Claim(const DocumentId& id) {
@@ -138,16 +138,16 @@ void Presence::Add(const DocumentId& id) {
     return;
   }
   if (IsLater(id, newest_)) newest_ = id;
-  if (!young_.Add(id) || young_.size() < generation_ids_) return;
-  for (const DocumentId& one : old_.places()) {
-    if (IsLater(one, horizon_)) {
-      AddStored(one);
-    } else if (IsLater(one, floor_)) {
-      floor_ = LastOfItsTime(one);
+  if (!current_.Add(id) || current_.size() < generation_ids_) return;
+  for (const DocumentId& older : previous_.slots()) {
+    if (IsLater(older, horizon_)) {
+      AddStored(older);
+    } else if (IsLater(older, floor_)) {
+      floor_ = LastOfSameMillisecond(older);
     }
   }
-  old_.Clear();
-  std::swap(young_, old_);
+  previous_.Clear();
+  std::swap(current_, previous_);
 }
 
 void Presence::AddStored(const DocumentId& id) {
@@ -155,7 +155,7 @@ void Presence::AddStored(const DocumentId& id) {
     if (!IsLater(id, horizon_)) return;
     has_future_ = true;
   }
-  if (filters_.back().room() == 0) filters_.emplace_back(2 * filters_.back().capacity());
+  if (filters_.back().free_count() == 0) filters_.emplace_back(2 * filters_.back().capacity());
   filters_.back().Add(id);
 }
 
@@ -175,7 +175,8 @@ PyObject* NewPresence(PyTypeObject* of, PyObject* positional, PyObject* named) {
   }
   if (generation_ids == 0 || generation_ids > kIdsMax || filter_ids == 0 || filter_ids > kIdsMax ||
       (filter_ids & (filter_ids - 1)) != 0) {
-    PyErr_SetString(PyExc_ValueError, "a filter has room for a power of two");
+    PyErr_SetString(PyExc_ValueError,
+                    "sizes must be from 1 to 2**24, and filter_ids a power of two");
     return nullptr;
   }
   return Object<Presence>::New(of, newest_ms, generation_ids, filter_ids);
@@ -251,9 +252,9 @@ Presence* PresenceOf(PyObject* object) {
 }
 
 bool AddPresence(PyObject* module) {
-  // That of Python's own sets.
+  // Derived from Python's own randomised hash seed.
   const Reference hashed(ToBytes("ids"));
-  if (hashed != nullptr) secret = static_cast<uint64_t>(PyObject_Hash(hashed.get()));
+  if (hashed != nullptr) hash_seed = static_cast<uint64_t>(PyObject_Hash(hashed.get()));
   type = AddType<Presence>(module, "kvnode.native.core.Presence", kMethods, kAttributes,
                            Callable<NewPresence>::Call);
   return hashed != nullptr && type != nullptr;

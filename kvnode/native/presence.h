@@ -1,4 +1,4 @@
-// Which ids may be stored: see kvnode/replica/presence.py, which has the rules.
+// Tells without a disk read that an id is not stored. kvnode/replica/presence.py has the rules.
 
 #ifndef STELE_NATIVE_PRESENCE_H_
 #define STELE_NATIVE_PRESENCE_H_
@@ -11,24 +11,24 @@
 
 namespace stele {
 
-// Ids of version 7.
+// A hash set of UUIDv7 ids, with linear probing.
 class IdSet {
  public:
   // Returns whether the id is new.
   bool Add(const DocumentId& id);
-  bool Has(const DocumentId& id) const { return places_[Find(id)] == id; }
+  bool Has(const DocumentId& id) const { return slots_[Find(id)] == id; }
 
   size_t size() const { return size_; }
-  // All ids, and zeros where there is none.
-  const std::vector<DocumentId>& places() const { return places_; }
+  // All slots. An empty slot is all zeros.
+  const std::vector<DocumentId>& slots() const { return slots_; }
   void Clear();
 
  private:
-  // Where an id is, or would be. A place without an id has zeros.
+  // Returns the slot that has an id, or the empty slot where it belongs.
   size_t Find(const DocumentId& id) const;
 
-  // Their number is a power of two, and at least half of them are free.
-  std::vector<DocumentId> places_ = std::vector<DocumentId>(2);
+  // The number of slots is a power of two, and at least half of them are empty.
+  std::vector<DocumentId> slots_ = std::vector<DocumentId>(2);
   size_t size_ = 0;
 };
 
@@ -41,13 +41,14 @@ class IdFilter {
   bool MayHave(const DocumentId& id) const;
 
   size_t capacity() const { return capacity_; }
-  size_t room() const { return room_; }
+  size_t free_count() const { return free_count_; }
 
  private:
-  size_t capacity_, room_;
+  size_t capacity_, free_count_;
   std::vector<uint64_t> words_;
 };
 
+// The native version of kvnode.replica.presence.Presence.
 class Presence {
  public:
   Presence(uint64_t newest_ms, size_t generation_ids, size_t filter_ids);
@@ -63,7 +64,7 @@ class Presence {
   uint64_t newest_ms() const;
   uint64_t floor_ms() const;
 
-  // Whether all that was stored at the start has been shown to `AddStored`.
+  // Whether every id that was stored at start-up has been passed to `AddStored`.
   bool is_complete = false;
 
  private:
@@ -71,11 +72,11 @@ class Presence {
   DocumentId newest_, floor_, horizon_;
   // Whether the filters have any id of version 7.
   bool has_future_ = false;
-  IdSet young_, old_;
+  IdSet current_, previous_;
   std::vector<IdFilter> filters_;
 };
 
-// Returns what an object of the class Presence has, or null after it has set an error.
+// Returns the C++ object inside a Python Presence, or null after it has set an error.
 Presence* PresenceOf(PyObject* object);
 
 // Adds the class Presence to a module. Returns false after it has set an error.

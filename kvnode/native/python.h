@@ -1,5 +1,5 @@
-// What the other files need of Python's C interface. It is the stable one of 3.11, so that one
-// build serves all later releases.
+// Helpers for Python's C API. The core uses the stable ABI of 3.11, so that one build works on all
+// later versions.
 
 #ifndef STELE_NATIVE_PYTHON_H_
 #define STELE_NATIVE_PYTHON_H_
@@ -57,14 +57,14 @@ PyAPI_FUNC(decltype(Py_VaBuildValue)) _Py_VaBuildValue_SizeT;
 
 namespace stele {
 
-// Lets other threads of Python run while this one waits for the disk. No daemon thread may be in
-// here when Python ends: it would take the process with it.
-class WithoutPython {
+// Releases the GIL for its lifetime, so that other threads run while this one waits for the disk. A
+// daemon thread must not be in such a scope when the interpreter exits, or the process aborts.
+class ReleasedGil {
  public:
-  WithoutPython() : state_(PyEval_SaveThread()) {}
-  ~WithoutPython() { PyEval_RestoreThread(state_); }
-  WithoutPython(const WithoutPython&) = delete;
-  WithoutPython& operator=(const WithoutPython&) = delete;
+  ReleasedGil() : state_(PyEval_SaveThread()) {}
+  ~ReleasedGil() { PyEval_RestoreThread(state_); }
+  ReleasedGil(const ReleasedGil&) = delete;
+  ReleasedGil& operator=(const ReleasedGil&) = delete;
 
  private:
   PyThreadState* const state_;
@@ -97,11 +97,11 @@ struct Decref {
   void operator()(PyObject* object) const { Py_DECREF(object); }
 };
 
-// A reference that is given back at the end, however that comes.
+// An owned reference, which is released when it goes out of scope.
 using Reference = std::unique_ptr<PyObject, Decref>;
 
-// Adds an object to a list, and lets go of it. Returns false after an error was set, which may have
-// been before the call.
+// Appends an object to a list, and steals the reference. Returns false if an error is set, which
+// includes a null object.
 inline bool AddTo(const Reference& list, PyObject* object) {
   const Reference added(object);
   return added != nullptr && PyList_Append(list.get(), object) == 0;
@@ -128,7 +128,7 @@ inline bool ToId(PyObject* bytes, DocumentId* id) {
   return true;
 }
 
-// Reads an argument that must be a text, as UTF-8. Returns false after it has set an error.
+// Reads an argument that must be a str, as UTF-8. Returns false after it has set an error.
 inline bool ToText(PyObject* text, leveldb::Slice* slice) {
   Py_ssize_t size;
   const char* const data = PyUnicode_AsUTF8AndSize(text, &size);
@@ -136,7 +136,7 @@ inline bool ToText(PyObject* text, leveldb::Slice* slice) {
   return data != nullptr;
 }
 
-// The same for PyArg_ParseTuple, whose format has "O&" for them.
+// The functions above as converters for the "O&" format of PyArg_ParseTuple.
 template <typename Value, bool (*kRead)(PyObject*, Value*)>
 int Argument(PyObject* object, void* value) {
   return kRead(object, static_cast<Value*>(value));
@@ -149,14 +149,14 @@ inline PyObject* ToBytes(const leveldb::Slice& slice) {
   return PyBytes_FromStringAndSize(slice.data(), static_cast<Py_ssize_t>(slice.size()));
 }
 
-// Returns two of them as a tuple.
+// Returns a tuple of two bytes objects.
 inline PyObject* ToPair(const leveldb::Slice& first, const leveldb::Slice& second) {
   return Py_BuildValue("y#y#", first.data(), static_cast<Py_ssize_t>(first.size()), second.data(),
                        static_cast<Py_ssize_t>(second.size()));
 }
 
-// A function as Python may call it. What C++ throws, if memory is short or no thread can begin, is
-// an error of Python then.
+// Wraps a function for Python. C++ exceptions, such as a failure to allocate memory or to start a
+// thread, become Python exceptions.
 template <auto kFunction>
 struct Callable;
 
@@ -180,8 +180,8 @@ PyMethodDef Method(const char* name, int flags) {
   return {name, reinterpret_cast<PyCFunction>(call), flags, nullptr};
 }
 
-// Makes a class whose objects hold a value, and adds it to a module. Python makes no such objects
-// itself if `open` is null. Returns null after it has set an error.
+// Creates a class whose instances hold a Value, and adds it to a module. If `open` is null, Python
+// code can't instantiate it. Returns null after it has set an error.
 template <typename Value>
 PyTypeObject* AddType(PyObject* module, const char* name, PyMethodDef* methods,
                       PyGetSetDef* attributes, newfunc open) {

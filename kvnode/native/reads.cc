@@ -28,7 +28,7 @@ struct Lookup {
     stored_id = Masked(sighting.id, mask);
     partition = PartitionOf(stored_id, static_cast<unsigned>(partitions));
     return database->GetRecord(RecordKey(stored_id), &record).ok() &&
-           DecodeExisting(SliceOf(stored_id), record, sighting.now_ms, &create) &&
+           DecodeLive(SliceOf(stored_id), record, sighting.now_ms, &create) &&
            NoteShown(session, sighting, create, &noted);
   }
 };
@@ -54,7 +54,7 @@ bool ToClientText(PyObject* text, Slice* utf8) {
   return false;
 }
 
-// The constant parts of a response: `ReplyWriter.parts_of_local_read`.
+// The constant parts of a response: `ReplyWriter.local_read_parts`.
 struct Parts {
   std::string start, by_id, by_key;
   // The line Stele-Acks at R=1 and at R=2.

@@ -1,4 +1,4 @@
-// The records of a batch that are merged at once: see kvnode/replica/records.py.
+// Merges the ordinary records of a batch in one call; see kvnode/replica/records.py.
 
 #ifndef STELE_NATIVE_RECORDS_H_
 #define STELE_NATIVE_RECORDS_H_

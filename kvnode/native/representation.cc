@@ -12,7 +12,7 @@
 namespace stele {
 namespace {
 
-// How many bytes of UTF-8 the character at the beginning takes; 0 if it is none (RFC 3629).
+// Returns the length of the first UTF-8 character, or 0 if it is invalid (RFC 3629).
 size_t CharacterBytes(const uint8_t* at, const uint8_t* end) {
   const uint8_t first = *at;
   const size_t size = first < 0x80 ? 1 : first < 0xC2 ? 0 : first < 0xE0 ? 2 : first < 0xF0 ? 3 : 4;
@@ -20,18 +20,18 @@ size_t CharacterBytes(const uint8_t* at, const uint8_t* end) {
   for (size_t next = 1; next < size; next++) {
     if ((at[next] & 0xC0) != 0x80) return 0;
   }
-  // Some second bytes would make a longer form than needed, a surrogate, or too large a number.
-  const bool is_wrong = (first == 0xE0 && at[1] < 0xA0) || (first == 0xED && at[1] > 0x9F) ||
-                        (first == 0xF0 && at[1] < 0x90) || (first == 0xF4 && at[1] > 0x8F);
-  return is_wrong ? 0 : size;
+  // Some second bytes give an overlong encoding, a surrogate, or a code point that is too large.
+  const bool is_invalid = (first == 0xE0 && at[1] < 0xA0) || (first == 0xED && at[1] > 0x9F) ||
+                          (first == 0xF0 && at[1] < 0x90) || (first == 0xF4 && at[1] > 0x8F);
+  return is_invalid ? 0 : size;
 }
 
-// How many bytes at the beginning stand for themselves, in UTF-8 and between quotes in JSON.
-size_t PlainBytes(std::string_view text) {
+// Counts the leading ASCII bytes that need no escaping in a JSON string.
+size_t CountLiteralBytes(std::string_view text) {
   constexpr uint64_t kEach = 0x0101010101010101;
   size_t at = 0;
-  // Eight at a time. A byte that is less than a number has its highest bit set once that number is
-  // subtracted, and the bytes before it borrow nothing.
+  // Checks eight bytes at a time. Subtracting n sets the high bit of a byte that is less than n,
+  // and the bytes before it cause no borrow.
   for (uint64_t eight; at + sizeof eight <= text.size(); at += sizeof eight) {
     std::memcpy(&eight, text.data() + at, sizeof eight);
     const uint64_t quote = eight ^ kEach * '"', backslash = eight ^ kEach * '\\';
@@ -66,9 +66,9 @@ bool AppendString(std::string* to, const leveldb::Slice& content) {
   to->push_back('"');
   while (at < end) {
     const std::string_view left(reinterpret_cast<const char*>(at), static_cast<size_t>(end - at));
-    const size_t plain = PlainBytes(left);
-    to->append(left, 0, plain);
-    at += plain;
+    const size_t literal = CountLiteralBytes(left);
+    to->append(left, 0, literal);
+    at += literal;
     if (at == end) break;
     if (*at < 0x80) {
       AppendEscaped(to, *at++);
@@ -89,7 +89,7 @@ void PutDigits(char* digits, unsigned number, size_t count) {
   }
 }
 
-// Adds a time as in RFC 3339, with milliseconds.
+// Appends a quoted time as in RFC 3339, with milliseconds.
 bool AppendTime(std::string* to, uint64_t wall_ms) {
   constexpr uint64_t kDayMs = 86'400'000, kYear10000Ms = 253'402'300'800'000;
   if (wall_ms >= kYear10000Ms) return false;
@@ -114,8 +114,8 @@ bool AppendTime(std::string* to, uint64_t wall_ms) {
   return true;
 }
 
-// Adds what follows the status.
-bool AppendRest(std::string* to, const Create& create) {
+// Appends the members after the status, and the closing brace.
+bool AppendTimesAndChecksum(std::string* to, const Create& create) {
   to->append(",\"created_at\":");
   if (!AppendTime(to, create.created_at_ms)) return false;
   to->append(",\"delete_at\":");
@@ -144,7 +144,7 @@ bool AppendObject(std::string* to, const Shape& shape, const DocumentId& id, con
   if (shape.has_content && !AppendString(&to->append(",\"content\":"), create.content))
     return false;
   if (shape.has_status) to->append(",\"status\":\"ACTIVE\"");
-  return AppendRest(to, create);
+  return AppendTimesAndChecksum(to, create);
 }
 
 PyObject* Json(const Shape& shape, PyObject* const* arguments, Py_ssize_t count) {
@@ -192,7 +192,7 @@ PyObject* StringsIn(PyObject*, PyObject* bytes) {
   std::string_view json(text.data(), text.size());
   size_t marks = 0;
   while (true) {
-    json.remove_prefix(PlainBytes(json));
+    json.remove_prefix(CountLiteralBytes(json));
     if (json.empty()) return PyLong_FromSize_t(marks / 2);
     marks += json.front() == '"' ? 1 : 0;
     // The character after a backslash is not a quotation mark.

@@ -1,4 +1,4 @@
-// Documents as JSON. docservice/http/bodies.py has the same functions in Python.
+// Encodes documents as JSON. docservice/http/bodies.py has the same functions in Python.
 
 #ifndef STELE_NATIVE_REPRESENTATION_H_
 #define STELE_NATIVE_REPRESENTATION_H_
@@ -14,8 +14,8 @@ namespace stele {
 // Appends an id in its canonical form.
 void AppendId(std::string* to, const DocumentId& id);
 
-// Append a document with and without its content. They return false where DocumentJson raises an
-// error.
+// These append a document as JSON, with and without its content. They return false if the content
+// is not UTF-8, or a time is after the year 9999.
 bool AppendDocument(std::string* to, const DocumentId& id, const Create& create);
 bool AppendCreated(std::string* to, const DocumentId& id, const Create& create);
 

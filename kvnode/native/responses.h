@@ -15,10 +15,10 @@
 
 namespace stele {
 
-// Writes the parts that both responses have.
+// Writes the header lines that the responses to a read and to a create share.
 class HeadWriter {
  public:
-  // `key` is that of session tokens. Each writer needs its own `id_prefix`.
+  // `key` signs session tokens. Each writer needs its own `id_prefix`.
   HeadWriter(const leveldb::Slice& key, const leveldb::Slice& id_prefix)
       : tokens_(key), id_prefix_(id_prefix.ToString()) {}
 

@@ -99,18 +99,19 @@ std::array<char, kRowBytes> RowOf(const Sighting& sighting, const Create& create
 }
 
 // Whether two rows of one id show the same live document.
-bool IsSameDocument(string_view one, string_view other) {
-  return one[kDeletedAt] == 0 && other[kDeletedAt] == 0 &&
-         one.substr(kCreatedAt) == other.substr(kCreatedAt);
+bool IsSameDocument(string_view row, string_view other) {
+  return row[kDeletedAt] == 0 && other[kDeletedAt] == 0 &&
+         row.substr(kCreatedAt) == other.substr(kCreatedAt);
 }
 
-// Which of two such rows is kept: `join` in docservice/session.py.
+// Whether `row` wins over another row of the same document, as in `join` in docservice/session.py.
 bool IsNewer(string_view row, string_view than) {
   if (const int seen = row.compare(kSeenAt, 4, than, kSeenAt, 4)) return seen > 0;
   if (const int until = row.compare(kUntilAt, 8, than, kUntilAt, 8)) return until < 0;
   return row.compare(kRegionAt, 2, than, kRegionAt, 2) < 0;
 }
 
+// Returns the state of SHA-256 after the padded key, the first block of HMAC (RFC 2104).
 SHA256_CTX Keyed(const Slice& key, uint8_t pad) {
   std::array<uint8_t, SHA256_CBLOCK> block;
   block.fill(pad);

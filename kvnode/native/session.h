@@ -41,7 +41,7 @@ class Tokens {
   std::string token_;
 };
 
-// Which document a client is shown, where and when.
+// The circumstances in which a client reads or creates a document, as its session records them.
 struct Sighting {
   DocumentId id;
   // The tag of this node's region.

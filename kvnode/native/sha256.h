@@ -3,8 +3,8 @@
 #ifndef STELE_NATIVE_SHA256_H_
 #define STELE_NATIVE_SHA256_H_
 
-// OpenSSL has a newer interface, whose contexts take longer to copy than these to fill, and which
-// needs most of the library.
+// OpenSSL's newer EVP interface is avoided: copying its contexts takes longer than hashing a token,
+// and it links in most of the library.
 #define OPENSSL_SUPPRESS_DEPRECATED
 #include <leveldb/slice.h>
 #include <openssl/sha.h>

@@ -15,19 +15,19 @@ namespace {
 using leveldb::Slice;
 using leveldb::Status;
 
-// Writes one batch after the other. After each it adds 1 to an eventfd(2).
+// Writes one batch at a time, and signals an eventfd(2) after each.
 //
-// There is no lock for which the event loop could have to wait: all that the thread needs is its
-// own while it writes, and the event loop's otherwise.
+// There is no lock that could block the event loop. The batch and the result belong to the thread
+// while it writes, and to the event loop otherwise.
 class Writer {
  public:
   explicit Writer(int event) : event_(event) {
-    sem_init(&begun_, 0, 0);
+    sem_init(&wake_up_, 0, 0);
     thread_ = std::thread(&Writer::Run, this);
   }
   ~Writer() {
     Close();
-    sem_destroy(&begun_);
+    sem_destroy(&wake_up_);
   }
 
   // Whether the batch and the result may be touched.
@@ -36,33 +36,33 @@ class Writer {
   leveldb::WriteBatch* changes() { return &changes_; }
   const Status& result() const { return result_; }
 
-  // Begins to write the batch.
-  void Begin(std::shared_ptr<Database> database, bool sync) {
+  // Starts to write the batch.
+  void Start(std::shared_ptr<Database> database, bool sync) {
     database_ = std::move(database);
     options_.sync = sync;
     is_writing_ = true;
-    sem_post(&begun_);
+    sem_post(&wake_up_);
   }
 
-  // Returns when all is written that was begun, and the thread has ended. Only the first call does.
+  // Waits until the current batch is written and the thread has exited. Later calls do nothing.
   void Close() {
     std::thread ending = std::move(thread_);
     if (!ending.joinable()) return;
-    WithoutPython others_run;
-    sem_post(&begun_);
+    ReleasedGil released_gil;
+    sem_post(&wake_up_);
     ending.join();
   }
 
  private:
   void Run() {
     while (true) {
-      while (sem_wait(&begun_) != 0) {
-        // A signal came.
+      while (sem_wait(&wake_up_) != 0) {
+        // Interrupted by a signal.
       }
       // Only `Close` wakes the thread without a batch.
       if (!is_writing_) return;
       result_ = database_->Write(options_, &changes_);
-      // Whoever hears of the result may close the database, and open it again.
+      // Released first, because the receiver of the result may close and reopen the database.
       database_.reset();
       is_writing_ = false;
       eventfd_write(event_, 1);
@@ -70,7 +70,7 @@ class Writer {
   }
 
   const int event_;
-  sem_t begun_;
+  sem_t wake_up_;
   std::atomic<bool> is_writing_{false};
   std::shared_ptr<Database> database_;
   leveldb::WriteOptions options_;
@@ -116,7 +116,7 @@ bool PutAll(PyObject* changes, leveldb::WriteBatch* batch) {
 }
 
 // write(database, changes, sync) -> None
-PyObject* BeginWrite(PyObject* self, PyObject* arguments) {
+PyObject* StartWrite(PyObject* self, PyObject* arguments) {
   PyObject *database, *changes;
   int sync;
   if (!PyArg_ParseTuple(arguments, "OO!p:write", &database, &PyDict_Type, &changes, &sync)) {
@@ -128,12 +128,12 @@ PyObject* BeginWrite(PyObject* self, PyObject* arguments) {
   if (!IsFree(writer)) return nullptr;
   writer.changes()->Clear();
   if (!PutAll(changes, writer.changes())) return nullptr;
-  writer.Begin(opened->shared_from_this(), sync != 0);
+  writer.Start(opened->shared_from_this(), sync != 0);
   Py_RETURN_NONE;
 }
 
-// result() -> Exception | None. What the last batch has failed with.
-PyObject* TellResult(PyObject* self, PyObject*) {
+// result() -> Exception | None. Returns the error of the last batch, if any.
+PyObject* GetResult(PyObject* self, PyObject*) {
   const Writer& writer = Object<Writer>::Of(self);
   return IsFree(writer) ? ErrorOf(writer.result()) : nullptr;
 }
@@ -143,8 +143,8 @@ PyObject* CloseWriter(PyObject* self, PyObject*) {
   Py_RETURN_NONE;
 }
 
-PyMethodDef kMethods[] = {Method<BeginWrite>("write", METH_VARARGS),
-                          Method<TellResult>("result", METH_NOARGS),
+PyMethodDef kMethods[] = {Method<StartWrite>("write", METH_VARARGS),
+                          Method<GetResult>("result", METH_NOARGS),
                           Method<CloseWriter>("close", METH_NOARGS),
                           {}};
 

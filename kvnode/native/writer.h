@@ -1,5 +1,5 @@
-// The thread that writes batches to LevelDB. It is none of Python's: those wait for Python's lock
-// before and after they wait for the disk, and a busy event loop gives it up every five
+// The thread that writes batches to LevelDB. It is not a Python thread, because that would wait for
+// the GIL before and after each write, and a busy event loop releases the GIL only every five
 // milliseconds.
 
 #ifndef STELE_NATIVE_WRITER_H_

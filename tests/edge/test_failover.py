@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from cluster.edge.haproxy import TRY_S
-from cluster.edge.policy import RETRIES_MAX, SILENCE_S
+from cluster.edge.haproxy import ATTEMPT_TIMEOUT_S
+from cluster.edge.policy import HEDGE_AFTER_S, RETRIES_MAX
 from scripts.failover import REPEATABLE, inject_fault
 from scripts.stage.balancers import ENVOY, HAPROXY, balancer_for
 from scripts.stage.cluster import LocalCluster
@@ -62,5 +62,7 @@ def test_node_failure_affects_only_requests_in_flight(site, program, fault, coun
         assert {one.status for one in failures} <= LOST[program], failures
     else:
         assert failures == []
-    waits_s = RETRIES_MAX * (SILENCE_S if program == ENVOY else TRY_S) * (fault == "hang")
+    waits_s = (
+        RETRIES_MAX * (HEDGE_AFTER_S if program == ENVOY else ATTEMPT_TIMEOUT_S) * (fault == "hang")
+    )
     assert seen.slowest_s(*REPEATABLE) < waits_s + LENIENCE_S or (fault, count) == ("kill", 3)

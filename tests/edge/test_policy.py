@@ -12,16 +12,16 @@ from http.client import HTTPConnection
 import msgspec
 import pytest
 
-from cluster.edge.haproxy import TRY_S
+from cluster.edge.haproxy import ATTEMPT_TIMEOUT_S
 from cluster.edge.policy import (
     CHECK_TIMEOUT_S,
     FAILURES_MAX,
+    HEDGE_AFTER_S,
     READY_PATH,
     RETRIES_MAX,
-    SILENCE_S,
     UNUSED_CHECK_INTERVAL_S,
     SecureEdge,
-    patience_s,
+    response_timeout_s,
 )
 from docservice.http.problems import CATALOGUE, MEDIA_TYPE, Problem
 from kvnode.config.ports import listeners
@@ -178,7 +178,7 @@ def test_idempotent_requests_are_retried_on_another_node(balancer, nodes, behavi
     Envoy asks a second node as well, HAProxy gives the first one up and asks anew.
     """
     behave(nodes, behaviour, "a1")
-    waits_s = SILENCE_S if balancer.name == ENVOY else TRY_S
+    waits_s = HEDGE_AFTER_S if balancer.name == ENVOY else ATTEMPT_TIMEOUT_S
     for request in REPEATABLE if behaviour != "hangs" else REPEATABLE[-1:]:
         nodes["a1"].received.clear()
         while not nodes["a1"].received:
@@ -222,7 +222,7 @@ def test_a_create_without_a_key_is_never_sent_twice(balancer, nodes, behaviour, 
     waited_s = time.monotonic() - sent_s
     assert (sent(nodes), answer.status) == (1, status)
     assert behaviour == "refuses" or problem(answer).outcome == "unknown"
-    patient_s = patience_s(balancer.settings)
+    patient_s = response_timeout_s(balancer.settings)
     assert behaviour != "hangs" or patient_s - 0.1 < waited_s < patient_s + LENIENCE_S
 
 

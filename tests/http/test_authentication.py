@@ -360,7 +360,7 @@ async def test_quota_limits_request_and_response_bytes(secure, book):
         used += len(body) + len(answer.body)
         assert secure.service.quotas.usage["_default"].byte_count == used
         answer = await secure.call("GET", TARGET, **header)
-        assert "100 bytes a second" in answer.problem.detail
+        assert "100 bytes per second" in answer.problem.detail
         now_s += 60
 
 

@@ -16,13 +16,13 @@ import pytest
 from docservice.client import (
     AsyncClient,
     Client,
-    Fenced,
     NewDocument,
     NoAnswer,
     NotStele,
     Retrying,
     SteleError,
     Unauthorized,
+    Untrusted,
     transport,
 )
 from docservice.client.errors import (
@@ -422,7 +422,7 @@ async def test_no_request_is_sent_to_an_untrusted_server(ca):
     ):
         for server, reason in ((expired, "expired"), (foreign, "unable to get|self.signed")):
             async with AsyncClient(server, token=token(*Scope), ca=ca, deadline_s=600.0) as client:
-                with pytest.raises(Fenced, match=rf"({reason}).*as ca=") as caught:
+                with pytest.raises(Untrusted, match=rf"({reason}).*as ca=") as caught:
                     await client.create("text")
                 assert caught.value.outcome == "not_applied"
         urls = [expired, foreign, good]

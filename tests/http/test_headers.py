@@ -161,7 +161,7 @@ PARAMETERS = {
 )
 def test_query_is_parsed_losslessly_or_rejected(query):
     """Whatever is accepted can be written back, parameter for parameter."""
-    meaning = attempt(parse.consistency_in, query)
+    meaning = attempt(parse.parse_consistency, query)
     if isinstance(meaning, RequestRefused):
         assert meaning.code == "invalid-query"
         return
@@ -240,7 +240,7 @@ async def test_malformed_precondition_deletes_nothing(served, name):
     for value in MALFORMED:
         refused = await served.call("DELETE", target, **{name: value})
         assert refused.problem.code == "invalid-header"
-        assert "with their quotation marks" in refused.problem.detail
+        assert "in quotation marks" in refused.problem.detail
         assert (await served.call("GET", target, **{name: value})).status == 200
 
 
@@ -352,7 +352,7 @@ def test_arbitrary_precondition_is_parsed_ignored_or_rejected(value):
         value == "*"
     )
     try:
-        condition = conditions.condition_of_delete(having((hdrs.IF_MATCH, value)))
+        condition = conditions.delete_condition(having((hdrs.IF_MATCH, value)))
     except RequestRefused:
         return
     assert condition is not None
@@ -362,6 +362,6 @@ def test_arbitrary_precondition_is_parsed_ignored_or_rejected(value):
 @given(st.integers(0, 2**32))
 def test_if_unmodified_since_parses_any_http_date(wall_s):
     headers = having((hdrs.IF_UNMODIFIED_SINCE, formatdate(wall_s, usegmt=True)))
-    condition = conditions.condition_of_delete(headers)
+    condition = conditions.delete_condition(headers)
     assert condition is not None
     assert condition(HELLO) == (wall_s * 1000 >= NOW_MS)

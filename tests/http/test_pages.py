@@ -162,7 +162,7 @@ async def test_docs_pages_work_on_mobile_and_hide_the_token():
         await served.call("POST", "/documents", body, Idempotency_Key="a/b c", **header)
         await asyncio.to_thread(look, served.port)
     assert (codes, complaints) == (["201", "200", "200", "200", "200"], [])
-    assert asked == ["This document was not made here. Delete it? It never comes back."]
+    assert asked == ["This document was not created on this page. Delete it permanently?"]
 
 
 async def test_the_page_lists_every_problem(served):
@@ -196,7 +196,13 @@ def test_problem_catalogue_matches_the_store_error_classes():
     """It has all but what stops a node from starting, and what replicas tell only each other."""
     known = [one for one in vars(errors).values() if isinstance(one, type)]
     by_code = {one.code: one for one in known if issubclass(one, StoreError)}
-    assert by_code.keys() - CATALOGUE.keys() == {"cannot-start", "fenced", "late-copy", "not-owner"}
+    assert by_code.keys() - CATALOGUE.keys() == {
+        "cannot-start",
+        "contested",
+        "fenced",
+        "late-copy",
+        "not-owner",
+    }
     for code in by_code.keys() & CATALOGUE.keys() - {StoreError.code}:
         kind, error = CATALOGUE[code], by_code[code]
         assert (kind.retryable, kind.outcome) == (error.retryable, error.outcome), code

@@ -12,8 +12,8 @@ from docservice.http.server.parser import (
     HEADER_LINE_BYTES_MAX,
     HEADER_LINES_MAX,
     TARGET_BYTES_MAX,
-    Grammar,
     Parser,
+    ParserConfig,
 )
 from tests.native.building import needs_core
 from tests.support.http import REAL_HEADERS, without_core
@@ -21,9 +21,9 @@ from tests.support.mutations import changed
 
 pytestmark = needs_core
 
-NATIVE = Grammar(HEADER_NAMES)
+NATIVE = ParserConfig(HEADER_NAMES)
 with without_core():
-    HTTPTOOLS = Grammar(HEADER_NAMES)
+    HTTPTOOLS = ParserConfig(HEADER_NAMES)
 
 METHODS = [b"GET", b"POST", b"DELETE", b"HEAD", b"PUT", b"PATCH", b"OPTIONS"]
 TARGETS = [b"/", b"/documents?key=a%20b&r=2", b"/documents/" + b"a" * 36, b"//a#b?c#d", b'/"<{|^']

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from docservice.http.replies import acks
+from docservice.http.replies import acks_header
 from scripts.mutants.forks import run_in_forks
 from scripts.mutants.mistakes import Functions, mutations_in
 from scripts.mutants.reach import Coverage
@@ -126,9 +126,9 @@ def test_mutation_applies_to_already_imported_functions(gate, tmp_path):
 
 def test_reverting_a_mutation_clears_function_caches(functions):
     """Else the test that noticed it would fail without the mistake too, and not count."""
-    assert acks(1, 2, 3)
+    assert acks_header(1, 2, 3)
     functions.replace_code([])
-    assert acks.cache_info().currsize == 0
+    assert acks_header.cache_info().currsize == 0
 
 
 def test_each_job_runs_in_its_own_process():

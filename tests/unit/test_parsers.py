@@ -18,7 +18,7 @@ import msgpack
 import pytest
 from crc32c import crc32c
 
-from docservice.http.headers import consistency_in
+from docservice.http.headers import parse_consistency
 from docservice.http.server.messages import RequestRefused
 from docservice.session import InvalidToken, Session, Tokens, deleted_entry, live_entry
 from kvnode.codec import decode, encode
@@ -197,7 +197,7 @@ PARSERS = {
         [format_document_id(ID).encode()],
     ),
     "query": Parser(
-        lambda text: consistency_in(text.decode("latin-1")),
+        lambda text: parse_consistency(text.decode("latin-1")),
         (RequestRefused,),
         [b"consistency=quorum&sloppy=true", b"r=2&w=all", b"w=1"],
     ),

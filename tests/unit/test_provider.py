@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from structlog.testing import LogCapture
 
 from docservice.http import providerkeys
-from docservice.http.providerkeys import KEYS_BYTES_MAX, fetched, identity_provider
+from docservice.http.providerkeys import KEYS_BYTES_MAX, download_keys, identity_provider
 from kvnode.replica.access import NAME_BYTES_MAX, AccessRegistry
 from kvnode.security.provider import IdentityProvider, UnusableKeys
 from kvnode.security.tokens import (
@@ -229,7 +229,7 @@ def log(logged):
 
 async def test_unknown_key_triggers_a_refetch(log, logged, monkeypatch):
     """A provider that is away, or answers nonsense, changes nothing, and the log says so once."""
-    monkeypatch.setattr(providerkeys, "PAUSE_S", 0.0)
+    monkeypatch.setattr(providerkeys, "FETCH_INTERVAL_MIN_S", 0.0)
     answers = iter([OLD, OSError("refused"), OSError("refused"), b"{}", NEW, *[NEW] * 9])
     asked = asyncio.Queue()
     changes = []
@@ -292,7 +292,7 @@ async def test_cached_keys_survive_a_restart_without_the_provider(tmp_path, log,
     for other in others:
         async with identity_provider(other, tmp_path, log, tmp_path) as provider:
             assert not provider.has_keys
-    (tmp_path / providerkeys.KEPT).write_bytes(b"{")
+    (tmp_path / providerkeys.CACHE_FILE).write_bytes(b"{")
     async with identity_provider(SETTINGS, tmp_path, log, tmp_path) as provider:
         assert not provider.has_keys
     told = [line["event"] for line in logged.entries]
@@ -306,7 +306,7 @@ async def test_uses_the_proxy_from_the_environment(serve, monkeypatch):
     monkeypatch.setenv("http_proxy", proxy.removesuffix("/keys"))
     monkeypatch.delenv("no_proxy", raising=False)
     monkeypatch.delenv("NO_PROXY", raising=False)
-    assert await fetched("http://id.invalid/keys") == OLD
+    assert await download_keys("http://id.invalid/keys") == OLD
 
 
 async def test_keys_can_be_loaded_from_a_file(tmp_path, log, logged):
@@ -336,11 +336,11 @@ async def serve():
 
 async def test_key_fetch_rejects_redirects_errors_and_oversized_responses(serve):
     """Another address than that of the settings could be anybody's."""
-    assert await fetched(await serve(web.Response(body=OLD))) == OLD
+    assert await download_keys(await serve(web.Response(body=OLD))) == OLD
     with pytest.raises(UnusableKeys, match="longer than"):
-        await fetched(await serve(web.Response(body=b" " * (KEYS_BYTES_MAX + 1))))
+        await download_keys(await serve(web.Response(body=b" " * (KEYS_BYTES_MAX + 1))))
     elsewhere = await serve(web.Response(body=NEW))
     for status in (302, 307, 404, 500):
         answer = web.Response(status=status, headers={"Location": elsewhere})
         with pytest.raises(UnusableKeys, match=f"status {status}"):
-            await fetched(await serve(answer))
+            await download_keys(await serve(answer))

@@ -6,19 +6,19 @@ from typing import Final
 from docservice.http.server.flow import Flow
 from docservice.http.server.messages import OnBody, RequestRefused
 
-#: Reading from the socket pauses when this many bytes are buffered before the application asks.
-_UNREAD_BYTES: Final = 128 * 1024
+#: Reading from the socket pauses when this many bytes are buffered before ``read`` is called.
+_UNREAD_BYTES_MAX: Final = 128 * 1024
 
 
 class Body:
-    """Implements ``docservice.http.server.messages.ArrivingBody``."""
+    """A body that is still arriving (``docservice.http.server.messages.ArrivingBody``)."""
 
     __slots__ = (
         "_buffer",
+        "_bytes_max",
         "_failure",
         "_flow",
-        "_room",
-        "_waiting",
+        "_reader",
         "awaits_continue",
         "is_complete",
         "length",
@@ -30,42 +30,44 @@ class Body:
         self.is_complete = False
         self._flow = flow
         self._buffer = bytearray()
-        self._room = _UNREAD_BYTES
+        self._bytes_max = _UNREAD_BYTES_MAX
         self._failure: Exception | None = None
-        self._waiting: tuple[OnBody, Context] | None = None
+        self._reader: tuple[OnBody, Context] | None = None
 
     def read(self, bytes_max: int, done: OnBody) -> None:
         """Pass the complete body to ``done``, or RequestRefused or ClientGone.
 
         A body is rejected as soon as it exceeds ``bytes_max``, without waiting for the rest.
         """
-        self._room = bytes_max
+        self._bytes_max = bytes_max
         if self.is_complete or self._failure is not None or len(self._buffer) > bytes_max:
             self._deliver(done)
         else:
-            self._waiting = done, copy_context()
-            self._flow.release_body()
+            self._reader = done, copy_context()
+            self._flow.resume_for_body()
 
     def add(self, data: bytes) -> None:
+        """Append received bytes. Reading from the socket pauses if they exceed the limit."""
         self._buffer += data
-        if len(self._buffer) > self._room:
-            self._flow.hold_body()
+        if len(self._buffer) > self._bytes_max:
+            self._flow.pause_for_body()
             self._wake()
 
     def finish(self) -> None:
+        """Mark the body as complete."""
         self.is_complete = True
-        self._flow.release_body()
+        self._flow.resume_for_body()
 
     def finish_with(self, rest: bytes) -> None:
         """Add the last part, and pass the body to a waiting reader at once."""
         self._buffer += rest
         self.finish()
-        self.hand_over()
+        self.deliver_if_awaited()
 
-    def hand_over(self) -> None:
-        """Pass a complete body to a waiting reader. To be called once the parser has returned."""
-        if self._waiting is not None:
-            (done, context), self._waiting = self._waiting, None
+    def deliver_if_awaited(self) -> None:
+        """Pass the complete body to a waiting reader. Must not be called from inside the parser."""
+        if self._reader is not None:
+            (done, context), self._reader = self._reader, None
             context.run(self._deliver, done)
 
     def fail(self, failure: Exception) -> None:
@@ -74,15 +76,15 @@ class Body:
         self._wake()
 
     def _wake(self) -> None:
-        if self._waiting is not None:
-            (done, context), self._waiting = self._waiting, None
-            # Not at once, because the connection is in the middle of a change of state.
+        if self._reader is not None:
+            (done, context), self._reader = self._reader, None
+            # Deferred, because the connection is in the middle of a state change.
             self._flow.loop.call_soon(self._deliver, done, context=context)
 
     def _deliver(self, done: OnBody) -> None:
         if self._failure is not None:
             done(self._failure)
-        elif len(self._buffer) > self._room:
+        elif len(self._buffer) > self._bytes_max:
             done(RequestRefused("body-too-large"))
         else:
             done(bytes(self._buffer))

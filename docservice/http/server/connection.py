@@ -1,28 +1,28 @@
-"""Serves one connection: reads requests, writes answers, and keeps a deadline for each step.
+"""Serves one connection: reads requests, writes responses, and enforces a deadline on each step.
 
-aiohttp's request handler has no deadline for headers and bodies. It drops the answer if a client
-closes its side early, and it quotes what it could not parse.
+aiohttp's request handler is not used because it has no deadline for headers and bodies, drops the
+response if the client half-closes the connection, and echoes input that it could not parse.
 
 Rules
 -----
-1. Requests are answered in order, one at a time, as soon as they are there. They take no tasks
-   (``kvnode.work``). At most PIPELINED_MAX parsed requests wait. If there are more, the socket is
-   not read. Waiting requests, unread bodies and unread answers count towards the memory that all
-   clients share (``kvnode.capacity.capacity``).
+1. Requests are served in order, one at a time, as soon as they arrive. They run without tasks
+   (``kvnode.work``). Reading pauses while PIPELINED_MAX parsed requests are queued. Queued
+   requests, unread bodies and unsent responses count towards the memory limit that all clients
+   share (``kvnode.capacity.capacity``).
 2. A request has no timer of its own. Each step records the time on the listener's coarse clock, and
    the listener regularly compares that time with the deadline (``check``).
-3. A request that can't be parsed or arrives too slowly is answered when its turn comes, and then
-   the connection ends. If its body is being read at the time, the reader gets the same refusal, so
-   that half a request never has an effect.
-4. The connection also ends if the answer is ready before the whole body has arrived. Otherwise the
-   rest of the body would have to be read and thrown away to find the next request.
-5. To end a connection, the server closes its own side first, and discards input for a moment. If it
-   closed both sides at once, the kernel would reset the connection and the client could lose the
-   answer.
+3. A request that can't be parsed or arrives too slowly gets an error response in its turn, and then
+   the connection is closed. If the application is reading its body at the time, it gets the same
+   error, so that a partial request never has an effect.
+4. The connection is also closed if the response is ready before the body is complete. Otherwise the
+   rest of the body would have to be read and discarded to find the next request.
+5. The server first half-closes a connection, and discards input for a moment (a lingering close).
+   If it closed both directions at once, the kernel would reset the connection and the client could
+   lose the response.
 6. HTTP/1.0 has no status 100 (Continue), and its clients must ask to keep a connection open (RFC
    9110, section 10.1.1; RFC 9112, section 9.3).
-7. An encrypted connection has no half that could be closed alone. A client that closes its side
-   gets no further answer, and when the server ends the connection, both sides are closed.
+7. A TLS connection can't be half-closed. A client that closes its side gets no further response,
+   and the server always closes both directions.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from typing import Final
 
 from docservice.http.server.body import Body
 from docservice.http.server.flow import Flow
-from docservice.http.server.listener import MADE_WAY, Listener
+from docservice.http.server.listener import EVICTED_DETAIL, Listener
 from docservice.http.server.messages import (
     ClientGone,
     OnBody,
@@ -52,7 +52,7 @@ PIPELINED_MAX: Final = 32
 LINGER_S: Final = 1.0
 #: The memory that is reserved for each queued request.
 _REQUEST_BYTES: Final = 16 * 1024
-#: Most memory of unread input while reading is paused: one read of the socket and a body.
+#: The most memory that input can use while reading is paused: one socket read and one body.
 _UNREAD_BYTES: Final = 384 * 1024
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -66,42 +66,42 @@ class Phase(Enum):
     HEADER = auto()
     #: The store, or the rest of a body.
     SERVING = auto()
-    #: The client, which has to read its answer.
+    #: The client, which has to read its response.
     WRITING = auto()
     #: The client, which has to close its side of the connection.
     LINGERING = auto()
 
 
-#: Python 3.11 needs ten times as long to find a member in its class.
+#: In Python 3.11, looking up an enum member takes ten times as long as reading a global.
 _IDLE, _HEADER, _SERVING, _WRITING, _LINGERING = Phase
 
 
 class Connection(Flow):
-    """A connection from a client."""
+    """One HTTP connection from a client. The application sees it as an ``Exchange``."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, shared: Listener) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
         super().__init__(loop)
-        self._shared = shared
-        self._messages: deque[Request] = deque()
-        self._parser = Parser(shared.grammar, self, self._messages, PIPELINED_MAX)
+        self._listener = listener
+        self._queue: deque[Request] = deque()
+        self._parser = Parser(listener.parser_config, self, self._queue, PIPELINED_MAX)
         self._phase = _IDLE
-        self._since_s = shared.now_s
+        self._since_s = listener.now_s
         #: The body that is still arriving, which belongs to the last parsed request.
         self._arriving: Body | None = None
         self._arriving_since_s = 0.0
         #: The number of bytes of the headers that are still arriving.
         self._header_bytes = 0
-        #: The answer to a request that could not be read.
-        self._refusal: RequestRefused | None = None
+        #: The error to send for a request that could not be parsed or was too slow.
+        self._rejection: RequestRefused | None = None
         #: Whether no more requests are read from this connection.
         self._closing = False
-        #: Whether the client has closed its side, or nothing is left to be said to it.
-        self._is_over = False
-        #: Memory reserved for waiting requests and bodies, and for the request being answered.
-        self._unread = MemoryReservation(shared.capacity)
-        self._working = MemoryReservation(shared.capacity)
+        #: Whether the socket can be closed at once: the client has half-closed it, or was idle.
+        self._skip_linger = False
+        #: Memory reserved for queued requests and bodies, and for the request being served.
+        self._input_memory = MemoryReservation(listener.capacity)
+        self._request_memory = MemoryReservation(listener.capacity)
         self._started_s = 0.0
-        #: The application's coroutine for the present request, while that waits for something.
+        #: The application's coroutine for the current request, while it is suspended.
         self._work: Work[Response | None] | None = None
         #: The request being served.
         self.request: Request
@@ -109,26 +109,28 @@ class Connection(Flow):
     # Methods that the event loop calls.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin to serve the connection, or to refuse it."""
+        """Start to serve the connection, or reject it if there are too many."""
         super().connection_made(transport)
-        shared = self._shared
-        admission = Admission.CUT_OFF if shared.draining else shared.limit.admit(self, shared.now_s)
+        listener = self._listener
+        admission = (
+            Admission.CUT_OFF if listener.draining else listener.limit.admit(self, listener.now_s)
+        )
         if admission is Admission.CUT_OFF:
             self._closing = True
             self._abort()
             return
-        shared.connections[self] = None
+        listener.connections[self] = None
         if admission is Admission.REFUSED:
-            self._refuse(RequestRefused("too-many-connections"))
+            self._reject(RequestRefused("too-many-connections"))
 
     def data_received(self, data: bytes) -> None:
-        """Take requests. ``data`` is empty after a pause, when the parser has kept some."""
+        """Parse input and serve it. ``data`` is empty when parsing resumes after a pause."""
         if self._closing:
             return
         # Nearly all input is one complete request on an idle connection, or only its head, or the
         # rest of its body. These cases need no queue.
         parser, parsed = self._parser, None
-        if self._phase is _IDLE and parser.is_between and not self._messages:
+        if self._phase is _IDLE and parser.is_between_requests and not self._queue:
             parse_head = parser.parse_head
             parsed = parse_head(data, 0)
             if parsed is not None:
@@ -138,10 +140,10 @@ class Connection(Flow):
                     return
                 if missing and not request.body:
                     self._arriving = parser.expect_body(request, missing)
-                    self._arriving_since_s = self._shared.now_s
+                    self._arriving_since_s = self._listener.now_s
                     self._start(request, True)
                     return
-        elif self._arriving is not None and 0 < len(data) == parser.missing and not self._messages:
+        elif self._arriving is not None and 0 < len(data) == parser.missing and not self._queue:
             body, self._arriving = self._arriving, None
             parser.end_body()
             body.finish_with(data)
@@ -149,60 +151,60 @@ class Connection(Flow):
         self._enqueue(data, parsed)
 
     def _enqueue(self, data: bytes, first: Parsed | None) -> None:
-        parser, queue = self._parser, self._messages
-        waiting, arriving, refusal = len(queue), self._arriving, None
+        parser, queue = self._parser, self._queue
+        waiting, arriving, rejection = len(queue), self._arriving, None
         try:
             parser.feed(data, first)
-        except RequestRefused as refused:
-            refusal = refused
+        except RequestRefused as error:
+            rejection = error
         if len(queue) > waiting:
             self._header_bytes = 0
         elif self._arriving is None and data:
-            self._header_arrives(len(data))
+            self._count_header_bytes(len(data))
         if parser.body is not self._arriving:
-            self._arriving, self._arriving_since_s = parser.body, self._shared.now_s
-        if refusal is not None:
-            self._refuse(refusal)
+            self._arriving, self._arriving_since_s = parser.body, self._listener.now_s
+        if rejection is not None:
+            self._reject(rejection)
         elif self._body_is_full or len(queue) > 1:
-            self._count_unread()
+            self._reserve_input_memory()
         if arriving is not None and arriving.is_complete:
-            arriving.hand_over()
-        self._serve()
+            arriving.deliver_if_awaited()
+        self._serve_next()
 
     def eof_received(self) -> bool:
-        """Note that the client has closed its side. It may still wait for answers.
+        """Handle a half-close by the client, which may still be waiting for responses.
 
-        Returns whether the server's side has to stay open for them, and can; see rule 7.
+        Returns whether the server's side stays open for them, which TLS does not allow.
         """
-        self._closing = self._is_over = True
+        self._closing = self._skip_linger = True
         if self._arriving is not None and not self._arriving.is_complete:
             self._arriving.fail(ClientGone())
-        awaited = bool(self._messages) or self._phase in {_SERVING, _WRITING}
-        self._serve()
-        return awaited and not self._encrypted
+        has_pending_responses = bool(self._queue) or self._phase in {_SERVING, _WRITING}
+        self._serve_next()
+        return has_pending_responses and not self._encrypted
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """End the connection. The store finishes a call that has begun, without an answer."""
+        """Clean up after a disconnect. A call to the store that is in flight still finishes."""
         super().connection_lost(exc)
         self._closing = True
         if self._arriving is not None:
             self._arriving.fail(ClientGone())
-        self._forget()
+        self._unregister()
 
     # Methods that the listener calls.
 
     def check(self) -> None:
-        """End what has taken longer than its deadline; see rule 2."""
-        shared, http = self._shared, self._shared.http
-        waited_s = shared.now_s - self._since_s
+        """Reject the request or close the connection if the current step is past its deadline."""
+        listener, http = self._listener, self._listener.http
+        waited_s = listener.now_s - self._since_s
         if self._phase is _IDLE:
             if waited_s > http.idle_timeout_s:
-                self._hang_up()
-            elif shared.closes_after_response and waited_s > IDLE_S:
+                self._close_idle()
+            elif listener.closes_after_response and waited_s > IDLE_S:
                 self.evict()
         elif self._phase is _HEADER:
             if waited_s > http.header_timeout_s:
-                self._refuse(RequestRefused("request-timeout"))
+                self._reject(RequestRefused("request-timeout"))
         elif self._phase is _WRITING:
             if waited_s > http.body_timeout_s:
                 self._abort()
@@ -213,26 +215,26 @@ class Connection(Flow):
         if (
             self._arriving is not None
             and not self._arriving.is_complete
-            and shared.now_s - self._arriving_since_s > http.body_timeout_s
+            and listener.now_s - self._arriving_since_s > http.body_timeout_s
         ):
-            self._refuse(RequestRefused("request-timeout"))
+            self._reject(RequestRefused("request-timeout"))
 
     @property
     def idle_since_s(self) -> float | None:
         """Since when the connection has been idle, or None if it is not."""
-        is_idle = self._phase is _IDLE and not self._messages and not self._closing
+        is_idle = self._phase is _IDLE and not self._queue and not self._closing
         return self._since_s if is_idle else None
 
     def evict(self) -> None:
-        """Answer that the connection is closed because it was idle, and close it."""
+        """Close this idle connection after sending status 408."""
         self._closing = True
-        self._refusal = RequestRefused("request-timeout", MADE_WAY)
-        self._serve()
+        self._rejection = RequestRefused("request-timeout", EVICTED_DETAIL)
+        self._serve_next()
 
     def drain(self) -> None:
-        """Close the connection once its present request is answered."""
-        if self._phase in {_IDLE, _HEADER} and not self._messages:
-            self._hang_up()
+        """Close the connection once its current request has been served."""
+        if self._phase in {_IDLE, _HEADER} and not self._queue:
+            self._close_idle()
 
     # Methods that the application calls; ``Exchange`` describes them.
 
@@ -247,7 +249,7 @@ class Connection(Flow):
         length = len(body) if isinstance(body, bytes) else body.length
         if length is not None and length > bytes_max:
             done(RequestRefused("body-too-large"))
-        elif cost and not self._working.hold(cost(bytes_max if length is None else length)):
+        elif cost and not self._request_memory.hold(cost(bytes_max if length is None else length)):
             done(RequestRefused("short-of-memory"))
         elif isinstance(body, bytes):
             done(body)
@@ -256,29 +258,30 @@ class Connection(Flow):
                 self.transport.write(_CONTINUE)
             body.read(bytes_max, done)
 
-    def take_room(self, size: int) -> bool:
-        return self.transport is not None and self._working.hold(self._working.size + size)
+    def reserve_memory(self, size: int) -> bool:
+        memory = self._request_memory
+        return self.transport is not None and memory.hold(memory.size + size)
 
-    # Answering.
+    # Serving requests.
 
-    def _serve(self) -> None:
-        """Answer the next request, or end the connection if no more will come."""
+    def _serve_next(self) -> None:
+        """Serve the next request, or close the connection if no more will come."""
         if self._phase is not _IDLE and self._phase is not _HEADER:
             return
-        shared = self._shared
-        if self._messages:
-            self._start(self._messages.popleft(), True)
+        listener = self._listener
+        if self._queue:
+            self._start(self._queue.popleft(), True)
         elif self._queue_is_full:
-            # The parser has kept the input that came after PIPELINED_MAX requests.
-            self.release_queue()
-            self._serve()
-        elif self._refusal is not None:
-            response = shared.app.reject(self._refusal, self._parser.headers, "")
-            self._write(response.head + shared.end_close, response.body)
-            shared.app.observe(None, response, shared.monotonic_s())
-            self._end()
-        elif self._closing or shared.draining:
-            self._end()
+            # The parser has buffered the input that came after PIPELINED_MAX requests.
+            self.resume_for_queue()
+            self._serve_next()
+        elif self._rejection is not None:
+            response = listener.app.reject(self._rejection, self._parser.headers, "")
+            self._write(response.head + listener.end_close, response.body)
+            listener.app.observe(None, response, listener.monotonic_s())
+            self._close_gracefully()
+        elif self._closing or listener.draining:
+            self._close_gracefully()
 
     def _start(self, request: Request, is_buffered: bool) -> None:
         """Pass a request to the application.
@@ -287,119 +290,121 @@ class Connection(Flow):
             is_buffered: Whether the request was queued, or its body is still arriving.
         """
         self.request = request
-        shared = self._shared
+        listener = self._listener
         outcome: Outcome[Response]
-        if shared.closes_after_response:
-            shared.note_lingering(self.address())
+        if listener.closes_after_response:
+            listener.note_lingering(self.address())
             end = b""
         elif is_buffered or request.should_close or request.version != "1.1":
             end = b""
         else:
             # The connection simply stays idle afterwards, so the response may come as bytes.
-            end = shared.end_keep_alive
-        if shared.in_flight < shared.requests_max:
-            outcome = shared.app.respond(self, end)
+            end = listener.end_keep_alive
+        if listener.in_flight < listener.requests_max:
+            outcome = listener.app.respond(self, end)
         else:
             outcome = self._reject_as_excess(request)
         if isinstance(outcome, bytes):
             assert self.transport is not None, "the request has just arrived"
             self.transport.write(outcome)
-            self._since_s = shared.now_s
+            self._since_s = listener.now_s
             if self.writing_paused:
-                self._await_reader(self.transport)
+                self._wait_for_client_to_read(self.transport)
         else:
-            self._phase, self._started_s = _SERVING, shared.monotonic_s()
-            shared.in_flight += 1
+            self._phase, self._started_s = _SERVING, listener.monotonic_s()
+            listener.in_flight += 1
             if callable(outcome):
                 outcome(self._on_response)
             elif work := start(outcome, self._on_response):
                 self._work = work
 
     async def _reject_as_excess(self, request: Request) -> Response | None:
-        refusal = RequestRefused("too-many-requests")
-        response: Response = self._shared.app.reject(refusal, request.headers, request.target)
+        rejection = RequestRefused("too-many-requests")
+        response: Response = self._listener.app.reject(rejection, request.headers, request.target)
         return response
 
-    def _await_reader(self, transport: asyncio.Transport) -> None:
+    def _wait_for_client_to_read(self, transport: asyncio.Transport) -> None:
         """Count the unsent response as memory, until the client has read most of it."""
         self._phase = _WRITING
-        if not self._working.hold(transport.get_write_buffer_size()):
+        if not self._request_memory.hold(transport.get_write_buffer_size()):
             self._abort()
 
     def _on_response(self, response: Response | None) -> None:
         """Send the response, and continue with the next request."""
         if self._phase is not _SERVING:
-            # The connection was cut off, and has not waited for this callback.
+            # The connection was aborted during a shutdown, without waiting for this callback.
             return
-        shared, request = self._shared, self.request
-        shared.in_flight -= 1
+        listener, request = self._listener, self.request
+        listener.in_flight -= 1
         self._work = None
         if response is None or self.transport is None:
             # The client has disconnected.
-            self._end()
-            self._forget()
+            self._close_gracefully()
+            self._unregister()
             return
         body = request.body
-        last = (
+        is_last = (
             request.should_close
-            or shared.closes_after_response
+            or listener.closes_after_response
             or not (isinstance(body, bytes) or body.is_complete)
-            or (self._closing and not self._messages and self._refusal is None)
+            or (self._closing and not self._queue and self._rejection is None)
         )
-        if last:
-            end = shared.end_close
+        if is_last:
+            end = listener.end_close
+        elif request.version == "1.1":
+            end = listener.end_keep_alive
         else:
-            end = shared.end_keep_alive if request.version == "1.1" else shared.end_keep_alive_10
+            end = listener.end_keep_alive_10
         self._write(response.head + end, b"" if request.method == "HEAD" else response.body)
-        shared.app.observe(request, response, self._started_s)
-        self._since_s = shared.now_s
+        listener.app.observe(request, response, self._started_s)
+        self._since_s = listener.now_s
         if self.writing_paused:
-            self._await_reader(self.transport)
-        elif self._working.size:
-            self._working.hold(0)
-        if last:
-            self._refusal = None
-            self._end()
+            self._wait_for_client_to_read(self.transport)
+        elif self._request_memory.size:
+            self._request_memory.hold(0)
+        if is_last:
+            self._rejection = None
+            self._close_gracefully()
         elif self._phase is _SERVING:
-            self._go_on()
+            self._await_next_request()
 
-    def _go_on(self) -> None:
+    def _await_next_request(self) -> None:
         self._phase = _HEADER if self._header_bytes else _IDLE
-        if self._messages:
-            # Requests that a client has sent ahead can wait, so other connections come first.
-            self.loop.call_soon(self._serve)
-        elif self._closing or self._queue_is_full or self._shared.draining:
-            self._serve()
-        elif self._unread.size:
-            self._unread.hold(0)
+        if self._queue:
+            # Pipelined requests can wait, so other connections come first.
+            self.loop.call_soon(self._serve_next)
+        elif self._closing or self._queue_is_full or self._listener.draining:
+            self._serve_next()
+        elif self._input_memory.size:
+            self._input_memory.hold(0)
 
     def resume_writing(self) -> None:
-        """Go on, because the client has read most of its answer."""
+        """Continue with the next request, because the client has read most of its response."""
         super().resume_writing()
-        self._working.hold(0)
+        self._request_memory.hold(0)
         if self._phase is _WRITING:
-            self._since_s = self._shared.now_s
-            self._go_on()
+            self._since_s = self._listener.now_s
+            self._await_next_request()
 
-    def _end(self) -> None:
-        """Close the server's side. The client closes its own, or ``check`` ends the connection."""
+    def _close_gracefully(self) -> None:
+        """Half-close the connection. ``check`` aborts it if the client does not close it soon."""
         self._closing = True
-        self._messages.clear()
+        self._queue.clear()
         self._phase = _LINGERING
-        self._since_s = self._shared.now_s
+        self._since_s = self._listener.now_s
         if self.transport is not None:
-            if self._is_over:
+            if self._skip_linger:
                 self.transport.close()
             else:
                 self._end_output(self.transport)
 
-    def _forget(self) -> None:
-        """Leave the listener, once the connection is closed and nothing more is done for it."""
+    def _unregister(self) -> None:
+        """Release this connection's resources, once it is closed and has no request in flight."""
         if self.transport is None and self._phase is not _SERVING:
             self._parser.close()
-            self._unread.hold(0)
-            self._working.hold(0)
-            self._shared.forget(self)
+            self._input_memory.hold(0)
+            self._request_memory.hold(0)
+            self._listener.forget(self)
 
     def cut_off(self) -> None:
         if self._work is not None:
@@ -408,37 +413,37 @@ class Connection(Flow):
         if self._work is None:
             self._on_response(None)
 
-    # Changes of state.
+    # State changes.
 
-    def _header_arrives(self, byte_count: int) -> None:
+    def _count_header_bytes(self, byte_count: int) -> None:
         if self._phase is _IDLE:
             self._phase = _HEADER
-            self._since_s = self._shared.now_s
+            self._since_s = self._listener.now_s
         self._header_bytes += byte_count
         if self._header_bytes > HEADER_BYTES_MAX:
-            self._refuse(RequestRefused("headers-too-large"))
+            self._reject(RequestRefused("headers-too-large"))
 
-    def _count_unread(self) -> None:
-        """Reserve memory for input that has to wait until other requests are answered."""
-        waiting = len(self._messages)
+    def _reserve_input_memory(self) -> None:
+        """Reserve memory for input that has to wait until earlier requests are served."""
+        waiting = len(self._queue)
         if waiting >= PIPELINED_MAX and not self._queue_is_full:
-            self.hold_queue()
-        held_back = self._queue_is_full or self._body_is_full
-        size = waiting * _REQUEST_BYTES + (_UNREAD_BYTES if held_back else 0)
-        if size > self._unread.size and not self._unread.hold(size):
-            self._refuse(RequestRefused("short-of-memory"))
+            self.pause_for_queue()
+        is_paused = self._queue_is_full or self._body_is_full
+        size = waiting * _REQUEST_BYTES + (_UNREAD_BYTES if is_paused else 0)
+        if size > self._input_memory.size and not self._input_memory.hold(size):
+            self._reject(RequestRefused("short-of-memory"))
 
-    def _refuse(self, refusal: RequestRefused) -> None:
-        """Answer with a refusal when its turn comes, and then end the connection; see rule 3."""
+    def _reject(self, rejection: RequestRefused) -> None:
+        """Send an error after the pending responses, and then close the connection."""
         self._closing = True
         if self._arriving is not None and not self._arriving.is_complete:
-            self._arriving.fail(refusal)
+            self._arriving.fail(rejection)
             self._arriving = None
         else:
-            self._refusal = refusal
-        self._serve()
+            self._rejection = rejection
+        self._serve_next()
 
-    def _hang_up(self) -> None:
-        """End the connection between two requests, without an answer."""
-        self._closing = self._is_over = True
-        self._serve()
+    def _close_idle(self) -> None:
+        """Close the connection between two requests, without a response."""
+        self._closing = self._skip_linger = True
+        self._serve_next()

@@ -1,7 +1,7 @@
-"""The flow control of a connection: it reads its socket only while there is room.
+"""Flow control: a connection reads from its socket only while its buffers have free space.
 
-The socket is read unless reading is paused. Two parts can pause it independently: a body that is
-full because nobody reads it, and the queue of parsed requests.
+Two buffers can pause reading independently: the buffer of a body that the application has not read
+yet, and the queue of parsed requests.
 """
 
 import asyncio
@@ -10,6 +10,8 @@ from kvnode.capacity.sockets import ClientSocket
 
 
 class Flow(ClientSocket):
+    """The base class of ``Connection``, which pauses and resumes reading from the socket."""
+
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
         self._body_is_full = False
@@ -17,33 +19,33 @@ class Flow(ClientSocket):
 
     # Methods that a body calls.
 
-    def hold_body(self) -> None:
+    def pause_for_body(self) -> None:
         self._body_is_full = True
-        self._follow()
+        self._update_reading()
 
-    def release_body(self) -> None:
+    def resume_for_body(self) -> None:
         if self._body_is_full:
             self._body_is_full = False
-            self._follow()
+            self._update_reading()
 
     # Methods for the queue of parsed requests.
 
-    def hold_queue(self) -> None:
+    def pause_for_queue(self) -> None:
         self._queue_is_full = True
-        self._follow()
+        self._update_reading()
 
-    def release_queue(self) -> None:
-        """End the pause once the queue is empty, and parse the input that the parser has kept."""
+    def resume_for_queue(self) -> None:
+        """Resume reading once the queue is empty, and parse the input that was left unparsed."""
         self._queue_is_full = False
         self.data_received(b"")
-        self._follow()
+        self._update_reading()
 
-    def _follow(self) -> None:
+    def _update_reading(self) -> None:
         transport = self.transport
         if transport is None or transport.is_closing():
             return
-        held_back = self._body_is_full or self._queue_is_full
-        if held_back and transport.is_reading():
+        should_pause = self._body_is_full or self._queue_is_full
+        if should_pause and transport.is_reading():
             transport.pause_reading()
-        elif not held_back and not transport.is_reading():
+        elif not should_pause and not transport.is_reading():
             transport.resume_reading()

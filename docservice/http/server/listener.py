@@ -1,43 +1,43 @@
-"""``Listener`` adds what HTTP connections share to ``kvnode.capacity.listener``.
+"""``Listener`` extends ``kvnode.capacity.listener`` with the state that HTTP connections share.
 
-A connection beyond the limit gets status 503. An idle one that is closed to make room gets status
-408 first, because its client may send a request just then: nothing was done (RFC 9110, section
-15.5.9), so the client may repeat even a create without a key.
+A connection beyond the limit gets status 503. An idle connection that is evicted gets status 408
+first, because its client may be sending a request at that moment. A 408 means that nothing was done
+(RFC 9110, section 15.5.9), so the client may retry even a create without a key.
 """
 
 from email.utils import formatdate
 from typing import Any, Final
 
 from docservice.http.server.messages import Application
-from docservice.http.server.parser import Grammar
+from docservice.http.server.parser import ParserConfig
 from kvnode.capacity.capacity import Capacity
 from kvnode.capacity.listener import ClientListener
 from kvnode.log import Log
 from kvnode.ports import Clock
 from kvnode.topology.settings import HttpSettings
 
-MADE_WAY: Final = (
-    "The connection was idle, and was closed because the server needs room or is to be stopped. "
+EVICTED_DETAIL: Final = (
+    "The server closed this idle connection because it has too many or is shutting down. "
     "Nothing was done; send the request again on a new connection."
 )
 
 
 class Listener(ClientListener):
-    """Serves an HTTP application."""
+    """Accepts connections, and serves one HTTP application on them."""
 
     def __init__(
         self, app: Application[Any], http: HttpSettings, capacity: Capacity, clock: Clock, log: Log
     ) -> None:
         super().__init__(http, capacity, clock, log)
         self.app = app
-        self.grammar = Grammar(app.header_names)
+        self.parser_config = ParserConfig(app.header_names)
         #: The end of the headers: Date, Connection where it is needed, and the empty line.
         self.end_keep_alive = b""
         self.end_keep_alive_10 = b""
         self.end_close = b""
 
     def tick(self) -> None:
-        """Renew the Date header before connections are checked, which may respond."""
+        """Refresh the Date header first, because checking a connection may send a response."""
         self.app.tick()
         line = f"Date: {formatdate(self.clock.wall_ms() / 1000, usegmt=True)}\r\n".encode()
         self.end_keep_alive = line + b"\r\n"

@@ -15,9 +15,9 @@ class RequestRefused(Exception):
     """The request can't be served as it was sent. Nothing has been changed.
 
     Args:
-        code: Names the problem. The application chooses the status and the body by it.
+        code: Identifies the problem. The application derives the status and the body from it.
         detail: What is wrong with this request.
-        headers: More header lines for the response, each ending in CRLF.
+        headers: Additional header lines for the response, each ending in CRLF.
     """
 
     def __init__(self, code: str, detail: str = "", *, headers: str = "") -> None:
@@ -29,12 +29,12 @@ class ClientGone(Exception):
     """The client disconnected before its request was complete."""
 
 
-#: Gets a complete body, or the reason why there is none.
+#: A callback that receives the complete body, or the exception that prevented it.
 OnBody = Callable[[bytes | Exception], None]
 
 
 class ArrivingBody(Protocol):
-    """A body that had not arrived together with its head (``docservice.http.server.body``)."""
+    """A body that did not arrive together with its head (``docservice.http.server.body``)."""
 
     #: None if the body is sent in chunks.
     length: int | None
@@ -42,7 +42,8 @@ class ArrivingBody(Protocol):
     awaits_continue: bool
     is_complete: bool
 
-    def read(self, bytes_max: int, done: OnBody) -> None: ...
+    def read(self, bytes_max: int, done: OnBody) -> None:
+        """Pass the complete body to ``done``, or an exception if it is too long or cut short."""
 
 
 class Request(msgspec.Struct):
@@ -90,18 +91,19 @@ class Exchange(Protocol):
                 reserved before the body is read.
         """
 
-    def take_room(self, size: int) -> bool:
-        """Reserve more memory for the response. Returns False if there is none, or no client."""
+    def reserve_memory(self, size: int) -> bool:
+        """Reserve memory for the response. Returns False if none is left or the client is gone."""
 
 
 R = TypeVar("R", bound=Response)
-#: The bytes of a complete response; or a function that takes a callback for the response; or a
-#: coroutine. Each costs more than the last. The response is None if the client has disconnected.
+#: What the application returns for a request, from cheapest to most expensive: the bytes of the
+#: complete response, a function that passes the response to a callback, or a coroutine. The
+#: response is None if the client has disconnected.
 Outcome = bytes | Callable[[Callable[[R | None], None]], None] | Coroutine[Any, Any, R | None]
 
 
 class Application(Protocol[R]):
-    """What the server calls."""
+    """The interface through which the server passes requests to its application."""
 
     #: The lower-case names of all header fields that the application reads.
     header_names: tuple[str, ...]
@@ -110,8 +112,8 @@ class Application(Protocol[R]):
         """Serve a request.
 
         Args:
-            end: The server's header lines and the empty line, or empty. Only if it is given may the
-                outcome be bytes. The server then does not call ``observe``.
+            end: The header lines that the server adds, and the empty line. If this is empty, the
+                outcome must not be bytes. For an outcome of bytes, ``observe`` is not called.
         """
 
     def tick(self) -> None:

@@ -8,8 +8,8 @@ leaves to its users.
 Rules
 -----
 1. A request is queued as soon as its head is complete. Its body may still be arriving.
-2. At most ``room`` requests are queued. Further input is kept, and parsed when they have left.
-3. Every line has a size limit, also while it arrives. The connection limits the head as a whole.
+2. At most ``queue_max`` requests are queued. Further input is parsed when the queue drains.
+3. Each line has a size limit, even while incomplete. The connection limits the head's total size.
 4. An offer to upgrade the protocol is ignored (RFC 9110, section 7.8). llhttp treats what follows
    such a head as another protocol, so it is given a substitute head for the body.
 5. A request needs a Host, a target form that fits its method, and a body whose end is known. No
@@ -62,17 +62,17 @@ _SINGLETONS: Final = (
     "user-agent",
 )
 #: Fields that the parser itself reads.
-_OWN_FIELDS: Final = frozenset({*_SINGLETONS, "expect"})
+_PARSER_FIELDS: Final = frozenset({*_SINGLETONS, "expect"})
 _METHODS: Final = frozenset(method.value.encode() for method in HTTPMethod)
 _METHOD_TOKEN = re.compile(rb"(?:\r\n)*([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64})(?: |$)")
 
-#: A request that the core has parsed, the number of input bytes after it, and the number of bytes
-#: that its body still lacks.
+#: A request that the native core has parsed, the number of input bytes after it, and the number of
+#: body bytes that have not arrived yet.
 Parsed = tuple[Request, int, int]
 
 
-class Grammar:
-    """What the parsers of all connections of one listener share.
+class ParserConfig:
+    """The configuration that the parsers of all connections of a listener share.
 
     Args:
         header_names: The lower-case names of the fields that requests keep.
@@ -94,31 +94,33 @@ class Parser:
     ``close`` must be called at the end, because httptools and this object refer to each other.
     """
 
-    def __init__(self, grammar: Grammar, flow: Flow, requests: deque[Request], room: int) -> None:
-        self._header_names, self.parse_head = grammar.header_names, grammar.parse_head
+    def __init__(
+        self, config: ParserConfig, flow: Flow, requests: deque[Request], queue_max: int
+    ) -> None:
+        self._header_names, self.parse_head = config.header_names, config.parse_head
         self._flow = flow
         self._requests = requests
-        self._room = room
+        self._queue_max = queue_max
         self._llhttp: HttpRequestParser | None = HttpRequestParser(self)
-        #: Whether all input so far was complete requests.
-        self.is_between = True
+        #: Whether the input so far ends at the end of a request.
+        self.is_between_requests = True
         #: The body that is arriving. It belongs to the last request.
         self.body: Body | None = None
         #: The fields of the head that is arriving.
         self.headers: Headers = {}
-        #: Input that is waiting by rule 2.
-        self._kept = b""
+        #: Input that waits until the queue has free space.
+        self._unparsed = b""
         #: How many bytes the body lacks, if the native core has parsed its head; otherwise 0.
         self.missing = 0
         self._target = b""
         self._line_count = 0
-        self._own_fields: Headers = {}
-        #: The substitute head of rule 4.
-        self._again = b""
+        self._parser_fields: Headers = {}
+        #: The head that llhttp parses in place of one with an upgrade offer.
+        self._substitute_head = b""
         #: How many bytes have arrived without adding to the body, such as those of a trailer.
-        self._silent = 0
-        #: Why a callback has rejected the request.
-        self._refusal: RequestRefused | None = None
+        self._bytes_since_body = 0
+        #: The error with which a callback has rejected the request.
+        self._rejection: RequestRefused | None = None
 
     def close(self) -> None:
         self._llhttp = None
@@ -129,31 +131,31 @@ class Parser:
         Args:
             first: The request at the start of the input, if the caller has parsed it already.
         """
-        if self._kept:
-            data, self._kept = self._kept + data, b""
-        at = 0 if first is None else len(data) - self._take(*first)
+        if self._unparsed:
+            data, self._unparsed = self._unparsed + data, b""
+        at = 0 if first is None else len(data) - self._enqueue_parsed(*first)
         while at < len(data):
             if self.missing:
                 at = self._feed_body(data, at)
-            elif len(self._requests) >= self._room and self.body is None:
-                self._kept = data[at:]
+            elif len(self._requests) >= self._queue_max and self.body is None:
+                self._unparsed = data[at:]
                 return
-            elif self.is_between and (parsed := self.parse_head(data, at)):
-                at = len(data) - self._take(*parsed)
+            elif self.is_between_requests and (parsed := self.parse_head(data, at)):
+                at = len(data) - self._enqueue_parsed(*parsed)
             else:
                 data, at = self._feed_llhttp(data, at)
 
     def expect_body(self, request: Request, length: int) -> Body:
         """Treat the next ``length`` bytes as the body of a request that the core has parsed."""
         request.body = self.body = body = Body(self._flow, length)
-        self.missing, self.is_between = length, False
+        self.missing, self.is_between_requests = length, False
         return body
 
     def end_body(self) -> None:
         """Expect the next request, because the caller has received the rest of the body itself."""
-        self.body, self.missing, self.is_between = None, 0, True
+        self.body, self.missing, self.is_between_requests = None, 0, True
 
-    def _take(self, request: Request, surplus: int, missing: int) -> int:
+    def _enqueue_parsed(self, request: Request, surplus: int, missing: int) -> int:
         """Queue a request that the core has parsed. Returns ``surplus``."""
         if missing:
             arrived = request.body
@@ -177,65 +179,66 @@ class Parser:
         assert self._llhttp is not None, "a closed connection receives nothing"
         end = data.find(_END, at) + len(_END)
         part = data[at:end] if end >= len(_END) else data[at:]
-        self._silent += len(part)
+        self._bytes_since_body += len(part)
         try:
             self._llhttp.feed_data(part)
             at += len(part)
         except HttpParserUpgrade as offer:
             # The old parser may consider the connection closed.
             self._llhttp = HttpRequestParser(self)
-            data, at = self._again + data[at + offer.args[0] :], 0
+            data, at = self._substitute_head + data[at + offer.args[0] :], 0
         except HttpParserError as error:
-            raise self._refusal or _refusal_of_bytes(error, part) from None
-        if self._refusal is not None:
-            raise self._refusal
-        if self.body is not None and self._silent > HEADER_BYTES_MAX:
+            raise self._rejection or _rejection_for_error(error, part) from None
+        if self._rejection is not None:
+            raise self._rejection
+        if self.body is not None and self._bytes_since_body > HEADER_BYTES_MAX:
             raise RequestRefused("headers-too-large")
         return data, at
 
     # Callbacks of httptools.
 
     def on_message_begin(self) -> None:
-        self.is_between = False
+        self.is_between_requests = False
 
     def on_url(self, part: bytes) -> None:
         self._target += part
         if len(self._target) > TARGET_BYTES_MAX:
-            self._refuse_later("target-too-long")
+            self._reject_later("target-too-long")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Take a header field. Trailer fields are ignored."""
+        """Check a header field, and keep it if it is needed. Trailer fields are ignored."""
         if self.body is not None:
-            self._silent = 0
+            self._bytes_since_body = 0
             return
         self._line_count += 1
         if self._line_count > HEADER_LINES_MAX:
-            self._refuse("headers-too-large")
+            self._reject("headers-too-large")
         if len(name) + len(value) > HEADER_LINE_BYTES_MAX:
-            self._refuse_later("headers-too-large")
+            self._reject_later("headers-too-large")
             return
         lower = name.decode("ascii").lower()
-        is_own, is_wanted = lower in _OWN_FIELDS, lower in self._header_names
-        if not is_own and not is_wanted:
+        is_for_parser, is_wanted = lower in _PARSER_FIELDS, lower in self._header_names
+        if not is_for_parser and not is_wanted:
             return
         text = value.rstrip(b" \t").decode("utf-8", "surrogateescape")
-        if is_own:
-            if lower in self._own_fields and lower in _SINGLETONS:
-                self._refuse("malformed-request")
-            self._own_fields.setdefault(lower, text)
+        if is_for_parser:
+            if lower in self._parser_fields and lower in _SINGLETONS:
+                self._reject("malformed-request")
+            self._parser_fields.setdefault(lower, text)
         if is_wanted:
             earlier = self.headers.get(lower)
             self.headers[lower] = text if earlier is None else earlier + REPEATED + text
 
     def on_headers_complete(self) -> None:
+        """Validate the head, and queue its request."""
         parser = self._llhttp
         assert parser is not None
-        if self._refusal is not None:
-            raise self._refusal
-        target, fields = self._target.decode("ascii"), self._own_fields
-        self._target, self._own_fields, self._line_count = b"", {}, 0
-        if self._again:
-            self._again = b""
+        if self._rejection is not None:
+            raise self._rejection
+        target, fields = self._target.decode("ascii"), self._parser_fields
+        self._target, self._parser_fields, self._line_count = b"", {}, 0
+        if self._substitute_head:
+            self._substitute_head = b""
             return
         method, version = parser.get_method().decode("ascii"), parser.get_http_version()
         coding, length = fields.get("transfer-encoding", ""), fields.get("content-length")
@@ -245,16 +248,18 @@ class Parser:
             or not _is_target(method, target)
             or (coding and not chunked)
         ):
-            self._refuse("malformed-request")
+            self._reject("malformed-request")
         has_body = chunked or length is not None
         # Nearly all requests without a body need no further checks.
-        is_usual = version == "1.1" and method != "CONNECT" and "expect" not in fields
-        if (has_body or not is_usual) and (refusal := _refusal_of(method, version, fields)):
-            self._refuse(*refusal)
+        is_typical = version == "1.1" and method != "CONNECT" and "expect" not in fields
+        if (has_body or not is_typical) and (
+            rejection := _unsupported_feature(method, version, fields)
+        ):
+            self._reject(*rejection)
         if has_body and parser.should_upgrade():
             framing = f"Transfer-Encoding: {coding}" if chunked else f"Content-Length: {length}"
-            self._again = f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode("ascii")
-        headers, self.headers, self._silent = self.headers, {}, 0
+            self._substitute_head = f"POST / HTTP/1.1\r\n{framing}\r\n\r\n".encode("ascii")
+        headers, self.headers, self._bytes_since_body = self.headers, {}, 0
         self.body = Body(
             self._flow,
             None if chunked else int(length or 0),
@@ -265,54 +270,54 @@ class Parser:
 
     def on_body(self, part: bytes) -> None:
         assert self.body is not None
-        self._silent = 0
+        self._bytes_since_body = 0
         self.body.add(part)
 
     def on_message_complete(self) -> None:
         """Finish the body, unless it follows a substitute head that is yet to be parsed."""
-        if not self._again:
+        if not self._substitute_head:
             assert self.body is not None
             self.body.finish()
             self.body = None
-            self.is_between = True
+            self.is_between_requests = True
 
-    def _refuse_later(self, code: str, detail: str = "") -> None:
+    def _reject_later(self, code: str, detail: str = "") -> None:
         """Reject the request at the end of its head, or of the input; see rule 6."""
-        self._refusal = self._refusal or RequestRefused(code, detail)
+        self._rejection = self._rejection or RequestRefused(code, detail)
 
-    def _refuse(self, code: str, detail: str = "") -> None:
-        self._refuse_later(code, detail)
-        assert self._refusal is not None
-        raise self._refusal
+    def _reject(self, code: str, detail: str = "") -> None:
+        self._reject_later(code, detail)
+        assert self._rejection is not None
+        raise self._rejection
 
 
-def _refusal_of(method: str, version: str, fields: Headers) -> Sequence[str]:
-    """Return why a valid request can't be served, as a code and a detail. Empty if it can."""
-    is_old, coding = version == "1.0", fields.get("transfer-encoding", "")
-    refusals = (
+def _unsupported_feature(method: str, version: str, fields: Headers) -> Sequence[str]:
+    """Return the code and detail of the error for a valid but unsupported request, if any."""
+    is_http_10, coding = version == "1.0", fields.get("transfer-encoding", "")
+    rejections = (
         (version not in {"1.1", "1.0"}, "http-version-not-supported", ""),
-        (method == "CONNECT", "not-implemented", "this server is no proxy"),
+        (method == "CONNECT", "not-implemented", "this server is not a proxy"),
         (
             len(fields.get("content-length", "")) > _LENGTH_DIGITS_MAX,
             "malformed-request",
             "Content-Length is out of range",
         ),
         (
-            fields.get("expect", "100-continue").lower() != "100-continue" and not is_old,
+            fields.get("expect", "100-continue").lower() != "100-continue" and not is_http_10,
             "expectation-failed",
             "",
         ),
-        (is_old and coding, "malformed-request", "HTTP/1.0 has no transfer codings"),
+        (is_http_10 and coding, "malformed-request", "HTTP/1.0 has no transfer codings"),
         (
             coding.lower() not in {"", "chunked"},
             "not-implemented",
             "chunked is the only transfer coding",
         ),
     )
-    return next((refusal for holds, *refusal in refusals if holds), ())
+    return next((rejection for applies, *rejection in rejections if applies), ())
 
 
-def _refusal_of_bytes(error: HttpParserError, received: bytes) -> RequestRefused:
+def _rejection_for_error(error: HttpParserError, received: bytes) -> RequestRefused:
     """Choose the rejection for an error that llhttp has found in ``received``."""
     if isinstance(error, HttpParserInvalidMethodError):
         token = _METHOD_TOKEN.match(received)
@@ -324,7 +329,7 @@ def _refusal_of_bytes(error: HttpParserError, received: bytes) -> RequestRefused
 
 
 def _is_target(method: str, target: str) -> bool:
-    """Whether a request can have this target. CONNECT has a host, and is rejected later."""
+    """Whether the target has a form that fits the method. CONNECT is rejected elsewhere."""
     if target[0] == "/" or method == "CONNECT":
         return True
     if target == "*":

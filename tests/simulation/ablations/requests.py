@@ -238,8 +238,8 @@ def replicas_vote_twice(self, original, document_id, fingerprint, done):
 )
 def stale_replicas_not_repaired(self, merged, *_, **__):
     """Reads report stale replicas as repaired without repairing them."""
-    stale = [node for node, record in self._seen if record != merged]
-    self._seen, self._unrepaired = [], len(stale)
+    stale = [node for node, record in self._owner_records if record != merged]
+    self._owner_records, self._repairs_in_flight = [], len(stale)
     for node in stale:
         self._context.loop.call_soon(self.on_sent, Target(node), {})
 

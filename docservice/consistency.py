@@ -28,7 +28,7 @@ class InvalidConsistency(StoreError):
     code = "invalid-consistency"
 
 
-class Quorums(msgspec.Struct, frozen=True, gc=False):
+class Quorums(msgspec.Struct, frozen=True):
     """The read and write options for the store, with quorums from 1 to the replication factor."""
 
     read: ReadOptions

@@ -1,4 +1,4 @@
-"""Backups in S3-compatible object storage, through boto3 (the extra ``stele[s3]``).
+"""Backups in S3-compatible object storage, through boto3 (the ``s3`` extra).
 
 Credentials, region and endpoint come from boto3's usual sources, such as the AWS_* variables.
 

@@ -35,7 +35,7 @@ FLUSH_TIMEOUT_S: Final = 2.0
 _PATH: Final = "/v1/traces"
 _LIBRARY_MISSING: Final = (
     "trace.otlp_endpoint is set, but the OpenTelemetry library is not installed: "
-    "run pip install 'stele[otel]', or clear the setting"
+    "run pip install '.[otel]' in a checkout of Stele, or clear the setting"
 )
 
 #: Sends a batch, blocking as long as necessary, and returns whether the collector accepted it.

@@ -86,7 +86,7 @@ def test_only_an_unconditional_delete_blocks_an_unused_key(client, key):
     with pytest.raises(stele.NotFound):
         client.get(key=key)
     client.delete(key=key)
-    with pytest.raises(stele.Deleted, match="before 2"):
+    with pytest.raises(stele.Deleted, match="can be reused after 2"):
         client.create("text", key=key)
 
 

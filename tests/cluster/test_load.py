@@ -122,4 +122,4 @@ def test_load_reports_invalid_lines_and_loads_the_rest(single, tmp_path):
         *("docs.jsonl:2", "docs.jsonl:3", "docs.jsonl:4", "docs.jsonl:6"),
         *("fortunes:3", "fortunes:5"),
     ]
-    assert "6 refused for the reasons above, 4 taken" in printed
+    assert "6 refused for the reasons above, 4 accepted" in printed

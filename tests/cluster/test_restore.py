@@ -46,8 +46,8 @@ def test_a_backup_is_restored_from_a_directory_and_from_a_pipe(cluster, tmp_path
         capture_output=True,
         check=True,
     )
-    assert b"1  documents stay away, because they were deleted here" in piped.stdout
-    assert b"has another secret" in piped.stderr
+    assert b"1  documents not restored, because they were deleted in this cluster" in piped.stdout
+    assert b"secret differs from the backup's" in piped.stderr
 
     new = cluster.stele("recover", ids[7]).stdout.strip()
     assert new != ids[7]

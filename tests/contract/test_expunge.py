@@ -101,7 +101,7 @@ def test_notices_a_compaction_that_did_nothing(bench, skips, reason):
             await compact_range(start, stop)
 
     engine._compact_range = compact_forgetfully
-    with pytest.raises(NotExpunged, match=f"does not {reason}"):
+    with pytest.raises(NotExpunged, match=f"did not {reason}"):
         bench.run(engine.expunge(b"a", b"z"))
     engine._compact_range = compact_range
     bench.run(engine.expunge(b"a", b"z"))

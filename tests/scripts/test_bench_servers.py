@@ -110,7 +110,7 @@ def test_cpu_time_of_an_exited_process_is_an_error():
 
 def test_missing_comparison_server_is_reported_with_install_command(monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(postgres, "_bin", lambda: None)
+    monkeypatch.setattr(postgres, "_bin_directory", lambda: None)
     assert [sentence.count("`apt install") for sentence in peers.missing()] == [1] * 4
     assert asyncio.run(peers.start_peers(Host(tmp_path, TEXTS, ExitStack()), ["read-1"])) == []
 

@@ -199,16 +199,16 @@ async def test_document_is_absent_only_if_a_majority_lacks_it(silent, is_sure, a
 @pytest.mark.parametrize("owns", [False, True])
 @pytest.mark.parametrize("is_readable", [False, True])
 @virtually
-async def test_tree_response_reflects_fencing_ownership_and_hints(believes, owns, hinted):
+async def test_tree_response_reflects_fencing_ownership_and_hints(is_readable, owns, hinted):
     cluster = Cluster()
     if hinted:
         await cluster.hint(A2, DOCUMENTS[0], ALIVE)
     replica = cluster.asked.replica
-    replica.fenced[0], replica._owned = not believes, lambda _: owns
+    replica.fenced[0], replica._owned = not is_readable, lambda _: owns
     (tree,) = (await cluster.reading.query(TreesRequest([0], leaves=False))).trees
     has_some = owns or hinted
-    assert (tree.serves, tree.doubted) == (believes and owns, has_some and not believes)
-    assert tree.hinted == (hinted and believes)
+    assert (tree.serves, tree.doubted) == (is_readable and owns, has_some and not is_readable)
+    assert tree.hinted == (hinted and is_readable)
     if not tree.serves:
         with pytest.raises(ValueError, match="does not serve partition 0"):
             await cluster.reading.query(PageRequest([TreeRange(0, LASTING, 0)]))

@@ -120,7 +120,7 @@ def test_pipes_get_exact_bytes_and_binary_is_not_printed_to_terminals(
 def test_s3_without_the_extra_names_the_install_command(monkeypatch):
     monkeypatch.delitem(sys.modules, "cluster.backup.s3", raising=False)
     monkeypatch.setitem(sys.modules, "boto3", None)
-    with pytest.raises(BackupError, match=r"pip install 'stele\[s3\]'"):
+    with pytest.raises(BackupError, match=r"pip install '\.\[s3\]'"):
         storage_at("s3://bucket/prefix")
     with pytest.raises(BackupError, match="not a supported location"):
         storage_at("gs://bucket/prefix")

@@ -172,7 +172,7 @@ def test_unambiguous_format_is_detected(content, texts):
 def test_percent_comments_are_not_taken_for_fortune_separators(name, content):
     """Such a file would be cut into pieces."""
     assert "--format fortune" in _reason(_read(content, name))
-    assert len(_texts(_read(content, name, form=InputFormat.FORTUNE))) == 2
+    assert len(_texts(_read(content, name, file_format=InputFormat.FORTUNE))) == 2
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_truncated_file_is_reported_after_its_valid_documents():
     ],
 )
 def test_plain_text_is_split_according_to_the_given_format(form, texts):
-    assert _texts(_read("one\n\ntwo\n", form=form)) == texts
+    assert _texts(_read("one\n\ntwo\n", file_format=form)) == texts
 
 
 def test_empty_file_yields_no_document():
@@ -241,7 +241,7 @@ def test_empty_file_yields_no_document():
     for content in ("", "\n \n", "\ufeff"):
         (item,) = _read(content, "a.jsonl")
         assert isinstance(item, Skipped)
-        assert "the file is empty" in _reason(_read(content, form=InputFormat.TEXT))
+        assert "the file is empty" in _reason(_read(content, file_format=InputFormat.TEXT))
 
 
 # Texts and keys
@@ -265,7 +265,7 @@ def test_fortune_files_round_trip(texts, closed):
     """A text keeps its own line breaks and spaces, and is found at the line that is named."""
     written = "\n%\n".join(texts) + ("\n%\n" if closed else "\n")
 
-    items = _read(written, form=InputFormat.FORTUNE)
+    items = _read(written, file_format=InputFormat.FORTUNE)
 
     assert _texts(items) == texts
     lines = written.encode().splitlines(keepends=True)
@@ -321,7 +321,7 @@ def test_content_limit_is_measured_in_utf_8_bytes(length, character):
             assert isinstance(item, Document)
         else:
             assert isinstance(item, Rejection)
-            assert item.reason == f"{length:,} bytes, more than 2,048"
+            assert item.reason == f"{length:,} bytes, more than the limit of 2,048"
 
 
 def test_loader_limits_match_the_server_limits():
@@ -475,7 +475,7 @@ anything = st.binary(max_size=30) | st.lists(pieces, max_size=30).map(b"".join)
 def test_arbitrary_bytes_never_crash_the_reader(content, form, mark, encoding):
     """Never an exception, and no document without a text that stands in the file."""
     for packed in (mark + content, gzip.compress(content)):
-        for item in _read(packed, form=form, encoding=encoding):
+        for item in _read(packed, file_format=form, encoding=encoding):
             assert isinstance(item, Document | Rejection | Duplicate | Skipped)
 
 
@@ -503,7 +503,7 @@ def test_time_and_memory_stay_bounded_on_unterminated_input(name):
     began_s = time.process_time()
     try:
         with closing(spool_pipe("endless", io.BytesIO(content))) as pipe:
-            found = _read_all([pipe], form=form)
+            found = _read_all([pipe], file_format=form)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
@@ -564,7 +564,7 @@ def test_every_directory_entry_is_read_or_reported(tmp_path, monkeypatch):
         return scan(path)
 
     monkeypatch.setattr(os, "scandir", guarded)
-    items = _read_all(find_sources([top]), form=InputFormat.TEXT)
+    items = _read_all(find_sources([top]), file_format=InputFormat.TEXT)
 
     assert [one.content for one in items if isinstance(one, Document)] == ["one", "three"]
     assert {one.position.file.removeprefix(f"{top}"): type(one) for one in items} == {

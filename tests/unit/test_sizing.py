@@ -26,7 +26,7 @@ demands = st.builds(
     documents=st.floats(0, 1e12),
     regions=st.integers(1, REGIONS_MAX),
     copies=st.integers(1, 9),
-    text_bytes=st.integers(1, 100_000),
+    content_bytes=st.integers(1, 100_000),
 )
 
 

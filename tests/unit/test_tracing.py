@@ -106,7 +106,7 @@ def test_sampling_rate_and_incoming_contexts_are_limited():
     assert tracer.admits()
     assert len(tracer.received(bytes(CONTEXT_BYTES * CONTEXTS_MAX), "rpc.merge")) == CONTEXTS_MAX
     for contexts in (b"", b"x", bytes(CONTEXT_BYTES * (CONTEXTS_MAX + 1)), "text", None, 7):
-        with pytest.raises(ValueError, match=r"not contexts|too many"):
+        with pytest.raises(ValueError, match=r"(malformed|more than \d+) trace contexts"):
             tracer.received(contexts, "rpc.merge")
 
 
@@ -392,6 +392,6 @@ async def test_missing_otel_library_error_names_the_install_command(monkeypatch)
     """At the start, and not with the first trace."""
     monkeypatch.setitem(__import__("sys").modules, "opentelemetry.sdk.resources", None)
     settings = TraceSettings(otlp_endpoint="http://127.0.0.1:1")
-    with pytest.raises(CannotStart, match=r"pip install 'stele\[otel\]'"):
+    with pytest.raises(CannotStart, match=r"pip install '\.\[otel\]'"):
         async with exporting(new_tracer()[0], settings, structlog.get_logger()):
             pass

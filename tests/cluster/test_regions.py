@@ -84,7 +84,7 @@ def test_region_declared_gone_rejects_requests_until_rebuilt(two):
         assert call("POST", url, {"content": "refused"}).status == 503
         assert read(two, node, kept[0]).status == 503
     assert "region b: was declared gone" in two.stele("doctor", exit_code=1).stdout
-    assert "region b is gone" in two.stele("trust", "--yes", "b1", exit_code=1).stderr
+    assert "region b is declared gone" in two.stele("trust", "--yes", "b1", exit_code=1).stderr
     meanwhile = create(two, "a1", "while b is gone")
     assert two.view("a1", "regions")["regions"] == {}
     assert read(two, "a2", meanwhile).status == 200

@@ -303,7 +303,7 @@ def test_json_line_omits_unset_fields():
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        (Line("not an id", "x"), "is not a document id"),
+        (Line("not an id", "x"), "invalid document id"),
         (Line("00010203-0405-0607-0809-0a0b0c0d0e0f"), "has no content or tombstone"),
         (
             Line("00010203-0405-0607-0809-0a0b0c0d0e0f", "x", purged=True),

@@ -63,7 +63,10 @@ def _listen_host(arguments: argparse.Namespace, credentials: ProcessCredentials)
 
 
 def _cluster_client(process: Process, region: str, file: Path) -> ClusterClient:
-    """Create the store that forwards requests to nodes. Raises ConfigError for a bad region."""
+    """Create the client through which this process forwards requests to a region's nodes.
+
+    Raises ConfigError if the cluster file has no such region.
+    """
     settings, certificates = process.settings, process.certificates
     nodes = settings.region_nodes(region)
     if not nodes:

@@ -24,7 +24,7 @@ class Unauthorized(StoreError):
 
 
 class TokenMissing(Unauthorized):
-    """The request has no token at all. The protocol's adapter explains how to send one."""
+    """The request has no bearer token. Each protocol adds its own advice on how to send one."""
 
 
 class ScopeMissing(StoreError):
@@ -38,7 +38,7 @@ class ScopeMissing(StoreError):
 
 
 class TooManyTokens(StoreError):
-    """So many recent tokens were invalid that new tokens are not verified for a moment."""
+    """Too many invalid tokens arrived recently, so verification of new tokens is paused."""
 
     code = "too-many-tokens"
     retryable = True
@@ -83,13 +83,13 @@ class Authenticator:
         return grant
 
     def require(self, grant: Grant, scope: Scope) -> None:
-        """Raise ScopeMissing unless a grant includes the scope."""
+        """Raise ScopeMissing unless ``grant``, the permissions of a token, includes ``scope``."""
         if scope not in grant.scopes:
             self._count_rejection(_SCOPE, grant.name)
             raise ScopeMissing(scope)
 
     def _count_rejection(self, reason: str, name: str = "", address: str = "") -> None:
-        """Count a rejected request, and log it, up to a number of lines per second."""
+        """Count a rejected request in the metrics, and log it unless the log rate limit is hit."""
         self.refused[reason] += 1
         unlogged = self._log_sampler.admit(self._clock.monotonic_s())
         if unlogged is not None:

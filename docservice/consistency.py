@@ -29,7 +29,7 @@ class InvalidConsistency(StoreError):
 
 
 class Quorums(msgspec.Struct, frozen=True):
-    """The read and write options for the store, with quorums from 1 to the replication factor."""
+    """How many replicas a request needs for reading and for writing, as options for the store."""
 
     read: ReadOptions
     write: WriteOptions

@@ -43,7 +43,10 @@ class NewDocument(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_plain(new: NewDocument) -> bool:
-    """Whether a document is text that fits record version 1. The native core builds only those."""
+    """Whether a document is short text with no attributes, and is not an exclusive create.
+
+    Such a document fits version 1 of the record format, the only one that the native core builds.
+    """
     content = new.content
     return (
         isinstance(content, str)
@@ -54,7 +57,11 @@ def is_plain(new: NewDocument) -> bool:
 
 
 def normalised(new: NewDocument) -> NewDocument:
-    """Return a document with str content if it fits record version 1, or else with bytes."""
+    """Convert a document's content to the type that indicates its record format.
+
+    The content becomes ``str`` if the document fits record version 1, and ``bytes`` if it needs
+    version 2.
+    """
     content = bytes_of(new.content)
     if (
         len(content) <= V1_CONTENT_BYTES_MAX
@@ -71,10 +78,10 @@ def bytes_of(content: str | bytes) -> bytes:
 
 
 def batches_of(wanted: Sequence[NewDocument]) -> list[list[int]]:
-    """Split normalised documents into batches, and return the indexes of each.
+    """Group documents into write batches, and return each batch as a list of indexes.
 
-    Version 1 documents get their own batch, so that they are stored even if the cluster does not
-    yet allow record version 2.
+    The documents must have passed through ``normalised``. Those that fit record version 1 get their
+    own batch, so that they are stored even if the cluster does not yet allow version 2.
     """
     plain: list[int] = []
     batches, size = [plain], BATCH_BYTES_MAX + 1
@@ -103,10 +110,10 @@ def new_documents(
     """Build the ids and the encoded records of new documents.
 
     Args:
-        random: UUID7_RANDOM_BYTES for each document that has no key or is exclusive. An id is
-            built from these and the time, and belongs to ``partition``. An exclusive document
-            stores them as its nonce.
-        mask: What the tenant's ids are XORed with in the store.
+        random: Random bytes, UUID7_RANDOM_BYTES for each document that needs them. A document
+            without a key uses them for its id, and an exclusive create uses them as its nonce.
+        partition: The partition in which the ids of documents without a key are generated.
+        mask: The tenant's id mask. A stored id is the client-visible id XOR this mask.
     """
     flat: list[bytes] = []
     built: list[tuple[DocumentId, Create]] = []
@@ -132,7 +139,7 @@ def new_documents(
 
 
 def _attributes(new: NewDocument, content: bytes, random_part: bytes) -> bytes:
-    """Encode the attributes of a normalised document that needs record version 2."""
+    """Encode the attributes field of a version 2 record for a new document."""
     nonce = random_part if new.exclusive else b""
     binary = not _is_utf8(content)
     return encode_attributes(
@@ -148,12 +155,15 @@ def _is_utf8(content: bytes) -> bool:
 
 
 def _fingerprint(checksum: bytes, ttl_s: int, attributes: bytes) -> bytes:
-    """Hash the content, the TTL and the attributes. A retry must not differ in any of them."""
+    """Hash a create's content checksum, TTL and attributes, to tell a retry from key reuse."""
     return hashlib.blake2b(
         checksum + ttl_s.to_bytes(8, "big") + attributes, digest_size=FINGERPRINT_BYTES
     ).digest()
 
 
 def builder() -> Callable[..., Built]:
-    """Return the fastest builder of version 1 documents: the native one, or ``new_documents``."""
+    """Return the native implementation of ``new_documents`` if available, else the Python one.
+
+    The native implementation supports only record version 1.
+    """
     return new_documents if native.core is None else partial(native.core.new_documents, Create)

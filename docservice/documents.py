@@ -1,4 +1,8 @@
-"""The document service creates, reads, deletes and takes documents, without any HTTP.
+"""The document service: creates, reads and deletes documents, independently of any protocol.
+
+A *take* reads a document and erases it in one step. A *keyed* create has an idempotency key, and a
+*replay* is a keyed create that repeats an earlier one. A *session* lists the document states that a
+client has already observed (``docservice.session``).
 
 Rules
 -----
@@ -130,13 +134,13 @@ class DocumentDeleted(StoreError):
 
 
 class ConditionFailed(StoreError):
-    """The document does not meet a delete's condition, so nothing was written."""
+    """The precondition of a conditional delete is false, so nothing was deleted."""
 
     code = "precondition-failed"
 
 
 class SessionUnreachable(Unavailable):
-    """No reachable replica has the state that the client's session has seen, at least not yet."""
+    """The client has read or written the document, but no reachable replica has it yet."""
 
     code = "session-unreachable"
 
@@ -156,7 +160,10 @@ class ContentTooLarge(StoreError):
 
 
 class Created(msgspec.Struct, frozen=True, gc=False):
-    """A create that reached its quorum. If ``replayed``, an earlier request had created it."""
+    """The result of a successful create.
+
+    ``replayed`` is true if an earlier request with the same key had already created the document.
+    """
 
     document_id: DocumentId
     create: Create
@@ -230,7 +237,10 @@ class DocumentService:
             self._note_natively = partial(native.core.note_shown, *terms)
 
     def of(self, tenant: str) -> "DocumentService":
-        """Return the service for a tenant. Call this only on the default tenant's service."""
+        """Return the document service for ``tenant``, creating and caching it if necessary.
+
+        Only the default tenant's service can return the services of other tenants.
+        """
         if tenant == self.tenant:
             return self
         service = self._tenant_services.get(tenant)
@@ -292,7 +302,7 @@ class DocumentService:
         session: Session,
         origin: Origin = dict,
     ) -> Sequence[Created | StoreError]:
-        """Create one client's batch of documents, and return what ``create`` would for each.
+        """Create several documents for one client, and return a result or an error for each.
 
         Args:
             wanted: At most TOGETHER_MAX documents, either all with distinct keys or all without.
@@ -316,17 +326,20 @@ class DocumentService:
     async def _create_version_2(
         self, creations: list[_Creation], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
-        """Create documents that need record version 2.
+        """Create a batch of documents that need version 2 of the record format.
 
-        The store groups writes by function, so this separate method keeps them out of the batches
-        of version 1 documents.
+        This only calls ``_create_batch``. It exists because the store batches together the writes
+        that use the same function, and the two record versions must not share a batch.
         """
         return await self._create_batch(creations, options, deadline_s)
 
     async def _create_batch(
         self, creations: list[_Creation], options: WriteOptions, deadline_s: float
     ) -> Sequence[Created | StoreError]:
-        """Create a batch of normalised documents that all have the same record version."""
+        """Validate and store a batch of documents, and return a result or an error for each.
+
+        The documents must have passed through ``normalised``, and have the same record version.
+        """
         wanted, accepted, rejections = [], [], []
         for index, creation in enumerate(creations):
             rejection = self._validate(creation[0], creation[1])
@@ -351,7 +364,7 @@ class DocumentService:
         return results
 
     def _validate(self, new: NewDocument, session: Session) -> StoreError | None:
-        """Return the error for a document that can be rejected without reading the store."""
+        """Return an error if the content is too large or the session knows the key is deleted."""
         if isinstance(new.content, bytes) and len(new.content) > self.content_bytes_max:
             return ContentTooLarge(len(new.content), self.content_bytes_max)
         if new.key is not None and session.rows:
@@ -389,7 +402,7 @@ class DocumentService:
         built: tuple[DocumentId, Create],
         result: Result,
     ) -> Created | StoreError:
-        """Convert the store's result of a create, update the session, and log the event."""
+        """Turn the store's write result into ``Created``, update the session, and log it."""
         (_, session, origin), (document_id, wanted) = creation, built
         if not isinstance(result, Stored):
             if isinstance(result, KeyDeleted):
@@ -407,9 +420,10 @@ class DocumentService:
     async def store_again(
         self, document_id: DocumentId, create: Create, options: WriteOptions, deadline_s: float
     ) -> None:
-        """Write a keyed document that was just read back to a write quorum of replicas.
+        """Rewrite an existing document that has an idempotency key, to reach a write quorum.
 
-        Its original create may have timed out after reaching only one replica. Raises StoreError.
+        This is needed because the original create may have timed out after reaching only one
+        replica. Raises StoreError.
         """
         records = EncodedRecords.of([(self._store.stored_id(document_id), Record(create))])
         stored_in(await self._store.create(records, _keyed(options), deadline_s))
@@ -486,11 +500,12 @@ class DocumentService:
         *,
         erase: bool = False,
     ) -> Stored:
-        """Delete a document, even an unknown one, unless ``condition`` is false for it.
+        """Delete a document by writing a tombstone, even if the document does not exist.
 
-        ``condition`` is called with None if there is no document. The read quorum is used only for
-        it. Raises ConditionFailed or another StoreError; after WriteTimeout, the outcome is
-        unknown.
+        If ``condition`` is set, the document is read first and is deleted only if ``condition``
+        returns True. The function receives None if there is no document.
+
+        Raises ConditionFailed or another StoreError. After WriteTimeout, the outcome is unknown.
 
         Args:
             erase: Drop the content immediately, even if the document is already deleted.
@@ -511,7 +526,9 @@ class DocumentService:
     async def take(
         self, document_id: DocumentId, deadline_s: float, session: Session, origin: Origin = dict
     ) -> Found:
-        """Return a document to at most one caller, and erase it. Writes nothing if it is absent.
+        """Read a document and erase it in one step, so that at most one caller gets it.
+
+        Nothing is written if the document does not exist.
 
         Raises DocumentNotFound, DocumentDeleted, SessionUnreachable, or an error of the store.
         After WriteTimeout the document may be erased although nobody got it.
@@ -542,11 +559,13 @@ class DocumentService:
     async def _is_unused_future_id(
         self, document_id: DocumentId, now_ms: int, deadline_s: float
     ) -> bool:
-        """Return whether an id has a future timestamp, and no replica has a record for it.
+        """Whether an id has a timestamp in the future and no replica has a record for it.
 
-        A stored id from the future slows down creates after each restart, until all ids have been
-        scanned (``kvnode.replica.presence``). Only a node with a wrong clock generates such ids.
-        Raises StoreError if no reachable replica has the document and another one is unreachable.
+        No tombstone is written for such an id, because storing it would slow down creates after
+        each restart (``kvnode.replica.presence``). The id can belong to a real document only if a
+        node's clock was wrong, so the replicas are checked.
+
+        Raises StoreError if no record is found while a replica is unreachable.
         """
         if minted_ms(document_id) <= now_ms + self._clock_skew_ms:
             return False
@@ -608,7 +627,7 @@ class DocumentService:
         return describe_gone(until_ms, self._clock.wall_ms())
 
     def _may_be_purged(self, known: SessionEntry) -> bool:
-        """Whether the document may have been purged by now, on any node's clock."""
+        """Whether a session entry is so old that its document may already have been purged."""
         return self._clock.wall_ms() > known.until_ms + self._clock_skew_ms
 
 

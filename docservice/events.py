@@ -1,4 +1,4 @@
-"""Logs creates and deletes of documents, up to a number of lines per second.
+"""Writes a log line for each created or deleted document, subject to a rate limit.
 
 Rules
 -----
@@ -31,7 +31,10 @@ class DocumentEvents:
         self._creates, self._deletes = Sampler(lines_per_s), Sampler(lines_per_s)
 
     def skip_creates(self, count: int) -> bool:
-        """If no create can be logged now, count this many as left out and return True."""
+        """Skip logging ``count`` creates if the log rate limit is reached.
+
+        Returns True if they were skipped. The next log line then reports them as ``unlogged``.
+        """
         return self._creates.leave_out(self._now_s(), count)
 
     def created(self, tenant: str, document_id: bytes, stored: Stored, origin: Origin) -> None:
@@ -51,7 +54,7 @@ class DocumentEvents:
         erased: bool = False,
         taken: bool = False,
     ) -> None:
-        """Log an acknowledged delete, even if there was no such document, or a successful take."""
+        """Log an acknowledged delete or take. Deletes of unknown documents are logged too."""
         unlogged = self._deletes.admit(self._now_s())
         if unlogged is not None:
             fields = _fields(tenant, document_id, stored, origin, unlogged)

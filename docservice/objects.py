@@ -1,8 +1,8 @@
-"""Write-once puts, for protocols that have only keys and bytes.
+"""Write-once puts, for key-value protocols such as Redis and ``PUT /objects/KEY``.
 
-Repeating a create with a different TTL or media type is normally an error. Clients of these
-protocols expect it to succeed if the bytes are the same, so a put compares only the bytes. The
-document keeps the TTL and attributes of the first put.
+Normally, repeating a create with a different TTL or media type is an error. Clients of key-value
+protocols expect the repeat to succeed if the content is the same, so a put compares only the
+content. The document keeps the TTL and attributes of the first put.
 """
 
 import hashlib
@@ -22,17 +22,17 @@ from kvnode.work import start
 
 
 class Unchanged(msgspec.Struct, frozen=True, gc=False):
-    """The result of a put whose key already had the same bytes. They are now on a quorum."""
+    """The result of a put whose key already held the same content, now stored on a quorum."""
 
     document_id: DocumentId
     create: Create
 
 
 def with_majority(quorums: Quorums, copies: int) -> Quorums:
-    """Raise the write quorum to a majority, so that racing puts have one winner.
+    """Raise the write quorum to at least a majority, so that only one of two racing puts wins.
 
-    A read reports "not found" only if a majority lacks the document. Clients without a session
-    therefore also read their own writes, on every node of the region.
+    This also gives read-your-writes within the region without a session, because a read reports
+    "not found" only if a majority of the replicas lack the document.
     """
     quorum = max(quorums.write.quorum, copies // 2 + 1)
     return Quorums(quorums.read, msgspec.structs.replace(quorums.write, quorum=quorum))
@@ -47,10 +47,10 @@ def put(
     origin: Origin,
     done: Done[Created | Unchanged | StoreError],
 ) -> None:
-    """Store a document under its key, and pass the result to ``done``.
+    """Store a document under its key, and pass the result to the callback ``done``.
 
-    KeyReused means that the key has other bytes, or any bytes if ``new.exclusive`` is set. The
-    other errors are those of ``DocumentService.create``.
+    The result is KeyReused if the key already holds different content. With ``new.exclusive``, it
+    is KeyReused even if the content is the same. Other errors are as in ``DocumentService.create``.
     """
 
     def on_created(result: Created | Exception) -> None:
@@ -76,7 +76,10 @@ async def _compare(
     session: Session,
     conflict: KeyReused,
 ) -> Unchanged | Exception:
-    """Read the key's document with the write quorum, and compare its bytes with the new ones."""
+    """Resolve a key conflict by comparing the stored content with the new content.
+
+    Returns Unchanged if they are equal, ``conflict`` if they differ, or the error of a failed step.
+    """
     assert new.key is not None
     document_id, write = documents.id_of_key(new.key), quorums.write
     options = ReadOptions(write.quorum, write.sloppy, write.each_region)

@@ -212,7 +212,7 @@ class Process:
 
 
 def access_metrics(service: Service) -> Iterator[Metric]:
-    """Yield a secure cluster's metrics of rejected tokens, and of each tenant's usage."""
+    """Yield the metrics for rejected tokens and per-tenant usage, if the cluster uses tokens."""
     if service.authenticator is None or service.quotas is None:
         return
     yield counter(

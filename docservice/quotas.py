@@ -39,7 +39,10 @@ class QuotaExceeded(StoreError):
 
 
 class Usage(msgspec.Struct):
-    """The requests, bytes and rejections of one metric label since the process started."""
+    """Counts of a tenant's requests, bytes and rejections since the process started.
+
+    Tenants beyond the first TENANTS_NAMED share one instance.
+    """
 
     request_count: int = 0
     byte_count: int = 0
@@ -47,7 +50,7 @@ class Usage(msgspec.Struct):
 
 
 class _Bucket:
-    """A token bucket for one limit of a quota."""
+    """A token bucket that limits either requests per second or bytes per second."""
 
     __slots__ = ("_filled_s", "_per_s", "_size", "_unit", "left")
 
@@ -57,7 +60,7 @@ class _Bucket:
         self._filled_s = now_s
 
     def wait_s(self, now_s: float) -> float:
-        """Refill the bucket, and return the seconds until it has a token (negative if it has)."""
+        """Refill the bucket, and return the seconds until a token is available (<= 0: now)."""
         if not self._per_s:
             return -math.inf
         self.left = min(self._size, self.left + (now_s - self._filled_s) * self._per_s)
@@ -81,7 +84,7 @@ class Account:
         self._is_limited = bool(quota.requests_per_s or quota.bytes_per_s)
 
     def admit(self) -> None:
-        """Charge one request. Raises QuotaExceeded if it may not start."""
+        """Count one request against the quota, or raise QuotaExceeded if the quota is used up."""
         if self._is_limited:
             now_s = self._clock.monotonic_s()
             if self._requests.wait_s(now_s) > 0 or self._bytes.wait_s(now_s) > 0:
@@ -90,7 +93,7 @@ class Account:
         self._requests.left -= 1
 
     def charge(self, size: int, requests: int = 0) -> None:
-        """Charge bytes, and any additional requests, after a request was admitted."""
+        """Count ``size`` bytes and ``requests`` extra requests against the tenant's quota."""
         usage = self._usage
         usage.byte_count += size
         self._bytes.left -= size
@@ -109,7 +112,7 @@ class Account:
 
 
 class Quotas:
-    """The accounts of all tenants."""
+    """Tracks the remaining quota and the usage of every tenant on this node."""
 
     def __init__(self, access: AccessRegistry, clock: Clock) -> None:
         self._access, self._clock = access, clock
@@ -119,7 +122,7 @@ class Quotas:
         self.usage = {DEFAULT: Usage(), OTHER: Usage()}
 
     def account(self, tenant: str) -> Account:
-        """Return a tenant's account, and create it if necessary."""
+        """Return the tracker of a tenant's remaining quota, and create it if necessary."""
         account = self._accounts.get(tenant)
         if account is None:
             label = tenant or DEFAULT
@@ -132,5 +135,5 @@ class Quotas:
         return account
 
     def reset(self) -> None:
-        """Drop all accounts, so that new ones follow the current quotas."""
+        """Discard every tenant's rate limiter, so that changed quotas take effect."""
         self._accounts.clear()

@@ -1,12 +1,13 @@
-"""``Service`` is the entry point for every protocol: it admits a client to its tenant's documents.
+"""The entry point for every protocol: authenticates a client and selects its tenant's documents.
 
-An adapter such as ``docservice.http`` parses a request, calls ``admit`` and then one method of the
-caller's ``documents``, charges the bytes to the caller's ``account``, and formats the result.
-Every protocol thus gets authentication, quotas, tenants, sessions, events, metrics and batching.
+A protocol adapter, such as ``docservice.http``, parses a request and calls ``Service.admit``, which
+returns a ``Caller``. The adapter then calls a method of ``Caller.documents``, counts the bytes
+against the quota in ``Caller.account``, and formats the result. Every protocol thus gets
+authentication, quotas, tenants, sessions, events, metrics and batching.
 
-Callers are cached by token until the token expires, or until revocations, quotas or the keys of an
-identity provider change. The least recently used ones are evicted first. A signature is verified
-again only after the keys have changed (``kvnode.capacity.tokenchecks``).
+Callers are cached by token, and the least recently used are evicted first. An entry is valid until
+its token expires, or until revocations, quotas or an identity provider's keys change. A token's
+signature is verified again only after the keys have changed (``kvnode.capacity.tokenchecks``).
 """
 
 from collections.abc import Callable
@@ -33,7 +34,10 @@ _CALLER_BYTES: Final = 2048
 
 
 class Caller(msgspec.Struct, frozen=True):
-    """An admitted client. ``grant`` and ``account`` are None in a cluster without tokens."""
+    """An authenticated client: its tenant's documents, its permissions and its quota.
+
+    ``grant`` (the permissions) and ``account`` (the quota) are None in a cluster without tokens.
+    """
 
     documents: DocumentService
     grant: Grant | None = None
@@ -41,12 +45,13 @@ class Caller(msgspec.Struct, frozen=True):
 
 
 class Service:
-    """The document service of one process.
+    """Authenticates requests, enforces quotas, and gives access to each tenant's documents.
 
     Args:
         secret: The cluster's secret.
         authenticator: Checks tokens. Without it, every client is admitted to the default tenant.
-        counts, own: See ``DocumentService``.
+        counts: The metrics that count the calls to the store.
+        own: This process's database, for the fast path of local reads.
     """
 
     def __init__(

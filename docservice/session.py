@@ -1,4 +1,7 @@
-"""Session tokens record what a client has seen, for read-your-writes and monotonic reads.
+"""Session tokens, which provide read-your-writes and monotonic reads.
+
+A client has *seen* a document's state if a response reported that the document is live or deleted.
+A session token lists those states, so that no node later returns an older one.
 
 The client sends the token of its last response with its next request, to any node.
 
@@ -54,7 +57,7 @@ class InvalidToken(Exception):
 
 
 class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The state in which a client has last seen one document."""
+    """Whether one document was live or deleted when the client last read or wrote it."""
 
     deleted: bool
     #: The region in which it was seen, as ``kvnode.record.region_tag``.
@@ -70,25 +73,28 @@ class SessionEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     @property
     def seen_create(self) -> SeenCreate | None:
-        """The create that a read must find to satisfy this entry, or None for a deletion."""
+        """Identifies the document version that the client saw, or None if it saw a deletion."""
         if self.deleted:
             return None
         return SeenCreate(self.created_at_ms, self.checksum_head, self.region)
 
     def is_newer_than(self, record: Record | None) -> bool:
-        """Whether the client has seen a document that a replica's record lacks."""
+        """Whether a replica's ``record`` is stale: it lacks the document that the client saw."""
         seen_create = self.seen_create
         return seen_create is not None and not seen_create.is_in(record)
 
     def forbids(self, create: Create) -> bool:
-        """Whether a document must not be shown, because it is the deleted one or an older one."""
+        """Whether ``create`` must be hidden from the client, which has already seen it deleted.
+
+        A newer document that reuses the same key is not hidden.
+        """
         return self.deleted and create.created_at_ms <= self.until_ms
 
 
 def live_entry(
     create: Create, *, region: bytes, now_ms: int, retention_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
-    """Build the entry for a document that the client has read or created."""
+    """Build the session entry for a live document that the client has read or created."""
     until_ms = create.created_at_ms + max(retention_ms, clock_skew_ms)
     if create.expires_at_ms != NEVER_MS:
         until_ms = min(until_ms, create.expires_at_ms)
@@ -99,9 +105,9 @@ def live_entry(
 def deleted_entry(
     record: Record | None, *, region: bytes, now_ms: int, clock_skew_ms: int
 ) -> SessionEntry:
-    """Build the entry for a document that the client has deleted, or has found deleted.
+    """Build the session entry for a document that the client deleted or found deleted.
 
-    ``record`` is the record with the tombstone, or the expired one, if it is known.
+    ``record`` is the document's tombstone or expired record, or None if neither is available.
     """
     if record is None:
         until_ms = now_ms + clock_skew_ms
@@ -115,7 +121,7 @@ def deleted_entry(
 
 
 def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
-    """Merge two entries for the same document. The order of the arguments does not matter."""
+    """Merge two session entries for the same document. The result is independent of their order."""
     for entry, other in ((a, b), (b, a)):
         if entry.created_at_ms > other.until_ms:
             # The key was reused after the other document was purged; see rule 3.
@@ -130,9 +136,10 @@ def join(a: SessionEntry, b: SessionEntry) -> SessionEntry:
 
 
 class Session(msgspec.Struct, gc=False, eq=False):
-    """What one client has seen: the content of its token, and what this request adds.
+    """The document states that a client has observed, for read-your-writes consistency.
 
-    The token's entries stay available until the end of the request, however many are added.
+    They come from the client's session token, and from the results of the current request. Adding
+    entries never evicts the token's entries during the request.
     """
 
     #: The rows of the client's token, and those that this request has added, newest first.
@@ -140,14 +147,14 @@ class Session(msgspec.Struct, gc=False, eq=False):
     noted: bytes = b""
 
     def known(self, document_id: bytes) -> SessionEntry | None:
-        """Return the entry for a document, or None if the client has not seen it."""
+        """Return the state in which the client last saw a document, or None if it never did."""
         for rows in (self.noted, self.received):
             if rows and (at := _find_row(rows, document_id)) >= 0:
                 return _unpack(rows, at)
         return None
 
     def note(self, document_id: bytes, known: SessionEntry) -> None:
-        """Add the state of a document that the response reports, as the newest entry."""
+        """Record the state of a document that the current response reports to the client."""
         before = self.known(document_id)
         if before is not None:
             known = join(before, known)
@@ -167,7 +174,7 @@ class Session(msgspec.Struct, gc=False, eq=False):
 
     @property
     def rows(self) -> bytes:
-        """The rows for the next token: those that were added, then the newest of the old ones."""
+        """The encoded entries for the response's session token, newest first, up to ENTRIES_MAX."""
         rows, noted = self.received, self.noted
         for at in range(0, len(noted), _ROW.size):
             rows = _without_row(rows, noted[at : at + DOCUMENT_ID_BYTES])
@@ -232,7 +239,7 @@ def _recency_key(known: SessionEntry) -> tuple[int, int, bytes]:
 
 
 def _find_row(rows: bytes, document_id: bytes) -> int:
-    """Find the start of a document's row, or return -1. A match across two rows does not count."""
+    """Return the byte offset of a document's entry in the encoded ``rows``, or -1 if absent."""
     at = rows.find(document_id)
     while at > 0 and at % _ROW.size:
         at = rows.find(document_id, at + 1)

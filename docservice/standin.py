@@ -65,7 +65,7 @@ class _AdvancingClock(SystemClock):
 
 
 class Url(str):
-    """The URL of a test server, with a token for it and control over its clock."""
+    """The URL of a test server. It also provides a bearer ``token``, and ``advance`` for time."""
 
     __slots__ = ("_clock", "token")
 
@@ -103,7 +103,7 @@ class MemoryStore:
         deadline_s: float,
         done: Done[R],
     ) -> None:
-        """Write at once, because a batch saves nothing in memory."""
+        """Write the item immediately, because batching has no benefit in memory."""
         del document_id
         write_now(write, [item], options, deadline_s, [done])
 
@@ -161,7 +161,10 @@ class MemoryStore:
 
 
 class _PurgingStore(MemoryStore):
-    """Purges a record one bucket after its expiry or tombstone retention, as a cluster does."""
+    """An in-memory store that purges expired and deleted records, as a real cluster does.
+
+    A record is purged ``lifecycle.purge_bucket_s`` after its TTL or tombstone retention has ended.
+    """
 
     def __init__(self, settings: ClusterSettings, clock: _AdvancingClock) -> None:
         super().__init__(copies=settings.replication.copies)

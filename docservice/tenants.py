@@ -1,8 +1,11 @@
-"""``TenantStore`` connects one tenant's document service to the store.
+"""``TenantStore`` connects one tenant's document service to the shared store.
 
-It translates the tenant's ids into stored ids (``kvnode.topology.ids``, rule 4), except for new
-documents, which already have stored ids. It records the duration and outcome of each call in the
-metrics, and a span for each document if the request is traced.
+To keep tenants apart, a document is stored under its client-visible id XOR a secret per-tenant mask
+(``kvnode.topology.ids``, rule 4). ``TenantStore`` applies that mask, except on creates, whose
+records already have stored ids.
+
+It also records the duration and outcome of each call in the metrics, and a span for each document
+if the request is traced.
 """
 
 from collections.abc import Awaitable, Coroutine, Sequence
@@ -33,9 +36,10 @@ _Options = ReadOptions | WriteOptions | None
 
 
 class TenantStore:
-    """A view of a ``DocumentStore`` that accepts one tenant's ids.
+    """Wraps a ``DocumentStore`` for one tenant, and translates its document ids to stored ids.
 
-    ``mask`` comes from ``mask_of_tenant``, and is 0 for the default tenant.
+    ``mask`` is XORed with each id. It comes from ``mask_of_tenant``, and is 0 for the default
+    tenant.
     """
 
     def __init__(
@@ -65,7 +69,7 @@ class TenantStore:
     async def create(
         self, records: EncodedRecords, options: WriteOptions, deadline_s: float
     ) -> Sequence[Result]:
-        """Create documents. Their ids must already be stored ids."""
+        """Store new documents. Their ids must already have the tenant's mask applied."""
         started_s = self._now_s()
         creating: Awaitable[Sequence[Result]] = self._store.create(records, options, deadline_s)
         if CURRENT.get() is not None:
@@ -132,7 +136,10 @@ class TenantStore:
     async def _trace(
         self, name: str, ids: Sequence[bytes], options: _Options, call: Awaitable[T]
     ) -> T:
-        """Await a call, and record a span for each document. Its child spans go to the first."""
+        """Await a store call, and record a trace span for each document in ``ids``.
+
+        Spans that start during the call become children of the first document's span.
+        """
         spans = [self._start_span(name, document_id, options) for document_id in ids]
         results: Sequence[object] = ()
         try:
@@ -173,7 +180,10 @@ def _record_call(count: DurationHistogram, seconds: float, result: object) -> No
 
 
 def _end_span(span: OpenSpan, result: object) -> None:
-    """End a span. It counts as failed only after a retryable error or a cancellation."""
+    """Add a store call's result to its trace span, and end the span.
+
+    The span is marked as failed only for a retryable error or a cancellation.
+    """
     error_code = ""
     match result:
         case Stored():

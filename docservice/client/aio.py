@@ -23,10 +23,10 @@ def _loop_time() -> float:
 
 
 class AsyncClient(ClientCore):
-    """Creates, reads and deletes documents: ``async with AsyncClient([...]) as client:``.
+    """The asynchronous client, which creates, reads and deletes documents.
 
-    Without ``async with``, its connections are closed when it is garbage collected, or with its
-    event loop.
+    Use it as ``async with AsyncClient([...]) as client:``. Otherwise its connections are closed
+    when the client is garbage collected or its event loop shuts down.
 
     Args:
         endpoints: The URLs of servers, such as ``http://127.0.0.1:8101``. With several regions, a
@@ -117,10 +117,10 @@ class AsyncClient(ClientCore):
 async def _kept_open(
     connect: "Callable[[], HttpTransport]",
 ) -> "AsyncGenerator[HttpTransport, None]":
-    """Open a transport, and close it no later than when the event loop shuts down.
+    """Yield a new transport, and close it at the latest when the event loop shuts down.
 
-    An event loop closes an async generator when it is garbage collected, and closes all remaining
-    ones before ``asyncio.run`` returns (PEP 525).
+    This is an async generator because asyncio finalizes those automatically: when they are garbage
+    collected, or else before ``asyncio.run`` returns (PEP 525).
     """
     transport = connect()
     try:

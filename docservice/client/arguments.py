@@ -47,7 +47,7 @@ _FIELD_OF: Final = {"documents": "content", "document_ids": "id", "keys": "key"}
 
 
 def text(value: object, name: str) -> str:
-    """Check that a value is a str which UTF-8 can encode."""
+    """Validate that the argument ``name`` is a string that UTF-8 can encode, and return it."""
     if type(value) is not str:
         if not isinstance(value, str):
             raise wrong(value, name, "str", _text_conversion(value, name))
@@ -68,7 +68,10 @@ def content(value: object) -> str | bytes:
 
 
 def attributes(given: object, media_type: object) -> dict[str, Any]:
-    """Combine attributes and a media type into one JSON object. The server checks its fields."""
+    """Return the ``given`` attributes as a JSON object, with ``media_type`` added if it is set.
+
+    The server validates the individual fields.
+    """
     if given is not None and not isinstance(given, Mapping):
         raise wrong(given, "attributes", "a mapping")
     combined: dict[str, Any] = _json_value(given or {}, "attributes")
@@ -94,13 +97,17 @@ def _json_value(value: object, name: str) -> Any:  # noqa: ANN401 (any JSON valu
 
 
 def one_given(other: object, name: str, given: str) -> None:
-    """Raise TypeError if ``other``, which excludes the argument ``given``, is set too."""
+    """Reject a call that passes two mutually exclusive arguments.
+
+    The argument named ``given`` is known to be set. Raises TypeError if the argument named
+    ``name``, whose value is ``other``, is set too.
+    """
     if other is not None:
         raise TypeError(f"both {name} and {given} are given; pass only one of them")
 
 
 def is_key(value: object) -> bool:
-    """Whether a value is a valid idempotency key. To be sent as a header, it must be ASCII too."""
+    """Whether a value is a valid idempotency key: a string of 1 to 255 bytes in UTF-8."""
     if not isinstance(value, str) or not 0 < len(value) <= KEY_LENGTH_MAX:
         return False
     try:
@@ -137,7 +144,7 @@ def whole(value: object, name: str, low: int | None = None) -> int:
 
 
 def number(value: object, name: str, *, zero: bool = False) -> float:
-    """Check that a value is a number above 0, or, with ``zero``, at least 0."""
+    """Validate that an argument is a positive number. If ``zero`` is true, 0 is allowed too."""
     if isinstance(value, bool) or not isinstance(value, Real):
         raise wrong(value, name, "a number")
     if isnan(value) or value < 0 or (value == 0 and not zero):
@@ -160,17 +167,19 @@ def callback(value: Callable[..., T] | None, name: str) -> Callable[..., T] | No
 
 
 def options(given: Iterable[str], allowed: Collection[str]) -> None:
-    """Reject unknown options, which would otherwise have no effect."""
+    """Raise TypeError if an option name in ``given`` is not ``allowed``, to catch typos."""
     for name in given:
         if name not in allowed:
             raise TypeError(f"unknown argument {name!r}; valid arguments: {', '.join(allowed)}")
 
 
 def many(values: object, name: str, single: str) -> None:
-    """Reject a single value where an iterable is expected. ``single`` is the method to suggest.
+    """Raise TypeError if ``values`` is a single value instead of an iterable of values.
 
-    A mapping that looks like a document counts as a single value, because iterating over it would
-    store or delete its field names. Any other mapping, such as ``dict.fromkeys(texts)``, is
+    ``name`` is the argument's name, and ``single`` is the method that the error suggests instead.
+
+    A mapping with the fields of a document counts as a single value, because iterating over it
+    would store or delete its field names. Other mappings, such as ``dict.fromkeys(texts)``, are
     accepted.
     """
     is_single = isinstance(values, str | bytes | bytearray | memoryview) or (
@@ -227,7 +236,10 @@ def wrong(value: object, name: str, wanted: str, conversion: str = "") -> TypeEr
 
 
 def _text_conversion(value: object, name: str) -> str:
-    """Return an expression that converts an argument to text, as a hint for an error message."""
+    """Suggest code that converts the argument to a string, such as ``content.decode()``.
+
+    The suggestion goes into a TypeError's message. It is empty if there is no sensible conversion.
+    """
     if value is None or not name.isidentifier():
         return ""
     for field in ("id", "content"):

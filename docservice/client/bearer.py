@@ -32,7 +32,7 @@ Token = str | Path | Callable[[], str | Awaitable[str]]
 
 
 class Bearer(str):
-    """The value of an Authorization header, which ``repr`` does not show."""
+    """The value of an Authorization header. Its ``repr`` hides the token."""
 
     __slots__ = ()
 
@@ -41,7 +41,10 @@ class Bearer(str):
 
 
 class TokenSource(ABC):
-    """Supplies the bearer tokens of one client. A subclass runs the token function.
+    """Supplies and renews the bearer token of one client.
+
+    ``given`` is the client's ``token`` option: a token, the path of a token file, or a function
+    that returns a token. Subclasses define how that function is called.
 
     Raises:
         TypeError, ValueError: ``given`` is not a valid ``Token``.
@@ -75,7 +78,10 @@ class TokenSource(ABC):
         return await self._result(within_s)
 
     async def replace(self, refused: str, within_s: float) -> Bearer | None:
-        """Try to renew a rejected token. Returns the new header, or None if it is unchanged."""
+        """Renew the token after a server rejected the Authorization header ``refused``.
+
+        Returns the new header, or None if no different token is available.
+        """
         if self._path is not None:
             self._reload(self._path)
         elif self._function is not None:
@@ -102,21 +108,21 @@ class TokenSource(ABC):
         return header
 
     def _accept(self, token: object) -> Bearer:
-        """Check and store the result of the token function."""
+        """Validate a token that the user's token function returned, and cache its header."""
         self._header = _bearer(token, "the token that the function returned")
         return self._header
 
     @abstractmethod
     def _is_calling(self) -> bool:
-        """Whether a call of the token function is in flight."""
+        """Whether the user's token function is currently running."""
 
     @abstractmethod
     def _start_call(self) -> None:
-        """Start a call of the token function, which passes its result to ``_accept``."""
+        """Run the user's token function in the background, and pass its token to ``_accept``."""
 
     @abstractmethod
     async def _wait_for_call(self, within_s: float) -> Bearer | None:
-        """Wait for the token function, and return its header, or None on a timeout."""
+        """Wait for the user's token function. Return the new header, or None on a timeout."""
 
 
 def _read(path: Path) -> Bearer:

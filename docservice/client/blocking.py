@@ -84,7 +84,7 @@ class _Connection:
             self.socket.settimeout(self._timeout_s)
 
     def interrupt(self) -> None:
-        """Wake the thread that is using this connection."""
+        """Shut down the socket, to wake any thread that is blocked on it."""
         # Shutting down a duplicate leaves the TLS state alone, which that thread is using.
         descriptor, family = self.socket.fileno(), self.socket.family
         with suppress(OSError), socket.fromfd(descriptor, family, socket.SOCK_STREAM) as duplicate:
@@ -149,7 +149,10 @@ class BlockingTransport:
         self._close_idle()
 
     def _close_idle(self) -> None:
-        """Close idle sockets without shutdown(), which after a fork would affect the parent too."""
+        """Close all idle connections.
+
+        This avoids ``shutdown()``, which in a forked child would also break the parent's sockets.
+        """
         for server in tuple(self._servers.values()):
             while server.idle:
                 server.idle.pop().socket.close()
@@ -172,9 +175,10 @@ class BlockingTransport:
     async def send(
         self, url: str, request: Request, headers: Mapping[str, str], timeout_s: float
     ) -> Answer:
-        """Send a request to the server at ``url``. It blocks, and never suspends.
+        """Send a request to the server at ``url``, and return the response.
 
-        Raises NoAnswer, TransportClosed.
+        Although this is a coroutine, it blocks the thread and never yields to an event loop. Raises
+        NoAnswer or TransportClosed.
         """
         started_s = monotonic()
         server = self._servers.get(url) or self._servers.setdefault(url, _Server(url, self._lock))
@@ -204,7 +208,10 @@ class BlockingTransport:
         return response
 
     def _acquire(self, server: _Server, started_s: float, timeout_s: float) -> _Connection | None:
-        """Wait for a free slot, and return an idle connection if there is one."""
+        """Wait until the server is below its connection limit, and reserve a connection slot.
+
+        Returns an idle connection to reuse, or None if the caller must open a new one.
+        """
         with self._lock:
             if server.active_count >= self._connections_max or server.waiters:
                 self._wait_for_slot(server, started_s, timeout_s)
@@ -253,7 +260,7 @@ class BlockingTransport:
                 server.idle.pop(0).socket.close()
 
     def _connect(self, server: _Server, started_s: float, timeout_s: float) -> _Connection:
-        """Open a connection. Raises NoAnswer with the outcome ``not_applied``."""
+        """Open a connection to a server. Raises NoAnswer if that fails; nothing was sent then."""
         deadline_s = started_s + timeout_s
         try:
             connected = _connect_tcp(server.host, server.port, deadline_s)

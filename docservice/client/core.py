@@ -1,12 +1,12 @@
 """The request logic that both clients share: retries, failover, sessions and bulk requests.
 
-A request goes to the server that ``docservice.client.retrying`` chooses. If it fails, it may be
-resent unchanged to another server, until an error is permanent or the deadline or retry budget runs
-out.
+``docservice.client.retrying`` chooses the server for each attempt. A failed request may be resent
+unchanged to another server. Retries stop on a permanent error, at the deadline, or when the client
+has used up its allowance of retries (the retry budget).
 
 The methods are coroutines, but this module does no IO and never uses asyncio. A subclass supplies
-the clock, the transport and the waiting. In ``aio.py`` these suspend; in ``sync.py`` they block, so
-that each coroutine finishes in its first step.
+the clock, the transport and ``_sleep``. The subclass in ``aio.py`` awaits them on an event loop.
+The subclass in ``sync.py`` blocks instead, so its coroutines run to completion without a loop.
 """
 
 import logging
@@ -71,7 +71,7 @@ RunBatch = Callable[[int, wire.Batch], Awaitable[None]]
 
 
 class Transport(Protocol):
-    """Sends single HTTP requests."""
+    """The interface for sending one HTTP request to one server, without retries."""
 
     async def send(
         self, url: str, request: Request, headers: Mapping[str, str], timeout_s: float
@@ -148,7 +148,7 @@ class ClientCore(ABC):
 
     @abstractmethod
     def _new_tokens(self, given: object) -> TokenSource:
-        """Return the source of tokens for the option ``token``."""
+        """Create the source of bearer tokens from ``given``, the client's ``token`` option."""
 
     @abstractmethod
     async def _open(self) -> Transport:
@@ -162,7 +162,7 @@ class ClientCore(ABC):
     async def _run_batches(
         self, batches: Iterable[wire.Batch], run: RunBatch, progress: Progress, concurrency: int
     ) -> None:
-        """Call ``run`` and then ``progress`` for each batch, with ``concurrency`` in flight."""
+        """Call ``run`` for each batch, up to ``concurrency`` at once, and report ``progress``."""
 
     @property
     def retry_count(self) -> int:
@@ -265,9 +265,9 @@ class ClientCore(ABC):
     async def take(
         self, document_id: str | UUID | None = None, *, key: str | None = None
     ) -> Document:
-        """Read a document and erase it. At most one caller ever gets it.
+        """Read a document and erase it in one step, so that at most one caller ever gets it.
 
-        A take is retried only when it is certain that nothing was taken.
+        The request is retried only if the failed attempt certainly did not erase the document.
 
         Raises:
             Deleted: Another caller took the document, or it was deleted or has expired.
@@ -305,9 +305,9 @@ class ClientCore(ABC):
         concurrency: int = 4,
         how: How | None = None,
     ) -> list[CreatedDocument | SteleError]:
-        """Create documents, and return the result of each in order.
+        """Create many documents, and return a result or an error for each, in input order.
 
-        ``progress`` is called after each request with the number of its documents.
+        After each bulk request, ``progress`` is called with the number of documents in it.
         """
         return await self._run_many(wire.creates(documents), progress, concurrency, how)
 
@@ -389,9 +389,10 @@ class ClientCore(ABC):
     async def _run_batch(
         self, batch: list[Operation | SteleError], how: How, deadline_s: float
     ) -> list[Result]:
-        """Run a batch, and retry operations with transient errors until the deadline.
+        """Send a batch as a bulk request, and retry transient failures until the deadline.
 
-        An error in the batch stands for an operation that the client rejected, and is its result.
+        An item that is already an error failed client-side validation. It is not sent, and is
+        returned as that item's result.
         """
         results: list[Result] = [item if isinstance(item, SteleError) else None for item in batch]
         pending = {i: item for i, item in enumerate(batch) if not isinstance(item, SteleError)}
@@ -485,7 +486,10 @@ class ClientCore(ABC):
         raise AssertionError("unreachable: the retry loop returns or raises")
 
     def _id_tail(self, request: Request) -> int | None:
-        """Return the last 16 bits of the document id for routing, or None if unavailable."""
+        """Return the last 16 bits of the id of the request's document, which select its partition.
+
+        Returns None for a bulk request, or if no server has sent routing information yet.
+        """
         if self._routing is None:
             return None
         if request.key is not None:
@@ -495,7 +499,7 @@ class ClientCore(ABC):
     async def _back_off(
         self, retry: int, deadline_s: float, reason: object, ready_in_s: float = 0.0
     ) -> bool:
-        """Back off before a retry. Returns False if there is no time or budget for it."""
+        """Sleep before a retry. Returns False if the deadline or the retry budget forbids one."""
         wait_s = max(self._retrying.backoff_s(retry, self._random.random()), ready_in_s)
         if self._now() + wait_s >= deadline_s or not self._budget.spend():
             return False
@@ -511,9 +515,10 @@ class ClientCore(ABC):
         headers: dict[str, str],
         deadline_s: float,
     ) -> Answer:
-        """Send a request to one server, and resend it once if a rejected token can be replaced.
+        """Send a request to one server. Raises SteleError.
 
-        Raises SteleError.
+        If the server rejects the bearer token or the default session's token, the request is resent
+        once, with a renewed bearer token or without the session token.
         """
         try:
             return await self._send(transport, endpoint, request, headers, deadline_s)

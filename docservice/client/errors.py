@@ -286,13 +286,14 @@ class NoAnswer(SteleError):
 
 
 class Untrusted(NoAnswer):
-    """The server's certificate has expired, is for another host, or is not signed by ``ca``."""
+    """The server's TLS certificate has expired, names another host, or has an unknown issuer."""
 
 
 class TakeOutcomeUnknown(SteleError):
-    """A take got no usable response, so the document may have been erased without being returned.
+    """A take (read and erase) got no usable response, so the document may be lost.
 
-    The client never retries such a take. ``__cause__`` is the underlying error.
+    The server may have erased the document without delivering it. The client never retries such a
+    take. ``__cause__`` is the underlying error.
     """
 
     is_judged = False
@@ -305,12 +306,16 @@ class TakeOutcomeUnknown(SteleError):
 
     @property
     def is_transient(self) -> bool:
-        """Always False, because a retry would report a lost document as taken by someone else."""
+        """Always False: a take whose outcome is unknown must not be retried.
+
+        If the first attempt erased the document, a retry would wrongly report that another caller
+        took it.
+        """
         return False
 
 
 class NotStele(SteleError):
-    """The response does not come from a document API."""
+    """The response does not come from a Stele server, so the endpoint URL is probably wrong."""
 
     outcome: Outcome = "not_applied"
     is_judged = False
@@ -477,11 +482,14 @@ class ScopeMissing(ProblemError, code="scope-missing"):
 
 
 class Deleted(ProblemError, code="deleted"):
-    """The document was deleted or has expired. For a create, its key belongs to such a document."""
+    """The document was deleted or has expired.
+
+    A create raises this error if its idempotency key belongs to such a document.
+    """
 
 
 class SessionUnreachable(ProblemError, code="session-unreachable"):
-    """No reachable replica has the state that this session has already seen."""
+    """This session has read or written the document, but no reachable replica has it yet."""
 
     remedy = "; to accept an older state, use a new client or session"
 
@@ -498,5 +506,5 @@ def refusal(kind: type[ProblemError], detail: str, title: str = "") -> ProblemEr
 
 
 def error_of(problem: Problem) -> ProblemError:
-    """Return the exception for a problem; a plain ProblemError if its code is unknown."""
+    """Convert an error response's body to its exception. An unknown code gives a ProblemError."""
     return PROBLEM_CLASSES.get(problem.code, ProblemError)(problem)

@@ -1,4 +1,4 @@
-"""Parses one HTTP/1.1 response (RFC 9112) from a function that returns the next bytes."""
+"""Parses one HTTP/1.1 response (RFC 9112) for the blocking client."""
 
 import re
 from collections.abc import Callable
@@ -82,7 +82,7 @@ class _Reader:
 
 
 def read_response(receive: Receive) -> tuple[Answer, bool]:
-    """Return the final response, and whether its connection can be reused.
+    """Read a response, skipping any 1xx. Return it, and whether the connection can be reused.
 
     Raises MalformedResponse, and whatever ``receive`` raises.
     """

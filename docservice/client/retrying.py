@@ -6,10 +6,10 @@ Rules
    keeps its idempotency key, and reads and deletes are idempotent. A take is retried only if it was
    not applied. All attempts of a request share one deadline.
 2. Backoff is exponential with full jitter, so clients that failed together do not return together.
-3. Each retry is paid from a budget, to which each request adds a tenth of a retry. A failing
-   cluster therefore gets 10 % more requests instead of several times as many.
-4. An unresponsive server is marked as suspect until it responds or a period expires, which doubles
-   with each failure. A suspect server is used only if there is no other.
+3. The retry budget allows one retry for every ten requests. A failing cluster therefore gets 10 %
+   more requests instead of several times as many.
+4. An unresponsive server is marked as suspect, and is used only if there is no other. The mark is
+   cleared when the server responds, or after a delay that doubles with each failure.
 5. While a server's Retry-After is in effect, the other servers are used. If they are all suspect,
    the client waits, because a server that is down would only use up the retries.
 6. Among the healthy servers of the nearest region, owners of the document are preferred
@@ -60,13 +60,19 @@ class Retrying(msgspec.Struct, frozen=True, kw_only=True):
             arguments.number(getattr(self, name), name, zero=name != "try_timeout_s")
 
     def backoff_s(self, retry: int, drawn: float) -> float:
-        """Return the delay before a retry (numbered from 0), given a random ``drawn`` in [0, 1)."""
+        """Return the delay before retry number ``retry``, counted from 0.
+
+        ``drawn`` is a random number in [0, 1) that provides the jitter.
+        """
         longest_s = self.backoff_s_min * 2.0 ** min(retry, _DOUBLINGS_MAX)
         return min(longest_s, self.backoff_s_max) * drawn
 
 
 class Budget:
-    """A client's retry budget: a token bucket that requests fill and retries drain."""
+    """Limits a client's retries to a fraction of its requests.
+
+    This is a token bucket: each request adds a fraction of a token, and each retry takes one.
+    """
 
     def __init__(self, retrying: Retrying) -> None:
         self._retrying = retrying
@@ -75,14 +81,14 @@ class Budget:
         self.spent_count = 0
 
     def earn(self) -> None:
-        """Add one request's share to the retry budget."""
+        """Credit the retry budget for one request, by the fraction ``budget_share`` of a retry."""
         if self._left < self._retrying.budget_max:
             with STATE_LOCK:
                 earned = self._left + self._retrying.budget_share
                 self._left = min(earned, self._retrying.budget_max)
 
     def spend(self) -> bool:
-        """Take a retry from the budget. Returns False if there is none."""
+        """Deduct one retry from the retry budget. Returns False if the budget is exhausted."""
         with STATE_LOCK:
             if self._left < 1.0:
                 return False
@@ -92,7 +98,7 @@ class Budget:
 
 
 class Endpoint(msgspec.Struct, eq=False):
-    """One server and its observed state."""
+    """One server's URL, with its recent failures, its latency and the partitions it owns."""
 
     url: str
     region: str
@@ -110,12 +116,18 @@ class Endpoint(msgspec.Struct, eq=False):
         self.routing, self.routing_until_s = routing, now_s + ROUTING_S
 
     def may_own(self, tail: int, now_s: float) -> bool:
-        """Whether the server may own ids with these last 16 bits. True if nothing is cached."""
+        """Whether the server may be a replica for a document id whose last 16 bits are ``tail``.
+
+        Also True if the server's partitions are unknown, or the cached list has expired.
+        """
         return self.routing is None or now_s >= self.routing_until_s or self.routing.owns(tail)
 
 
 class Endpoints:
-    """A client's servers and their health. ``region`` is preferred, or else the first region."""
+    """Tracks the health of a client's servers, and chooses the server for each attempt.
+
+    Servers in ``region`` are preferred. If it is None, those in the first region are.
+    """
 
     def __init__(
         self, by_region: Mapping[str, Sequence[str]], region: str | None, random: Random

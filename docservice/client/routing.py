@@ -33,11 +33,11 @@ class Routing(msgspec.Struct, frozen=True):
     prefix: bytes
 
     def owns(self, tail: int) -> bool:
-        """Whether the node owns the documents whose ids end in these 16 bits."""
+        """Whether the node is a replica for a document id whose last 16 bits are ``tail``."""
         return self.owned[tail * len(self.owned) >> 16] == "1"
 
     def tail_of_key(self, key: str) -> int:
-        """Return the last 16 bits of the id of the document with this key."""
+        """Derive a document's id from its idempotency key, and return the id's last 16 bits."""
         data = self.prefix + key.encode()
         digest = blake2b(data, digest_size=16, key=self.salt, person=b"stele-id").digest()
         return digest[14] << 8 | digest[15]

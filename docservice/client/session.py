@@ -1,4 +1,7 @@
-"""Read-your-writes sessions: stores the tokens that tell a server which state the client has seen.
+"""The client side of read-your-writes sessions.
+
+Each response carries a session token, which records the state of the documents in that response.
+The client sends the token back with later requests, so that no server returns an older state.
 
 Rules
 -----
@@ -8,9 +11,9 @@ Rules
 2. Tokens are kept for the DOCUMENTS_MAX most recently used documents, and are never decoded.
 3. A client's default session shares nothing with the sessions that a program starts. A program may
    hand a session's token to a user, who must not learn from it which documents others have used.
-4. The token of a bulk response covers BULK_KNOWN documents. For the others, the session records
-   for RECENT_S seconds whether they exist, and rejects responses that contradict this. By then the
-   writes have reached the other regions, unless those are cut off.
+4. The token of a bulk response covers only its last BULK_KNOWN documents. For the other documents,
+   the session itself records whether they exist, and rejects responses that contradict the record.
+   It does so for RECENT_S seconds, by when the writes have reached all connected regions.
 5. A document that is requested by key is stored as ``name_of(key)`` until a response gives its id.
 """
 
@@ -37,12 +40,15 @@ RECENT_S: Final = 60.0
 
 
 def name_of(key: str) -> str:
-    """Return a placeholder for the id of the document with this key. It is never a valid id."""
+    """Return the name under which a session tracks a key until its document id is known.
+
+    The name can never be mistaken for a real id.
+    """
     return f"key {key}"
 
 
 class Header:
-    """The tokens of one Stele-Session header, within its limits."""
+    """Builds a Stele-Session header from session tokens, within its count and length limits."""
 
     def __init__(self, tokens: Iterable[str], chars_max: int = HEADER_CHARS_MAX) -> None:
         self._tokens = dict.fromkeys(tokens)
@@ -64,7 +70,7 @@ class Header:
 
 
 class Session:
-    """A session, in which a read never returns an older state than an earlier request saw.
+    """A read-your-writes session: reads never return older data than earlier requests did.
 
     Args:
         token: The ``token`` of another session to continue, perhaps from another process.
@@ -81,7 +87,7 @@ class Session:
 
     @property
     def token(self) -> str:
-        """A token that continues this session elsewhere. It covers the most recent documents."""
+        """A string that resumes this session in another client, for the latest documents used."""
         header = Header(self._inherited, HEADER_CHARS_MAX // 2)
         with STATE_LOCK:
             known = list(self._tokens.values())
@@ -93,7 +99,10 @@ class Session:
         return str(header)
 
     def empty_header(self) -> Header:
-        """Return a header with only the inherited tokens, which every request includes."""
+        """Start a Stele-Session header with the tokens that this session was created from.
+
+        Every request of the session includes those tokens.
+        """
         return Header(self._inherited)
 
     def header(self, document_ids: Iterable[str]) -> str:
@@ -126,12 +135,15 @@ class Session:
         return Header(()).add([*self._inherited, *known])
 
     def known(self, document_id: str) -> tuple[str, ...]:
-        """Return the tokens of one document."""
+        """Return the session tokens that are stored for a document."""
         with STATE_LOCK:
             return self._tokens.get(self._ids.get(document_id, document_id), ())
 
     def note(self, document_ids: Iterable[str], token: str, brought: str) -> None:
-        """Store a response's token for these documents, replacing the sent tokens ``brought``."""
+        """Store the session token of a response for each of these documents.
+
+        ``brought`` is the Stele-Session header of the request. The new token replaces its tokens.
+        """
         entries, ids = self._tokens, self._ids
         only_new, known = (token,), brought.split(",")
         with STATE_LOCK:
@@ -144,7 +156,10 @@ class Session:
             _evict_oldest(entries, DOCUMENTS_MAX)
 
     def note_recent(self, states: Mapping[str, bool], now_s: float) -> None:
-        """Record for RECENT_S seconds whether each of these documents exists."""
+        """Remember for RECENT_S seconds whether documents exist, to detect stale responses.
+
+        ``states`` maps each document id to True if the document exists, or False if it is deleted.
+        """
         existing, deleted = (now_s + RECENT_S, True), (now_s + RECENT_S, False)
         with STATE_LOCK:
             self._recent |= {
@@ -153,12 +168,19 @@ class Session:
             _evict_oldest(self._recent, RECENT_MAX)
 
     def is_older(self, name: str, now_s: float, *, exists: bool) -> bool:
-        """Whether a response contradicts the state that ``note_recent`` recorded for a document."""
+        """Whether a response is stale, judged by the session's recent bulk results.
+
+        ``exists`` is whether the response found the document ``name``. The response is stale if
+        ``note_recent`` recorded the opposite.
+        """
         known = self._recent.get(self._ids.get(name, name))
         return known is not None and known[0] > now_s and known[1] != exists
 
     def note_ids(self, ids: Mapping[str, str]) -> None:
-        """Record each key's document id, and merge the tokens stored under the key and the id."""
+        """Record the document id of each idempotency key in ``ids``.
+
+        Session tokens that were stored under a key move to its document id.
+        """
         named = {name_of(key): document_id for key, document_id in ids.items()}
         with STATE_LOCK:
             for name in named.keys() & self._tokens.keys():
@@ -168,7 +190,7 @@ class Session:
             _evict_oldest(self._ids, RECENT_MAX)
 
     def forget(self, tokens: str) -> None:
-        """Evict the documents that have one of these rejected tokens."""
+        """Drop every document entry that has one of these comma-separated session tokens."""
         rejected = tokens.split(",")
         with STATE_LOCK:
             for document_id, known in list(self._tokens.items()):

@@ -124,7 +124,10 @@ class BlockingCore(ClientCore):
 
 
 class _BlockingTokens(TokenSource):
-    """Runs the token function in a thread, so that a hang cannot exceed the deadline."""
+    """Supplies bearer tokens to the blocking client.
+
+    The user's token function runs in a thread, so that a request can time out even if it hangs.
+    """
 
     _call: BackgroundCall[Bearer] | None = None
     #: An async function always gets the same event loop, because it may keep connections on it.
@@ -183,7 +186,7 @@ def _blocking(
 
 
 class Client:
-    """Creates, reads and deletes documents: ``with Client([...]) as client:``.
+    """The blocking client. Use it as ``with Client([...]) as client:``.
 
     This client has the same arguments and methods as ``AsyncClient``, but its methods block.
     Without ``with``, its connections are closed when it is garbage collected or the program exits.

@@ -36,7 +36,7 @@ class BackgroundCall(Generic[T]):
         self._result: T
 
     def start(self, on_done: Callable[["BackgroundCall[T]"], object] = id) -> "BackgroundCall[T]":
-        """Start the call. ``on_done`` is called in its thread once there is a result."""
+        """Start the thread. When the function has finished, that thread calls ``on_done``."""
         thread = threading.Thread(
             target=self._run, args=[on_done], name="stele-client", daemon=True
         )
@@ -49,7 +49,7 @@ class BackgroundCall(Generic[T]):
 
     @property
     def is_running(self) -> bool:
-        """Whether the call is still running. In a forked child, the parent's calls are not."""
+        """Whether the call is still running. False in a child that was forked after it started."""
         return not self._done.is_set() and self._process == os.getpid()
 
     def wait(self, timeout_s: float) -> bool:

@@ -10,7 +10,7 @@ __all__ = ["LOOK_S", "RENEW_S", "Bearer", "Token", "Tokens"]
 
 
 class Tokens(TokenSource):
-    """Supplies bearer tokens on an event loop, and runs the token function in a task."""
+    """Supplies bearer tokens to the async client. The user's token function runs in a task."""
 
     _call: asyncio.Task[Bearer] | None = None
 

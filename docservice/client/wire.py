@@ -1,7 +1,10 @@
 """Builds operations from the caller's arguments, encodes requests and decodes responses.
 
-If the client rejects a value, the error takes the place of the operation. A sequence is checked
-completely before anything is sent; other iterables are checked as they are consumed.
+An operation is one create, get, delete or take, as a dict in the format of the bulk API. In a bulk
+call, a value that fails validation yields an error object instead of an operation.
+
+A list or other sequence is validated completely before anything is sent. Other iterables are
+validated as they are consumed.
 """
 
 import re
@@ -78,7 +81,7 @@ _PROXY_ERRORS: Final[Mapping[int, tuple[type[ProblemError], str]]] = {
 
 
 class Batch(list[Operation | SteleError]):
-    """The operations of one bulk request. An error replaces an operation that failed validation."""
+    """The operations of one bulk request, with an error for each item that failed validation."""
 
     #: Whether this is the last batch of the call.
     is_last = False
@@ -167,9 +170,10 @@ class _BulkResponse(msgspec.Struct, frozen=True):
 
 
 def creating(document: NewDocument, refused: type[ProblemError] = InvalidDocument) -> Operation:
-    """Build the operation that creates a document, with a random key if it has none.
+    """Build the operation that creates a document. Raises ProblemError for invalid values.
 
-    ``refused`` is the server's error for an invalid key. Raises ProblemError.
+    A document without an idempotency key gets a random one. ``refused`` is the exception class to
+    raise for an invalid key, so that the error matches the server's.
     """
     ttl_seconds = document.ttl_seconds
     content = _content_fields(document.content)
@@ -208,7 +212,10 @@ def _content_fields(content: str | bytes) -> dict[str, str]:
 
 
 def erasing(operation: Operation, erase: object) -> Operation:
-    """Make a delete erase the content if ``erase`` is true. Older nodes reject the field."""
+    """Return a delete operation with ``"erase": true`` added if ``erase`` is true.
+
+    Otherwise the field is omitted, because older nodes reject it.
+    """
     return operation | {"erase": True} if arguments.instance(erase, "erase", bool) else operation
 
 
@@ -270,7 +277,10 @@ def on_documents(
 def _build_operations(
     build: Callable[[T], Operation], given: Iterable[T], check: Callable[[T], object] | None = None
 ) -> Iterator[Operation | SteleError]:
-    """Build an operation from each value. ``check`` is a faster way to validate a value."""
+    """Lazily ``build`` an operation from each value in ``given``.
+
+    A sequence is first validated in full, with ``check`` if it is set, or else with ``build``.
+    """
     if isinstance(given, Sequence):
         deque(_map_with_errors(check or build, given), maxlen=0)
     return _map_with_errors(build, given)
@@ -292,7 +302,10 @@ def _map_with_errors(function: Callable[[T], R], given: Iterable[T]) -> Iterator
 def batched(
     operations: Iterable[Operation | SteleError], session: Session, count_max: int
 ) -> Iterator[Batch]:
-    """Split operations into requests, limited by count, by bytes and by the session's tokens."""
+    """Split operations into batches that each fit into one bulk request.
+
+    A batch is limited by ``count_max``, by BULK_BYTES, and by the size of its session header.
+    """
     batch = Batch()
     header, batch_bytes = session.empty_header(), 0
     for operation in operations:
@@ -379,7 +392,10 @@ def bulk_request(operations: Sequence[Operation], how: How) -> Request:
 
 
 def ids_of(operations: Iterable[Operation | SteleError]) -> tuple[str, ...]:
-    """Return the ids or key placeholders that the operations refer to. A create has none."""
+    """Return the names under which the session tracks the operations' documents.
+
+    A name is a document id, or a placeholder for an idempotency key. Creates are skipped.
+    """
     return tuple(
         name
         for item in operations
@@ -420,9 +436,10 @@ def result_in(answer: Answer, operation: Operation) -> tuple[Result, str]:
 
 
 def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Result, str]]:
-    """Decode a bulk response. Returns each result with its document's id.
+    """Decode a bulk response into a (result, document id) pair for each operation.
 
-    The id is empty if a create's key belongs to a deleted document, which the server does not name.
+    The id is empty for a create whose key belongs to a deleted document, because the server omits
+    the id in that case.
     """
     results = _decode_body(answer, _BulkResponse).results
     if len(results) != len(operations):
@@ -434,7 +451,10 @@ def results_in(answer: Answer, operations: Sequence[Operation]) -> list[tuple[Re
 
 
 def shows(result: Result) -> bool:
-    """Whether a result reports the state of a document, which the session token then includes."""
+    """Whether a result reveals that a document exists or is deleted.
+
+    Only such results are covered by the session token of the response.
+    """
     return not isinstance(result, SteleError) or isinstance(result, Deleted)
 
 
@@ -467,7 +487,10 @@ def error_in(answer: Answer, request: Request | None = None) -> SteleError:
 
 
 def newer_than(result: Document | NotFound) -> SteleError:
-    """Return the error for a response that is older than the state that the session has seen."""
+    """Build the error that replaces a stale read result.
+
+    A stale document becomes Deleted, and a stale NotFound becomes SessionUnreachable.
+    """
     if isinstance(result, Document):
         return refusal(Deleted, "this client has already seen its deletion")
     return refusal(SessionUnreachable, "no replica has it yet")
@@ -498,7 +521,7 @@ def _query(how: How, *parameters: str) -> str:
 
 
 def _parse_retry_after(text: str) -> float:
-    """Parse Retry-After as seconds. A date gives 0, because this server never sends one."""
+    """Parse a Retry-After header as seconds. Returns 0 for a date, which Stele never sends."""
     try:
         seconds = float(text)
     except ValueError:

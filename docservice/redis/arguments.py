@@ -52,7 +52,10 @@ def require_integer(argument: bytes) -> int:
 
 
 def ttl_seconds(argument: bytes, unit: bytes, command: str) -> int:
-    """Parse a TTL in the unit EX or PX. It is rounded up, so that a key never expires early."""
+    """Parse a TTL given in seconds (EX) or milliseconds (PX), and return whole seconds.
+
+    The TTL is rounded up, so that a key never expires early.
+    """
     ttl_s = -(-require_integer(argument) * _MS_PER_UNIT[unit] // 1000)
     if ttl_s <= 0:
         raise invalid(f"invalid expire time in '{command}' command")

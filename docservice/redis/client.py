@@ -103,7 +103,7 @@ class ClientCommands:
         return replies.mapping(properties, protocol)
 
     def _authenticate(self, client: Client, password: bytes) -> None:
-        """Verify a password as a token. The user name is ignored, because tokens contain one."""
+        """Authenticate a connection, using the Redis password as a Stele bearer token."""
         if len(password) > HANDSHAKE_BYTES_MAX:
             raise CommandError(Unauthorized.code, "WRONGPASS The password is not a Stele token.")
         token = password.decode(errors="replace").strip()

@@ -5,9 +5,9 @@ Rules
 1. Replies are sent in the order of the commands. Commands on one key also take effect in that
    order. Commands on different keys run concurrently, because many clients send all requests of an
    application through one connection. A command with several keys runs alone.
-2. Input stays unparsed until its command can start. The socket is not read while more than
-   BACKLOG_BYTES wait. Many clients send a whole pipeline before they read, so while a client does
-   not read, the limit is STALLED_BACKLOG_BYTES.
+2. Input stays unparsed until its command can start. Reading pauses while more than BACKLOG_BYTES
+   are buffered. The limit rises to STALLED_BACKLOG_BYTES while the client is not reading replies,
+   because many clients send a whole pipeline before they read.
 3. Input, commands in flight and unsent replies count towards ``http.memory_bytes_max``.
 4. A command must arrive, and a reply must be read, within ``http.body_timeout_s``. An idle
    connection stays open, as Redis clients expect, unless it has not authenticated or must make room
@@ -54,7 +54,7 @@ _COMMAND_BYTES: Final = 2048
 
 
 class _Slot(msgspec.Struct, eq=False):
-    """A command that is in flight, or whose reply waits for an earlier one."""
+    """A command's entry in the reply queue, which keeps pipelined replies in order."""
 
     reserved_bytes: int
     reply: bytes | None = None
@@ -134,7 +134,10 @@ class Connection(ClientSocket):
             self._serve()
 
     def eof_received(self) -> bool:
-        """Handle EOF, and return whether to stay half-open for replies. TLS does not allow that."""
+        """Handle EOF from the client. Return True to keep the socket open for pending replies.
+
+        A TLS connection cannot stay half-open, so it is closed.
+        """
         self._is_closing = self._has_eof = True
         if self._closed_s is not None or self._encrypted:
             return False
@@ -208,7 +211,7 @@ class Connection(ClientSocket):
     # Running commands.
 
     def _serve(self) -> None:
-        """Start as many commands as possible, and then update the flow control."""
+        """Parse and start as many buffered commands as limits allow, then apply backpressure."""
         transport = self.transport
         if self._is_serving or transport is None or self._closed_s is not None:
             return
@@ -261,7 +264,7 @@ class Connection(ClientSocket):
             return None
 
     def _start(self, arguments: list[bytes]) -> bool:
-        """Run a command. Returns False if it has to wait for those in flight."""
+        """Start a command. Returns False if it must wait for earlier commands to finish."""
         listener, dispatcher, client = self._listener, self._dispatcher, self._client
         command, reserved = dispatcher.find(arguments[0]), 0
         if self._slots:
@@ -311,7 +314,10 @@ class Connection(ClientSocket):
         )
 
     def _reserve(self, size: int) -> bool:
-        """Reserve more memory for a command that runs alone, until it has replied."""
+        """Reserve ``size`` more bytes for the only running command, until it has replied.
+
+        Returns False if the memory limit does not allow that.
+        """
         if not self._command_memory.hold(self._command_memory.size + size):
             return False
         self._slots[0].reserved_bytes += size
@@ -326,7 +332,10 @@ class Connection(ClientSocket):
             self._write(b"", reply)
 
     def _on_reply(self, slot: _Slot, key: bytes | None, reply: bytes | None) -> None:
-        """Store a reply, and send all that are next in order. ``reply`` is None if cancelled."""
+        """Store a finished command's reply, and send the replies that are ready, in order.
+
+        ``reply`` is None if the command was cancelled, which aborts the connection.
+        """
         self._listener.in_flight -= 1
         self._busy_keys.discard(key)
         slot.reply, slot.work = reply or b"", None
@@ -359,7 +368,10 @@ class Connection(ClientSocket):
     def _update_flow_control(
         self, transport: asyncio.Transport, held: int, needs_input: bool
     ) -> None:
-        """Account for buffer memory, pause or resume reading, and close when finished."""
+        """Update the memory accounting for buffers, and pause or resume reading the socket.
+
+        Also closes a connection that is shutting down, once its last command has replied.
+        """
         if self.writing_paused and not self._output_memory.hold(transport.get_write_buffer_size()):
             self._abort()
             return

@@ -46,7 +46,10 @@ class ClientCommand(msgspec.Struct, frozen=True):
 
 
 class KeyCommand(msgspec.Struct, frozen=True):
-    """A command whose first argument is a key. With ``takes_keys``, all its arguments are."""
+    """A Redis command that operates on keys.
+
+    Its first argument is a key. If ``takes_keys`` is true, every argument is a key, as in MGET.
+    """
 
     name: str
     arity: range
@@ -90,7 +93,10 @@ class Dispatcher:
         return self._commands.get(name) or self._commands.get(name.upper(), self._unknown)
 
     def run(self, client: Client, command: Command, arguments: list[bytes]) -> Outcome:
-        """Return the reply to a command, or a coroutine that returns it. Neither raises."""
+        """Run a command, and return its encoded reply or a coroutine that produces the reply.
+
+        Exceptions are never raised; they become error replies.
+        """
         started_s, account = self._now_s(), None
         try:
             _check(client, command, arguments)

@@ -168,7 +168,10 @@ class KeyCommands:
     async def _put(
         self, documents: DocumentService, new: NewDocument, stored: bytes = OK, lost: bytes = b""
     ) -> bytes:
-        """Store a value. ``lost`` is the reply to an exclusive put whose key has a value."""
+        """Store a value, and return the Redis reply.
+
+        The reply is ``stored`` on success, or ``lost`` if SET NX finds that the key already exists.
+        """
         quorums = self._exclusive_writes if new.exclusive else self._writes
         deadline_s = self._deadline_s()
         try:
@@ -186,10 +189,10 @@ class KeyCommands:
     async def _await_winner(
         self, documents: DocumentService, loser: NewDocument, deadline_s: float
     ) -> Create:
-        """Wait until the value of the put that won a key is stored, and return it.
+        """After losing a race for a key, wait until the winner's value is readable and return it.
 
-        A put learns that it has lost the vote before the winner has written anything. But a client
-        that is told that the key exists expects its next GET to find it.
+        A put can learn that it has lost before the winner has written anything. Without this wait,
+        a client could be told that the key exists, and then not find it with its next GET.
         """
         assert loser.key is not None
         document_id, pause_s = documents.id_of_key(loser.key), _FIRST_PAUSE_S
@@ -271,7 +274,10 @@ async def _take(
 
 
 def _error_of_delete(errors: list[Exception], deleted: int) -> Exception:
-    """Choose the error of a DEL. The error reports "not applied" only if no key was deleted."""
+    """Choose the error to report for a DEL in which some keys failed.
+
+    The error claims that nothing was changed only if no key can have been deleted.
+    """
     for error in errors:
         if not isinstance(error, StoreError) or error.outcome != "not_applied":
             return error

@@ -43,14 +43,18 @@ class RedisMetrics(Collector):
         }
 
     def count_of(self, command: str, kind: str = "") -> DurationHistogram:
-        """Create a command's histogram. ``kind`` is "creates", "reads", "deletes" or empty."""
+        """Create and register the latency histogram of a Redis command.
+
+        ``kind`` is the traffic total that the command adds to: "creates", "reads" or "deletes". It
+        is empty for a command without keys.
+        """
         count = self._counts[command] = DurationHistogram(REQUEST_BOUNDS_S)
         if kind:
             self._by_kind[kind].append(count)
         return count
 
     def added_to(self, other: Traffic) -> Traffic:
-        """Return another protocol's traffic with the Redis key commands added."""
+        """Return the request counts in ``other`` plus those of the Redis commands on keys."""
         counts = [count for group in self._by_kind.values() for count in group]
         totals = {
             kind: sum(sum(count.counts) for count in group) for kind, group in self._by_kind.items()

@@ -43,9 +43,10 @@ class CommandTooLarge(Exception):
 
 
 def parse_pair(data: bytes) -> list[bytes] | None:
-    """Return the command, if ``data`` is exactly one short command with one argument.
+    """Parse ``data`` if it is exactly one short command with one argument, else return None.
 
-    Most input is a single GET, and this fast path takes a fifth of the time that ``Parser`` needs.
+    This is a fast path for a single GET, the most common input. It is five times as fast as
+    ``Parser``.
     """
     if len(data) < len(_HEADERS) and len(lines := data.split(b"\r\n")) == 6:
         count, name_header, name, key_header, key, rest = lines
@@ -76,7 +77,7 @@ class Parser:
 
     @property
     def held_bytes(self) -> int:
-        """The memory used by input that was not returned yet. It is 0 only between commands."""
+        """The memory used by buffered input and by a partly parsed command."""
         held = len(self._data) + len(self._more)
         if self._missing:
             held += min(self._size, self.bytes_max) + _OBJECT_BYTES * (1 + len(self._arguments))
@@ -129,7 +130,11 @@ class Parser:
         return arguments
 
     def _suspend(self, data: bytes, position: int, size_max: int) -> None:
-        """Handle an argument that is incomplete, malformed or beyond the limit."""
+        """Stop parsing at an argument that cannot be consumed yet.
+
+        An incomplete argument is buffered, an oversized one is discarded, and a malformed one
+        raises ProtocolError.
+        """
         while True:
             if self._discard:
                 position = self._skip(data, position)
@@ -190,7 +195,7 @@ class Parser:
         self._data, self._position, self._wanted = data[position:], 0, wanted
 
     def _advance(self, data: bytes, position: int) -> None:
-        """Go on to the next command, and release the memory of the last one."""
+        """Move to the next command at ``position``, and free the previous command's arguments."""
         self._arguments = []
         self._data, self._position, self._wanted = (
             (data, position, 1) if position < len(data) else (b"", 0, 1)

@@ -56,7 +56,7 @@ def short_of_memory() -> CommandError:
 
 
 def quoted(argument: bytes) -> str:
-    """Quote the name of a command or an option."""
+    """Quote a command or option name for an error message, escaped and truncated."""
     ellipsis = "..." if len(argument) > _QUOTED_BYTES_MAX else ""
     return repr(argument[:_QUOTED_BYTES_MAX])[1:] + ellipsis
 

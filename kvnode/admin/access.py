@@ -98,7 +98,7 @@ def renew_certificate(node: Node, renewed: _CertificateRequest) -> dict[str, Any
 
 
 def issue_token(node: Node, request: _TokenRequest) -> Token:
-    """Sign a new token, and record that it was issued. Raises Malformed or Refused."""
+    """Sign a new bearer token, and record that it was issued. Raises Malformed or Refused."""
     _require_secure(node)
     now_s = node.access_sync.now_s
     if not 0 < request.days <= _DAYS_MAX:
@@ -131,7 +131,10 @@ def issue_token(node: Node, request: _TokenRequest) -> Token:
 
 
 async def revoke_tokens(node: Node, name: str) -> AccessView:
-    """Revoke all tokens with a name, durably. Raises Malformed or Refused."""
+    """Revoke all tokens named ``name``, and wait until that is on disk.
+
+    Raises Malformed or Refused.
+    """
     _require_secure(node)
     try:
         node.access_sync.revoke(name)
@@ -164,14 +167,17 @@ async def set_address(node: Node, moved: str, address: Address) -> AccessView:
 
 
 async def _commit_change(node: Node, event: str, **fields: object) -> AccessView:
-    """Wait until a change to the access registry is durable, log it, and return the registry."""
+    """Wait until a token, quota or address change is on disk, then log it as ``event``.
+
+    Returns the node's current tokens, quotas and addresses.
+    """
     await node.replica.durable()
     node.log.info(event, **fields)
     return access_view(node)
 
 
 async def restore_entries(node: Node, entries: list[Entry]) -> dict[str, int]:
-    """Merge a backup's token and quota entries, and return how many were new. Raises Malformed.
+    """Import tokens and quotas from a backup, and return how many were new. Raises Malformed.
 
     An insecure cluster stores the entries too, because it may be made secure later.
     """

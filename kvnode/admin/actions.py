@@ -23,8 +23,8 @@ from kvnode.views.nodes import (
 def routes(node: Node, in_file: ClusterSettings) -> Sequence[Route]:
     """Return all routes of a node's admin API.
 
-    ``in_file`` has the settings as written in the cluster file, before limits were fitted to the
-    machine.
+    ``in_file`` holds the settings exactly as written in the cluster file. The node's own settings
+    may differ, because it lowers some limits to fit the machine.
     """
     background, changes = node.background, node.layout_changes
 
@@ -95,9 +95,10 @@ def drain(node: Node, name: str, *, back: bool = False) -> Job | None:
 
 
 async def declare_region(node: Node, region: str, *, gone: bool) -> RegionsView:
-    """Declare a region gone or back, and return the state of all regions once that is durable.
+    """Record an operator's declaration that a region is lost (``gone``) or has returned.
 
-    Raises Refused if this node may not record the change.
+    Returns the state of all regions once the change is on disk. Raises Refused if this node is not
+    allowed to make the declaration.
     """
     node.region_links.declare(region, gone=gone)
     await node.replica.durable()

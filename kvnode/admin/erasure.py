@@ -1,9 +1,12 @@
-"""``POST /admin/erase`` erases a document on every node, and returns their receipts.
+"""``POST /admin/erase`` erases a document on every node, and returns a receipt from each.
 
-The first request stores an erasing delete like a client's, so that hinted handoff and the outbox
-deliver it to nodes that are down. Every request then sends ERASE to all members, which start the
-work or report its state (``kvnode.services.removal.receipts``). The tombstone is derived from the
-time in the receipt, so this node keeps no state and any node can serve the next poll.
+The first request writes an ordinary delete with the erase flag, so that hinted handoff and
+cross-region replication deliver it to nodes that are down. The caller then repeats the request to
+poll for progress.
+
+Every request sends the ERASE RPC to all nodes, which start erasing or report their progress
+(``kvnode.services.removal.receipts``). A poll includes the erasure's timestamp, from which the
+tombstone is rebuilt. This node therefore keeps no state, and any node can serve the next poll.
 """
 
 from datetime import UTC, datetime
@@ -37,7 +40,10 @@ _POLLING_WINDOW_MS: Final = 86_400_000
 
 
 async def erase(node: Node, request: EraseRequest, operator: str) -> Receipt:
-    """Start an erasure, or poll one that has started. Raises Malformed or Refused."""
+    """Start erasing a document, or report the progress of an erasure that has already started.
+
+    Raises Malformed or Refused.
+    """
     document_id = _document_id(node, request)
     stored_id = node.stored_id(document_id, request.tenant)
     guard, by = node.replica.clock_guard, operator or request.by

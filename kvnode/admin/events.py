@@ -5,9 +5,10 @@ An event is one line of the log. The stream uses server-sent events.
 Rules
 -----
 1. Events are numbered from 1 without gaps, and the last EVENTS_KEPT are kept. Numbering restarts
-   with the process, so an event id also contains the incarnation.
-2. A reader is only a position, with no queue that could grow. It is disconnected and counted if its
-   next event was evicted, or if it reads nothing for STALLED_S. Nothing waits for a reader.
+   with the process, so an event id also contains the incarnation, which identifies the process run.
+2. The server keeps only each reader's position, and no per-reader queue that could grow. A reader
+   is disconnected and counted if its next event was evicted, or if it reads nothing for STALLED_S.
+   Logging never waits for a reader.
 3. A reader resumes after the event in its Last-Event-ID header, and learns how many events it
    missed. A new reader first gets all events in memory. The comment ``live`` follows, and then new
    events every POLL_INTERVAL_S.
@@ -70,10 +71,11 @@ class EventRing:
         return f"{self._incarnation}-{event.number}"
 
     def resume(self, last_id: str | None) -> tuple[int, int]:
-        """Return the position after the event ``last_id``, and how many later events were evicted.
+        """Find where a reader resumes after the event ``last_id``.
 
-        Without an id, or with one from another incarnation, the position is before the oldest
-        event.
+        Returns the position, and the number of events that the reader missed because they were
+        evicted. If ``last_id`` is absent or predates a restart, the reader starts at the oldest
+        event in memory.
         """
         incarnation, _, digits = (last_id or "").partition("-")
         if not last_id or not (digits.isascii() and digits.isdigit()):

@@ -1,8 +1,9 @@
 """The health checks of a node.
 
-A failing readiness check produces a reason for ``/readyz``. The other checks produce findings
-(``kvnode.views.findings``), except where only ``kvnode.views.doctor`` can determine which node is
-at fault.
+A failing readiness check makes ``/readyz`` report the node as not ready, with a reason. The other
+checks produce *findings*: problem reports with a code and advice (``kvnode.views.findings``). Some
+problems need the reports of several nodes to identify the faulty one, so their findings are left to
+``kvnode.views.doctor``.
 """
 
 from collections.abc import Iterator, Sequence
@@ -109,7 +110,7 @@ def check(node: Node) -> list[Check]:
 
 
 def _check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
-    """Build the result of a check from its findings."""
+    """Build the result of the health check ``name`` from the problems that it found."""
     messages = [(finding.nodes == [node.own.id], describe(finding)) for finding in results]
     texts = [
         message.what if is_own else f"reports that {message.about} {message.what}"
@@ -120,7 +121,7 @@ def _check_result(node: Node, name: str, results: Sequence[Finding]) -> Check:
 
 
 def findings(node: Node) -> dict[str, list[Finding]]:
-    """Return the findings that a running node detects itself, by the name of the check."""
+    """Return the problems that a node detects by itself, grouped by health check name."""
     own, replica, background = node.own.id, node.replica, node.background
     certificates, now_s = node.certificates, node.clock.wall_ms() / 1000
     copied_ms, conflict_count = replica.incarnations.copied_ms, len(replica.conflicts)
@@ -176,7 +177,7 @@ def findings(node: Node) -> dict[str, list[Finding]]:
 
 
 def failure_texts(checks: list[Check], weight: Weight) -> list[str]:
-    """Return the texts of the failing checks with this weight."""
+    """Return the problem descriptions of the failing checks whose severity is ``weight``."""
     return [result.trouble for result in checks if result.trouble and result.weight is weight]
 
 
@@ -212,11 +213,14 @@ def _quorum_problem(node: Node) -> str:
 
 
 def failed_handshakes(node: Node) -> dict[str, Refusal]:
-    """Return the rejection for each peer that is reachable but fails the handshake.
+    """Return the peers that are reachable but fail the RPC handshake, each with the reason.
 
-    Empty if this node is not a member yet, because peers reject it until they learn the new layout.
-    Former members and the nodes of other regions that were declared gone are omitted. The transport
-    keeps dialling them, but their host names may no longer exist or may belong to other machines.
+    The result is empty while this node is not yet a member, because peers reject it until they
+    learn the new layout.
+
+    Former members, and the nodes of other regions that were declared gone, are omitted. This node
+    keeps trying to connect to them, but their host names may no longer exist or may have been
+    reused.
     """
     refused = node.transport.refused
     if not (refused and node.layouts.is_member):

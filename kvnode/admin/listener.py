@@ -1,7 +1,7 @@
 """The HTTP server on the operations port: health checks, metrics and the admin API.
 
-Any web page in an operator's browser can send requests to it. Such a page cannot read the response,
-but a POST has taken effect by then: hence rules 1 and 2.
+Any web page in an operator's browser can send requests to this port. The page cannot read the
+response, but a POST would still take effect. Rules 1 and 2 prevent such attacks.
 
 Rules
 -----
@@ -254,9 +254,10 @@ class AdminListener:
 
     @web.middleware
     async def _authenticate(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Authenticate the operator, and redirect browsers to the sign-in page.
+        """Authenticate the operator, and redirect unauthenticated browsers to the sign-in page.
 
-        Without TLS there are no credentials, so only the Host header is checked (rule 1).
+        Without TLS there are no credentials. Only the Host header is checked then, to prevent DNS
+        rebinding.
         """
         operators = self._operations.operators
         if operators is None:
@@ -280,7 +281,7 @@ class AdminListener:
             return await handler(request)
 
     def _host_error(self, request: web.Request) -> str:
-        """Return why a request's Host header is not allowed, or "" if it is."""
+        """Return why a request's Host header is not allowed, or "" if it is allowed."""
         hosts = self._operations.hosts
         if not request.path.startswith(_HOST_CHECKED_PREFIXES) or _LOOPBACK.fullmatch(request.host):
             return ""
@@ -375,7 +376,10 @@ class _RejectConnection(asyncio.Protocol):
 
 @contextmanager
 def _abort_when_revoked(request: web.Request, authenticate: Callable[[], object]) -> Iterator[None]:
-    """Abort a long-running response once ``authenticate`` rejects its reader (rule 5)."""
+    """Call ``authenticate`` periodically during a response, and disconnect if it fails.
+
+    This closes an event stream whose token has expired or was revoked.
+    """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
@@ -427,7 +431,7 @@ def _readiness(checks: list[Check]) -> dict[str, Any]:
 
 
 def decode_body(body: bytes, body_type: Any) -> Any:  # noqa: ANN401 (the type is only known at run time)
-    """Decode a request body as the type ``form``. Raises Malformed."""
+    """Decode a JSON request body as ``body_type``; ``bytes`` skips decoding. Raises Malformed."""
     try:
         return body if body_type is bytes else msgspec.json.decode(body, type=body_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -5,10 +5,11 @@ Rules
 1. An operator presents a certificate from the cluster's CA, or a token with the scope ``operate``.
    The scope ``metrics`` grants only ``/metrics``. Health checks need no credentials, because load
    balancers use them.
-2. A node's certificate grants only the snapshot that the console polls.
+2. A node's certificate grants access only to the status snapshot that consoles poll.
 3. A browser sends a token once, at sign-in, and gets a cookie with a new token that lasts at most
    SESSION_S. The cookie is HttpOnly and SameSite=Strict. Revoking the first token revokes both.
-4. An operator file is revoked like a token, under the name from ``name_of_operator``.
+4. An operator file holds an operator's client certificate. It is revoked like a token, under the
+   name that ``name_of_operator`` returns.
 5. An error message says how to fix the problem. Tokens are never logged or echoed.
 6. Checks of invalid tokens are rate-limited (``kvnode.capacity.tokenchecks``). Certificates are
    always accepted.
@@ -95,7 +96,7 @@ class Operators:
         cookie: str | None,
         address: str,
     ) -> Grant:
-        """Authenticate a request, and return the operator's grant.
+        """Authenticate a request by token, certificate or cookie, and return its permissions.
 
         Args:
             certificate: The connection's verified client certificate, if any.
@@ -126,7 +127,10 @@ class Operators:
         raise AuthError(f"Operator credentials are required. {_CREDENTIALS_ADVICE}")
 
     def check(self, token: str, address: str, path: str = "") -> Grant:
-        """Verify that a token grants a path, or all paths if none is given. Raises AuthError."""
+        """Verify that a token permits access to ``path``, and return the token's permissions.
+
+        An empty ``path`` requires full operator access. Raises AuthError.
+        """
         try:
             grant = self._token_cache.grant(token, address)
         except Rejected as error:
@@ -154,17 +158,17 @@ class Operators:
             raise AuthError(f"Credentials cannot be checked yet: {error}.", 503) from error
 
     def begin_session(self, token: str, address: str) -> tuple[str, int]:
-        """Exchange an operator's token for a session cookie's token and its lifetime in seconds.
+        """Exchange an operator's token for a cookie value. Return it and its lifetime in seconds.
 
         Raises AuthError if the token is not valid for operators.
         """
         return self._sign_short_lived(self.check(token, address), SESSION_S)
 
     def token_for_documents(self, operator: Grant, tenant: str) -> str:
-        """Issue a short-lived token for the console's document requests.
+        """Issue a short-lived token with which the console accesses a tenant's documents.
 
-        Operators can issue any token, so this grants nothing new. Raises ValueError if the tenant
-        name is invalid.
+        This is no privilege escalation, because operators can already issue any token. Raises
+        ValueError if the tenant name is invalid.
         """
         if tenant and not is_name(tenant):
             raise ValueError(f"{tenant!r} is not a valid tenant name")
@@ -172,7 +176,10 @@ class Operators:
         return self._sign_short_lived(grant, _REQUEST_TOKEN_S)[0]
 
     def _sign_short_lived(self, grant: Grant, lifetime_max_s: int) -> tuple[str, int]:
-        """Sign a copy of a grant with a limited lifetime. Return the token and that lifetime."""
+        """Issue a token with the permissions of ``grant``, valid for at most ``lifetime_max_s``.
+
+        Returns the token and its actual lifetime in seconds.
+        """
         expiry_s = min(grant.expires_s, self._now_s + lifetime_max_s)
         return self._signer.sign_unvalidated(
             replace(grant, expires_s=expiry_s)

@@ -2,9 +2,9 @@
 
 Rules
 -----
-1. The delete stands, because clients have observed it and a deleted document must never return. The
-   content therefore gets a new id, and keeps the remaining TTL.
-2. The new id is derived from the old one, like that of an idempotency key that no client can use.
+1. The original id stays deleted, because clients may have observed the delete and a deleted
+   document must never return. The content therefore gets a new id, and keeps the remaining TTL.
+2. The new id comes from a reserved idempotency key that contains the old id.
    Repeating the request therefore creates no second document.
 """
 
@@ -42,8 +42,8 @@ async def recover(
 ) -> RecoveredView:
     """Create a new document with the content of a deleted one. Raises Malformed or Refused.
 
-    Both ids are the ones that the tenant's clients see. ``operator`` is the authenticated name in a
-    secure cluster.
+    ``document_id`` and the returned id are client-visible ids, without the tenant's mask.
+    ``operator`` is the authenticated user's name, or empty in a cluster without authentication.
     """
     request = decode_body(body or b"{}", _RecoveryRequest)
     now_ms, id_text = node.clock.wall_ms(), format_document_id(document_id)

@@ -106,7 +106,7 @@ def status(node: Node, *, brief: bool = False) -> nodes.NodeStatus:
 
 
 def hints(node: Node) -> nodes.HintsView:
-    """Report the hints that the node holds for each target, and its hint counters."""
+    """Report the writes that this node stores for hinted handoff, by target node, with totals."""
     store, now_ms = node.replica.hints, node.clock.wall_ms()
     return nodes.HintsView(
         targets={
@@ -266,7 +266,10 @@ def members(node: Node, *, brief: bool = False) -> dict[str, Any]:
 
 
 def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> nodes.MemberView:
-    """Build this node's view of a member. Gossip state exists only for the node's own region."""
+    """Describe a cluster member as this node sees it: its address, connection and clock.
+
+    ``gossiped`` is the member's gossip state. It is None for a member of another region.
+    """
     name, member = member.node_id, node.access.placed(member)
     skew = node.replica.clock_guard.skews.get(name)
     view = nodes.MemberView(
@@ -293,10 +296,10 @@ def _member_view(node: Node, member: NodeSettings, gossiped: Member | None) -> n
 
 
 async def owners(node: Node, tenant: str, document_id: DocumentId) -> nodes.OwnersView:
-    """Report each node's record of a document, without the content.
+    """Report what every node stores for a document, without the content.
 
-    Replicas are listed first, starting with those in this region. For a tenant's document,
-    ``stored_id`` is the id that nodes use internally, for example in their logs.
+    The document's replicas are listed first, starting with those in this region. For a tenant's
+    document, the result also has ``stored_id``, the internal id that appears in the nodes' logs.
     """
     if tenant:
         view = await owners(node, "", node.stored_id(document_id, tenant))

@@ -77,8 +77,9 @@ class TraceViews(msgspec.Struct):
     ) -> tuple[list[list[Span]], list[NodeId]]:
         """Return the traces that involve a document, and the nodes that did not respond.
 
-        This takes two rounds, because a node that only served an RPC may not know the trace's
-        document.
+        All nodes are queried twice: first for the ids of the traces, then for their spans. One
+        query would miss spans, because a node that only served an RPC may not know which document
+        it was for.
         """
         matching, unresponsive = await self._collect_spans(self.peers(), [[], document_id])
         trace_ids = list(dict.fromkeys(span.trace_id for span in matching))[:TRACES_MAX]
@@ -114,7 +115,7 @@ def require_document_id(text: str) -> DocumentId:
 
 
 def trace_view(spans: Sequence[Span], *, with_spans: bool = False) -> TraceView:
-    """Build the view of a trace from its spans. The spans themselves are included on request."""
+    """Summarize a trace from its spans. With ``with_spans``, the result lists the spans too."""
     known = {span.span_id for span in spans}
     by_start = sorted(spans, key=lambda span: span.started_us)
     root = next((span for span in by_start if span.parent_id not in known), by_start[0])

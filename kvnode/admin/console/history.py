@@ -1,5 +1,8 @@
 """The last hour of traffic and replication lag, for the console's plots.
 
+History is recorded in *steps*: intervals of STEP_S seconds, each with the requests served during it
+and the replication lag at its end.
+
 Rules
 -----
 1. Each node records its own history in steps of STEP_S, even while no page is open, so a newly
@@ -36,7 +39,10 @@ class Point(NamedTuple):
 def cluster_point(
     at_s: float, parts: Sequence[tuple[Traffic, float]], lags_s: Iterable[float], node_count: int
 ) -> Point:
-    """Build a plot point from the traffic and the interval length that some nodes reported."""
+    """Combine the nodes' reports into one cluster-wide point for the plots.
+
+    ``parts`` has one pair for each reporting node: its request counts, and the seconds they cover.
+    """
     rates = None
     if parts:
         share = len(parts) / node_count if node_count > LARGE_CLUSTER_NODES else 1.0
@@ -55,7 +61,10 @@ class NodeHistory:
     def end_step(
         self, wall_ms: int, now_s: float, traffic: Traffic, lag_s: Mapping[str, float]
     ) -> None:
-        """Record the step that ends now. ``traffic`` counts all requests since the node started."""
+        """Record the traffic and lag of the STEP_S interval that ends now.
+
+        ``traffic`` is cumulative: it counts all requests since the node started.
+        """
         if self._previous is not None:
             previous_s, previous_traffic = self._previous
             number, in_step = round(wall_ms / 1000 / STEP_S), traffic.since(previous_traffic)
@@ -63,12 +72,12 @@ class NodeHistory:
         self._previous = now_s, traffic
 
     def steps_after(self, number: int) -> list[Step]:
-        """Return the recorded steps with a higher number, oldest first."""
+        """Return the recorded intervals that follow interval ``number``, oldest first."""
         return [step for step in self._steps if step.number > number]
 
 
 class ClusterHistory:
-    """Combines the history steps of all nodes into plot points."""
+    """Combines the traffic and lag history of all nodes into points for the console's plots."""
 
     def __init__(self) -> None:
         #: By step number and node id: the node's region, and the step that it reported.
@@ -79,25 +88,25 @@ class ClusterHistory:
 
     @property
     def points(self) -> list[Point]:
-        """One point for each complete step, followed by one for each later round of polling."""
+        """The points to plot: one per completed STEP_S interval, then one per poll since then."""
         complete_s = max(self._step_points, default=0) * STEP_S
         later = (point for point in self._live_points if point.at_s > complete_s)
         return [*self._step_points.values(), *later]
 
     def add_steps(self, node: NodeSettings, steps: Iterable[Step]) -> None:
-        """Store the steps that a node reported. The next ``update_points`` plots them."""
+        """Store the history intervals that a node reported, for ``update_points`` to plot."""
         for step in steps:
             self._steps.setdefault(step.number, {})[node.id] = node.region, step
             self._step_points.pop(step.number, None)
 
     def add_live_point(self, point: Point) -> None:
-        """Store the point of the latest round of polling."""
+        """Store a plot point from the latest poll, shown until its STEP_S interval completes."""
         self._live_points.append(point)
 
     async def update_points(self, wall_s: float, node_count: int) -> None:
-        """Compute the points of newly reported steps, and drop steps older than an hour.
+        """Compute plot points for newly reported intervals, and drop those older than an hour.
 
-        The first call processes a whole hour, so it yields to the event loop after each step.
+        The first call processes a whole hour, so it yields to the event loop after each interval.
         """
         oldest = round(wall_s / STEP_S) - STEPS_KEPT
         self._steps = {

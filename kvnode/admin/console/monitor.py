@@ -1,4 +1,7 @@
-"""Runs the poller (``kvnode.views.poller``) on a node, as long as a console page is open.
+"""Polls the cluster's nodes for the web console, as long as a console page is open.
+
+Each open page is a *subscriber*. In each *round*, the monitor polls the nodes that
+``kvnode.views.poller`` selects, and then updates the state that the pages show.
 
 Rules
 -----
@@ -6,7 +9,8 @@ Rules
    below that. A large cluster is polled in rotation. Polling stops LINGER_S after the last page was
    closed.
 2. Combining the responses of many nodes takes noticeable CPU time. The pause between rounds grows
-   with that time, to leave the CPU to clients, but never so much that a page fails over.
+   with that time, to leave the CPU to clients. The pause is capped, because a page that receives
+   no updates switches to another node.
 3. Memory is limited to the last EVENTS_KEPT events and one hour of history.
 4. Subscribers have no queue. Each round wakes all of them, and they read the newest state.
 """
@@ -51,7 +55,7 @@ class Event(NamedTuple):
 
 
 class ClusterMonitor:
-    """Keeps the cluster's overview, history and events current while it has subscribers.
+    """Polls the nodes while a console page is open, and keeps their state, history and events.
 
     Args:
         contexts: This node's TLS contexts, which authenticate it to its peers; None without TLS.
@@ -89,9 +93,10 @@ class ClusterMonitor:
 
     @property
     def failover_origins(self) -> list[str]:
-        """The origins to which a page may fail over, for its Content-Security-Policy.
+        """The origins of the other consoles to which a page may switch if this node fails.
 
-        Consoles at IPv6 addresses are left out, because such a policy cannot name them.
+        They are listed in the page's Content-Security-Policy. IPv6 addresses are left out, because
+        that header cannot express them.
         """
         sampled = (polled.node for polled in self._poller.nodes.values() if polled.is_sampled)
         tls = self._contexts is not None
@@ -104,7 +109,7 @@ class ClusterMonitor:
 
     @asynccontextmanager
     async def subscribed(self) -> AsyncIterator[None]:
-        """Keep polling while the context is open, and start polling if it has stopped."""
+        """Keep the cluster polled for the duration of an ``async with`` block."""
         self._subscriber_count += 1
         if self._task is None or self._task.done():
             self.overview = None
@@ -132,7 +137,7 @@ class ClusterMonitor:
         round_done.set()
 
     def _members(self) -> list[NodeSettings]:
-        """Return the members of all regions. The cluster file overrides addresses in layouts."""
+        """Return the nodes of all regions, preferring the addresses in the cluster file."""
         in_file = {node.id: node for node in self._settings.node}
         members = [member for layout in self._rings.layouts.values() for member in layout.members]
         return [self._locate(in_file.get(member.id, member)) for member in members]

@@ -131,7 +131,7 @@ class SignIn:
 
 
 class Console:
-    """The console of one node. Without ``operators``, it needs no authentication."""
+    """Serves one node's web console. If ``operators`` is None, no sign-in is required."""
 
     def __init__(
         self,
@@ -185,7 +185,7 @@ class Console:
         router.add_get("/ui/{file}", self._send_file)
 
     async def _record_history(self) -> None:
-        """Record a history step every STEP_S; see ``kvnode.admin.console.history``."""
+        """Record this node's traffic and replication lag every STEP_S seconds, for the plots."""
         while True:
             wall_ms, now_s = self._node.clock.wall_ms(), self._node.clock.monotonic_s()
             regions = reports.regions(self._node).regions
@@ -248,7 +248,7 @@ class Console:
         return self._rendered[1]
 
     async def _stream_updates(self, _: web.Request, response: web.StreamResponse) -> None:
-        """Send changes until the reader disconnects or stalls, or this process stops."""
+        """Stream changed page sections until the browser disconnects or stalls, or shutdown."""
         sent: dict[str, str] = {}
         async with self._monitor.subscribed():
             while not self._monitor.stopped:
@@ -311,9 +311,10 @@ class Console:
 def snapshot(
     node: Node, traffic: Traffic, events: EventRing, after: str | None, *, brief: bool = False
 ) -> dict[str, Any]:
-    """Build the response to ``/ui/glance``, with the events after the event id ``after``.
+    """Build this node's status snapshot, which consoles poll at ``/ui/glance``.
 
-    It has more fields than ``Snapshot``, because the consoles of older releases need them.
+    It includes the log events that follow the event id ``after``. It has more fields than the
+    ``Snapshot`` type, because the consoles of older releases need them.
     """
     # Traces are ranked by the span that ended last, which usually covers the whole request.
     stored, (position, _) = node.tracer.store.traces(), events.resume(after)

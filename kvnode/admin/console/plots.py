@@ -23,7 +23,7 @@ Curve = Sequence[tuple[float, float | None]]
 
 
 def render_plots(points: Sequence[Point], now_s: float, *, shows_lag: bool) -> dict[str, str]:
-    """Render all plots, by the id of the element that each one fills."""
+    """Render all plots, and return their HTML keyed by the id of the page element to fill."""
 
     def curve(value: Callable[[Rates], float | None]) -> Curve:
         return [(point.at_s, value(point.rates) if point.rates else None) for point in points]
@@ -68,7 +68,7 @@ def _plot(
 
 
 def axis_top(curves: Mapping[str, Curve], top_min: float) -> float:
-    """Return the top of a y axis that fits all curves: 1, 2 or 5 times a power of ten."""
+    """Return a y-axis maximum that fits all curves, rounded up to 1, 2 or 5 times a power of 10."""
     values = [value for curve in curves.values() for _, value in curve if value is not None]
     highest = max([*values, top_min])
     power = 10.0 ** math.floor(math.log10(highest))

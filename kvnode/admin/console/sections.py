@@ -1,7 +1,7 @@
 """Renders the HTML of each section of the console page, and escapes all text from nodes.
 
-The page replaces a section when its HTML has changed. It can then restore the focus to a link but
-to no other control, so sections contain no other controls.
+The page replaces a section whenever its HTML changes. After that, it can restore keyboard focus
+only to a link, so sections must not contain other controls such as buttons or inputs.
 """
 
 import math
@@ -34,7 +34,7 @@ _DOCUMENT_EVENTS: Final = ("document.created", "document.deleted", "document.rep
 
 
 def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) -> dict[str, str]:
-    """Render all sections of the page, by the id of the element that each one fills."""
+    """Render all page sections, and return their HTML keyed by the id of the element to fill."""
     overview = monitor.overview
     if overview is None:
         return {}
@@ -56,7 +56,7 @@ def render_sections(monitor: ClusterMonitor, style: CommandStyle | None = None) 
 
 
 def render_headline(overview: Overview) -> str:
-    """Render the worst finding in one sentence, without its advice."""
+    """Render the page's headline: the most severe problem, or that all nodes are healthy."""
     problems = group_findings(overview.problems)
     if not problems:
         return f'<span class="dot well"></span>{_all_healthy(overview)}'
@@ -68,7 +68,7 @@ def render_headline(overview: Overview) -> str:
 def render_screen_reader_status(overview: Overview) -> str:
     """Render the severity and subject of each problem, for screen readers.
 
-    They read this text aloud whenever it changes, so a problem's running counts are omitted.
+    A screen reader announces this text whenever it changes, so it omits numbers that keep changing.
     """
     problems = group_findings(overview.problems)
     texts = (f"{finding.severity.value}: {describe(finding).about}" for finding in problems)
@@ -186,7 +186,7 @@ def render_partitions(overview: Overview) -> str:
 
 
 def render_antientropy(overview: Overview) -> str:
-    """Render, for each node, the peer with which its last anti-entropy repair is the oldest."""
+    """Render a table that shows each node's least recent anti-entropy repair, and with whom."""
     rows = []
     for name, snapshot in overview.snapshots.items():
         repairs = snapshot.lifecycle.comparisons

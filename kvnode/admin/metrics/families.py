@@ -1,7 +1,8 @@
 """Typed constructors for Prometheus metric families.
 
-``by`` names a metric's labels. The overloads let mypy check that the keys of the values match them:
-no label takes a number, one label a mapping by string, and several labels a mapping by tuple.
+The argument ``by`` names a metric's labels. Without labels, the value is a number. With one label,
+it is a mapping with string keys, and with several labels a mapping with tuple keys. The overloads
+let mypy check this.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -18,7 +19,7 @@ _Three = tuple[str, str, str]
 
 
 class Buckets(NamedTuple):
-    """The value of one histogram series."""
+    """The cumulative bucket counts and the sum of one Prometheus histogram series."""
 
     #: Each upper bound, formatted for Prometheus, with the number of observations up to it.
     cumulative: Sequence[tuple[str, float]]

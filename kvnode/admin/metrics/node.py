@@ -1,9 +1,11 @@
 """The metrics that only nodes have: records, repair, regions, membership and layout changes.
 
-Prometheus stores one series for each label value. Up to PEERS_MAX peers, each peer has its own
-series. In a larger cluster, a gauge has series for the peers that matter most, and one (OTHERS) for
-the rest. That selection changes over time and a counter must never decrease, so a counter then has
-a single series (ALL) for all peers.
+Prometheus stores one series for each label value, so per-peer labels must be limited. With up to
+PEERS_MAX peers, each peer has its own series.
+
+In a larger cluster, a gauge keeps separate series for the peers with the worst values, and combines
+the others under the label OTHERS. A counter combines all peers under the label ALL, because a
+changing selection of peers could make it decrease.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -366,7 +368,7 @@ def top_peers(
     aggregate: Callable[[Iterable[float]], float],
     weight: Callable[[float], float] = abs,
 ) -> dict[str, float]:
-    """Limit a gauge to the PEERS_MAX peers that matter most, plus one value for all others.
+    """Keep the PEERS_MAX highest-ranked peers' values, and combine the others into one value.
 
     Args:
         aggregate: Combines the values of the other peers.

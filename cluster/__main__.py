@@ -25,7 +25,10 @@ from kvnode.errors import ConfigError
 
 
 class _Group(NamedTuple):
-    """Subcommands, with the group's help text or the command that its name alone runs."""
+    """A command with subcommands, such as ``stele layout``.
+
+    ``default`` is the function that runs if no subcommand is given.
+    """
 
     commands: Mapping[str, str]
     help: str | None = None
@@ -144,7 +147,7 @@ class _Sections(TyperGroup):
     """A command group whose help page has sections."""
 
     def format_commands(self, _: object, formatter: Any) -> None:  # noqa: ANN401 (of click)
-        """List the commands by section with their full first sentence, which typer truncates."""
+        """List the commands by section. Unlike typer, do not truncate their descriptions."""
         sections: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
         width = max(map(len, self.commands))
         for name, command in self.commands.items():
@@ -218,7 +221,7 @@ def _load(command: str) -> Callable[..., None]:
 
 
 def _command_in(arguments: Sequence[str]) -> str | None:
-    """Return the command to run, or None for help, completion and typos, which need them all."""
+    """Return the name of the command in the arguments, or None if they have no valid command."""
     first, *_ = *arguments, ""
     if first.startswith("--cluster"):
         return _command_in(arguments[1 if "=" in first else 2 :])
@@ -251,10 +254,10 @@ def main() -> None:
 
 
 def _build_without_collections(only: str | None) -> typer.Typer:
-    """Build the command line, and hide the imported modules from the garbage collector.
+    """Build the command line with garbage collection paused, and freeze the imported objects.
 
-    They are never garbage, and scanning them during the imports and again at exit takes a
-    noticeable share of a short command's time.
+    Modules are never garbage. Scanning them during the imports and again at exit takes a noticeable
+    share of a short command's time.
     """
     gc.disable()
     try:

@@ -1,4 +1,4 @@
-"""A cluster's directory (VAR, after ``--var``): its files, its creation and its removal.
+"""Creates, reads and removes a cluster's directory. This text calls it VAR, after ``--var``.
 
 A local cluster has the files below. A cluster on other hosts has ``operator.stele`` instead
 (``cluster.hosts``), and VAR may then be the path of that file.
@@ -66,12 +66,12 @@ _OWN_ENTRIES: Final = (
 
 @dataclass(frozen=True)
 class ClusterDirectory:
-    """A cluster directory. ``root`` keeps the user's spelling, which messages then use."""
+    """The directory with a cluster's files. ``root`` is the path as the user typed it."""
 
     root: Path
 
     def command(self, words: str) -> str:
-        """Rewrite a command such as ``stele start a2`` for this cluster, quoted for a shell.
+        """Adapt a command such as ``stele start a2`` so that it can be pasted for this cluster.
 
         The result names the program by a path that works here, since ``stele`` may not be on PATH.
         """
@@ -159,7 +159,7 @@ class ClusterDirectory:
         return self.root / "run" / "edge.json"
 
     def process_path(self, name: str) -> Path:
-        """Return the path by which a process's command line identifies it."""
+        """Return the path that identifies a node or the load balancer in its command line."""
         return (self.edge_file if name == EDGE else self.node_directory(name)).resolve()
 
     def has_cluster(self) -> bool:
@@ -193,7 +193,7 @@ class ClusterDirectory:
             draft.unlink(missing_ok=True)
 
     def require_local(self, command: str) -> None:
-        """Raise UsageError, with the equivalent of ``command``, if the nodes run on other hosts."""
+        """Raise UsageError if the nodes run on other hosts, suggesting how to run ``command``."""
         if self.remote:
             raise UsageError(
                 f"the nodes of {self.root} run on other hosts. Use {self.command(command)} instead."
@@ -201,7 +201,7 @@ class ClusterDirectory:
 
     @contextmanager
     def locked(self, *, create: bool = False) -> Iterator[None]:
-        """Lock a local cluster's directory against other commands. ``create`` creates it first."""
+        """Lock a local cluster against other commands. With ``create``, create its directory."""
         self.require_local("stele restart NODE")
         if create:
             # If this fails, ``files_locked`` reports the error.
@@ -233,7 +233,7 @@ class ClusterDirectory:
     def create(
         self, settings: ClusterSettings, initialise: Callable[[Path], None], secret: str = ""
     ) -> None:
-        """Create a new cluster in VAR.
+        """Create the files of a new cluster in this directory.
 
         Args:
             initialise: Creates the nodes' databases, given the path of a cluster file. If it
@@ -272,7 +272,7 @@ class ClusterDirectory:
         sync_directory(self.root)
 
     def check_not_mounted(self) -> None:
-        """Raise UsageError if a node's data is on a mounted disk, which removal would empty."""
+        """Raise UsageError if a node's directory is a mount point, to protect that disk's data."""
         paths = (self.root / "nodes", *map(self.node_directory, self.node_names()))
         if mounted := ", ".join(str(place) for place in paths if place.is_mount()):
             raise UsageError(
@@ -281,7 +281,7 @@ class ClusterDirectory:
             )
 
     def remove(self) -> list[Path]:
-        """Remove the cluster, and return the remaining paths, which Stele did not create."""
+        """Delete the cluster's files, and return the unrelated files and link targets it kept."""
         if not self.has_cluster() and not (self.root / _UNFINISHED_FILE).exists():
             raise UsageError(
                 f"{self.root} holds no cluster (no {_CLUSTER_FILE}), so nothing was removed."
@@ -306,7 +306,7 @@ class ClusterDirectory:
 
 
 def _list_entries(directory: Path) -> list[Path]:
-    """List a directory, without the entries that belong to the file system itself."""
+    """List a directory, without file system entries such as ``lost+found``."""
     from kvnode.storage.disk import FILESYSTEM_ENTRIES
 
     return sorted(path for path in directory.iterdir() if path.name not in FILESYSTEM_ENTRIES)

@@ -27,7 +27,10 @@ _NON_FILE_CODECS: Final = ("idna", "punycode", "raw-unicode-escape", "unicode-es
 
 
 def entry_bytes_max(content_bytes_max: int) -> int:
-    """Return a size limit that fits any document in any format. A JSON escape takes six bytes."""
+    """Return the size limit of one input line, row or object, given the content size limit.
+
+    It allows for JSON escapes, which take up to six bytes for one byte of content.
+    """
     return max(ENTRY_BYTES_MAX, 6 * content_bytes_max + 32 * 1024)
 
 

@@ -1,4 +1,4 @@
-"""``CommandError``, which a ``stele`` command raises when it fails.
+"""The exceptions and exit codes of ``stele`` commands.
 
 Ctrl-C, SIGTERM and a closed terminal all raise KeyboardInterrupt, possibly between any two lines.
 That is safe, because every step leaves a state from which the next command can continue, just as
@@ -37,7 +37,7 @@ class UsageError(CommandError):
 
 
 class Interrupted(CommandError):
-    """The user interrupted the command. The message says what was done and what continues."""
+    """The user interrupted the command. The message states what is done and what still runs."""
 
     code = 130
 

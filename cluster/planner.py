@@ -164,10 +164,12 @@ def node_number(name: str) -> int:
 def rebase_host_settings(
     own: Mapping[str, object], before: ClusterSettings, after: ClusterSettings, source: str
 ) -> ClusterSettings:
-    """Apply a change of the cluster's settings to one host's file, keeping its own overrides.
+    """Return the settings ``after``, with one host's own overrides applied on top.
 
-    ``own`` holds the tables in the host's file. A value that differs from ``before`` is an
-    override.
+    Args:
+        own: The tables in the host's file. Each value that differs from ``before`` is an override.
+        before: The cluster's settings before the change.
+        source: The name of the host's file, for error messages.
     """
     old = before.tables
     kept = {

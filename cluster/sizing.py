@@ -49,7 +49,7 @@ DISK_BYTES_MAX: Final = 400e9
 
 
 class Workload(NamedTuple):
-    """A workload, summed over all regions."""
+    """The request rates and data volume that a deployment must handle, over all regions."""
 
     reads_per_s: float
     writes_per_s: float
@@ -80,7 +80,7 @@ class NodeUsage(NamedTuple):
 
     @property
     def shares(self) -> dict[str, float]:
-        """The fraction of each limit that is used, highest first. Memory has no limit."""
+        """For each resource except memory, the fraction of its limit in use, highest first."""
         fractions = {
             "CPU": self.cores / BUSY_MAX,
             "disk": self.disk_bytes / DISK_BYTES_MAX,
@@ -165,7 +165,7 @@ def sent_bytes(workload: Workload, nodes: int) -> float:
 
 
 def _rates(workload: Workload, nodes: int) -> tuple[float, float, float]:
-    """Return a node's reads, creates and writes from other regions, each per second."""
+    """Return a node's rates per second: (reads, creates, writes replicated from other regions)."""
     total_nodes = nodes * workload.regions
     created = workload.writes_per_s / total_nodes
     return workload.reads_per_s / total_nodes, created, created * (workload.regions - 1)

@@ -29,7 +29,7 @@ _WIDTH: Final = 80
 
 
 def create_console(*, stderr: bool = False) -> "Console":
-    """Return the console for messages. With ``stderr``, it uses stderr to keep stdout for JSON."""
+    """Create a rich console that prints to stdout, or to stderr if ``stderr`` is set."""
     from rich.console import Console
 
     stream = sys.stderr if stderr else sys.stdout
@@ -57,7 +57,7 @@ def watch(
 
 @contextmanager
 def live_display() -> Iterator[Callable[["RenderableType"], None]]:
-    """Yield a function that redraws its previous output in place.
+    """Yield a function that prints its argument over the previous output.
 
     In a pipe or a dumb terminal, the function appends instead.
     """

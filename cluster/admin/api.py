@@ -4,8 +4,8 @@ Rules
 -----
 1. Every request goes through ``open_response``, usually by way of ``get`` or ``post``. A
    ``Request`` is a value that can be sent to one node or to many (``cluster.admin.fanout``).
-2. Requests and responses name their cluster. A node of another cluster on the same port ignores the
-   request, and is reported as WrongCluster.
+2. Requests and responses carry the cluster id in a header. A node of another cluster on the same
+   port ignores the request, and WrongCluster is raised.
 3. The cluster file holds the credentials. ``open_cluster_file`` attaches them to each node's
    settings, so callers need not handle them.
 4. A node's certificate establishes its identity. A different node at its address is rejected.
@@ -55,7 +55,7 @@ class _TLSContexts(NamedTuple):
 
 
 class WrongNode(OSError):
-    """A different node responded than the one that was called. The message names both."""
+    """The certificate at a node's address belongs to a different node. The message names both."""
 
 
 def open_cluster_file(file: Path, *, allow_expired: bool = False) -> ClusterSettings:
@@ -128,7 +128,7 @@ class ResponseTimeout(TimeoutError):
 
 
 class _NodeConnection(http.client.HTTPSConnection):
-    """A connection that verifies the node's identity (rule 4)."""
+    """An HTTPS connection that checks that the server's certificate names the expected node."""
 
     def __init__(
         self, node: NodeSettings, port: int, timeout_s: float, context: ssl.SSLContext
@@ -169,9 +169,9 @@ class WrongCluster(NoResponse):
 
 
 class AccessDenied(NoResponse):
-    """The node is reachable, but it and the operator do not trust each other.
+    """The node is reachable, but TLS or authentication failed between it and the operator.
 
-    ``reason`` follows the node's name. ``kvnode.views.rejections.remedy`` has the fix for it.
+    ``kvnode.views.rejections.remedy`` returns the fix for ``reason``.
     """
 
     def __init__(self, node: NodeSettings, reason: str) -> None:
@@ -189,9 +189,13 @@ def open_response(
     body: bytes | None = None,
     reuse: http.client.HTTPConnection | None = None,
 ) -> Iterator[http.client.HTTPResponse]:
-    """Send a request and yield the response, which must be read inside the context.
+    """Send a request to a node and yield the response, which must be read inside the context.
 
-    Read errors inside the context also raise NoAnswer. ``reuse`` is a connection to reuse.
+    Raises NoResponse if connecting, sending or reading fails, and Rejected if the node rejects the
+    request.
+
+    Args:
+        reuse: An existing connection to send the request on. It stays open after a success.
     """
     connection = reuse or connect(node, node.ops_port, timeout_s)
     keep_open = False

@@ -34,7 +34,10 @@ def map_in_threads(function: Callable[[_Item], _Answer], items: Sequence[_Item])
 
 
 class Responses(Generic[_Answer]):
-    """Queries several nodes concurrently. Raises Unreachable if none responds."""
+    """The responses and errors from sending one request to several nodes concurrently.
+
+    The constructor sends the requests, and raises Unreachable if no node responds.
+    """
 
     def __init__(self, nodes: Sequence[NodeSettings], request: Request[_Answer]) -> None:
         self.received: dict[str, _Answer] = {}
@@ -68,12 +71,15 @@ def send_action(
     body: object = None,
     method: str = "POST",
 ) -> _Answer:
-    """Send an admin action to one node. Raises Unreachable or Rejected."""
+    """Send a request to ``/admin/PATH`` on one node. Raises Unreachable or Rejected."""
     return first_response([node], post(f"/admin/{path}", response_type, body, method))
 
 
 def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Unreachable:
-    """Build the error for nodes that all failed, naming a wrong cluster or wrong credentials."""
+    """Build the error to raise when no node has responded.
+
+    If one of the ``reasons`` is a wrong cluster or wrong credentials, the message reports that.
+    """
     for reason in reasons:
         if isinstance(reason, WrongCluster):
             return Unreachable(
@@ -87,7 +93,7 @@ def unreachable_error(nodes: Sequence[NodeSettings], *reasons: NoResponse) -> Un
 
 
 def try_request(node: NodeSettings, request: Request[_Answer]) -> _Answer | NoResponse:
-    """Send a request to one node, and return the response or the NoAnswer error."""
+    """Send a request to one node. Return its response, or NoResponse instead of raising it."""
     try:
         return request(node, TIMEOUT_S)
     except NoResponse as error:

@@ -2,7 +2,8 @@
 
 Rules
 -----
-1. A layout change starts at its region's first member. Every node of the region knows which.
+1. One node per region, the *first member*, starts its layout changes. Every node of the region
+   knows which node that is.
 2. Following a job does not affect it. The job continues when the command exits, and several
    commands can follow the same job.
 """
@@ -31,7 +32,7 @@ JobProgress = tuple[str, int, int]
 
 
 def _show_progress(console: Console, advice: str, poll: Callable[[], JobProgress | None]) -> None:
-    """Show a progress bar until ``poll`` returns None. ``advice`` is the advice after Ctrl-C."""
+    """Show a progress bar until ``poll`` returns None. Ctrl-C prints ``advice``."""
     progress = Progress(console=console, transient=True, disable=not console.is_terminal)
     with interruptible(f"the nodes continue in the background; {advice}"), progress:
         task = progress.add_task("")
@@ -47,15 +48,15 @@ def current_layout(settings: ClusterSettings, region: str) -> LayoutView:
 
 
 def newest_view(views: Sequence[LayoutView]) -> LayoutView:
-    """Return the view with the newest layout, preferring the views of members."""
+    """Return the report with the newest layout. Reports from non-members are a last resort."""
     members = [view for view in views if view.node in view.own.ids]
     return max(members or views, key=lambda view: (view.own.epoch, len(view.own.members)))
 
 
 def layout_views(settings: ClusterSettings, region: str) -> list[LayoutView]:
-    """Return the layout views of a region's responding nodes. Raises Unreachable if none does.
+    """Fetch the layout as each responding node of a region sees it. Raises Unreachable.
 
-    In a large region, only one node with the newest layout is queried for the full view.
+    In a large region the nodes send brief views, except for one node that has the newest layout.
     """
     nodes = settings.region_nodes(region)
     if len(nodes) <= LARGE_CLUSTER_NODES:
@@ -74,7 +75,7 @@ def first_member(settings: ClusterSettings, region: str) -> NodeSettings:
 def follow_layout_change(
     settings: ClusterSettings, region: str, after: int, console: Console
 ) -> LayoutView:
-    """Follow a layout change until the region is stable at an epoch later than ``after``."""
+    """Show progress until the region has a stable layout with an epoch later than ``after``."""
 
     def work() -> JobProgress | None:
         views = layout_views(settings, region)
@@ -94,9 +95,11 @@ def follow_jobs(
     console: Console,
     describe: Callable[[JobView], str],
 ) -> list[str]:
-    """Follow jobs until they finish, and return the nodes that stopped responding.
+    """Show progress until the jobs finish, and return the nodes that stopped responding.
 
-    ``jobs`` is updated with their latest state. ``describe`` describes a job for the progress bar.
+    Args:
+        jobs: The job of each node. It is updated in place with the latest states.
+        describe: Returns a job's text for the progress bar.
     """
     lost = list[str]()
 

@@ -1,4 +1,7 @@
-"""Sends the requests of the poller (``kvnode.views.poller``) from a command, using threads."""
+"""Polls all nodes for their status and events, with one thread per node.
+
+``kvnode.views.poller`` builds the requests and keeps the results.
+"""
 
 import time
 

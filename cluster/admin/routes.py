@@ -50,17 +50,20 @@ def settings(node: NodeSettings, timeout_s: float) -> dict[str, dict[str, Any]]:
 
 
 def traces(query: str) -> Request[TracesView]:
-    """Build the request for traces. ``query`` is a path or query of ``kvnode.admin.traces``."""
+    """Build a request to ``/admin/traces``. ``query`` is a subpath or query string to append."""
     return get(f"/admin/traces{query}", TracesView)
 
 
 def owners(document_id: str, tenant: str) -> Request[OwnersView]:
-    """Build the request for a document's replicas. Without a tenant, the id is the stored id."""
+    """Build the request that lists a document's replicas.
+
+    If ``tenant`` is empty, ``document_id`` is used as it is stored, without mapping it to a tenant.
+    """
     return get(_tenant_path(tenant, "owners", document_id), OwnersView)
 
 
 def recover(document_id: str, tenant: str, user: str) -> Request[RecoveredView]:
-    """Build the request to recover a deleted document. ``user`` names the user, for the log."""
+    """Build the request to recover a deleted document. ``user`` is recorded in the log."""
     return post(_tenant_path(tenant, "recover", document_id), RecoveredView, {"by": user})
 
 

@@ -1,12 +1,16 @@
 """Incremental backups of a running cluster, and restores into any cluster.
 
+Each run of ``stele backup`` adds a *layer*: the changes since the previous run. A layer consists of
+*parts*, each with a data file (one JSON line per document) and an index file. The *manifest* lists
+all layers and their files.
+
     FORMAT.md      the format, for programs that read it without Stele
     storage.py     the files, in a directory or a tar stream     s3.py     in S3
     locations.py   chooses the storage for a path or URL
     manifest.py    lists the files of a backup
     reading.py     reads the newest state of each document, and verifies files
 
-    taking.py      one backup run                  index.py       the records that a backup holds
+    taking.py      performs one backup run         index.py       lists a backup's records
     comparing.py   finds what the backup lacks     nodes.py       queries the nodes over HTTP
     writing.py     writes and merges layers        erasing.py     removes erased content
 

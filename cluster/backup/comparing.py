@@ -1,23 +1,30 @@
-"""``Comparison`` finds the records of some partitions that their replicas have and a backup lacks.
+"""Finds the records that the cluster has and a backup lacks, by comparing Merkle tree digests.
 
-The caller provides the transport and receives the lines, so the simulator runs this code unchanged.
+A *tree range* is one leaf of a partition's Merkle tree, or one time bucket. A *bucket* holds the
+documents that expire, or the tombstones that are purged, during one time interval. It has *ended*
+when the nodes have dropped it after that interval. A *line* is one document's JSON in the backup.
+
+The caller sends the requests and writes the lines, so the simulator can run this code unchanged.
 
 Rules
 -----
-1. Every reachable replica is queried, so a write is found if any replica has it. The cost of the
-   first replica is proportional to the changes. The others usually have the same digests.
-2. Hints are read first. A hint that is delivered meanwhile is in the hash trees that are read next.
+1. Every reachable replica is queried, so a write is found if any replica has it. Reading the first
+   replica takes time in proportion to the changes. The others usually have the same digests.
+2. Hints are read first. If a hint is delivered meanwhile, its record is in the Merkle trees, which
+   are read next.
 3. A partition that the backup does not have yet is read from one replica, page by page. Otherwise
    ids and digests are compared, and one node merges all replicas' records for the ids that differ.
    So a stale replica or region never undoes a delete or an erasure that the backup already has.
-4. A record that is in the backup and on no node was purged, if a majority of the replicas in every
-   region confirms its absence. A ``purged`` line records that. But a live document is *lost* if its
-   replicas have purged no tombstone since: their disks may be old copies. It stays in the backup.
-5. Buckets that have ended leave the index without a line, because each record has its end time.
-   An expired document of an open bucket is not added to the backup.
+4. A record may be in the backup but on no node. It counts as purged if a majority of the replicas
+   in every region reports it absent, and a ``purged`` line is written. There is one exception. If
+   the record is a live document and its replicas have purged no tombstone since the backup, their
+   disks may be old copies. The document then counts as *lost*, and stays in the backup.
+5. A bucket that has ended is removed from the index without writing a line, because each record has
+   its own expiry or purge time. An expired document is not added to the backup, even if its bucket
+   has not ended yet.
 6. When a node fails, the next replica continues from the same point.
-7. A partition is doubtful if less than a majority of its replicas in some region was read, or if
-   they could not determine the state of a document.
+7. A partition is *doubtful* (possibly incomplete) if less than a majority of its replicas in some
+   region was read, or if the replicas could not determine the state of a document.
 """
 
 import asyncio
@@ -56,7 +63,7 @@ from kvnode.views.backup import (
 )
 
 _DIGEST_BYTES: Final = 8
-#: The limit on places per request.
+#: The limit on tree ranges per request.
 _PLACES_MAX: Final = 1024
 #: The allowance for clock error in the timestamps of records, which nodes assign.
 CLOCK_SKEW_MS: Final = 10_000
@@ -71,7 +78,7 @@ _LISTED_MAX: Final = 10
 
 @dataclass
 class Comparison:
-    """Brings a backup's state of some partitions up to date with their replicas."""
+    """Compares some partitions of a backup with their replicas, and emits the missing records."""
 
     nodes: Nodes
     #: The backup's index before this run.
@@ -84,7 +91,7 @@ class Comparison:
         self._about = self.nodes.about
         self._digests = {partition: self.index.digests(partition) for partition in self.partitions}
         self._loaded: dict[TreeRange, Records] = {}
-        #: The ids of the tombstones in the loaded places.
+        #: The ids of the tombstones in the loaded tree ranges.
         self._deleted: set[bytes] = set()
         #: The subset of ``_deleted`` that was erased.
         self._erased: set[bytes] = set()
@@ -95,11 +102,11 @@ class Comparison:
         self.read: dict[int, list[str]] = {}
         #: The nodes that could not be read completely, each with the reason.
         self.unread: dict[str, str] = {}
-        #: By place, the ids that the backup has and nodes lack, with the number of such nodes.
+        #: By tree range, the ids that the backup has and nodes lack, with a count of those nodes.
         self._absent_on_nodes: defaultdict[TreeRange, Counter[bytes]] = defaultdict(Counter)
         #: The ids of expired documents that were not added to the backup (rule 5).
         self._expired: set[bytes] = set()
-        #: The place of each record that nodes returned in this run.
+        #: The tree range of each record that nodes returned in this run.
         self._current_places: dict[bytes, TreeRange] = {}
         #: The ids of documents that the cluster has lost (rule 4).
         self.lost: set[bytes] = set()
@@ -107,7 +114,10 @@ class Comparison:
         self.undetermined: set[int] = set()
 
     async def run(self) -> None:
-        """Compare with all responding nodes, and write the new lines. May be called again."""
+        """Compare the backup with all responding nodes, and pass each new line to ``write``.
+
+        Call it again to retry after a node has failed.
+        """
         self.read = {partition: [] for partition in self._digests}
         self.undetermined.clear()
         self._absent_on_nodes.clear()
@@ -131,7 +141,10 @@ class Comparison:
                 await self._fetch_merged(node, [row.id for row in rows if not self._has(row)])
 
     def doubtful(self) -> list[int]:
-        """Return the partitions in which the backup may be incomplete (rule 7)."""
+        """Return the partitions in which the backup may be incomplete (rule 7).
+
+        Either too few replicas were read, or they could not determine a document's state.
+        """
         about = self.nodes.about
 
         def has_quorum(read: Sequence[str]) -> bool:
@@ -145,7 +158,7 @@ class Comparison:
         ]
 
     def changed(self) -> dict[TreeRange, Records]:
-        """Return the changed places in order, each with all its records."""
+        """Return the Merkle tree ranges that this run changed, sorted, each with its records."""
         return {
             place: {
                 document_id: digest
@@ -159,7 +172,7 @@ class Comparison:
 
     @contextmanager
     def _tolerating_failure(self, node: str) -> Iterator[None]:
-        """Record a node as unread if it fails inside this context, and continue without it."""
+        """Catch NodeFailed inside this context, and record the node's error instead."""
         try:
             yield
         except NodeFailed as error:
@@ -177,7 +190,7 @@ class Comparison:
         return trees
 
     async def _hinted(self) -> dict[str, list[Row]]:
-        """Return, by node, the records that it holds only as hints for other nodes."""
+        """Fetch from each node the records that it stores as hints for other nodes."""
         hinted: defaultdict[str, list[Row]] = defaultdict(list)
         for node, trees in (await self._trees(leaves=False)).items():
             for tree in trees:
@@ -206,7 +219,7 @@ class Comparison:
     # Comparing ----------------------------------------------------------------------------------
 
     def _drop_ended_buckets(self, trees: Iterable[Tree]) -> None:
-        """Drop the buckets that any replica reports as ended (rule 5)."""
+        """Remove from the index the time buckets that any replica has already dropped (rule 5)."""
         for tree in trees:
             for family, first in ((EXPIRING, tree.first_expiring), (DELETED, tree.first_deleted)):
                 bucket = tree.partition, family
@@ -223,11 +236,14 @@ class Comparison:
                     self._changed.add(erased_place)
 
     def _is_compared(self, place: TreeRange) -> bool:
-        """Return whether a place is still compared, because its bucket has not ended."""
+        """Return whether a tree range is still compared. Past time buckets are not."""
         return place.number >= self._first_open_bucket[place.partition, place.family]
 
     async def _read_new_partitions(self, trees: dict[str, list[Tree]]) -> None:
-        """Read partitions that the backup lacks entirely, spreading them over their replicas."""
+        """Download each partition that is not in the backup yet from one of its replicas.
+
+        Different partitions come from different replicas, to spread the load.
+        """
         owners: defaultdict[int, list[tuple[str, Tree]]] = defaultdict(list)
         for node, node_trees in trees.items():
             for tree in node_trees:
@@ -278,7 +294,11 @@ class Comparison:
             await self._fetch_merged(node, differing_ids)
 
     async def _resolve_absent(self) -> None:
-        """Resolve the records that the backup has in a place where no node has them."""
+        """Handle the records that are in the backup, but not in the same tree range on any node.
+
+        Records that were purged, or have moved to another range, are removed from the index.
+        Documents that the cluster has lost stay (rule 4).
+        """
         #: The ids to query, by node and by the time up to which the backup has every deletion.
         queries: defaultdict[tuple[str, int], list[bytes]] = defaultdict(list)
         gone: defaultdict[bytes, list[TreeRange]] = defaultdict(list)
@@ -316,7 +336,7 @@ class Comparison:
                     self._put(place, document_id, None)
 
     def _places(self, tree: Tree) -> dict[TreeRange, int]:
-        """Return the digests of a tree's non-empty places, except for ended buckets."""
+        """Return the digests of a Merkle tree's non-empty leaves and current time buckets."""
         width = len(tree.leaves) // _DIGEST_BYTES
         digests = struct.unpack(f">{width}Q", tree.leaves)
         leaves = enumerate(digests, tree.partition * width)
@@ -332,9 +352,13 @@ class Comparison:
     async def _fetch_merged(
         self, node: str, differing_ids: Sequence[bytes], alive_ms: int = 0
     ) -> set[bytes]:
-        """Fetch and add the replicas' merged records for some ids (rule 3). Raises NodeFailed.
+        """Have a node merge all replicas' records for these ids, and add them to the backup.
 
-        Returns the ids that no replica has any more. ``RecordsRequest`` explains ``alive_ms``.
+        Returns the ids that no replica has any more. Raises NodeFailed.
+
+        Args:
+            alive_ms: The time at which the documents are known to have been alive; see
+                ``RecordsRequest``.
         """
         absent: set[bytes] = set()
         start = 0
@@ -362,7 +386,10 @@ class Comparison:
         return TreeRange(self._partition(row.id), row.family, row.number)
 
     def _records(self, place: TreeRange) -> Records:
-        """Return a place's records, loading them on first use. The caller may modify them."""
+        """Return the backup's records in a Merkle tree range, loading them on first use.
+
+        The result is the cached dictionary, which the caller may modify.
+        """
         if place not in self._loaded:
             self._loaded[place] = self.index.records(place)
             if place.family == DELETED:
@@ -374,7 +401,7 @@ class Comparison:
         return self._records(self._place(row)).get(row.id) == row.digest
 
     def _add_record(self, row: Row) -> None:
-        """Add a record to the backup, unless the backup has it or a state that supersedes it."""
+        """Add a record to the backup, unless the backup has it already or has a newer state."""
         place = self._place(row)
         if place.family != DELETED and row.id in self._deleted:
             return
@@ -410,10 +437,10 @@ class Comparison:
     def _put(
         self, place: TreeRange, document_id: bytes, digest: int | None, *, changed: bool = True
     ) -> None:
-        """Set a record's digest in a place, or remove the record if ``digest`` is None.
+        """Set a record's digest in a Merkle tree range, or remove the record if it is None.
 
         Args:
-            changed: Whether the place must be written to the backup's index.
+            changed: Whether the range must be written to the backup's index.
         """
         records, digests = self._records(place), self._digests[place.partition]
         before = records.pop(document_id, 0)
@@ -427,7 +454,7 @@ class Comparison:
 
 
 def _erased_place(bucket: TreeRange) -> TreeRange:
-    """Return the place that lists the erased documents of a DELETED bucket."""
+    """Return the index range that lists which tombstones of a time bucket were erased."""
     return replace(bucket, family=ERASED)
 
 
@@ -453,11 +480,11 @@ async def compare(
 ) -> Differences:
     """Compare a backup with the live cluster, without changing either.
 
-    A record that differs was either changed after the backup or missed by it. Its timestamps decide
-    which.
+    If a record differs, its timestamps show whether it changed after the backup or the backup
+    missed it.
 
     Args:
-        report: Called with the number of partitions after each group.
+        report: The progress callback. It receives the number of partitions just compared.
     """
     manifest, differences = backup.manifest, Differences()
     if reason := cluster_mismatch(backup.storage, manifest, nodes.about):

@@ -1,20 +1,22 @@
-"""Removes content that the cluster no longer holds from every file of a backup.
+"""Removes obsolete document content from every file of a backup.
 
-That is the content of documents that were erased, have expired, were purged after a delete, or were
-replaced by a new document with the same key. Its SHA-256 and fingerprint go with it, and so does
-its digest in the index, from which a short secret could be brute-forced.
+Content is *obsolete* when the cluster no longer stores it: the document was erased, has expired,
+was purged after a delete, or was replaced by a new document with the same key. The content's
+SHA-256 and fingerprint are removed too. So is its digest in the index, from which a short secret
+could be brute-forced.
 
 Rules
 -----
 1. An ordinary delete removes nothing, so the document can be recovered from the backup for as long
    as from the cluster. When its recovery window ends, the cluster erases or purges it.
-2. A document that the cluster has lost is never removed (``cluster.backup.comparing``, rule 4).
+2. A document that has disappeared from the cluster without being deleted is never removed
+   (``cluster.backup.comparing``, rule 4).
 3. Tombstones stay, without content. They are needed to restore into a cluster whose disks are old.
-4. The work follows from the backup's files alone: from the lines of layers that are not marked
-   ``erasure_applied``, and from parts whose ``review_at_ms`` has passed. New files replace the old
-   ones in one write of the manifest, so after a crash the next run finds the same work.
-5. A part's index lists every document that has content in that part and no end time. So only the
-   parts that hold obsolete content are read and rewritten.
+4. Only the backup's files determine what is removed. The inputs are the layers that are not marked
+   ``erasure_applied``, and the parts whose ``review_at_ms`` has passed. One write of the manifest
+   switches to the new files, so after a crash the next run finds the same work.
+5. A part's index lists every document that has content in that part and no expiry or purge time. So
+   only the parts that hold obsolete content are read and rewritten.
 """
 
 import re
@@ -41,7 +43,7 @@ _NOTHING: Final[frozenset[int]] = frozenset()
 
 
 def apply_erasure(storage: Storage, manifest: Manifest, now_ms: int) -> tuple[list[Layer], int]:
-    """Write replacements for the files that hold obsolete content.
+    """Write new versions of the backup files that hold erased, expired or purged content.
 
     Returns the layers to put into the manifest, and the number of lines that lost their content.
     """
@@ -57,7 +59,10 @@ def apply_erasure(storage: Storage, manifest: Manifest, now_ms: int) -> tuple[li
 
 
 class _Erasure:
-    """One pass over a backup: ``plan`` finds the obsolete content, and ``apply`` removes it."""
+    """Removes erased, expired and purged content from a backup.
+
+    Call ``plan`` once to find that content, and then ``apply`` for each part.
+    """
 
     def __init__(self, storage: Storage, manifest: Manifest, now_ms: int) -> None:
         self._storage, self._manifest, self._now_ms = storage, manifest, now_ms
@@ -77,7 +82,7 @@ class _Erasure:
         self.removed = 0
 
     def plan(self) -> None:
-        """Find the files that hold obsolete content, without changing any."""
+        """Find the files that hold erased, expired or purged content, without changing any."""
         pending = [*dropwhile(lambda layer: layer.erasure_applied, self._layers)]
         changed = {part.index.name for layer in pending for part in layer.parts}
         new = Backup(self._storage, replace(self._manifest, layers=pending))
@@ -90,7 +95,7 @@ class _Erasure:
                     is_removal |= line.content is None
                 if line.purged:
                     self._keep[document_id_of(line)] = _NOTHING
-            # A superseded record has left its place, so a new layer has changed that place. But a
+            # A superseded record has left its tree range, so a new layer changed that range. But a
             # replica that missed an erasure keeps the live record in its bucket.
             buckets = self._index.buckets(partition, None if is_removal else changed)
             self._find_superseded(partition, keep, buckets)
@@ -102,7 +107,12 @@ class _Erasure:
     def _find_superseded(
         self, partition: int, keep: Mapping[bytes, frozenset[int]], buckets: list[TreeRange]
     ) -> None:
-        """Find the index files that list these documents with digests other than those to keep."""
+        """Mark the index files that list an outdated version of a document.
+
+        Args:
+            keep: By document id, the digests of the versions that are not outdated.
+            buckets: The time buckets to search, in addition to the documents' Merkle tree leaves.
+        """
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in keep}
         for place in [*leaves, *buckets] if keep else ():
             for name, records in self._index.history(place):
@@ -112,7 +122,7 @@ class _Erasure:
                         self._listing.add(name)
 
     def _review(self, part: Part) -> None:
-        """Read a part, and collect its documents that have expired or were purged."""
+        """Read a part's data file, and mark its expired and purged documents for removal."""
         bucket_ms, review_at_ms = self._manifest.bucket_ms, 0
         lines = read_lines(self._storage, part.data, self._manifest.partitions)
         for partition, rows in groupby(lines, key=itemgetter(0)):
@@ -137,7 +147,7 @@ class _Erasure:
         self._reviewed[part.data.name] = review_at_ms
 
     def _find_purged(self, partition: int, purged: set[bytes]) -> None:
-        """Find the earlier live records of documents whose tombstones were purged."""
+        """Mark for removal the earlier live versions of documents whose tombstones were purged."""
         buckets = self._index.buckets(partition)
         leaves = {TreeRange(partition, LASTING, tail_of(document_id)) for document_id in purged}
         for place in [*leaves, *buckets]:
@@ -171,7 +181,7 @@ class _Erasure:
         return place.family == EXPIRING and place.number == self._open_bucket
 
     def apply(self, part: Part) -> Part:
-        """Return a part without obsolete content. Only the files that change are written."""
+        """Return a part without the content that ``plan`` marked, rewriting files as needed."""
         review_at_ms = self._reviewed.get(part.data.name, part.review_at_ms)
         part = replace(part, review_at_ms=review_at_ms)
         is_listing = part.index.name in self._listing
@@ -182,7 +192,7 @@ class _Erasure:
         return part
 
     def _lines(self, part: Part) -> Iterator[tuple[Line, bytes, bool]]:
-        """Yield each line of a part, its JSON, and whether its content is obsolete."""
+        """Yield each line of a part, its JSON, and whether its content must be removed."""
         for partition, line, text in read_lines(
             self._storage, part.data, self._manifest.partitions
         ):
@@ -229,7 +239,10 @@ class _Erasure:
         }
 
     def _require_intact(self, file: File) -> None:
-        """Raise BackupError for a corrupt file, which a rewrite would give a valid checksum."""
+        """Raise BackupError if a file is corrupt.
+
+        Rewriting the file would give it a valid checksum, and so hide the corruption.
+        """
         if fault := check_file(self._storage, file):
             raise BackupError(
                 f"{self._storage}/{file.name} {fault}, so erased and expired content can't be "
@@ -238,7 +251,10 @@ class _Erasure:
 
 
 def _digests_to_keep(newest: Line) -> frozenset[int] | None:
-    """Return the digests of a document's records that may stay, or None if all may (rule 1)."""
+    """Given a document's newest line, return the digests of its versions that stay in the backup.
+
+    Returns None if all versions stay, as they do after an ordinary delete (rule 1).
+    """
     if newest.purged:
         return _NOTHING
     if newest.content is None and not newest.erased:
@@ -258,7 +274,7 @@ def _digest(line: Line) -> int:
 
 
 def _without_content(line: Line) -> bytes:
-    """Return the JSON line of a line's tombstone, or no bytes if it has none (rule 3)."""
+    """Return a deleted document's JSON line without its content, or b"" if it is not deleted."""
     if line.deleted_at_ms is None:
         return b""
     tombstone = Line(line.id, deleted_at_ms=line.deleted_at_ms, delete_at_ms=line.delete_at_ms)
@@ -266,7 +282,7 @@ def _without_content(line: Line) -> bytes:
 
 
 def _next_revision(name: str, suffix: str) -> str:
-    """Return the name of a file's replacement: 000.index, 000.r1.index, 000.r2.index."""
+    """Return the next name of a rewritten file: 000.index, then 000.r1.index, then 000.r2.index."""
     match = _REVISION.fullmatch(name.removesuffix(suffix))
     assert match is not None
     return f"{match[1]}.r{int(match[2] or 0) + 1}{suffix}"

@@ -49,7 +49,10 @@ DocumentWriter = Callable[[Line], bool]
 def live_documents(
     lines: Iterable[Line], now_ms: int, since_ms: int = 0, until_ms: int | None = None
 ) -> Iterator[Line]:
-    """Yield the live documents that were created from ``since_ms`` to before ``until_ms``."""
+    """Yield the documents that are neither deleted nor expired.
+
+    Only those created at or after ``since_ms``, and before ``until_ms``, are included.
+    """
     for line in lines:
         if not is_live(line, now_ms) or line.created_at_ms < since_ms:
             continue
@@ -166,7 +169,10 @@ def _fields(line: Line, now_ms: int) -> dict[str, object]:
 
 
 def _is_text(line: Line) -> bool:
-    """Return whether a document survives a format that has no escapes or attributes."""
+    """Return whether a document is non-blank plain text without attributes.
+
+    Only such documents can be exported as CSV or as text files without loss.
+    """
     if line.encoding or decode_attributes(line.attributes).public != NO_ATTRIBUTES:
         return False
     content = line.content or ""

@@ -1,21 +1,22 @@
-"""The index lists a backup's records by *place*: a leaf or a bucket of the nodes' hash trees.
+"""Reads and writes a backup's index, which lists the id and digest of every record.
 
-A run compares the nodes' digests with the index. That finds the few places that differ, and the new
+Records are grouped by *tree range*: a leaf or a time bucket of the nodes' Merkle trees. A backup
+run compares the nodes' digests with the index. That finds the few ranges that differ, and the new
 records in them, without reading the data of earlier runs. Only ``stele backup`` needs the index;
 all documents can be read without it.
 
 Rules
 -----
-1. An index file has an entry for each place that its part of a layer changed, with the complete
-   list of that place's records. A place's newest entry supersedes its older ones.
-2. The digest of a place is the XOR of the digests of its records (``kvnode.replica.hashtree``).
-3. An entry without records means that the place has become empty.
-4. Places of the family ERASED exist in backups only. They list the erased documents of the DELETED
+1. Each part of a layer has an index file. The file has an entry for each range that the part
+   changed, with all records of that range. A range's newest entry supersedes its older ones.
+2. The digest of a range is the XOR of the digests of its records (``kvnode.replica.hashtree``).
+3. An entry without records means that the range has become empty.
+4. Ranges of the family ERASED exist in backups only. They list the erased documents of the DELETED
    bucket with the same number, so that a stale replica can't bring their content back.
 
-    file    := count(4) place*count record*
-    place   := family(1) partition(2) number(8) digest(8) records(4)
-    record  := id(16) digest(8)             in the order of their places
+    file    := count(4) range*count record*
+    range   := family(1) partition(2) number(8) digest(8) records(4)
+    record  := id(16) digest(8)             in the order of their ranges
 """
 
 import struct
@@ -28,7 +29,7 @@ from cluster.backup.manifest import File, Layer, deletions_complete_to
 from cluster.backup.storage import BackupError, Storage
 from kvnode.views.backup import DELETED, EXPIRING, LASTING, TreeRange
 
-#: The family of places that list erased documents (rule 4).
+#: The family of ranges that list erased documents (rule 4).
 ERASED: Final = 3
 _COUNT: Final = struct.Struct(">I")
 _PLACE: Final = struct.Struct(">BHQQI")
@@ -39,7 +40,7 @@ Records = dict[bytes, int]
 
 
 class _Entry(NamedTuple):
-    """The state of one place in one index file."""
+    """The digest and record count of one Merkle tree range, and where an index file lists them."""
 
     digest: int
     records: int
@@ -50,7 +51,7 @@ class _Entry(NamedTuple):
 
 
 class Index:
-    """The records that a backup holds, as of its last layer. Raises BackupError if corrupt."""
+    """The ids and digests of a backup's records. Raises BackupError if an index file is corrupt."""
 
     def __init__(self, storage: Storage, layers: Sequence[Layer]) -> None:
         self._storage = storage
@@ -63,7 +64,7 @@ class Index:
                 entries[place] = entry._replace(previous=previous) if previous else entry
 
     def digests(self, partition: int) -> dict[TreeRange, int]:
-        """Return the digests of a partition's non-empty places, as in the nodes' hash trees."""
+        """Return the digest of each non-empty Merkle tree range in a partition."""
         return {
             place: entry.digest
             for place, entry in self._partitions.get(partition, {}).items()
@@ -71,7 +72,7 @@ class Index:
         }
 
     def places(self, partitions: Iterable[int]) -> dict[TreeRange, Records]:
-        """Return all places of some partitions with their records, in order."""
+        """Return all Merkle tree ranges of these partitions, sorted, each with its records."""
         return {
             place: self.records(place)
             for partition in partitions
@@ -79,10 +80,11 @@ class Index:
         }
 
     def buckets(self, partition: int, changed_in: Collection[str] | None = None) -> list[TreeRange]:
-        """Return a partition's buckets, empty ones included.
+        """Return a partition's time buckets for expiring and deleted documents, even if empty.
 
         Args:
-            changed_in: If given, only the buckets whose newest entry is in one of these files.
+            changed_in: Names of index files. If given, return only the buckets whose newest entry
+                is in one of these files.
         """
         return [
             place
@@ -92,21 +94,21 @@ class Index:
         ]
 
     def count(self, place: TreeRange) -> int:
-        """Return the number of records in a place."""
+        """Return the number of records in a Merkle tree range."""
         return next((entry.records for entry in self._entries(place)), 0)
 
     def records(self, place: TreeRange) -> Records:
-        """Return the records of a place. Raises BackupError if they don't match its digest."""
+        """Return the records in a Merkle tree range. Raises BackupError if they are corrupt."""
         entry = next(self._entries(place), None)
         return {} if entry is None else _read_records(self._storage, entry)
 
     def history(self, place: TreeRange) -> Iterator[tuple[str, Records]]:
-        """Yield each index file that has a place, newest first, with the records it lists there."""
+        """Yield each version of a Merkle tree range, newest first, as (index file, records)."""
         for entry in self._entries(place):
             yield entry.file, _read_records(self._storage, entry)
 
     def files_listing(self, place: TreeRange) -> list[str]:
-        """Return the index files that list at least one record in a place."""
+        """Return the names of the index files that list any record in a Merkle tree range."""
         return [entry.file for entry in self._entries(place) if entry.records]
 
     def _entries(self, place: TreeRange) -> Iterator[_Entry]:
@@ -116,7 +118,10 @@ class Index:
             entry = entry.previous
 
     def counts(self, first_expiring: int = 0) -> tuple[int, int]:
-        """Count documents and tombstones, ignoring expiring buckets before ``first_expiring``."""
+        """Return the numbers of documents and of tombstones in the backup.
+
+        Documents in expiry buckets before number ``first_expiring`` have expired, and do not count.
+        """
         documents = deletions = 0
         for places in self._partitions.values():
             for place, entry in places.items():
@@ -130,7 +135,7 @@ class Index:
 
 
 def read_places(storage: Storage, file: File) -> Iterator[tuple[TreeRange, Records]]:
-    """Yield the places of one index file with their records. Raises BackupError."""
+    """Yield each Merkle tree range in an index file with its records. Raises BackupError."""
     for place, entry in _read_entries(storage, file):
         yield place, _read_records(storage, entry)
 
@@ -164,12 +169,12 @@ def _read_records(storage: Storage, entry: _Entry) -> Records:
 
 
 def digest_of(records: Records) -> int:
-    """Return a place's digest: the XOR of its records' digests."""
+    """Return the XOR of the records' digests, which is the digest of their Merkle tree range."""
     return reduce(xor, records.values(), 0)
 
 
 class IndexWriter:
-    """Builds the content of an index file. Its length is the number of places."""
+    """Builds the content of an index file. ``len`` gives the number of tree ranges added so far."""
 
     def __init__(self) -> None:
         self._places = bytearray()

@@ -1,4 +1,4 @@
-"""Turns the location that a user has typed, a path or ``s3://BUCKET/PREFIX``, into storage."""
+"""Chooses the storage backend for a backup's location: a path or ``s3://BUCKET/PREFIX``."""
 
 import re
 from pathlib import Path
@@ -17,7 +17,7 @@ def is_url(location: str) -> bool:
 
 
 def storage_at(location: Location) -> Storage:
-    """Return the storage at a location, without accessing it. Raises BackupError."""
+    """Return the storage backend for a path or S3 URL, without any IO. Raises BackupError."""
     if isinstance(location, Storage):
         return location
     url = _URL.fullmatch(str(location))

@@ -33,14 +33,14 @@ class File(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """The files that hold one layer's changes to a range of partitions, in partition order."""
+    """A data file and its index file, with one backup run's changes to consecutive partitions."""
 
     first_partition: int
     last_partition: int
     lines: int
     #: JSON lines, compressed with zstd.
     data: File
-    #: Ids and digests of the places that changed (``cluster.backup.index``).
+    #: Ids and digests of the tree ranges that changed (``cluster.backup.index``).
     index: File
     #: The newest record version among the lines.
     record_version: int = 1
@@ -50,7 +50,7 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Layer(msgspec.Struct, frozen=True):
-    """The changes since the previous layer."""
+    """The changes that one backup run added, or that several runs added if they were merged."""
 
     #: Up to this layer, the backup has every write that was acknowledged before this time.
     complete_to_ms: int
@@ -71,7 +71,7 @@ class Layer(msgspec.Struct, frozen=True):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the backup is known to be complete up to this layer."""
+        """Whether the run that wrote this layer read all nodes and all partitions completely."""
         return self.kind == "records" and not (self.unread or self.doubtful)
 
     def files(self) -> list[File]:
@@ -100,7 +100,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def complete_to_ms(self) -> int:
-        """The time before which all acknowledged writes are in the backup; 0 if there is none."""
+        """The backup has every write that was acknowledged before this time. 0 if unknown."""
         complete = [
             layer for layer in self.layers if layer.kind == "records" and not layer.doubtful
         ]
@@ -108,7 +108,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
     @property
     def newest(self) -> list[Layer]:
-        """The last layer of each kind. Its gaps are the gaps of the whole backup."""
+        """The newest layer of each kind. These show whether the whole backup is complete."""
         return list({layer.kind: layer for layer in self.layers}.values())
 
     def files(self) -> list[File]:
@@ -136,9 +136,9 @@ def describe_file(name: str, file: IO[bytes]) -> File:
 
 
 def deletions_complete_to(layers: Sequence[Layer]) -> Callable[[int], int]:
-    """Return a function that gives the time up to which a partition's deletions are complete.
+    """Return a function from a partition to the time up to which the backup has all its deletes.
 
-    The function returns 0 if the backup may lack any deletion in that partition.
+    The function returns 0 for a partition that no run has read completely.
     """
     complete = [
         (layer.complete_to_ms, frozenset(layer.doubtful))
@@ -173,7 +173,10 @@ def read_manifest(location: Location) -> Manifest | None:
 
 
 def write_manifest(location: Location, manifest: Manifest) -> Manifest:
-    """Replace the manifest, which commits the files that it names. Returns it with its version."""
+    """Replace the manifest atomically, which makes the files that it lists part of the backup.
+
+    Returns the manifest as written, with the lowest format version that fits its records.
+    """
     versions = (part.record_version for layer in manifest.layers for part in layer.parts)
     manifest = msgspec.structs.replace(manifest, version=max(versions, default=1))
     content = msgspec.json.format(msgspec.json.encode(manifest), indent=1)

@@ -1,4 +1,4 @@
-"""``Nodes`` sends the requests of a backup or restore to the nodes' operations ports.
+"""Sends the requests of a backup or restore to the nodes' operations ports.
 
 Rules
 -----
@@ -42,7 +42,10 @@ class NodeFailed(Exception):
 
 
 class Nodes(AbstractContextManager["Nodes"]):
-    """A context manager for connections to all nodes. Raises Unreachable if none responds."""
+    """A pool of connections to all nodes, used as a context manager.
+
+    The constructor raises Unreachable if no node responds.
+    """
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._nodes = {node.id: node for node in settings.node}

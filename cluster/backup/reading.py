@@ -1,4 +1,4 @@
-"""``Backup`` reads the newest state of each document in a backup, and verifies its files.
+"""Reads the newest state of each document in a backup, and verifies the backup's files.
 
 Rules
 -----
@@ -57,7 +57,9 @@ class Backup:
             yield from (line for line in lines if not line.purged)
 
     def by_partition(self) -> Iterator[tuple[int, Iterator[Line]]]:
-        """Yield each partition with the last line of each of its ids. Raises BackupError.
+        """Yield each partition's number and the newest line of each of its documents.
+
+        Raises BackupError if a file cannot be read.
 
         The lines of a partition are valid only until the next partition is requested.
         """
@@ -75,7 +77,7 @@ class Backup:
                 return
 
     def faults(self) -> Iterator[tuple[File, str]]:
-        """Check each file against the manifest. Yields every file, with "" if it is intact."""
+        """Verify each file's size and checksum, and yield the file with its error, or with ""."""
         manifest, checked = self.manifest, set[File]()
         files = manifest.files()[::-1]
         while files:
@@ -88,7 +90,7 @@ class Backup:
             yield file, fault
 
     def _replacement_of(self, manifest: Manifest) -> Manifest | None:
-        """Return the current manifest if a backup run has replaced files of this one."""
+        """Re-read the manifest, and return it if files in ``manifest`` have since been replaced."""
         current = read_manifest(self.storage) if self.is_shared else None
         if current is None or current.cluster_id != manifest.cluster_id:
             return None
@@ -114,7 +116,7 @@ class Backup:
 
 
 def _last_of_each_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes]) -> Iterator[Line]:
-    """Consume the rows of one partition, and return an iterator over the last line of each id."""
+    """Return the last line of each document id in ``rows``. Large input overflows to ``spool``."""
     #: A line, or its offset in the spool.
     last: dict[str, Line | int] = {}
     size = 0
@@ -135,7 +137,7 @@ def _last_of_each_id(rows: Iterator[tuple[int, Line, bytes]], spool: IO[bytes]) 
 
 
 def read_lines(storage: Storage, file: File, partitions: int) -> Iterator[tuple[int, Line, bytes]]:
-    """Yield the partition, the value and the JSON of each line in a file. Raises BackupError."""
+    """Yield (partition, decoded line, JSON) for each line of a data file. Raises BackupError."""
     try:
         with storage.open(file.name) as compressed, zstd.open(compressed, "rb") as stream:
             for text in stream:
@@ -149,7 +151,7 @@ def read_lines(storage: Storage, file: File, partitions: int) -> Iterator[tuple[
 
 
 def document_id_of(line: Line) -> DocumentId:
-    """Return the id of a line as bytes. Raises ValueError."""
+    """Return the binary id of a line's document. Raises ValueError if the id is invalid."""
     document_id = parse_document_id(line.id)
     if document_id is None:
         raise ValueError(f"{line.id!r} is not a document id")

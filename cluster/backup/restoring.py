@@ -4,8 +4,8 @@ Rules
 -----
 1. A batch goes to a replica of all its documents, which forwards them to the other replicas
    (``kvnode.services.backup.restoring``).
-2. Live documents go first, and tombstones last. An old tombstone is purged as soon as every replica
-   has it, and nodes would then hold back the documents that are older than that tombstone.
+2. Live documents are sent first, and tombstones last. An old tombstone is purged as soon as every
+   replica has it. After that, nodes would reject older documents, which might have been deleted.
 3. A batch that fails is retried on another replica, as long as the restore makes progress. Only a
    full disk stops the restore at once, because every replica needs space.
 4. A restore is idempotent and keeps no state. After an interruption it is simply run again.
@@ -43,14 +43,17 @@ class RestoreError(Exception):
 
 
 class Item(msgspec.Struct, frozen=True):
-    """A line to restore, and the time up to which the backup has its partition's deletions."""
+    """A document or tombstone to restore.
+
+    The backup has every delete in this document's partition up to ``complete_to_ms``.
+    """
 
     line: Line
     complete_to_ms: int
 
 
 def restore_phases(backup: Backup) -> tuple[Iterator[Item], Iterator[Item]]:
-    """Return iterators over a backup's live documents and over its tombstones (rule 2).
+    """Return two iterators: a backup's live documents, and its tombstones, to restore in order.
 
     Each iterator reads the backup separately, so nothing is held in memory.
     """
@@ -127,7 +130,7 @@ class Restorer:
             await for_each_concurrently(self._deliver, batches(phase, self.owners), concurrency)
 
     async def _deliver(self, routed_batch: tuple[Sequence[str], Batch]) -> None:
-        """Send a batch to its replicas in turn, until one of them has stored all of it (rule 3)."""
+        """Send a batch to a replica, and retry on the others until the whole batch is stored."""
         owners, batch = routed_batch
         while True:
             started_s = time.monotonic()

@@ -4,11 +4,11 @@ Credentials, region and endpoint come from boto3's usual sources, such as the AW
 
 Rules
 -----
-1. The lock needs no conditional writes, which some servers lack. A writer creates a lock object of
-   its own and then lists all of them. Listings are strongly consistent, so of two writers at least
-   one sees the other, and backs off.
-2. The holder renews its lock object. One that is older than LOCK_EXPIRES_S, by the server's clock,
-   was left by a process that died.
+1. A lock excludes other writers. It needs no conditional writes, which some servers lack. A writer
+   creates its own lock object and then lists all lock objects. Listings are strongly consistent, so
+   of two concurrent writers at least one sees the other, and backs off.
+2. The lock's holder rewrites its lock object periodically. A lock object that is older than
+   LOCK_EXPIRES_S, by the server's clock, was left by a process that died.
 3. A holder that could not renew for half of that time stops writing and deleting, because another
    writer may have taken over.
 """
@@ -51,7 +51,7 @@ _CHECK_ACCESS: Final = (
 
 
 class S3(Remote):
-    """A backup below a prefix of a bucket."""
+    """Stores a backup under a key prefix in an S3 bucket."""
 
     def __init__(self, bucket: str, prefix: str) -> None:
         super().__init__()
@@ -145,14 +145,14 @@ class S3(Remote):
             self._client.upload_fileobj(file, **self._object(name), Config=_TRANSFER)
 
     def _put_lock(self, name: str) -> float:
-        """Write a lock object. Returns the time before the request."""
+        """Create or renew a lock object, and return the time at which the request started."""
         started_s = time.time()
         with self._translating(name):
             self._client.put_object(**self._object(name), Body=b"")
         return started_s
 
     def _check_other_locks(self, own_lock: str) -> None:
-        """Delete expired locks. Raises Locked if another lock is current."""
+        """Delete expired lock objects. Raises Locked if another writer has an unexpired one."""
         written_s = dict(self._list(_LOCKS))
         if own_lock not in written_s:
             raise BackupError(

@@ -1,4 +1,4 @@
-"""Where the files of a backup are kept: a directory, a tar stream, or S3 (``cluster.backup.s3``).
+"""Storage backends for a backup's files: a directory, a tar stream, or S3 (``cluster.backup.s3``).
 
 Files have names such as ``LAYER/000.index``. Methods raise OSError, with the file in ``filename``.
 
@@ -45,7 +45,7 @@ class Locked(Exception):
 
 
 class Storage(ABC):
-    """The files of one backup. ``str`` gives its location, for messages."""
+    """The interface for reading and writing a backup's files. ``str`` returns the location."""
 
     #: The directory for temporary files. None: the system's default.
     scratch: Path | None = None
@@ -56,7 +56,7 @@ class Storage(ABC):
 
     @abstractmethod
     def read_at(self, name: str, offset: int, size: int) -> bytes:
-        """Return up to ``size`` bytes of an index file. Cheap enough to call for each place."""
+        """Read up to ``size`` bytes at an offset of an index file. Many small reads are cheap."""
 
     @abstractmethod
     def create(self, name: str) -> IO[bytes]:
@@ -64,7 +64,7 @@ class Storage(ABC):
 
     @abstractmethod
     def commit(self, name: str, file: IO[bytes]) -> None:
-        """Make a file from ``create`` durable."""
+        """Durably store a file that ``create`` opened."""
 
     @abstractmethod
     def replace(self, name: str, content: bytes) -> None:
@@ -80,10 +80,10 @@ class Storage(ABC):
 
     @abstractmethod
     def lock(self) -> AbstractContextManager[object]:
-        """Exclude other writers. Entering the context raises Locked instead of waiting."""
+        """Return a context manager for the write lock. It raises Locked instead of waiting."""
 
     def retention_warning(self) -> str:
-        """Return a sentence if this storage is known to retain removed files, or else ""."""
+        """Return a warning if this storage keeps copies of deleted files, or "" otherwise."""
         return ""
 
 
@@ -160,7 +160,10 @@ class Directory(Storage):
 
 
 class Remote(Storage):
-    """Storage without random access. New files are spooled, and index files are cached locally."""
+    """Base class for storage without random access, such as S3 or a tar stream.
+
+    New files are written to a temporary file first, and index files are cached locally.
+    """
 
     def __init__(self) -> None:
         self._cache = TemporaryFile()  # noqa: SIM115 (closed by the finalizer)
@@ -170,7 +173,7 @@ class Remote(Storage):
 
     @abstractmethod
     def _upload(self, name: str, file: IO[bytes], size: int) -> None:
-        """Store a file that is positioned at its start."""
+        """Upload the content of ``file``, whose read position is 0, under ``name``."""
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
         if name not in self._cached:

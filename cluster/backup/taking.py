@@ -1,4 +1,6 @@
-"""``take`` performs one backup run: it reads all partitions in groups, and adds a layer.
+"""Performs one backup run: reads the cluster's changes, and adds them to the backup as a layer.
+
+Partitions are read in *groups* of consecutive partitions, which limits memory use.
 
 Rules
 -----
@@ -8,9 +10,9 @@ Rules
    which timestamp the deletes, so the earlier of the two times is used.
 2. Several groups are read concurrently, from different nodes. They are written in order.
 3. The layer lists the partitions that may be incomplete (``cluster.backup.comparing``).
-4. Each part joins the backup as soon as it is durable, with the unread partitions marked as
-   doubtful. An interrupted run therefore needs no cleanup: the next run finds what is missing, as
-   usual.
+4. Each part (a data file and its index) is added to the manifest as soon as it is durable. The
+   partitions that have not been read yet are marked as incomplete (``doubtful``). An interrupted
+   run therefore needs no cleanup: the next run finds what is missing, as usual.
 5. A run ends by removing the content that the cluster no longer holds (``cluster.backup.erasing``).
 6. Files that the manifest does not name may hold such content, so a run removes them promptly:
    before it starts, and after each step that replaces files.
@@ -60,7 +62,7 @@ _LEFTOVERS: Final = (*LAYER_SUFFIXES, "unfinished.json", f"{MANIFEST}.new")
 
 
 class RunResult(msgspec.Struct, frozen=True):
-    """The result of one run."""
+    """The result of one backup run: the new layer, the updated manifest, and statistics."""
 
     layer: Layer
     manifest: Manifest
@@ -78,10 +80,11 @@ async def take(
     *,
     report: Callable[[int, int], None] = lambda *_: None,
 ) -> RunResult:
-    """Add a layer to a backup, or start a new backup.
+    """Back up a cluster: add its changes to an existing backup, or start a new backup.
 
     Args:
-        report: Called after each group with its number of partitions and of new lines.
+        report: The progress callback. It receives the numbers of partitions and of new lines that
+            were just written.
     """
     storage = storage_at(location)
     async with _locked(storage):
@@ -118,7 +121,7 @@ async def _read(
     writer: LayerWriter,
     report: Callable[[int, int], None],
 ) -> None:
-    """Read groups of partitions concurrently, and write them in order (rule 2)."""
+    """Read all partitions from the nodes, several groups at a time, and write them in order."""
     total = nodes.about.partitions
     # Groups are spooled to disk, so they have fewer records where documents may be large.
     records = _GROUP_RECORDS * V1_CONTENT_BYTES_MAX // nodes.about.content_bytes_max
@@ -177,7 +180,7 @@ def _manifest_for(storage: Storage, about: BackupInfo) -> Manifest:
 
 
 def _add_layer(storage: Storage, before: Manifest, layer: Layer) -> Manifest:
-    """Commit a new layer, and drop the layers that it makes redundant."""
+    """Add a layer to the manifest. If it is complete, drop earlier empty and deletion layers."""
     # A complete layer covers everything that empty layers and journals of deletions recorded.
     layers = [
         old
@@ -198,7 +201,7 @@ def _merge_small_layers(storage: Storage, manifest: Manifest) -> Manifest:
 
 
 def _commit(storage: Storage, before: Manifest, layers: Sequence[Layer]) -> Manifest:
-    """Write the manifest with other layers, and remove the files that it no longer names."""
+    """Write a manifest that lists ``layers``, and delete the files that are no longer listed."""
     now_ms = max(layer.finished_ms for layer in layers)
     documents, deletions = Index(storage, layers).counts(now_ms // before.bucket_ms)
     manifest = replace(before, layers=[*layers], documents=documents, deletions=deletions)
@@ -222,7 +225,7 @@ def _remove_unused_files(storage: Storage, manifest: Manifest) -> None:
 
 @asynccontextmanager
 async def _locked(storage: Storage) -> AsyncIterator[None]:
-    """Hold the backup's lock, after waiting for a run that is in progress. Raises BackupError."""
+    """Hold the backup's write lock, waiting for another run if needed. Raises BackupError."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + _LOCK_WAIT_S
     with ExitStack() as held:

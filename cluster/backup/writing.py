@@ -1,4 +1,4 @@
-"""``LayerWriter`` writes a run's changes as a layer, and ``merge`` combines several layers.
+"""Writes the changes of a backup run as a layer of files, and merges small layers.
 
 Rules
 -----
@@ -6,12 +6,11 @@ Rules
    ``Group`` sorts them, a few partitions at a time.
 2. A part is closed when it is large enough, and when the run ends, even by an error. It is then
    durable and part of the backup. Until then, readers ignore its files.
-3. A backup stays at few files even after years. It has at most LAYERS_MAX layers, unless each is
-   far larger than the next. Beyond that, the newest layers are merged with every preceding layer
-   that is not larger than their sum. A line is thus rewritten only a few times, however many runs
-   there are.
-4. A merged layer inherits the completeness of its newest input. The layers after the last complete
-   one are therefore merged only with each other.
+3. The number of files stays small, even after years. When there are more than LAYERS_MAX layers,
+   the newest ones are merged. Each older layer joins that merge if it is no larger than the layers
+   already chosen. A line is thus rewritten only a few times, however many runs there are.
+4. A merged layer counts as complete if its newest input does. The incomplete layers after the last
+   complete one are therefore merged only with each other.
 5. A layer has one line for each id. If a run finds a stale copy first and its erasure later, the
    content is never written to the backup.
 """
@@ -46,13 +45,13 @@ _GROUPS: Final = 64
 
 @dataclass
 class Group:
-    """The changes in consecutive partitions. It returns its lines in partition order."""
+    """Buffers the changed lines of consecutive partitions, and returns them in partition order."""
 
     #: The directory in which compressed lines are spooled. None: the system's default.
     scratch: Path | None
     #: The first partition after this group.
     next_partition: int
-    #: The places that have changed, each with all its records.
+    #: The tree ranges that have changed, each with all its records.
     places: Mapping[TreeRange, Records] = field(default_factory=dict)
     #: As in ``Layer``: incomplete partitions, unread nodes and lost documents.
     doubtful: Sequence[int] = ()
@@ -119,7 +118,10 @@ class Group:
         self.close()
 
     def _newest(self, partition: int, lines: bytes) -> bytes:
-        """Drop the superseded lines. A partition's lines must be passed in their order."""
+        """Return ``lines`` without those that a later line for the same document supersedes.
+
+        Call it with a partition's lines in the order in which they were written.
+        """
         superseded = self._superseded.get(partition)
         if superseded is None:
             return lines
@@ -138,7 +140,7 @@ class Group:
 
 @dataclass
 class LayerWriter(AbstractContextManager["LayerWriter"]):
-    """Writes the files of one layer. Leaving its context commits the last part."""
+    """Writes the files of one backup layer. As a context manager, it commits the last file."""
 
     storage: Storage
     #: The name of the layer's directory.
@@ -234,7 +236,7 @@ def earliest(a_ms: int, b_ms: int) -> int:
 
 
 def mergeable(layers: Sequence[Layer]) -> list[Layer]:
-    """Return the layers that should be merged, or an empty list (rules 3 and 4)."""
+    """Return the small recent layers to merge if there are too many layers, or an empty list."""
     complete = [position for position, layer in enumerate(layers, 1) if layer.is_complete]
     complete_count = complete[-1] if complete else 0
     return _mergeable(layers[:complete_count]) or _mergeable(layers[complete_count:])

@@ -1,4 +1,4 @@
-"""Connects the commands for documents to a cluster's HTTP API.
+"""Lets ``put``, ``get``, ``load`` and similar commands send requests to a cluster's HTTP API.
 
 Rules
 -----
@@ -45,13 +45,13 @@ _OUTCOMES: Final[Mapping[Outcome, str]] = {
 
 
 class _Readiness(msgspec.Struct):
-    """The field of ``/readyz`` that is needed here. The full types are slow to import."""
+    """The ``ready`` field of a ``/readyz`` response. The full response type is slow to import."""
 
     ready: bool
 
 
 class _IssuedToken(msgspec.Struct):
-    """The field of a new token that is needed here."""
+    """The response to a request for a new token, reduced to the token itself."""
 
     token: str
 
@@ -72,7 +72,7 @@ def client_options(retry_for_s: float) -> Options:
 def find_usable_nodes(
     var: ClusterDirectory, tenant: str, retry_for_s: float
 ) -> tuple[dict[str, str], Options]:
-    """Probe the nodes, and return the usable ones (ids by URL) and the options for a client.
+    """Probe the nodes. Return the usable ones as {URL: node id}, and the options for a client.
 
     In a large cluster, only an evenly spaced sample of the nodes is probed.
     """
@@ -94,7 +94,7 @@ def find_usable_nodes(
 
 
 class DocumentInvocation(Invocation):
-    """An ``Invocation`` with the options of commands that send requests for single documents."""
+    """The context of commands such as ``get`` and ``put``, which send document requests."""
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ class DocumentInvocation(Invocation):
 def explain_client_errors(retry_advice: str = "") -> Iterator[None]:
     """Turn a client error into a CommandError with the appropriate exit code.
 
-    ``retry_advice`` is the advice for an unknown outcome. It is empty for requests that only read.
+    ``retry_advice`` is shown if a write may or may not have been applied. Leave it empty for reads.
     """
     try:
         yield

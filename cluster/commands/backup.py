@@ -143,7 +143,7 @@ def now_ms() -> int:
 
 
 def _print_result(call: Invocation, result: RunResult, target: str, started_s: float) -> None:
-    """Print the result of a run and any gaps in it, and exit."""
+    """Print the result of a backup run. Exit with code 1 if it is incomplete or data was lost."""
     layer, manifest, seconds = result.layer, result.manifest, time.monotonic() - started_s
     value = {
         "target": target,
@@ -186,7 +186,7 @@ def _quote_location(location: str) -> str:
 
 
 def _verify(call: Invocation, storage: Storage, *, live: bool) -> None:
-    """Check all files and, if ``live``, compare them with the cluster."""
+    """Verify a backup's checksums and, if ``live`` is set, compare the backup with the cluster."""
     opened_backup = open_backup(storage)
     faults = {file.name: fault for file, fault in opened_backup.faults() if fault}
     differences, alive, deleted, at_ms = None, 0, 0, now_ms()

@@ -147,7 +147,8 @@ def _describe_new_cluster(
 ) -> list[Printable]:
     """Describe a new cluster's files, and the commands to run next.
 
-    ``converted`` is the local cluster that was converted, if its nodes stay on this host.
+    ``converted`` is the directory of a local cluster that was converted with ``--from`` and stays
+    on this host. Otherwise it is None.
     """
     pairs = list(zip(files, hosts, strict=True))
     # For a large cluster, show one host as an example. `-o json` lists them all.
@@ -240,7 +241,7 @@ def add(
 
 
 def replace(call: Invocation, arguments: Sequence[str], *, wait: bool) -> None:
-    """Implement ``stele replace`` for lost hosts, given as a2 or a2=10.0.0.9."""
+    """Run ``stele replace`` for remote hosts. Each argument is NODE or NODE=HOST."""
     replaced: list[str] = []
     for argument in arguments:
         spec = parse_host_spec(

@@ -286,9 +286,9 @@ def check_region(settings: ClusterSettings, region: str) -> str:
 
 
 def _staging_node(settings: ClusterSettings, region: str | None) -> NodeSettings:
-    """Return the node that holds a region's staged change.
+    """Return the node that stores a region's staged layout change.
 
-    Without a region, choose the only region that has a staged change.
+    If ``region`` is None, use the only region that has a staged change.
     """
     regions = [check_region(settings, region)] if region else settings.region_names
     first_members = [jobs.first_member(settings, name) for name in regions]
@@ -316,9 +316,10 @@ def _staging_node(settings: ClusterSettings, region: str | None) -> NodeSettings
 def _print_layout(
     call: Invocation, view: LayoutView, views: Sequence[LayoutView], *, show_all: bool = False
 ) -> None:
-    """Print a region's layout according to ``view``.
+    """Print a region's layout as ``view`` reports it, and any staged change.
 
-    ``views`` has the views of all responding nodes. Only the first member knows the staged change.
+    ``views`` are the reports of all responding nodes. They are needed because only the node that
+    starts layout changes reports the staged change.
     """
     own = view.own
     call.console.print(_share_table(own.members, view.region, {}, show_all=show_all))
@@ -365,7 +366,7 @@ def _share_table(
 
 
 def _describe_moves(members: Sequence[_Share]) -> str:
-    """Describe who joins or leaves, such as ``a7 joins; a1, a2, a3 and 4 more leave``."""
+    """Describe which nodes join or leave, such as ``a7 joins; a1, a2, a3 and 4 more leave``."""
     phrases = []
     for verb, names in (
         ("join", [member.id for member in members if member.joining]),

@@ -256,7 +256,7 @@ def _exit_code(scan: InputScan, stored: int, missing: int) -> int:
 def _print_rejections(
     prefix: str, rejections: Rejections, print_line: Callable[[str], None]
 ) -> None:
-    """Print rejections with the prefix ``prefix``, listing only the first few for each reason."""
+    """Print the first few rejections for each reason, starting each line with ``prefix``."""
     more, by_reason = rejections.count, Counter[str]()
     for rejection in rejections.first:
         # All lines of a file often fail for the same reason.

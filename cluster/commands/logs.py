@@ -105,7 +105,10 @@ def follow_events(
 
 
 def _poll_events(poller: Poller, unreachable: dict[str, None]) -> dict[str, list[str]]:
-    """Fetch each node's new events, and report the nodes that enter or leave ``unreachable``."""
+    """Fetch each node's new events, and report nodes that stop or resume responding.
+
+    ``unreachable`` has the ids of the unresponsive nodes, and is updated in place.
+    """
     lines, errors = poll_events(poller)
     if not any(polled.responded_s for polled in poller.nodes.values()):
         raise unreachable_error([polled.node for polled in poller.nodes.values()])

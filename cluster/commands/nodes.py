@@ -50,7 +50,10 @@ def up(
 
 
 def core_report(views: Sequence[NodeView]) -> list[str]:
-    """Report whether the nodes run the native core. They may predate this installation."""
+    """Return lines that state how many nodes run the native core, and why the others do not.
+
+    The nodes are queried, because an earlier installation may have started them.
+    """
     statuses = [view.status for view in views if view.status]
     running = sum(status.compiled for status in statuses)
     count = f"\n{running} of {len(statuses)} nodes run the native core"

@@ -104,7 +104,7 @@ def path(argument: str) -> Path:
 
 
 def _resolve_cluster_option(context: typer.Context, var: Path) -> Path:
-    """Return the cluster given after the command, or else the one given before it."""
+    """Return the value of ``--cluster``. A value after the command overrides one before it."""
     source = context.get_parameter_source("var")
     is_explicit = source is not None and source.name == "COMMANDLINE"
     return var if is_explicit or context.obj is None else Path(context.obj)
@@ -124,7 +124,7 @@ VarOption = Annotated[
 
 
 class Invocation(Reporter):
-    """A ``Reporter`` for a command that acts on a cluster."""
+    """The context of a command that acts on a cluster: the cluster's directory, and the output."""
 
     def __init__(
         self, var: VarOption = DEFAULT_ROOT, output: OutputOption = OutputFormat.TABLE
@@ -158,7 +158,10 @@ class Invocation(Reporter):
 
 
 def with_shared_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Wrap a command for typer, replacing its ``Reporter`` or ``Invocation`` with options."""
+    """Wrap a command so that typer adds the shared options, such as ``--var`` and ``--output``.
+
+    The wrapper builds the command's first argument, a ``Reporter`` or ``Invocation``, from them.
+    """
     first, *others = inspect.signature(command).parameters.values()
     kind = first.annotation
     if not (isinstance(kind, type) and issubclass(kind, Reporter)):

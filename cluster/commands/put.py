@@ -46,7 +46,7 @@ def attributes_from_options(media_type: str | None) -> dict[str, Any] | None:
 
 
 def content_limit(var: ClusterDirectory) -> int:
-    """Return the cluster's ``documents.content_bytes_max``, or the default without a cluster.
+    """Return the cluster's size limit for documents, or the default if there is no cluster.
 
     A node is queried, because an operator's file does not have the current settings.
     """

@@ -105,7 +105,7 @@ def _region_nodes(settings: ClusterSettings, region: str) -> Sequence[NodeSettin
 
 
 def _declare(settings: ClusterSettings, region: str, *, gone: bool) -> Responses[RegionsView]:
-    """Tell the nodes of all other regions that a region is gone, or back."""
+    """Notify the nodes of all other regions that a region is permanently lost, or readmitted."""
     others = [node for node in settings.node if node.region != region]
     path = f"/admin/{'gone' if gone else 'back'}/{region}"
     return Responses(others, api.post(path, RegionsView))

@@ -211,7 +211,7 @@ def recover(
 
 
 def _recover_databases(call: Invocation) -> None:
-    """Take back databases that were set aside after an incomplete write, and start the cluster.
+    """Recover the databases that nodes moved aside after a torn write, and start the cluster.
 
     Data that the nodes have stored since then is kept, and nothing is deleted.
     """

@@ -151,9 +151,9 @@ def check_intact(backup: Backup) -> None:
 
 
 def _check_format(about: BackupInfo, record_version: int) -> None:
-    """Raise CommandError if the cluster can't store these records.
+    """Raise CommandError if the cluster's format is too old for this record version.
 
-    Nodes check this too, but those of older releases would drop the fields that they don't know.
+    Nodes check this too, but nodes of older releases would silently drop unknown fields.
     """
     if record_version > about.record_version:
         raise CommandError(
@@ -236,7 +236,10 @@ def send_documents(
 def _print_result(
     call: Invocation, total: RestoreResult, started_s: float, *more: str, **completeness: object
 ) -> None:
-    """Print the counts, followed by ``more`` as text or with ``completeness`` as JSON fields."""
+    """Print the counts of a restore.
+
+    ``more`` are extra lines for text output, and ``completeness`` extra fields for JSON output.
+    """
     seconds = time.monotonic() - started_s
     counts = {name: getattr(total, name) for name in _COUNT_LABELS}
     lines = [f"{count:>11,}  {_COUNT_LABELS[name]}" for name, count in counts.items() if count]

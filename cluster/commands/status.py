@@ -99,7 +99,7 @@ def show_status(
 
 
 def _survey_with_current_file(call: Invocation, *, full: bool = False) -> HealthSnapshot:
-    """Survey the cluster, first updating the operator file if it lacks current addresses."""
+    """Check the cluster's health. If the operator file is outdated, update it and check again."""
     snapshot = survey_cluster(call, full=full)
     answering = [view.node for view in snapshot.views if view.status]
     is_complete = len(answering) == len(snapshot.views) and not unlisted_members(snapshot.views)
@@ -112,7 +112,7 @@ def _survey_with_current_file(call: Invocation, *, full: bool = False) -> Health
 def survey_cluster(
     call: Invocation, nodes: Sequence[NodeSettings] | None = None, *, full: bool = False
 ) -> HealthSnapshot:
-    """Survey the cluster or some nodes. ``full`` also checks settings and certificates."""
+    """Check the health of all nodes or of ``nodes``. ``full`` adds settings and certificates."""
     settings = call.settings
     views = survey.query_nodes(
         call.var, settings.node if nodes is None else nodes, full=call.is_json
@@ -139,7 +139,7 @@ def _extra_findings(
 
 
 def print_state(call: Invocation, *output: Printable, is_late: bool = False) -> None:
-    """Finish a command that starts or stops processes. Its JSON output is that of ``status``.
+    """Print ``output`` after starting or stopping nodes, or the cluster's status for JSON output.
 
     ``is_late`` sets exit code 1, because the requested state has not been reached yet.
     """

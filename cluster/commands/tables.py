@@ -53,7 +53,14 @@ _Item = TypeVar("_Item")
 
 
 class FittingTable:
-    """A table that adapts to the terminal's width. Takes the fields of ``tables.Table``."""
+    """A table that drops optional columns to fit the terminal's width.
+
+    Args:
+        head: The column headings.
+        numbers: The headings of right-aligned columns.
+        spare: The headings of optional columns, in the order in which they are dropped.
+        more: The number of omitted rows, which is shown below the table.
+    """
 
     def __init__(
         self,
@@ -123,7 +130,7 @@ def node_table(
     text_columns: Sequence[str] = (),
     spare: Sequence[str] = (),
 ) -> FittingTable:
-    """Build a table with one row per node, or per zone in a large cluster (rule 5).
+    """Build a table with one row per node, or one row per zone if the cluster is large.
 
     Args:
         place: Returns the id, region and zone of an item.

@@ -53,7 +53,10 @@ def finalize(call: Invocation) -> None:
 
 
 def _query_upgrade(call: Invocation, request: Request[UpgradeView]) -> UpgradeView:
-    """Query one running node of this release. Raises Unreachable if no node runs."""
+    """Send an upgrade request to a node that supports it. Raises Unreachable if no node runs.
+
+    If all running nodes are too old to support it, the result lists them as outdated.
+    """
     nodes = call.settings.node
     running = Responses(nodes, routes.readiness).received
     reachable = [node for node in nodes if node.id in running]
@@ -82,7 +85,7 @@ def _lacks_route(node: NodeSettings) -> bool:
 
 
 def _obstacles(view: UpgradeView) -> str:
-    """Return what has to happen before finalizing, as sentences; empty if nothing does."""
+    """Return the steps that are needed before the upgrade can be finalized, or "" if none."""
     sentences = []
     if outdated := view.named("outdated"):
         sentences.append(f"Older release on {', '.join(outdated)}: upgrade and restart each.")

@@ -9,12 +9,12 @@
 Rules
 -----
 1. The directory is created atomically, with all its files.
-2. The files are kept current: a change of nodes or settings is written to each of them, preserving
-   a host's own overrides. Hosts need no new copies, because nodes gossip their addresses, and
-   settings changes originate on the hosts (``members.catch_up``).
+2. A change of nodes or settings is written to every file, preserving each host's own overrides.
+   Running hosts do not need the updated files. Nodes gossip their addresses, and changed settings
+   are copied from the hosts to these files (``members.sync_files``).
 3. Files of other clusters in the same directory are left alone.
 4. Host names that clients use for all nodes, such as a load balancer's, are stored only in the
-   certificates. A new certificate gets the names that all existing ones share.
+   certificates. A new certificate gets the names that all existing certificates share.
 """
 
 import shutil
@@ -106,7 +106,7 @@ def create(
     """Create the directory of a new cluster, and return the files of its hosts.
 
     Args:
-        names: Host names that every node's certificate includes (rule 4).
+        names: Host names to add to every node's certificate, such as a load balancer's.
         signing: An existing certificate authority. By default a new one is generated.
     """
     if root.exists():
@@ -164,7 +164,7 @@ class ClusterFiles:
         self.root = var.cluster_file.parent
 
     def expiring_certificates(self, now_s: float) -> list[CertificateWarning]:
-        """Return the operator's own certificate if it expires soon, or else an empty list."""
+        """Return a list with a warning if the operator's certificate expires soon, or else []."""
         from kvnode.security.authority import expires_s  # noqa: PLC0415 (as above)
 
         bundle = read_trust_bundle(self._var.cluster_file)
@@ -211,7 +211,7 @@ class ClusterFiles:
         return name, [name]
 
     def rewrite(self, settings: ClusterSettings) -> list[Path]:
-        """Write changed nodes and settings to every file (rule 2).
+        """Write new settings to all node files and operator files, keeping their overrides.
 
         Returns the files that were deleted because none of their nodes is left.
         """
@@ -239,7 +239,7 @@ class ClusterFiles:
         return _write_host(self.root, settings, self.signing_key(), host, self.names())
 
     def names(self) -> set[str]:
-        """Return the extra host names that all nodes' certificates share (rule 4)."""
+        """Return the host names that are in every node's certificate, such as a load balancer's."""
         from kvnode.security.authority import hosts_in  # noqa: PLC0415 (as above)
 
         name_sets = [

@@ -45,7 +45,7 @@ _POLL_S: Final = 0.5
 
 
 def plan_host(settings: ClusterSettings, spec: HostSpec, per_host: int = 1) -> Host:
-    """Return the nodes for a host: those in the cluster file, or else the ones to be added."""
+    """Return a host with its nodes from the cluster file, or with new nodes if it is new."""
     known = tuple(node for node in settings.node if spec.name in (node.id, host_of(node.id)))
     if known and all(spec.host in ("", node.host) for node in known):
         return Host(spec.name, known, spec.listen)
@@ -97,7 +97,10 @@ def add_local_nodes(
 def add_host(
     var: ClusterDirectory, spec: HostSpec, per_host: int, console: Console
 ) -> tuple[Path, list[str]]:
-    """Stage a new host of a secure cluster. Returns its node file and its nodes' ids."""
+    """Create a new host's node file, and stage its nodes to join a secure cluster.
+
+    Returns the path of the node file and the ids of the nodes.
+    """
     files = ClusterFiles(var)
     sync_files(var, var.settings().node, console)
     settings = var.settings()
@@ -126,7 +129,7 @@ def add_host(
 
 
 def admit_nodes(var: ClusterDirectory, names: Sequence[str], console: Console) -> LayoutView:
-    """Wait for staged nodes to start, commit the layout change, and follow it to its end."""
+    """Wait for staged nodes to start, commit the layout change, and wait until it finishes."""
     settings, nodes = var.settings(), nodes_by_name(var, names)
     advice, region = "once the node runs, admit it with `stele layout commit`", nodes[0].region
     startup.wait_for_remote_nodes(nodes, advice, console, wait_for_membership=False)
@@ -174,7 +177,10 @@ def _announce_addresses(others: Sequence[NodeSettings], moved: Sequence[NodeSett
 
 
 def sync_files(var: ClusterDirectory, responding: Sequence[NodeSettings], console: Console) -> bool:
-    """Update the local files with changes made elsewhere (rule 5). Returns whether they changed."""
+    """Update the operator's files with the nodes' current addresses and settings.
+
+    Hosts or other operators may have changed them. Returns whether the files were rewritten.
+    """
     files = ClusterFiles(var)
     settings = var.settings()
     try:
@@ -207,7 +213,7 @@ def sync_files(var: ClusterDirectory, responding: Sequence[NodeSettings], consol
 def _current_nodes(
     settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> tuple[NodeSettings, ...]:
-    """Return the nodes in the file and any members that it lacks, with their current addresses."""
+    """Return the nodes in ``settings`` plus any newer members, with their current addresses."""
 
     def fetch(node: NodeSettings, timeout_s: float) -> tuple[LayoutView, AccessView, list[str]]:
         layout, access = routes.layout(node, timeout_s), routes.access(node, timeout_s)
@@ -230,7 +236,7 @@ def _current_nodes(
 def _changed_settings(
     settings: ClusterSettings, responding: Sequence[NodeSettings]
 ) -> Iterator[tuple[str, str, Any]]:
-    """Yield the table, key and value of each setting in which most nodes differ from the file."""
+    """Yield (table, key, value) wherever the nodes' most common value differs from ``settings``."""
     try:
         reports = Responses(responding[:LARGE_CLUSTER_NODES], routes.settings).received.values()
     except Unreachable:
@@ -276,7 +282,10 @@ def forget(var: ClusterDirectory, names: Sequence[str], console: Console) -> Non
 
 
 def _prepare_removal(settings: ClusterSettings, nodes: Sequence[NodeSettings]) -> set[str]:
-    """Check that these nodes can be removed, unstage them, and return all members."""
+    """Check that these nodes can be removed, and cancel their staged joins.
+
+    Returns the ids of all current members of the cluster.
+    """
     gone, names = gone_regions(settings), [node.id for node in nodes]
     regions = [region for region in settings.region_names if region not in gone]
     views = {region: _views(settings, region) for region in regions}
@@ -314,7 +323,7 @@ def _views(settings: ClusterSettings, region: str) -> list[LayoutView]:
 
 
 def gone_regions(settings: ClusterSettings) -> list[str]:
-    """Return the regions that any node reports as declared gone."""
+    """Return the regions that an operator has declared permanently lost, as any node reports."""
     if len(settings.region_names) == 1:
         return []
     views = Responses(settings.node, routes.regions).received.values()

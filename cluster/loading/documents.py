@@ -79,7 +79,7 @@ class UnreadableFile(Rejection, frozen=True, gc=False):
 
 
 class Rejections(msgspec.Struct):
-    """Counts rejections and keeps only the first ones. A wrong encoding may cause millions."""
+    """Counts rejected inputs, and keeps only the first ones because there may be millions."""
 
     LISTED_MAX: ClassVar = 1000
     count: int = 0
@@ -114,7 +114,7 @@ def derive_key(
     earlier: int = 0,
     attributes: dict[str, Any] | None = None,
 ) -> str:
-    """Derive the idempotency key of a document that has none (rule 2).
+    """Derive an idempotency key from a document's content, TTL and attributes.
 
     Args:
         earlier: The number of equal documents before this one, if duplicates are kept.

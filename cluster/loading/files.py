@@ -88,7 +88,7 @@ class Source:
 
 
 class SkippedSource(Source):
-    """A source that is not read. It yields the reason instead of documents."""
+    """A file that is skipped or unreadable. Reading it yields ``reason`` instead of documents."""
 
     def __init__(self, reason: UnreadableFile | Skipped) -> None:
         super().__init__(Path(reason.position.file))
@@ -96,7 +96,7 @@ class SkippedSource(Source):
 
 
 def spool_pipe(name: str, stream: BinaryIO) -> Source:
-    """Copy a pipe to a temporary file, so that it can be read repeatedly (rule 1)."""
+    """Copy a pipe's content to a temporary file, so that it can be read more than once."""
     file = NamedTemporaryFile(prefix="stele-load-")  # noqa: SIM115 (the source closes it)
     problem = ""
     try:
@@ -189,7 +189,7 @@ def _files_in(directory: Path) -> Iterator[Source]:
 
 
 def _is_strfile_index(file: Path) -> bool:
-    """Return whether a file is a strfile index, which starts with a small 32-bit number."""
+    """Return whether a file looks like the binary ``.dat`` index of a fortune file."""
     try:
         with file.open("rb") as stream:
             return stream.read(3) == bytes(3)
@@ -211,7 +211,8 @@ def read_documents(
     A later document with that key becomes a Duplicate if it is equal, and is rejected otherwise.
 
     Args:
-        seen: Empty, or the state that an earlier pass over the same sources left in it.
+        seen: Records the first document with each key. Pass an empty dictionary, or the one from an
+            earlier pass over the same sources.
     """
     numbers = {source.name: number for number, source in enumerate(sources)}
     for item in read_items(sources, options):
@@ -235,7 +236,7 @@ def read_documents(
 
 
 def _number_duplicates(items: Iterable[Item]) -> Iterator[Item]:
-    """Number the derived keys of equal documents, so that each of them is stored."""
+    """Append a counter to the derived keys of equal documents, so that each of them is stored."""
     seen: Counter[bytes] = Counter()
     for item in items:
         if isinstance(item, Document):
@@ -302,5 +303,5 @@ def _decompress(stream: BufferedReader) -> Iterator[bytes]:
 
 
 def digest(text: str) -> bytes:
-    """Return a short hash of a string, to keep in memory in its place."""
+    """Return a short hash of a string, which takes less memory to keep than the string."""
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()

@@ -186,7 +186,7 @@ def _without_comments(lines: list[bytes]) -> bytes:
 
 
 def _starts_with_header(body: bytes) -> bool:
-    """Return whether the first line is a header of two or more columns that are all known."""
+    """Return whether the first line is a CSV header: ``content`` and other supported columns."""
     first = body.splitlines()[0].decode(errors="replace") if body else ""
     by_extension = [{*tables.column_names(first, separator)} for separator in tables.SEPARATORS]
     known = {*FIELDS, *ALIASES}
@@ -200,7 +200,7 @@ def _is_separator(line: bytes) -> bool:
 def _read_texts(
     file: str, lines: Iterable[Line], limit: int, *, per_line: bool
 ) -> Iterator[Document | Rejection]:
-    """Yield a document for each line if ``per_line`` is set, or else for each fortune text."""
+    """Yield a document for each line if ``per_line`` is set, or else for each %-separated text."""
     first, text = 1, bytearray()
     for number, line in lines:
         separates = not per_line and _is_separator(line)

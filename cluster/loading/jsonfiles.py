@@ -99,7 +99,7 @@ def read_lines(
 def read_objects(
     file: str, blocks: Iterable[bytes], field: str | None = None, limit: int = ENTRY_BYTES_MAX
 ) -> Iterator[Item]:
-    """Yield documents from JSON objects that span or share lines. Raises Unreadable."""
+    """Yield the documents of a JSON file that is not one object per line. Raises Unreadable."""
     pieces = codecs.iterdecode(keep_crlf_together(blocks), "utf-8", "surrogateescape")
     text, line, arrays, item = next(pieces, ""), 1, 0, 0
     offset = _end_of(_LEADING_COMMENTS, text, 0)
@@ -161,7 +161,10 @@ _DECODER: Final = json.JSONDecoder(object_pairs_hook=_unique_fields)
 
 
 def _decode_value(text: str, offset: int) -> tuple[object, int]:
-    """Return the value at an offset, and its end. Raises ValueError, RecursionError."""
+    """Decode the JSON value at an offset, and return it with the offset of its end.
+
+    A comma before the object's closing brace is accepted. Raises ValueError or RecursionError.
+    """
     try:
         return _DECODER.raw_decode(text, offset)
     except json.JSONDecodeError as error:
@@ -184,7 +187,11 @@ def _describe_syntax_error(error: Exception, start: int = 0) -> str:
 def _items(
     position: Position, value: object, field: str | None, reported: set[str]
 ) -> Iterator[Item]:
-    """Yield an object's ignored fields that are not yet in ``reported``, then its document."""
+    """Yield the document or rejection for one JSON value.
+
+    Before a document, yield a ``Skipped`` notice for each ignored field that is not in ``reported``
+    yet, and add the field there.
+    """
     if not isinstance(value, dict):
         reason = f'expected an object such as {{"content": "..."}}, but found {format_value(value)}'
         if isinstance(value, _RepeatedField):

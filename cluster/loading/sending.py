@@ -95,7 +95,7 @@ class InputScan:
     unread: int = 0
 
     def first_pass(self) -> Iterator[Document]:
-        """Make the first pass: yield each document, count the rest, and report skipped input."""
+        """Yield each document, count duplicates and rejections, and report skipped input."""
         for item in read_documents(self.sources, self.options, self._seen):
             match item:
                 case Document():

@@ -141,7 +141,7 @@ def read_table(
     row_start, length = 0, 0
 
     def feed() -> Iterator[str]:
-        """Yield lines to the CSV parser, which takes several for a row while a quote is open."""
+        """Yield lines to the CSV parser. Raises Unreadable if a multi-line row is too long."""
         nonlocal length
         for _, line in lines:
             length += len(line)

@@ -46,7 +46,7 @@ def find_envoy() -> Path | None:
 
 
 def edge_url(settings: ClusterSettings, port: int | None = None) -> str:
-    """Return the load balancer's main URL, or its URL with another port."""
+    """Return the load balancer's URL, with ``port`` if given and otherwise its main port."""
     return f"http://{host_and_port(settings.edge.host, port or settings.edge.port)}"
 
 
@@ -66,7 +66,7 @@ def prepare_edge(var: ClusterDirectory, settings: ClusterSettings) -> None:
 
 
 def edge_command(var: ClusterDirectory) -> list[str]:
-    """Return the command line for this cluster's Envoy. Raises FileNotFoundError without one."""
+    """Return the command line for this cluster's Envoy. Raises FileNotFoundError if missing."""
     envoy = find_envoy()
     if envoy is None:
         raise FileNotFoundError(errno.ENOENT, "Envoy is no longer installed", "envoy")
@@ -86,7 +86,7 @@ def _write_node_lists(var: ClusterDirectory, settings: ClusterSettings) -> None:
 
 
 def envoy_command(envoy: Path, file: Path, log: Path | None = None) -> list[str]:
-    """Return Envoy's command line. It logs to ``log``, which SIGUSR1 reopens, or else to stderr."""
+    """Return Envoy's command line. Envoy logs to stderr, or to ``log``, which SIGUSR1 reopens."""
     return [
         str(envoy),
         *("--config-path", str(file.resolve())),

@@ -116,7 +116,7 @@ def run(var: ClusterDirectory, console: Console) -> int:
 
 
 def process_names(settings: ClusterSettings, console: Console) -> list[str]:
-    """Return the names of all nodes, and the load balancer's if it is enabled and installed."""
+    """Return the names of the processes to run: all nodes, and the load balancer if available."""
     nodes = [node.id for node in settings.node]
     if settings.edge.port and balancer.find_envoy():
         return [EDGE, *nodes]
@@ -126,7 +126,7 @@ def process_names(settings: ClusterSettings, console: Console) -> list[str]:
 
 
 def start(var: ClusterDirectory, names: Sequence[str], console: Console) -> list[StartingProcess]:
-    """Start nodes or the load balancer by name. Returns those that run but are not ready."""
+    """Start nodes or the load balancer by name, and return the processes that are not ready yet."""
     nodes_by_name(var, names)
     with interruptible(), var.locked(), starting(var, names, console) as started:
         startup.wait_until_ready(started, START_TIMEOUT_S, console)
@@ -254,7 +254,7 @@ def _check_matches_existing(
 def starting(
     var: ClusterDirectory, names: Sequence[str], console: Console
 ) -> Iterator[list[StartingProcess]]:
-    """Start the named processes that are stopped, and stop them again if the context raises."""
+    """Start the named processes unless they are running. If the body raises, stop them again."""
     running = [name for name in dict.fromkeys(names) if processes.find(var, name)]
     stopped = [name for name in dict.fromkeys(names) if name not in running]
     if not stopped:
@@ -320,7 +320,7 @@ def _stop(
 
 
 def check_started_here(var: ClusterDirectory, nodes: Iterable[NodeSettings]) -> None:
-    """Raise CommandError if a node responds but was not started from this directory (rule 2)."""
+    """Raise CommandError if a node is running, but was started from another directory or host."""
     foreign = [node.id for node in nodes if not processes.find(var, node.id) and is_running(node)]
     if foreign:
         run = "runs, but was" if len(foreign) == 1 else "run, but were"
@@ -331,7 +331,10 @@ def check_started_here(var: ClusterDirectory, nodes: Iterable[NodeSettings]) -> 
 
 
 def is_running(node: NodeSettings) -> bool:
-    """Return whether a node is running, wherever it was started. Other clusters do not count."""
+    """Return whether a node responds on its operations port, wherever it was started.
+
+    A node of another cluster on the same port does not count.
+    """
     try:
         readiness(node, _PROBE_TIMEOUT_S)
     except NoResponse as error:

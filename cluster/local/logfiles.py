@@ -20,7 +20,7 @@ _COMPARED_BYTES: Final = 4_096
 
 
 class _OpenFile:
-    """One inode of a log, and how far it has been read."""
+    """An open log file and its read position. It stays readable after the file is renamed."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("rb", buffering=0)
@@ -34,7 +34,7 @@ class _OpenFile:
         return os.fstat(self._file.fileno())
 
     def seek_last_lines(self, count: int, start_min: int) -> None:
-        """Seek to an offset that at least ``count`` complete lines follow, or to ``start_min``."""
+        """Seek back far enough to read the last ``count`` lines, but not before ``start_min``."""
         start, newlines = self.stat().st_size, 0
         start_min = start_min if start_min <= start else 0
         while start > start_min and newlines <= count:
@@ -104,7 +104,7 @@ class LogFile:
         return lines + self._current.read()
 
     def _open_replacement(self) -> _OpenFile | None:
-        """Open the file that has replaced the current one under its name, if there is one."""
+        """Open the new file at the log's path if the log was rotated. Otherwise return None."""
         try:
             is_same = os.path.samestat(self._path.stat(), self._current.stat())
             return None if is_same else _OpenFile(self._path)

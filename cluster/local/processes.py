@@ -54,7 +54,7 @@ class OutOfReach(CommandError):
 
 
 def check_ports_free(listening: Iterable[PortUse], alternative: str) -> None:
-    """Raise CommandError if a port is in use. ``alternative`` is a second fix for the message."""
+    """Raise CommandError if a port is in use. The message suggests ``alternative`` as a fix."""
     for host, port, listener in listening:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             # Servers set this option too, so a port with connections in TIME_WAIT counts as free.
@@ -83,7 +83,7 @@ class Process:
         )
 
     def has_lost_database(self) -> bool:
-        """Return whether a serving node's open database is no longer the one in its directory.
+        """Return whether the node's database files were removed or replaced while it runs.
 
         This happens when files are restored while the node runs. The node does not notice, because
         the kernel keeps removed files for as long as a process has them open.
@@ -92,7 +92,7 @@ class Process:
         return lock_holder(lock) != self.pid or _has_opened_another_link(self.pid, lock)
 
     def poll(self) -> int | None:
-        """Like ``Popen.poll``, but the exit code is unknown and reported as 0."""
+        """Return None while the process runs, and then 0, because its exit code is unknown."""
         return None if self.is_alive() else 0
 
     def age_s(self) -> float:
@@ -224,9 +224,10 @@ def run_command(var: ClusterDirectory, node: str) -> list[str]:
 
 
 def recoverable_databases(var: ClusterDirectory, node: str) -> tuple[str, ...]:
-    """Return the databases that a node has set aside and can take back; empty if unknown.
+    """Return the node's old databases whose records can be recovered, or () if that is unknown.
 
-    ``kvnode.replica.takeback`` decides which.
+    These are the ``damaged-*`` directories into which the node moved databases that it considered
+    corrupt. ``kvnode.replica.takeback`` decides which of them are recoverable.
     """
     set_aside = var.node_directory(node).glob("damaged-*")
     if all((aside / "TAKEN-BACK").exists() for aside in set_aside):
@@ -283,9 +284,10 @@ def stop(
     *,
     stop_signal: signal.Signals = signal.SIGINT,
 ) -> dict[str, bool]:
-    """Stop the named processes, and return for each whether it was killed after ``grace_s``.
+    """Stop the named processes, and kill those that are still running after ``grace_s``.
 
-    With ``stop_signal`` set to SIGTERM, a node first leaves the load balancers' rotation.
+    Returns, by name, whether the process had to be killed. With ``stop_signal`` set to SIGTERM, a
+    node first leaves the load balancers' rotation.
     """
     running_now = {name: process for name in names if (process := find(var, name)) is not None}
     for process in running_now.values():
@@ -313,7 +315,10 @@ def _wait_for_exit(processes: Iterable[Process], timeout_s: float) -> list[Proce
 
 
 def exit_reason(log: Path, since_bytes: int, fallback: str) -> str:
-    """Return a process's last log message. On a full disk, the real reason may not be logged."""
+    """Return why a process exited: its last log message, or ``fallback`` if it logged nothing.
+
+    A note is added if the disk is full, because the real reason may then be missing from the log.
+    """
     message = last_log_message(log, since_bytes) or fallback
     if log.parent.exists() and not os.statvfs(log.parent).f_bavail:
         return f"{message}; the disk of {log.parent} is full, so free some space there"

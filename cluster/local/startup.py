@@ -5,10 +5,9 @@ Rules
 1. A database is created only with the cluster, or when an operator replaces the node. A node
    without one has lost its disk, and must not silently start empty.
 2. If a process exits during startup, the error quotes its last log line.
-3. A slow machine is not a failure: the command waits as long as there is progress. Progress is any
-   sign not seen before during this start: a new reason for not being ready (including its counts),
-   a new kind of log line or, before the first response, more CPU time. A sign that returns does not
-   count.
+3. A slow machine is not a failure: the command waits as long as there is progress. Three things
+   count as progress, each only the first time that it occurs: a new reason for not being ready
+   (including its counts), a new kind of log line, and more CPU time before the first response.
 """
 
 import os
@@ -60,7 +59,7 @@ _DEADLOCK_CHECK_S: Final = 3.0
 
 @dataclass(slots=True)
 class StartingProcess:
-    """A process that a command is waiting for."""
+    """A process that is starting, and whose readiness a command polls."""
 
     id: str
     #: None if it runs on another host.
@@ -76,7 +75,7 @@ class StartingProcess:
     is_outside: bool = False
 
     def signs(self) -> set[str]:
-        """Return the process's current signs of life. A new one counts as progress (rule 3)."""
+        """Return strings that describe the startup state. A new string means progress."""
         if self.process is None:
             return {f"{self.id} {self.unready}"}
         line = _NUMBERS.sub("", processes.last_log_message(self.log, self.logged_bytes))
@@ -87,7 +86,7 @@ class StartingProcess:
         return signs
 
     def observe(self) -> None:
-        """Update the readiness. Raises CommandError if the process has exited."""
+        """Poll the process's readiness, and store it. Raises CommandError if it has exited."""
         if self.process and not self.process.is_alive():
             reason = processes.exit_reason(self.log, self.logged_bytes, "it logged nothing")
             raise CommandError(f"{self.id} exited during startup: {reason} (log {self.log})")
@@ -258,9 +257,9 @@ def wait_for_remote_nodes(
     *,
     wait_for_membership: bool = True,
 ) -> None:
-    """Wait for nodes that an operator starts on other hosts, or that are being rebuilt there.
+    """Wait until nodes on other hosts are ready, after being started or rebuilt there.
 
-    ``advice`` is the advice to print after an interruption or when progress stops.
+    ``advice`` is printed after an interruption, or when progress stops.
     """
     remote = [StartingProcess(node.id, None, Path(), 0, partial(readiness, node)) for node in nodes]
     with interruptible(advice):

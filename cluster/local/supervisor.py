@@ -1,4 +1,4 @@
-"""Keeps this machine's nodes running. Implements ``stele run``, and backs ``stele up``.
+"""Starts this machine's nodes and restarts them if they exit, for ``stele run`` and ``stele up``.
 
 Rules
 -----
@@ -60,9 +60,9 @@ SupervisedProcess = subprocess.Popen[bytes] | processes.Process
 
 @contextmanager
 def node_signals_blocked() -> Iterator[None]:
-    """Block these signals in nodes that start inside this context, until they have handlers.
+    """Block SIGHUP, SIGUSR1 and SIGUSR2, so that a node started inside inherits the mask.
 
-    ``kvnode.process`` unblocks them.
+    These signals would kill a node that has no handlers yet. ``kvnode.process`` unblocks them.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _NODE_SIGNALS)
     try:
@@ -91,9 +91,10 @@ class Supervisor:
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def run(self, ready: Callable[[], None] = lambda: None) -> int:
-        """Supervise until a stop signal. Returns 1 if a process then exits with an error, else 0.
+        """Keep the processes running until a stop signal arrives, and return the exit code.
 
-        ``ready`` is called once the signal handlers are installed.
+        The code is 1 if a process fails while stopping, and 0 otherwise. ``ready`` is called once
+        the signal handlers are installed.
         """
         loop = asyncio.get_running_loop()
         stops_on_hangup = sys.stderr.isatty() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
@@ -126,7 +127,7 @@ class Supervisor:
         self._changed.set()
 
     def _skip_restart_delays(self) -> None:
-        """Restart wanted processes without a delay, because a command is waiting."""
+        """Cancel all restart backoff, because a command is waiting for processes to start."""
         self._reap()
         self._due_s.clear()
         self._delay_s.clear()
@@ -184,7 +185,7 @@ def restart_log_line(name: str, exit_status: str) -> str:
 
 
 def _start(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProcess:
-    """Start or adopt a process of a local cluster, and write its pid file."""
+    """Start a process of a local cluster and write its pid file, or return it if it is running."""
     if (existing := processes.find(var, name)) is not None:
         return existing
     log = var.log_file(name)
@@ -215,7 +216,7 @@ def _start(var: ClusterDirectory, name: str, last_exit: str) -> SupervisedProces
 def supervise(var: ClusterDirectory, *, stays: bool) -> int:
     """Supervise a local cluster, and return the exit code.
 
-    With ``keep_alive``, the supervisor keeps running when no process is wanted.
+    With ``stays``, the supervisor keeps running even when there is no process to supervise.
     """
     with var.supervisor_lock.open("ab") as lock:
 
@@ -233,7 +234,7 @@ def supervise(var: ClusterDirectory, *, stays: bool) -> int:
 
 
 def run_host(file: Path, directory: Path, config: Path | None = None) -> int:
-    """Run a host's nodes and return the exit code. With a single node, exec it instead."""
+    """Run a host's nodes and return the exit code. A single node replaces this process by exec."""
     settings, bundle = read_cluster_file(file), read_trust_bundle(file)
     if bundle is None or bundle.credentials[0].kind != "node":
         raise UsageError(

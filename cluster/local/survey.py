@@ -4,8 +4,8 @@ Rules
 -----
 1. All nodes are queried concurrently with one short deadline, so several hanging nodes take no
    longer than one.
-2. A node that responds is running. Local process information only supplements that.
-3. A region's own nodes take precedence over other nodes as a source about that region.
+2. A node that responds counts as running, whether or not its process is found on this machine.
+3. If reports about a region differ, those of the region's own nodes are preferred.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -110,7 +110,7 @@ def _with_peer_reports(
     members: Mapping[str, Sequence[str]],
     gone: Sequence[str],
 ) -> NodeView:
-    """Complete the view of an unresponsive node with what its peers report."""
+    """Refine the state of an unresponsive node with what the other nodes report about it."""
     name, region = view.node.id, view.node.region
     if view.status:
         return view
@@ -148,7 +148,7 @@ def members_by_region(views: Sequence[NodeView]) -> dict[str, list[str]]:
 
 
 def unlisted_members(nodes: Sequence[NodeView]) -> list[str]:
-    """Return the members that joined after the cluster file was written."""
+    """Return the ids of members that are missing from the cluster file, having joined later."""
     names, gone = {view.node.id for view in nodes}, gone_regions(nodes)
     return [
         name
@@ -203,7 +203,7 @@ def _edge_findings(edge: EdgeView | None, views: Sequence[NodeView]) -> Iterator
 
 
 def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator[Finding]:
-    """Yield findings for local databases that are missing or were set aside."""
+    """Yield findings for local nodes whose database is missing, or that have old databases."""
     # Check for ``run``, because ``nodes`` may have disappeared with an unmounted disk.
     if not (var.root / "run").is_dir():
         return
@@ -231,7 +231,7 @@ def _disk_findings(var: ClusterDirectory, views: Sequence[NodeView]) -> Iterator
 
 
 def deadlock_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
-    """Return why running nodes can never become ready, with the fix; "" if they can."""
+    """Return why the running nodes can never become ready, and the fix, or "" if they can."""
     findings = collect_findings(var, settings, query_nodes(var, settings.node))
     if not any(finding.code.startswith("copies-") for finding in findings):
         return ""
@@ -242,7 +242,7 @@ def deadlock_reason(var: ClusterDirectory, settings: ClusterSettings) -> str:
 def check_databases_exist(
     var: ClusterDirectory, settings: ClusterSettings, names: Sequence[str]
 ) -> None:
-    """Raise CommandError if one of these nodes has lost its disk, or another cluster runs here."""
+    """Raise CommandError if a named node has no database, or another cluster uses the ports."""
     missing = _disk_findings(var, query_nodes(var, settings.node))
     relevant = (finding for finding in missing if not {*names}.isdisjoint(finding.nodes))
     if reason := _first_message(var, relevant, "no-database"):

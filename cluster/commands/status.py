@@ -74,7 +74,7 @@ class HealthSnapshot(NamedTuple):
 
     @property
     def state(self) -> ClusterState:
-        return cluster_state(self.views, self.findings)
+        return cluster_state(self.views, self.edge)
 
 
 def show_status(

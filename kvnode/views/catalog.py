@@ -349,6 +349,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "Records failed their checksum, and no replica with an intact copy has responded "
                 "yet."
             ),
+            degrades=False,
         ),
         "removals": FindingType(
             Severity.CRITICAL,
@@ -531,6 +532,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             cause=(
                 "The node's disk was empty, corrupt or out of date, so its partitions are fenced."
             ),
+            degrades=False,
         ),
         "copies-silent": FindingType(
             Severity.CRITICAL,
@@ -562,6 +564,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             symptom=lambda v: f"has different settings than {text(v['others'])}: {text(v['keys'])}",
             advice=lambda v: f"correct its cluster file, then run `stele restart {v['nodes']}`",
             cause="The cluster file was edited on some hosts only, or a node was not restarted.",
+            degrades=False,
         ),
         "backup": FindingType(
             Severity.NOTE,
@@ -623,6 +626,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "Replication lag. A region's watermark cannot advance while one of its nodes is "
                 "down with unsent writes."
             ),
+            degrades=False,
         ),
         "region-log": FindingType(
             Severity.WARNING,
@@ -635,6 +639,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 "their partitions are repaired instead, which is slower but loses no data"
             ),
             cause="Writes for an unreachable region are approaching `regions.outbox_bytes_max`.",
+            degrades=False,
         ),
         "region-owed": FindingType(
             Severity.NOTE,
@@ -663,6 +668,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
             ),
             advice=lambda v: f"start {text(v['names'])}, or repair the network to these nodes",
             cause="Some nodes were unreachable when `stele region gone` ran.",
+            degrades=False,
         ),
         "region-gone-runs": FindingType(
             Severity.WARNING,
@@ -711,6 +717,7 @@ SECTIONS: Final[Mapping[str, Mapping[Code, FindingType]]] = {
                 f"{arguments(v['names'])}` if the disk is lost"
             ),
             cause="A layout change needs every member of the region, and a member is down.",
+            degrades=False,
         ),
         "layout-stuck": FindingType(
             Severity.WARNING,

@@ -28,6 +28,7 @@ from kvnode.topology.settings import ClusterSettings
 from kvnode.views.catalog import Code
 from kvnode.views.cluster import (
     BEHIND_S,
+    EdgeView,
     NodeState,
     NodeView,
     RegionPair,
@@ -70,15 +71,22 @@ class ClusterState(Enum):
     UNREACHABLE = 3
 
 
-def cluster_state(views: Sequence[NodeView], findings: Sequence[Finding]) -> ClusterState:
-    """Derive the overall state of a cluster from its findings."""
+def cluster_state(views: Sequence[NodeView], edge: EdgeView | None = None) -> ClusterState:
+    """Derive the overall state of a cluster from its members' findings and its load balancer.
+
+    Scripts depend on the state, so its meaning is stable across releases. Only what each member
+    reports counts. What ``diagnose`` infers from several nodes, such as a lagging region, does not.
+    """
     if not any(view.status for view in views):
         return ClusterState.UNREACHABLE
-    return ClusterState.DEGRADED if _is_degraded(views, findings) else ClusterState.OK
+    findings = diagnose_subset([view for view in views if view.state is not NodeState.OUTSIDE])
+    is_edge_ready = edge is None or edge.state is NodeState.READY
+    if is_edge_ready and not any(finding.degrades_cluster for finding in findings):
+        return ClusterState.OK
+    return ClusterState.DEGRADED
 
 
-def _is_degraded(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
-    # A node that has left, or has not joined yet, must not trigger an operator's monitoring.
+def _has_member_problem(views: Sequence[NodeView], findings: Sequence[Finding]) -> bool:
     outside = {view.node.id for view in views if view.state is NodeState.OUTSIDE}
     return any(
         finding.degrades_cluster and not outside.issuperset(finding.nodes) for finding in findings
@@ -155,7 +163,7 @@ def suspected_peers(view: NodeView) -> dict[str, str]:
 
 def _suspicion_findings(views: Sequence[NodeView], others: Sequence[Finding]) -> Iterator[Finding]:
     """Report suspected members that were not queried, or whose state no other finding explains."""
-    queried, is_explained = {view.node.id for view in views}, _is_degraded(views, others)
+    queried, is_explained = {view.node.id for view in views}, _has_member_problem(views, others)
     suspecting: dict[str, list[str]] = {}
     for view in views:
         for peer in suspected_peers(view):

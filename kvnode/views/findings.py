@@ -36,7 +36,7 @@ class Finding(msgspec.Struct, frozen=True):
     def degrades_cluster(self) -> bool:
         """Whether this finding makes the cluster's state "degraded" instead of "ok"."""
         entry = CATALOG.get(self.code)
-        if self.severity is Severity.CRITICAL or entry is None or entry.degrades is None:
+        if entry is None or entry.degrades is None:
             return self.severity is not Severity.NOTE
         return entry.degrades
 

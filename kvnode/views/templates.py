@@ -95,8 +95,8 @@ class FindingType(NamedTuple):
     advice_by_kind: Mapping[str, Template] = {}
     #: Whether the symptom describes the finding's nodes as a group rather than each of them.
     is_collective: bool = False
-    #: Whether the finding makes the cluster's state "degraded". By default warnings do and notes do
-    #: not. Critical findings always do.
+    #: Whether the finding makes the cluster's state "degraded". By default all but notes do.
+    #: Scripts depend on the state, so this must not change for a released code.
     degrades: bool | None = None
 
 

@@ -27,8 +27,12 @@ This page explains every [finding](#findings) that it reports and every [Prometh
 `stele doctor -o json` shows each finding's `code`. Names and numbers below are examples.
 """
 _DEGRADED: Final = """
-`stele status` reports the cluster as degraded if there is a critical finding, a warning other than
-{tolerated}, or one of the notes {degrading}. Findings about nodes that are not members are ignored.
+`stele status` reports the cluster as degraded, and exits with 1, if a member or the load balancer
+is not ready, if a member suspects or cannot reach another member of its region, or if a member
+reports a warning or a critical finding. These findings never change the state by themselves:
+{tolerated}.
+Neither do broken links between single nodes of different regions, nor the problems of nodes that
+are not members. Use `stele doctor` to see them all.
 """
 _COMMON_SITUATIONS: Final = (
     ("a node, disk or host is lost", "[Replacing a disk, node or host](lost-disk.md)"),
@@ -47,11 +51,8 @@ def blocks() -> list[str]:
         paragraph(_INTRODUCTION),
         table(("situation", "see"), _COMMON_SITUATIONS),
     ]
-    tolerated, degrading = (
-        ", ".join(f"`{code}`" for code, entry in CATALOG.items() if entry.degrades is degrades)
-        for degrades in (False, True)
-    )
-    page += ["## Findings", paragraph(_DEGRADED.format(tolerated=tolerated, degrading=degrading))]
+    tolerated = ", ".join(f"`{code}`" for code, entry in CATALOG.items() if entry.degrades is False)
+    page += ["## Findings", paragraph(_DEGRADED.format(tolerated=tolerated))]
     for title, entries in SECTIONS.items():
         rows = [row for code, entry in entries.items() for row in _finding_rows(code, entry)]
         page += [f"### {title}", table(("code", "severity", "symptom", "cause", "fix"), rows)]

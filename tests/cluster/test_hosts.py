@@ -26,7 +26,7 @@ from kvnode.config.nodefile import TrustBundle
 from kvnode.config.writing import write_credentials_file
 from kvnode.security.authority import Authority
 from kvnode.security.tokens import Grant, Scope, Signer
-from kvnode.views.doctor import ClusterState, cluster_state, diagnose_subset
+from kvnode.views.doctor import ClusterState, cluster_state
 from scripts.browser import chromium, find_chromium, open_page
 from scripts.stage.cluster import claim_ports, complete_lines, wait_until
 from tests.cluster.conftest import QUICK
@@ -93,7 +93,7 @@ class Hosts:
 
         def is_healthy():
             views = query_nodes(self.var, nodes)
-            return cluster_state(views, diagnose_subset(views)) is ClusterState.OK
+            return cluster_state(views) is ClusterState.OK
 
         wait_until(is_healthy)
 

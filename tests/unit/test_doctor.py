@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster.planner import plan_cluster
 from kvnode.topology.rings import rings_of
 from kvnode.topology.settings import AuthSettings, HttpSettings, TlsSettings
-from kvnode.views.cluster import NodeState, NodeView, view_from_status
+from kvnode.views.cluster import EdgeView, NodeState, NodeView, view_from_status
 from kvnode.views.doctor import (
     ClusterState,
     cluster_state,
@@ -409,8 +409,8 @@ def test_a_node_that_has_left_does_not_count_for_its_zone():
     assert "only in zones z1, z3, so 2 of the 3 copies" in str(describe(finding))
 
 
-def state(views, settings=SETTINGS):
-    return cluster_state(list(views.values()), findings(views, settings))
+def state(views, edge=None):
+    return cluster_state(list(views.values()), edge)
 
 
 @pytest.mark.parametrize(
@@ -422,7 +422,7 @@ def state(views, settings=SETTINGS):
         ({"findings": [make_finding("damage", "a1", count=1)]}, ClusterState.OK),
         (
             {"findings": [make_finding("damage-left", "a1", count=2, replaced=1)]},
-            ClusterState.DEGRADED,
+            ClusterState.OK,
         ),
         ({"members": [MemberView("a2", "dead")]}, ClusterState.DEGRADED),
         (
@@ -435,6 +435,24 @@ def test_cluster_state_follows_from_the_findings(changes, expected):
     views = sound()
     says(views, "a1", **changes)
     assert state(views) is expected
+
+
+@pytest.mark.parametrize(
+    ("code", "changes"),
+    [("links", {"apart": {"b1": 60.0}}), ("rebuild", {"fenced": [0]})],
+)
+def test_warnings_inferred_across_nodes_leave_the_state_ok(code, changes):
+    """Scripts depend on the exit code of `stele status`, which was 0 for these when released."""
+    views = sound(TWO)
+    says(views, "a1", **changes)
+    assert [(found.code, found.severity) for found in findings(views, TWO)] == [(code, WARNING)]
+    assert state(views) is ClusterState.OK
+
+
+@pytest.mark.parametrize("edge_state", [NodeState.READY, NodeState.NOT_READY, NodeState.DOWN])
+def test_cluster_is_ok_only_if_its_load_balancer_is_ready(edge_state):
+    edge = EdgeView("http://127.0.0.1:8080", edge_state)
+    assert (state(sound(), edge) is ClusterState.OK) == (edge_state is NodeState.READY)
 
 
 def test_problems_of_a_non_member_do_not_degrade_the_cluster():
@@ -468,4 +486,4 @@ def test_subset_is_degraded_by_problems_with_nodes_outside_it(changes):
     views = sound()
     assert diagnose_subset([views["a1"]]) == []
     says(views, "a1", **changes)
-    assert cluster_state([views["a1"]], diagnose_subset([views["a1"]])) is ClusterState.DEGRADED
+    assert cluster_state([views["a1"]]) is ClusterState.DEGRADED

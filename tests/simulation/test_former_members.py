@@ -22,4 +22,4 @@ async def test_an_unresolvable_host_is_reported_only_while_its_node_is_a_member(
     node.transport._record_rejection("a4", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
     assert not [text for text in failure_texts(check(node), Weight.WARNING) if "a4" in text]
     node.transport._record_rejection("a3", Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST))
-    assert failed_handshakes(node) == {"a3": UNKNOWN_HOST}
+    assert failed_handshakes(node) == {"a3": Refusal(UNKNOWN_HOST, Rejection.UNKNOWN_HOST)}

@@ -115,7 +115,7 @@ async def test_lost_region_is_fully_rebuilt_when_it_returns(cluster):
         assert any("gone" in reason for reason in _unready(cluster, name))
         with pytest.raises(StoreError):
             await cluster.read(name, created[1].document_id)
-        with pytest.raises(Unavailable, match="region b is gone"):
+        with pytest.raises(Unavailable, match="declared region b gone"):
             await cluster.create(name, "refused")
     told = cluster.nodes["b1"].serving.watermarks.of("a")
     say(cluster, "a3", "b", gone=False)
@@ -266,7 +266,7 @@ async def test_regions_that_declared_each_other_gone_need_an_operator(cluster):
         await heard(cluster, (*A, *B), region, 1)
     assert all(_unready(cluster, name) for name in (*A, *B))
     trusted = cluster.nodes["a1"].serving
-    with pytest.raises(Refused, match="region a is gone"):
+    with pytest.raises(Refused, match="region a is declared gone"):
         trusted.background.ledger.unfence_all()
     say(cluster, "a1", "a", gone=False)
     say(cluster, "a1", "b", gone=False)

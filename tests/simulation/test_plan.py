@@ -80,10 +80,11 @@ def test_a_timeline_has_faults_requests_messages_and_commits_in_their_order(seed
     with pytest.raises(Violation) as caught:
         simulate(scenario, seed, settings_of(3))
     (timeline,) = [note for note in caught.value.__notes__ if note.startswith("timeline of")]
-    parts = ("cut a1>a2", "create via a1 2", "a1 to a3: MERGE", "a3 commits", "answer to MERGE")
+    sent, answered = "a1 to a3: VOTE_MERGE", "answer to VOTE_MERGE"
+    parts = ("cut a1>a2", "create via a1 2", sent, "a3 commits", answered)
     places = [timeline.index(part) for part in parts]
     assert places == sorted(places)
-    assert "a1 to a2: MERGE, never came" in timeline
+    assert "a1 to a2: VOTE_MERGE, never came" in timeline
 
 
 ROOT = Path(__file__).parents[2]

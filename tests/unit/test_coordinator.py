@@ -629,8 +629,9 @@ async def test_coordinator_keeps_a_hint_for_a_replica_lost_after_the_ack():
 async def test_finished_requests_leave_no_reference_cycles(fate):
     """It would hold up other requests for a tenth of a second when a node has been down."""
     region = Region(A1)
-    gc.collect()  # earlier tests may have left some
     gc.disable()
+    # Hide the objects of earlier tests: the traceback of a failed one keeps its requests alive.
+    gc.freeze()
     try:
         for sloppy in (False, True):
             region.begin(a3=fate)
@@ -641,6 +642,7 @@ async def test_finished_requests_leave_no_reference_cycles(fate):
         kinds = (Write, DocumentWrite, Read)
         assert [one for one in gc.get_objects() if type(one) in kinds] == []
     finally:
+        gc.unfreeze()
         gc.enable()
 
 
@@ -655,8 +657,10 @@ async def test_rebuilding_replica_does_not_count_towards_the_quorum():
         region.placement._writes[0, False] = filled
         _, failed, took_s = await region.create(2, sloppy=False)
         assert (failed is None, took_s < SOON_S) == (in_time, True)
-        assert failed is None or (type(failed), failed.acked) == (WriteTimeout, 1)
+        # The write fails as soon as W is out of reach, which may be before a1 has committed.
+        assert failed is None or (type(failed) is WriteTimeout and failed.acked <= 1)
         await region.settled()
+        assert {A1, A3} <= region.having(LIVE)
         _, failed, _ = await region.create(3, sloppy=False)
         assert type(failed) is Unavailable, "it can't be reached at all"
 

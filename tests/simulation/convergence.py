@@ -63,11 +63,27 @@ async def delivered(cluster):
     """Wait until no hint is left, and check what that has done: all owners hold the same.
 
     This needs neither reads nor comparisons, if there was room for every hint, and if every
-    coordinator has lived to keep its own.
+    coordinator has lived to keep its own. The exception is a keyed create that failed with an
+    unknown outcome. A peer may have stored it in a fast election, but a coordinator that has not
+    learned in time that the body won keeps no hint for it. A read must repair such a document.
     """
     await cluster.until_none(lambda: hints(cluster), _DELIVERED_S)
-    assert differences(cluster) == []
+    stranded = [key for key in cluster.watch.commits if _is_stranded_keyed_create(cluster, key)]
+    for document_id in stranded:
+        with contextlib.suppress(DocumentDeleted):
+            await _read_from_all(cluster, cluster.owners(document_id)[0], document_id)
+    await cluster.until_none(lambda: [key for key in stranded if difference(cluster, key)], 10.0)
+    assert differences(cluster) == [], differences(cluster)
     _judge(cluster)
+
+
+def _is_stranded_keyed_create(cluster, document_id):
+    """Whether some owners lack a keyed create that was never acknowledged."""
+    held = difference(cluster, document_id)
+    if not held or document_id in cluster.watch.acknowledged_ids:
+        return False
+    creates = [seen for seen in held.values() if seen != "absent"]
+    return all(seen != "deleted" and any(seen.fingerprint) for seen in creates)
 
 
 async def _read_from_all(cluster, via, document_id):

@@ -118,6 +118,8 @@ class DiskWatch:
         #: When and on which disk hints were given up for their age, by document and whether it was
         #: deleted.
         self._given_up = {}
+        #: The documents for which a client has had a write acknowledged.
+        self.acknowledged_ids = set()
         self._rings = rings
         self._first_layouts = dict(rings.layouts)
         self._first_rings = {region: one.ring() for region, one in rings.layouts.items()}
@@ -489,6 +491,7 @@ class DiskWatch:
     def acknowledged(self, operation):
         """Judge a write at the moment when its client learns that it succeeded."""
         stored, document_id = operation.stored, operation.document_id
+        self.acknowledged_ids.add(document_id)
         if stored is None:
             return
         assert document_id is not None

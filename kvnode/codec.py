@@ -216,7 +216,7 @@ assert _TIMES_AT + _TIMES.size == HEADER_BYTES
 
 
 class Family(IntEnum):
-    """The kind of lifetime that a record has. The numbers are stored on disk."""
+    """Whether a record is permanent, has a TTL, or is deleted. The numbers are stored on disk."""
 
     LASTING = 0
     EXPIRING = 1
@@ -228,7 +228,7 @@ LASTING, EXPIRING, DELETED = Family
 
 
 class Lifetime(msgspec.Struct, frozen=True, gc=False):
-    """A record's family and timestamps, as read from its header."""
+    """When a record was created and deleted, and when it expires or may be purged."""
 
     family: Family
     #: The expiry time (EXPIRING) or purge time (DELETED); 0 for LASTING.

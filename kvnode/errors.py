@@ -107,7 +107,7 @@ class KeyReused(StoreError):
 
 
 class Contested(StoreError):
-    """A replica did not vote for a new keyed document, so its key needs a full election."""
+    """A replica withheld its vote for a create, so the idempotency key needs a full election."""
 
     code = "contested"
     retryable = True

@@ -1,8 +1,9 @@
-"""The interfaces (ports) through which a node reaches the clock, randomness and disk space.
+"""The interfaces through which a node uses the clock, randomness and disk space.
 
-A node gets one adapter for each port. The simulation supplies its own adapters and its own storage
-engine (``kvnode.storage.commit``). The network needs no port, because the simulation's event loop
-implements ``create_server`` and ``create_connection``, so the RPC code runs there unmodified.
+The simulation supplies its own implementations and its own storage
+engine (``kvnode.storage.commit``). The network needs no such interface, because the simulation's
+event loop implements ``create_server`` and ``create_connection``, so the RPC code runs there
+unmodified.
 """
 
 from collections.abc import Sequence

@@ -95,7 +95,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
 
 
 class SeenCreate(msgspec.Struct, frozen=True, gc=False):
-    """A summary of a create that a client has seen, used to detect stale reads in its session."""
+    """Identifies the version of a document that a client has read, to detect stale later reads."""
 
     HEAD_BYTES: ClassVar[int] = 3
 
@@ -129,7 +129,7 @@ def region_tag(region: str) -> bytes:
 
 
 def merge(a: Record, b: Record) -> Record:
-    """Return the join of two records. This is ``a`` itself if ``b`` adds nothing to it."""
+    """Merge two records of one document. Returns ``a`` itself if ``b`` adds nothing to it."""
     create = a.create
     if b.create is not None and (create is None or b.create.order() < create.order()):
         create = b.create

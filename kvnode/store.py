@@ -86,7 +86,7 @@ class Fetched(msgspec.Struct, frozen=True, gc=False):
 
 
 class Taken(msgspec.Struct, frozen=True, gc=False):
-    """The result of a take that was decided, whether this caller won or not."""
+    """The result of a take (read-once request), whether this caller got the document or not."""
 
     #: The document, which only the winner gets.
     create: Create | None
@@ -135,7 +135,7 @@ class EncodedRecords(Sequence[tuple[bytes, Record]]):
 
 
 class UniformResults(Sequence[Stored]):
-    """The results of a batch in which every record was stored as given, with the same counts."""
+    """The results of a batch whose records were all stored unchanged, with equal quorum counts."""
 
     def __init__(
         self, records: Sequence[tuple[bytes, Record]], acked: int, required: int, copies: int
@@ -263,7 +263,7 @@ class OwnDisk(Protocol):
         deadline_s: float,
         done: OnConfirmed,
     ) -> None:
-        """Complete a read at R=2 by having a peer confirm the header of this node's record.
+        """Complete a read at quorum 2 by checking that a peer has a record with the same header.
 
         ``can_read_locally`` must hold for the partition. ``done`` is called once, after this
         returns.
@@ -282,7 +282,7 @@ class DocumentStore(Protocol):
     """
 
     def mint_partition(self) -> int | None:
-        """Return a partition that this process can write without a network hop.
+        """Return a partition for a new document id that this process can write locally.
 
         None means that any partition will do.
         """

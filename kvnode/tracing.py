@@ -193,11 +193,11 @@ class Tracer:
         return True
 
     def admits(self) -> bool:
-        """Apply the rate limit for new traces, because clients can request too many."""
+        """Return whether the rate limit allows a new trace. Clients could request too many."""
         return self._trace_limiter.admit(self.clock.monotonic_s()) is not None
 
     def admits_late(self) -> bool:
-        """Apply the rate limit for spans of unsampled requests that were slow or failed."""
+        """Return whether the rate limit allows a span for a slow or failed unsampled request."""
         return self._late_span_limiter.admit(self.clock.monotonic_s()) is not None
 
     def begin(

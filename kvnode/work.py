@@ -1,4 +1,4 @@
-"""Runs coroutines in callbacks of the event loop, without tasks, and lets them await a callback.
+"""Runs coroutines directly in event loop callbacks, which avoids the cost of an asyncio task.
 
 Most requests finish at once or wait for one future. A task for each would cost as much as a read,
 and one more iteration of the loop. A coroutine may create tasks of its own. Code that needs the
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Work(msgspec.Struct, Generic[T], eq=False):
-    """A coroutine that is waiting for a future."""
+    """A coroutine that runs without an asyncio task, and is suspended on a future."""
 
     coroutine: Coroutine[Any, Any, T]
     done: Callable[[T | None], None]

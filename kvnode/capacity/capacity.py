@@ -102,7 +102,7 @@ class Capacity:
 
     @property
     def troubles(self) -> dict[Resource, str]:
-        """A warning for each resource that is short, phrased to follow the node's name."""
+        """A warning for each resource that is running out, such as "recently rejected ..."."""
         since_s, warnings = self._now_s() - WARNING_TTL_S, {}
         if not self._has_memory(0):
             warnings[Resource.MEMORY] = (

@@ -1,7 +1,7 @@
 """The listening sockets for clients, and the state that connections of all protocols share.
 
-That state is the limits, the counters, draining, and a coarse clock whose ticks check all
-deadlines.
+Connections share the limits, the counters and the draining state. One periodic timer checks the
+deadlines of all connections.
 
 Rules
 -----
@@ -224,14 +224,14 @@ class ClientListener:
         self._is_leaving = is_leaving
 
     def note_lingering(self, address: str) -> None:
-        """Record a client that has sent a request while clients are being shed."""
+        """Record that a client still sends requests although this node is draining."""
         self._lingering.pop(address, None)
         self._lingering[address] = self.now_s
         if len(self._lingering) > _LINGERING_MAX:
             del self._lingering[next(iter(self._lingering))]
 
     def staying(self, within_s: float) -> list[str]:
-        """Return the addresses of clients that have recently sent requests despite being shed."""
+        """Return the clients that sent requests in the last ``within_s`` seconds of draining."""
         since_s = self.now_s - within_s
         return [address for address, at_s in self._lingering.items() if at_s >= since_s]
 

@@ -7,13 +7,15 @@ Rules
    clocks jumped, the next probes clear the flag.
 2. In an even split, the side whose clocks did not jump keeps serving. Otherwise a bad time server
    in one of two regions would stop both.
-3. *Confirmed time* is the wall clock minus any unconfirmed forward jump (``kvnode.clocks.jumps``).
-   A wrong clock confirms no time at all.
-4. A peer with the same wall time and a smaller jump confirms the difference. A node that restarts
-   among running peers therefore does not wait, and an operator's confirmation spreads.
+3. A jump of the clock is *confirmed* once it is accepted as correct (``kvnode.clocks.jumps``).
+   *Confirmed time* is the wall clock minus any unconfirmed forward jump, so it has certainly
+   passed. While the clock is wrong, there is no confirmed time.
+4. If a peer has the same wall time but a smaller unconfirmed jump, this node adopts the smaller
+   jump. A node that restarts among running peers therefore does not wait, and an operator's
+   confirmation spreads.
 5. A node without a stored checkpoint cannot know whether it started during a jump. It adopts the
-   jump of the first peer that knows. It confirms nothing for others until then, or until
-   ``SETTLE_MS`` has passed without such a peer.
+   jump of the first peer that does know. Until then, or until ``SETTLE_MS`` has passed, it reports
+   no jump for other nodes to adopt.
 """
 
 from collections.abc import Callable
@@ -40,7 +42,7 @@ _CHECK_GAP_MAX_MS: Final = 3_000
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """The state of a guard that must survive a restart."""
+    """The state of a ``ClockGuard`` that is stored on disk, to detect jumps across restarts."""
 
     #: The wall clock without its unconfirmed jump.
     steady_ms: int
@@ -50,7 +52,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class ClockGuard:
-    """Judges this process's wall clock by its peers' clocks and by monotonic time."""
+    """Detects a wrong wall clock by comparing it with peers' clocks and with monotonic time."""
 
     def __init__(self, clock: Clock, settings: LifecycleSettings) -> None:
         self._clock = clock
@@ -83,7 +85,7 @@ class ClockGuard:
     # Reading the time ---------------------------------------------------------------------------
 
     def wall_ms(self) -> int:
-        """Return the wall clock, after a ``check`` if it may have jumped since the last one."""
+        """Return the wall clock in Unix milliseconds, and detect whether it has just jumped."""
         wall_ms = self._clock.wall_ms()
         if 0 <= wall_ms - self._wall_ms <= self.tolerance_ms:
             return wall_ms
@@ -91,14 +93,14 @@ class ClockGuard:
         return self._wall_ms
 
     def confirmed_ms(self) -> int:
-        """Return a time that has certainly passed, or 0 while the clock is wrong (rule 3)."""
+        """Return a Unix time that has certainly passed, or 0 while the clock is wrong."""
         wall_ms = self.wall_ms()
         if self.is_wrong:
             return 0
         return wall_ms - self.jump_ms if self.jump_ms > 0 else wall_ms
 
     def latest_ms(self) -> int:
-        """Return the wall clock, ignoring an unconfirmed backward jump. Use it for deadlines."""
+        """Return the wall clock plus any recent backward jump. Use it for deadlines."""
         return self.wall_ms() - min(self.jump_ms, 0)
 
     def is_future(self, time_ms: int) -> bool:
@@ -122,7 +124,7 @@ class ClockGuard:
 
     @property
     def trouble(self) -> str:
-        """Why the clock is wrong, phrased to follow the process's name; empty if it is right."""
+        """A message such as "its clock is 9 s behind ..."; empty if the clock is right."""
         if not self.is_wrong:
             return ""
         skews = sorted(self.disagreeing_peers.values())
@@ -161,7 +163,11 @@ class ClockGuard:
             self._update_flags()
 
     def observe_probe(self, peer: NodeId, sent_ms: int, reply: ProbeReply) -> None:
-        """Record a probe's reply, and let the peer confirm the time (rules 4 and 5)."""
+        """Record a peer's reply to a clock probe that was sent at local time ``sent_ms``.
+
+        If the two clocks agree, the peer's reply may show that a local jump was correct (rules 4
+        and 5).
+        """
         self.observe(peer, sent_ms, reply.wall_ms)
         # The stored bounds may predate a jump, so use only this exchange.
         offset_ms = max(abs(reply.wall_ms - sent_ms), abs(reply.wall_ms - self._wall_ms))
@@ -193,7 +199,11 @@ class ClockGuard:
         return bool(self.jump_ms) or not self._is_anchored
 
     def vouched_jump_ms(self) -> int | None:
-        """Return the jump to report to a probing peer; None if this clock can confirm nothing."""
+        """Return the size of this clock's pending jump, for the reply to a peer's clock probe.
+
+        Returns None if this clock is wrong or the size is unknown, so that the peer does not adopt
+        it.
+        """
         self.check()
         return self.jump_ms if self._is_anchored and not self.is_wrong else None
 
@@ -235,7 +245,7 @@ class ClockGuard:
             self.far.pop(peer, None)
 
     def _update_flags(self) -> None:
-        """Recompute ``jump_ms``, ``is_wrong`` and ``is_suspect`` (rules 1 and 2)."""
+        """Recompute ``jump_ms``, ``is_wrong`` and ``is_suspect`` from the latest measurements."""
         size_ms = self._jump.size_ms
         self.jump_ms = size_ms if abs(size_ms) > self.tolerance_ms else 0
         self.has_stepped = self.has_stepped and bool(self.jump_ms)

@@ -1,12 +1,12 @@
-"""Tracks how far the wall clock has moved beyond what monotonic time accounts for.
+"""Tracks jumps of the wall clock, which show as a difference from monotonic time.
 
 Peers cannot reveal a jump that all clocks make together, for example because of a bad time server.
 Monotonic time can: the wall clock has moved although no time has passed.
 
 Rules
 -----
-1. A jump is confirmed once it has persisted for its own size, or for the confirmation period if
-   that is shorter. Drift and small corrections are therefore absorbed quickly.
+1. A jump is *confirmed* (accepted as correct) after a wait as long as the jump itself, but at most
+   the confirmation period. Drift and small corrections are therefore absorbed quickly.
 2. Only the part of a jump that persisted throughout is confirmed. A further jump is timed
    afterwards.
 3. If the clock returns to its previous course, the jump is cancelled.
@@ -18,7 +18,7 @@ import msgspec
 
 
 class Jump(msgspec.Struct):
-    """A jump of the wall clock that has not been confirmed yet."""
+    """A jump of the wall clock that has not yet been accepted as correct."""
 
     #: The wall clock minus the confirmed time; negative after a backward jump.
     size_ms: int = 0
@@ -27,7 +27,10 @@ class Jump(msgspec.Struct):
     waited_ms: int = 0
 
     def advance(self, passed_ms: int, step_ms: int, period_ms: int) -> None:
-        """Record that time has passed, and that the wall clock moved ``step_ms`` more than that."""
+        """Record that ``passed_ms`` have elapsed, during which the wall clock jumped ``step_ms``.
+
+        A jump is accepted as correct after waiting for its own size, but at most ``period_ms``.
+        """
         self.size_ms += step_ms
         if self.waiting_ms * self.size_ms <= 0:
             self.reset(self.size_ms)
@@ -38,11 +41,11 @@ class Jump(msgspec.Struct):
             self.reset(self.size_ms - self.waiting_ms)
 
     def reset(self, size_ms: int) -> None:
-        """Start waiting for the confirmation of a jump of this size."""
+        """Set the jump to ``size_ms``, and restart the wait until it is accepted as correct."""
         self.size_ms = self.waiting_ms = size_ms
         self.waited_ms = 0
 
     def left_ms(self, period_ms: int) -> int:
-        """Return the time until the whole jump is confirmed, assuming no further jumps."""
+        """Return the time until the whole jump is accepted as correct, if no other jump follows."""
         first_ms = max(0, min(abs(self.waiting_ms), period_ms) - self.waited_ms)
         return first_ms + min(abs(self.size_ms - self.waiting_ms), period_ms)

@@ -10,7 +10,7 @@ DEFAULT_ROOT: Final = Path("var")
 
 
 class LocalCommandStyle:
-    """The ``CommandStyle`` of the local cluster in directory ``root``."""
+    """Formats the ``stele`` commands in advice for the local cluster in directory ``root``."""
 
     def __init__(self, root: Path) -> None:
         self._root = root

@@ -40,7 +40,7 @@ def edge_ports(settings: ClusterSettings) -> Iterator[PortUse]:
 
 
 class Listener(msgspec.Struct, frozen=True):
-    """A port for clients, and the region whose nodes come first there."""
+    """A client port of the load balancer, and the region whose nodes it prefers."""
 
     name: str
     port: int
@@ -48,7 +48,7 @@ class Listener(msgspec.Struct, frozen=True):
 
 
 def listeners(settings: ClusterSettings) -> list[Listener]:
-    """One listener for everybody, which prefers the first region, and then one for each region."""
+    """Return the load balancer's ports: a default one, and then one that prefers each region."""
     port, names = settings.edge.port, settings.region_names
     return [
         Listener(EDGE, port, names[0]),

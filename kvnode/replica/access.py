@@ -1,4 +1,4 @@
-"""``AccessRegistry`` holds the operator-managed state that every process must know.
+"""``AccessRegistry`` replicates the tokens, quotas and node addresses that operators manage.
 
 It contains the issued and revoked tokens, tenant quotas, the addresses of nodes that have moved,
 and the time of the latest backup. Operators can change it on any node. Nodes gossip it
@@ -88,7 +88,10 @@ Entry = tuple[bytes, bytes]
 
 
 class AccessRegistry:
-    """One process's copy of the replicated registry. It is durable if given an engine."""
+    """One process's copy of the cluster's token revocations, quotas and node addresses.
+
+    It is stored on disk if an engine is given.
+    """
 
     def __init__(self, engine: Engine | None = None) -> None:
         self._engine = engine
@@ -133,11 +136,11 @@ class AccessRegistry:
         return {NodeId(node): (at.host, at.rpc_port) for node, at in self.addresses.items()}
 
     def successor(self, node: str, place: Place) -> Address | None:
-        """Return a node's new address if ``place`` is a host that has been replaced, else None.
+        """Return a node's new address if the node has moved away from a certificate's hosts.
 
-        ``place`` comes from the certificate of a process that uses the node's name. An entry that
-        is older than the certificate is ignored, because the node may have been replaced again
-        since.
+        ``place`` holds the hosts and the issue time from the certificate of a process that uses the
+        node's name. Returns None if the node has not moved. An address that was registered before
+        the certificate was issued is ignored, because the node may have moved again since.
         """
         at = self.addresses.get(node)
         if at is None or place.is_at(at.host):
@@ -155,7 +158,7 @@ class AccessRegistry:
         return node if at is None else replace(node, **asdict(at))
 
     def next_issue_time_s(self, name: str, now_s: int) -> int:
-        """Return the earliest issue time at which a new token is not already revoked (rule 3)."""
+        """Return the earliest issue time for a new token ``name`` that no revocation covers."""
         return max(now_s, self.revoked.get(name, -1) + 1)
 
     def revoke(self, name: str, now_s: int, skew_s: int) -> list[Entry]:
@@ -211,7 +214,7 @@ class AccessRegistry:
         return now_s if before is None else max(now_s, int.from_bytes(before[:8], "big") + 1)
 
     def take(self, entries: Iterable[Sequence[bytes]], now_s: int) -> list[Entry]:
-        """Merge entries, and return those that were newer.
+        """Merge registry entries, and return those that were newer than the stored ones.
 
         Raises ValueError or TypeError if any entry is malformed, in which case none is merged.
         """
@@ -265,7 +268,7 @@ class AccessRegistry:
         self.forget(now_s)
 
     def forget(self, now_s: int) -> None:
-        """Drop the entries that have expired (rule 4)."""
+        """Drop expired entries, such as revocations whose tokens have all expired (rule 4)."""
         # Use confirmed time: dropping a revocation while the clock is ahead would revive its
         # tokens.
         now_s = int(min(now_s, self.confirmed_s()))

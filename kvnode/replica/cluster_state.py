@@ -1,8 +1,9 @@
-"""The cluster state on a node's disk: incarnations, region states, layouts and the format number.
+"""Stores what a node knows about its cluster: node starts, region states, layouts and format.
 
 Each start of a node is an *incarnation*. Peers store each other's incarnations, so they detect a
-disk that was wiped or restored from an old copy. Each region has a *declared state*, a number that
-only grows: the region is active while it is even, and gone while it is odd.
+disk that was wiped or restored from an old copy. Each region has a *declared state*, a counter that
+operators increment. An even value means that the region is active, and an odd value that it has
+been declared gone.
 
 Rules
 -----
@@ -85,7 +86,7 @@ def incarnation_from_wire(field: object) -> Incarnation:
 
 
 class Incarnations:
-    """The stored incarnations of this node and its peers (rules 1 to 5)."""
+    """The recorded starts of this node and its peers, used to detect wiped or restored disks."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -96,7 +97,11 @@ class Incarnations:
         self._copied_incarnation = 0
 
     def detect_copy(self, place: bytes, now_ms: int, incarnation: int) -> None:
-        """Detect whether the files were copied, given ``Disk.place``. Call once, at start-up."""
+        """Mark this disk as possibly stale if its files were copied since the last start.
+
+        ``place`` is the files' current identity (``Disk.place``), which changes when they are
+        copied. Call this once, at start-up.
+        """
         row = self._engine.latest(PLACE_KEY)
         if row is not None:
             self.copied_ms, self._copied_incarnation = _COPIED.unpack_from(row)
@@ -110,7 +115,12 @@ class Incarnations:
         self._engine.put(PLACE_KEY, _COPIED.pack(self.copied_ms, self._copied_incarnation) + place)
 
     def vouched_for(self, remembered: Sequence[Incarnation]) -> None:
-        """Verify this disk if a verified peer's record of its incarnations allows that (rule 5)."""
+        """Stop treating this disk as possibly stale if a peer's records settle the question.
+
+        ``remembered`` holds the incarnations of this node that the peer has stored. One from before
+        the files were copied shows that the peer would know any later one too. One that is unknown
+        here shows that data is missing, which the node handles by fencing itself (rule 5).
+        """
         if any(
             incarnation.number < self._copied_incarnation or not self.knows(incarnation)
             for incarnation in remembered
@@ -118,7 +128,10 @@ class Incarnations:
             self.trust()
 
     def trust(self) -> None:
-        """Mark this disk as verified: it is the latest copy, or the node knows what it lacks."""
+        """Stop treating this disk as a possibly stale copy.
+
+        Call this once the disk is known to be current, or its missing data has been identified.
+        """
         row = self._engine.latest(PLACE_KEY)
         if self.copied_ms and row is not None:
             self.copied_ms = 0
@@ -127,9 +140,10 @@ class Incarnations:
     def check_in(
         self, peer: NodeId, incarnation: Incarnation, known: Sequence[Incarnation]
     ) -> list[Incarnation]:
-        """Confirm and store a peer's incarnation, if the peer knows all its earlier ones (rule 2).
+        """Store a peer's new incarnation, unless the peer's disk lacks an earlier one (rule 2).
 
-        Returns the incarnations that the peer does not know, which is an empty list on success.
+        ``known`` lists the earlier incarnations that the peer is aware of. Returns the stored
+        incarnations that it is not aware of, so an empty list means success.
         """
         remembered = self._stored(peer)
         unknown = [entry for entry in remembered if entry != incarnation and entry not in known]
@@ -146,7 +160,7 @@ class Incarnations:
         self._engine.barrier_or_note(note, done)
 
     def restore(self) -> None:
-        """Restore the peer incarnations that earlier runs recorded while the disk was full."""
+        """Copy into the database the peer incarnations saved outside it on a full disk."""
 
         def put(noted: bytes) -> None:
             self.store_reported(
@@ -164,9 +178,10 @@ class Incarnations:
     def newest_known(
         self, listener: NodeId | None = None, peers: Collection[NodeId] | None = None
     ) -> list[tuple[NodeId, Incarnation]]:
-        """Return the newest stored incarnation of each of ``peers``, or of all peers, for gossip.
+        """Return the newest stored incarnation of each of ``peers`` (default: all), for gossip.
 
-        An unverified node omits the recipient's own incarnation (rule 5).
+        ``listener`` is the node that will receive the result. Its own incarnation is omitted while
+        this node's disk may be a stale copy (rule 5).
         """
         if peers is None:
             peers = [name_of(key) for key, _ in scan_prefix(self._engine, INCARNATION_PREFIX)]
@@ -178,7 +193,7 @@ class Incarnations:
         return self._engine.latest(own_incarnation_key(*incarnation)) is not None
 
     def learn(self, incarnation: Incarnation) -> None:
-        """Store one of this node's own incarnations, in the same batch as any resulting fencing."""
+        """Record an incarnation of this node. Any resulting fencing must join the same batch."""
         self._engine.put(own_incarnation_key(*incarnation), b"")
 
     def _stored(self, peer: NodeId) -> list[Incarnation]:
@@ -209,7 +224,7 @@ def is_gone(declared: int) -> bool:
 
 
 class RegionStates:
-    """The declared state of each region, active or gone (rules 6 and 7)."""
+    """Stores for each region whether it is active or an operator has declared it gone."""
 
     def __init__(self, engine: Engine, own: str, others: Sequence[str]) -> None:
         self._engine = engine
@@ -239,7 +254,7 @@ class RegionStates:
         return [region for region in (self.own, *self._others) if self.is_gone(region)]
 
     def take(self, declared: Mapping[str, int]) -> list[str]:
-        """Merge declared states, and return the regions whose state changed."""
+        """Keep the higher state counter for each region, and return the regions that changed."""
         raised = [region for region, state in declared.items() if state > self.declared_of(region)]
         for region in raised:
             self.declared[region] = declared[region]
@@ -270,12 +285,12 @@ class ClusterFormat:
             )
 
     def admit(self, encoded: bytes) -> None:
-        """Raise UpgradeNotFinalized if a verified record needs a later format (rule 8)."""
+        """Raise UpgradeNotFinalized if an encoded record needs a newer cluster format."""
         if not self.allows_v2 and version_of(encoded) > 1:
             self.require_v2("an erased, binary or large document, or one with attributes,")
 
     def raise_to(self, number: int) -> bool:
-        """Raise the format number in the current batch. Returns False if it is not higher."""
+        """Increase the stored format to ``number``. Returns False if it is already that high."""
         if number <= self.number:
             return False
         store_format(self._engine, number)
@@ -284,7 +299,10 @@ class ClusterFormat:
 
 
 def restore_layouts(engine: Engine, rings: Rings) -> None:
-    """Load newer stored layouts into ``rings``. Call this before deriving anything from them."""
+    """Update ``rings`` with any newer layouts from the database.
+
+    Call this before using ``rings``.
+    """
     for _, encoded in scan_prefix(engine, LAYOUT_PREFIX):
         try:
             if layout := rings.newer(encoded):

@@ -29,7 +29,10 @@ _ROW: Final = Row(">16sQQ8sQ8s")
 
 
 class Conflict(msgspec.Struct, frozen=True):
-    """One recorded conflict. Its fingerprints are truncated, and empty once they are erased."""
+    """Two different bodies that were sent with the same idempotency key.
+
+    The fingerprints of the bodies are truncated, and are empty once they have been erased.
+    """
 
     document_id: DocumentId
     met_at_ms: int
@@ -58,7 +61,7 @@ def without_fingerprints(conflict: Conflict) -> Conflict:
 
 
 class Conflicts:
-    """The durable log of a replica's most recent key conflicts."""
+    """The durable log of recent cases in which one idempotency key was used with two bodies."""
 
     def __init__(
         self, engine: Engine, residue: Residue, clock: Clock, rows_max: int = ROWS_MAX

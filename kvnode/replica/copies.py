@@ -1,4 +1,4 @@
-"""Lists the document copies that a node holds besides its records, and drops their content.
+"""Lists a node's document copies in hints, the outbox and the quarantine, so they can be erased.
 
 Hints, outbox entries and quarantined copies wait for other nodes or for an operator, possibly
 forever. An erasing delete does not reach them, because their holder need not be a replica of the
@@ -41,7 +41,10 @@ class Copy(NamedTuple):
 
 
 def pages_of_copies(replica: Replica) -> Iterator[list[Copy]]:
-    """Yield all durable copies, a page at a time. The replica may change between two pages."""
+    """Yield pages of all document copies in the hints, the outbox and the quarantine.
+
+    The replica may change between two pages.
+    """
     for target, _ in replica.hints.targets():
         after = b""
         while hints := replica.hints.page_after(target, after, _PAGE):

@@ -123,7 +123,10 @@ def _on_voted(connection: Responder, request_id: int, voted: bytes, held: bytes 
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A record without its content. Fields of a missing create or tombstone are None."""
+    """The metadata of a stored record, without its content.
+
+    Fields are None if the record lacks the create or the tombstone that they come from.
+    """
 
     created_at_ms: int | None
     expires_at_ms: int | None

@@ -51,7 +51,7 @@ DIGEST_BYTES: Final = 8
 
 
 class Span(msgspec.Struct, frozen=True, order=True):
-    """A node of the Merkle tree over LASTING records: ``width`` leaves, starting at ``first``."""
+    """A Merkle tree node, which covers ``width`` consecutive leaves starting at ``first``."""
 
     first: int
     width: int
@@ -65,7 +65,7 @@ class Span(msgspec.Struct, frozen=True, order=True):
 
 
 def tail_of(document_id: bytes) -> int:
-    """Return the number of the leaf that a document's record belongs to while it is LASTING."""
+    """Return the last 16 bits of a document id, which are the number of its Merkle tree leaf."""
     return document_id[14] << 8 | document_id[15]
 
 
@@ -148,7 +148,7 @@ class HashForest:
         self._changed_buckets[bucket] = None
 
     def restore_bucket(self, bucket: Bucket, digest: int) -> None:
-        """XOR a digest that is already stored into a bucket, without marking it as changed."""
+        """XOR ``digest`` into a time bucket's digest, without marking the bucket for storing."""
         self._total ^= digest
         digest ^= self._buckets.get(bucket, 0)
         numbers = self._numbers.setdefault((bucket.family, bucket.partition), {})
@@ -160,7 +160,7 @@ class HashForest:
             numbers.pop(bucket.number, None)
 
     def toggle_lasting(self, rows: Sequence[bytes]) -> None:
-        """Add or remove LASTING records. Each row is a record's id followed by its header."""
+        """Add or remove records that have no TTL or tombstone. Each row is an id plus a header."""
         self._unsummed += rows
         if len(self._unsummed) >= _UNSUMMED_MAX:
             self._sum()
@@ -217,7 +217,7 @@ class HashForest:
     # Comparing ----------------------------------------------------------------------------
 
     def span_of(self, partition: int) -> Span:
-        """Return the root of the tree over a partition's LASTING records."""
+        """Return the range of leaves that belongs to a partition, as the root node of its tree."""
         return Span(partition * self._width, self._width)
 
     def digest_of_span(self, span: Span) -> int:
@@ -238,7 +238,11 @@ class HashForest:
         return iter(list(self._buckets))
 
     def root(self, partition: int, first_expiring: int, first_deleted: int) -> int:
-        """Return a partition's root digest, excluding buckets before the given ones (rule 3)."""
+        """Return the root digest of a partition's Merkle tree.
+
+        Time buckets of expiring records before ``first_expiring``, and of deleted records before
+        ``first_deleted``, are left out because they are being removed.
+        """
         self._sum()
         digest = self._roots[partition]
         for family, first in ((EXPIRING, first_expiring), (DELETED, first_deleted)):
@@ -281,7 +285,7 @@ _CHANGE: Final = Row(">HQ")
 
 
 class LeafLog:
-    """Persists the leaves of a node's Merkle trees as a snapshot and a log (rules 5 to 7)."""
+    """Persists the leaves of a node's Merkle trees as a snapshot plus a log of later changes."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -13,7 +13,7 @@ Rules
 4. For every lost hint (overflow, expired or corrupt), an anti-entropy repair of that partition with
    the target is scheduled, if this node is a replica of it too. A fallback node has nothing to
    compare, and the replicas repair each other anyway.
-5. A pending repair is completed only by a session that started after the last loss.
+5. A pending repair is cleared only by an anti-entropy session that started after the last loss.
 6. A pending repair is stored in the same batch as the loss, so a crash cannot lose both the hint
    and the knowledge that it was lost.
 7. A corrupt hint counts as lost, and so do hints that may have been in an unreadable block.
@@ -90,7 +90,7 @@ def decode_hint(value: bytes) -> tuple[int, bytes]:
 
 
 class Hints:
-    """The durable store of this node's hints, and of the repairs that replace lost ones."""
+    """Stores the writes kept for unavailable nodes (hints), and the repairs for lost hints."""
 
     def __init__(
         self,
@@ -253,7 +253,10 @@ class Hints:
         return [(document_id_of(key), value) for key, value in found.pairs]
 
     def merged(self, document_id: bytes, held_after_ms: int) -> bytes | None:
-        """Merge a document's hints stored since ``held_after_ms``. Raises CorruptRecord."""
+        """Return one record that merges a document's hints, or None if there are no hints.
+
+        Hints that were stored before ``held_after_ms`` are ignored. Raises CorruptRecord.
+        """
         found = [self._engine.get(hint_key(target, document_id)) for target, _ in self.targets()]
         hints = [decode_hint(value) for value in found if value is not None]
         records = [
@@ -316,7 +319,10 @@ class Hints:
         return oldest_ms is not None and self.expired(oldest_ms, now_ms - slack_ms)
 
     def start_age_check(self, target: NodeId, now_ms: int) -> None:
-        """Start checking the age of a target's hints. Call ``seen`` for each hint that is kept."""
+        """Reset the time of a target's oldest hint before its hints are scanned for expiry.
+
+        The scan must call ``seen`` for each hint that it keeps.
+        """
         self._targets[target].oldest_ms = now_ms
 
     def seen(self, target: NodeId, held_at_ms: int) -> None:
@@ -324,14 +330,14 @@ class Hints:
         held.oldest_ms = min(held_at_ms, held_at_ms if held.oldest_ms is None else held.oldest_ms)
 
     def postpone(self, target: NodeId, now_ms: int) -> None:
-        """Keep an expired hint for now, and check it again after one interval."""
+        """Schedule another expiry check for ``target``, because an expired hint had to be kept."""
         self.seen(target, now_ms - self._window_ms)
 
     def pending_repairs(self) -> list[PendingRepair]:
         return list(self._pending_repairs.values())
 
     def schedule_repair(self, target: NodeId, partition: int) -> None:
-        """Schedule an anti-entropy repair with a target, to make up for lost hints (rule 4)."""
+        """Schedule an anti-entropy repair of a partition with ``target``, whose hints were lost."""
         if self._owned(partition):
             if (target, partition) not in self._pending_repairs:
                 lost_at_ms = self._clock.wall_ms().to_bytes(8, "big")

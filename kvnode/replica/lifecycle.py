@@ -1,10 +1,10 @@
 """Decides which records may be stored, which are obsolete, and how far tombstones are purged.
 
 A tombstone may be purged only when every replica has it. Otherwise a replica that has the document
-but not the tombstone would resurrect the document. The replicas of a partition therefore agree on a
-*purge mark*, the bucket that it is purged up to: DELETED records in earlier buckets may be removed.
-They reach agreement by comparing their records, one bucket at a time (``kvnode.codec``,
-``kvnode.services.removal.purge``).
+but not the tombstone would resurrect the document. Tombstones are grouped into *buckets* by their
+purge time. The replicas of a partition agree on a bucket number, the *purge mark*, and may then
+remove the tombstones in all earlier buckets. They reach agreement by comparing their records, one
+bucket at a time (``kvnode.codec``, ``kvnode.services.removal.purge``).
 
 Rules
 -----
@@ -13,9 +13,9 @@ Rules
    other forever.
 2. A document that was created before the latest purged delete may be the one that was deleted. If
    it is unknown here, an incoming copy is LATE, and is not merged until its replicas have been
-   consulted. A replica that has compared the whole partition with this node may vouch for the copy,
-   but only while both purge marks are unchanged since then: later, the document may have been
-   purged.
+   consulted. A replica that has compared the whole partition with this node may *vouch* for the
+   copy, which means that it is merged without that check. This holds only while both purge marks
+   are unchanged, because afterwards the document may have been purged.
 3. A tombstone may arrive after the replicas have agreed to purge its bucket. None of them knew of
    it, because the node that held it was down. If the document is still live, the tombstone is
    renewed with a new purge time, so that all replicas receive it before it is purged. If the
@@ -25,12 +25,13 @@ Rules
 4. Anti-entropy excludes obsolete buckets: EXPIRING ones by the initiator's clock, and DELETED ones
    by both nodes' purge marks. Removal waits longer, by the maximum clock skew.
 5. The purge mark only grows, as do the other numbers in a ``PurgeState``.
-6. A replica *promises* a purge when its buckets match those of the proposing replica exactly. Once
-   all have promised, the buckets are purged, and replicas may learn that from each other.
+6. A replica *promises* a purge (agrees to it in advance) when its buckets match those of the
+   proposing replica exactly. Once all have promised, the buckets are purged, and replicas may learn
+   that from each other.
 7. A replica that learns of a purge that it never promised was left out: its disk is an old copy, or
    it was down for too long. It may hold deleted documents, so it is fenced.
-8. Obsolescence is decided by confirmed time (``kvnode.clocks.guard``). A tombstone whose own purge
-   time has not passed is not obsolete, whatever the purge mark is.
+8. A record becomes obsolete only at a time that has certainly passed (``kvnode.clocks.guard``). A
+   tombstone whose own purge time has not passed is not obsolete, whatever the purge mark is.
 9. The exception to rule 5 is a purge mark in the future, left by clocks that were ahead. It is
    moved back to just after the newest purged delete. All replicas know that time, so they arrive at
    the same mark, and a replica that missed the delete is still caught by rule 7.
@@ -53,7 +54,10 @@ _ROW: Final = Row(">QQQB")
 
 
 class PurgeState(msgspec.Struct, frozen=True):
-    """The purge progress of one partition. All numbers are 0 before the first purge."""
+    """How far one partition's tombstones have been purged.
+
+    All numbers are 0 before the first purge.
+    """
 
     #: The purge mark: the first bucket that is not purged.
     purged_up_to: int = 0
@@ -70,7 +74,7 @@ class PurgeState(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, promised=max(self.promised, bucket))
 
     def advance(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
-        """Return the state after all replicas have promised a purge (rule 6)."""
+        """Return the state after all replicas have agreed to purge tombstones up to ``bucket``."""
         return PurgeState(
             max(self.purged_up_to, bucket),
             max(self.promised, bucket),
@@ -79,7 +83,11 @@ class PurgeState(msgspec.Struct, frozen=True):
         )
 
     def merge_mark(self, bucket: int, newest_deleted_ms: int) -> "PurgeState":
-        """Merge a peer's purge mark. The result is fenced if this node never promised it."""
+        """Return the state after learning that a peer has purged tombstones up to ``bucket``.
+
+        If this node never agreed to that purge, it may have missed deletes, so the result is
+        fenced.
+        """
         if bucket <= self.purged_up_to:
             return self
         learned = self.advance(bucket, newest_deleted_ms)
@@ -92,7 +100,7 @@ def decode_purge_state(encoded: bytes) -> PurgeState:
 
 
 class Admission(Enum):
-    """The decision about an incoming record of an unknown document."""
+    """What to do with an incoming record of a document that this replica does not have."""
 
     STORE = auto()
     #: The record is obsolete, so it is ignored.
@@ -102,7 +110,7 @@ class Admission(Enum):
 
 
 class Lifecycle:
-    """Applies the expiry and purge rules, and holds each partition's purge state."""
+    """Decides when records expire and tombstones are purged, and tracks each partition's purges."""
 
     def __init__(self, guard: ClockGuard, settings: LifecycleSettings, partitions: int) -> None:
         self._guard = guard
@@ -122,8 +130,8 @@ class Lifecycle:
         """Decide what to do with an incoming record of a document that is unknown here.
 
         Args:
-            vouched: A replica that has compared the partition with this node vouches for it (rule
-                2).
+            vouched: Whether the sender has compared the partition with this node, which rules out
+                that the document was purged (rule 2).
         """
         if lifetime.family is DELETED:
             below = (
@@ -157,9 +165,10 @@ class Lifecycle:
         return has_purged and is_live and self._guard.is_future(lifetime.created_at_ms)
 
     def succeeds(self, later: Record, earlier: Record) -> bool:
-        """Return whether a key was reused for ``later``, and ``earlier`` is due for removal.
+        """Return whether ``later`` is a new document that reuses the id of an expired ``earlier``.
 
-        Replicas remove an expired record at different times. Until then ``merge`` would prefer it.
+        Replicas remove an expired record at different times. Without this check, ``merge`` would
+        prefer the expired record on the replicas that still have it.
         """
         if earlier.create is None or earlier.tombstone is not None or later.create is None:
             return False
@@ -169,7 +178,10 @@ class Lifecycle:
         return expires_at_ms // self.bucket_ms < self.first_kept()
 
     def content_ends_ms(self, record: Record) -> int | None:
-        """Return when a record's TTL or recovery window ends (rule 10); None if it has neither."""
+        """Return when a record's content must be dropped, or None if there is no such time.
+
+        That is the end of its TTL or of its recovery window, whichever comes first (rule 10).
+        """
         ends = []
         if record.create is not None and record.create.expires_at_ms != NEVER_MS:
             ends.append(record.create.expires_at_ms)
@@ -178,9 +190,11 @@ class Lifecycle:
         return min(ends, default=None)
 
     def erased_ms(self, create: Create, tombstone: Tombstone) -> int:
-        """Return the time from which an erased document's erasure deadline counts.
+        """Return when a document was erased, which is when its erasure deadline starts to run.
 
-        The tombstone does not record whether a client erased it, or a replica applied rule 10.
+        The tombstone does not record this. If the TTL or recovery window has ended, a replica is
+        assumed to have erased the content at that time. Otherwise a client erased it with the
+        delete.
         """
         ends_ms = self.content_ends_ms(Record(create, tombstone))
         if ends_ms is not None and ends_ms <= self._guard.latest_ms():
@@ -188,10 +202,11 @@ class Lifecycle:
         return tombstone.deleted_at_ms
 
     def last_vote_ms(self, lifetime: Lifetime) -> int:
-        """Return the time until which a vote counts for this document, not its key's next one.
+        """Return the latest time at which an idempotency vote can still concern this document.
 
-        No replica removes the document before the end of its bucket. A voter's clock may also be
-        ahead of the creator's by more than a short TTL.
+        A later vote concerns the next document with the same key. The result is at least the end of
+        the document's time bucket, before which no replica removes it. It also allows for a voter's
+        clock being ahead of the creator's by more than a short TTL.
         """
         bucket_end_ms = (lifetime.ends_at_ms // self.bucket_ms + 1) * self.bucket_ms
         return max(bucket_end_ms, lifetime.created_at_ms + self.skew_ms)
@@ -207,7 +222,11 @@ class Lifecycle:
         return bucket < self._purge_states[partition].purged_up_to
 
     def resolve_late_tombstone(self, partition: int, alive: Record, merged: Record) -> Record:
-        """Return the record to store when a tombstone meets a live record (rule 3)."""
+        """Return the record to store after a tombstone was merged into the record ``alive``.
+
+        Normally that is ``merged``. If the replicas have already agreed to purge the tombstone's
+        bucket, it gets a new purge time, or is ignored if it predates the document (rule 3).
+        """
         assert alive.create is not None
         assert merged.tombstone is not None
         tombstone = merged.tombstone
@@ -228,7 +247,7 @@ class Lifecycle:
         return first_open(self._guard.confirmed_ms(), self.bucket_ms)
 
     def first_kept(self) -> int:
-        """Return the first EXPIRING bucket that must not be removed yet (rule 4)."""
+        """Return the first time bucket of expiring records that must not be removed yet."""
         return first_open(self.safe_past_ms(), self.bucket_ms)
 
     def safe_past_ms(self) -> int:
@@ -236,11 +255,11 @@ class Lifecycle:
         return self._guard.confirmed_ms() - self.skew_ms
 
     def is_future(self, bucket: int) -> bool:
-        """Return whether a purge mark is too far in the future for any correct clock."""
+        """Return whether the time bucket ``bucket`` is later than any correct clock could be."""
         return self._guard.is_future((bucket - 1) * self.bucket_ms - self.skew_ms)
 
     def rewound(self, state: PurgeState) -> PurgeState:
-        """Return a purge state with any marks in the future moved back (rule 9)."""
+        """Return ``state`` with any future bucket numbers, left by fast clocks, moved back."""
         if not self.is_future(max(state.purged_up_to, state.promised)):
             return state
         now_ms = self._guard.wall_ms()

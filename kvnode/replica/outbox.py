@@ -66,7 +66,7 @@ _SEQUENCE_MAX: Final = 1 << 62
 
 
 class OutboxEntry(msgspec.Struct, frozen=True):
-    """One write in the outbox."""
+    """One write that is queued for replication to other regions."""
 
     sequence: int
     #: The cumulative size of all entries, up to and including this one.
@@ -78,7 +78,7 @@ class OutboxEntry(msgspec.Struct, frozen=True):
 
 
 class Cursor(msgspec.Struct):
-    """One region's position in the outbox."""
+    """How far one region has acknowledged the outbox."""
 
     #: The last entry that the region has acknowledged, and that entry's ``written_bytes``.
     sequence: int = 0
@@ -88,7 +88,10 @@ class Cursor(msgspec.Struct):
 
 
 class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The combined watermark of a region's nodes (``kvnode.services.regions.watermark_tree``)."""
+    """The time up to which the writes of all nodes of a region have been replicated.
+
+    See ``kvnode.services.regions.watermark_tree``.
+    """
 
     region: str
     #: The epoch of the layout whose members are covered.
@@ -102,7 +105,7 @@ class RegionWatermark(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
 
 
 class PendingRegionRepair(msgspec.Struct, frozen=True):
-    """An anti-entropy repair of one partition with a region, to make up for lost entries."""
+    """A scheduled anti-entropy repair of one partition with a region that missed some writes."""
 
     region: str
     partition: int
@@ -187,7 +190,10 @@ class Outbox:
             yield [entry for entry in entries if entry.record is not None]
 
     def replace_record(self, entry: OutboxEntry, record: bytes | None) -> None:
-        """Replace or drop an entry's record. Without one, its partition is repaired instead."""
+        """Replace the record in an outbox entry, or remove it if ``record`` is None.
+
+        An entry without a record causes a repair of its partition instead.
+        """
         if entry.sequence > self._deleted:
             head = ENTRY.pack(entry.written_bytes, entry.coordinated_ms, entry.document_id)
             self._engine.put(outbox_key(entry.sequence), head + (record or b""))
@@ -306,7 +312,10 @@ class Outbox:
         return min([oldest_ms, *(repair.since_ms for repair in repairs)])
 
     def publish_watermark(self, region: str) -> int:
-        """Store and return a region's watermark. It may be sent once it is durable (rule 4)."""
+        """Store and return the time before which this node has nothing left to send to a region.
+
+        The caller may send this watermark to the region only once it is durable (rule 4).
+        """
         cursor = self.cursors[region]
         watermark_ms = self.watermark_ms(region)
         if watermark_ms > cursor.told_ms:
@@ -329,7 +338,10 @@ class Outbox:
         return self._now_ms()
 
     def rewind(self, limit_ms: int) -> None:
-        """Reset the log's time to the wall clock if it is past ``limit_ms``, a time yet to come."""
+        """Reset the outbox's timestamps to the wall clock if they are later than ``limit_ms``.
+
+        ``limit_ms`` is a time in the future, so later timestamps came from a clock that was ahead.
+        """
         if self._last_ms <= limit_ms:
             return
         self._last_ms, self._rewound = self._clock.wall_ms(), self.last
@@ -368,7 +380,11 @@ class Outbox:
                     self._schedule_all_partitions(region, 0)
 
     def _find_bounds(self, known: Sequence[Cursor]) -> None:
-        """Find the first and last entries. The log has no gaps, so binary search finds the last."""
+        """Find the sequence numbers of the first and last stored entries.
+
+        The log has no gaps, so a binary search finds the last one. ``known`` holds the stored
+        cursors.
+        """
         newest = max(known, key=lambda cursor: cursor.sequence, default=Cursor())
         # Invariant: low <= the last sequence number < high.
         low, high = newest.sequence, _SEQUENCE_MAX

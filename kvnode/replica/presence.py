@@ -7,7 +7,7 @@ create's CPU time, and even more in larger databases.
 
 Rules
 -----
-1. The only definite result is "surely absent". All other ids must be looked up.
+1. A check can only prove that an id is absent. All other ids must be looked up.
 2. A version 7 id contains the time at which it was minted. The *floor* is the latest such time
    among the records that existed at start-up. An id above the floor is absent unless it has been
    stored since.
@@ -16,8 +16,9 @@ Rules
 4. An id of another version is derived from an idempotency key, and contains no time. Such ids are
    added to a Bloom filter when they are stored. The filter is used only once it contains all ids
    that existed at start-up.
-5. An id beyond the *horizon*, minted by a wrong clock or made up by a client, also goes into the
-   Bloom filter. If it raised the floor, every create would need a lookup until that time.
+5. The *horizon* is the latest plausible time of an id. A later id comes from a wrong clock or was
+   made up by a client, and also goes into the Bloom filter. If it raised the floor, every create
+   would need a lookup until that time.
 6. The floor may still be beyond the horizon, for example after a restart. It is lowered to the
    horizon once all stored ids have been passed to ``add_stored`` again.
 
@@ -55,7 +56,7 @@ _PATTERN_AT: Final = 40
 
 
 class _Presence:
-    """Tracks which ids may be stored.
+    """An in-memory filter that can prove that a document id is not in the database.
 
     Args:
         newest_ms: An upper bound on the minting time of all stored version 7 ids.
@@ -86,14 +87,18 @@ class _Presence:
 
     @property
     def floor_ms(self) -> int:
-        """The minting time up to which version 7 ids must be looked up."""
+        """The timestamp up to which UUIDv7 ids may be stored, and so need a disk lookup."""
         return int.from_bytes(self._floor[:_MINTED_BYTES], "big")
 
     def set_horizon(self, horizon_ms: int) -> None:
         self._horizon = horizon_ms.to_bytes(_MINTED_BYTES, "big") + _LAST
 
     def lower_floor(self) -> None:
-        """Lower the floor to the horizon (rule 6), which must not have moved during the scan."""
+        """Stop requiring disk lookups for ids with future timestamps (rule 6).
+
+        Call this after all stored ids were passed to ``add_stored``, with no ``set_horizon`` in
+        between.
+        """
         self._floor = min(self._floor, self._horizon)
 
     def surely_absent(self, document_id: bytes) -> bool:
@@ -134,7 +139,7 @@ class _Presence:
         self._young, self._old = set(), self._young
 
     def add_stored(self, document_id: bytes) -> None:
-        """Register an id that was found in the database. The floor covers most version 7 ids."""
+        """Add a stored id to the Bloom filter, unless its timestamp already covers it."""
         if document_id[6] >> 4 == _VERSION:
             if document_id <= self._horizon:
                 return

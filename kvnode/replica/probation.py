@@ -1,4 +1,4 @@
-"""Tracks the partitions in which this replica may have lost a tombstone that decided a take.
+"""Tracks the partitions in which this replica may not vote in takes (read-once requests).
 
 A take relies on a majority of the replicas keeping its tombstone (``kvnode.coordinator.take``). A
 replica that lost its disk is unfenced once it has been rebuilt from the replicas that are up, but
@@ -14,7 +14,7 @@ from kvnode.storage.keys import PROBATION_PREFIX, number_of, probation_key, scan
 
 
 class Probation:
-    """The durable set of partitions that are on probation."""
+    """The durable set of partitions in which this replica may not vote in takes (read-once)."""
 
     def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
@@ -27,7 +27,7 @@ class Probation:
         return partition in self.since_s
 
     def start(self, partition: int) -> None:
-        """Start or restart a partition's probation, in the current batch."""
+        """Suspend this replica's voting in takes for a partition, or restart the suspension."""
         if partition not in self.since_s:
             self._engine.put(probation_key(partition), b"")
         self.since_s[partition] = self._clock.elapsed_s()

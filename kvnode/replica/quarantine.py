@@ -83,7 +83,7 @@ class Quarantine:
             self.counts[State.ORPHAN] += 1
 
     def release(self, copy: HeldCopy) -> bool:
-        """Delete a copy. Returns False if another decision has already removed it."""
+        """Delete a copy from the quarantine. Returns False if it was already gone."""
         key = quarantine_key(copy.document_id)
         value = self._engine.latest(key)
         if value is None:

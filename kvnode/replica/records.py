@@ -115,7 +115,7 @@ class RecordStore:
             created_after_ms: Creates up to this time may belong to purged documents.
             first_bucket: Tombstones in earlier buckets may have been purged.
             first_kept: Returns the first EXPIRING bucket that is not obsolete.
-            is_sound: Whether the records need no verification.
+            is_sound: Whether the records have already been verified.
 
         Returns:
             The positions of all other records, which are left untouched.
@@ -201,7 +201,10 @@ class RecordStore:
         return True
 
     def correct_bucket(self, bucket: Bucket, digest: int) -> bool:
-        """Correct a bucket's digest unless writes are in flight. Returns whether it was wrong."""
+        """Set a time bucket's Merkle digest to ``digest``, and return whether that changed it.
+
+        Nothing is changed while writes are in flight.
+        """
         change = self.forest.digest_of_bucket(bucket) ^ digest
         if not self._engine.settled() or not change:
             return False
@@ -241,7 +244,10 @@ class RecordStore:
         self._residue.mark_record(document_id)
 
     def drop_digest_history(self) -> None:
-        """Delete the rows with earlier leaf digests (``kvnode.replica.residue``, rule 3)."""
+        """Delete the old Merkle leaf digests from disk, as they could reveal erased content.
+
+        See ``kvnode.replica.residue``, rule 3.
+        """
         self._leaf_log.drops_history = True
         self._changed += 1
         # A batch is committed only if it contains a change.
@@ -403,10 +409,12 @@ class RecordStore:
         self._engine.put(RECORDS_KEY, self._totals())
 
     def set_horizon(self, now_ms: int, horizon_ms: int) -> bool:
-        """Set the time beyond which ids count as being from the future (``Presence``).
+        """Tell the filter of stored ids that timestamps after ``horizon_ms`` are implausible.
 
-        Returns True if such an id is already slowing down creates, in which case a new scan starts.
-        The caller must then wait until all writes are durable before it calls ``index_next_page``.
+        An id with such a timestamp forces a disk lookup for every create
+        (``kvnode.replica.presence``). If one is stored, a new scan of all ids is started and True
+        is returned. The caller must then wait until all writes are durable before it calls
+        ``index_next_page``.
         """
         if self._lowers_floor:
             return False

@@ -10,7 +10,8 @@ Rules
    a corrupt record and a fenced owner report "unknown".
 5. A copy that may belong to a purged document is not merged. It is quarantined durably until the
    document's owners have been consulted (``kvnode.replica.lifecycle``).
-6. A fenced partition accepts only records that another owner vouches for.
+6. A *fenced* partition is out of service until it is rebuilt. It accepts only *vouched* records:
+   those from an owner that has compared the partition with this node.
 7. A partition without a lease accepts writes but serves no reads. No peer has confirmed that its
    disk is current, and that it has not missed a purge (``kvnode.services.membership.checkin``).
 8. A record written by a later release is never changed or removed, and reads as "unknown".
@@ -92,7 +93,7 @@ OnAllMerged = Callable[[Exceptions], None]
 
 
 class _Batch(msgspec.Struct):
-    """The arguments and the results of one ``merge_all``."""
+    """The arguments and results of one call of ``Replica.merge_all``."""
 
     pairs: list[tuple[bytes, bytes]]
     exceptions: Exceptions
@@ -190,7 +191,10 @@ class Replica:
     def fetch(
         self, document_id: bytes, known_header: bytes | None
     ) -> tuple[FetchResult, bytes | None]:
-        """Look up a document for a coordinator. The record is omitted if its header is known."""
+        """Look up a document for a coordinator, and return the result code and the record.
+
+        The record is omitted if its header equals ``known_header``.
+        """
         partition = partition_of(document_id, self._partitions)
         if not self.is_readable(partition):
             return FetchResult.UNKNOWN, None
@@ -214,11 +218,12 @@ class Replica:
         return FetchResult.FOUND, encoded
 
     def hinted(self, partition: int, document_id: bytes) -> bytes | None:
-        """Return the merged record of a document's hints, unless the document may have been purged.
+        """Return a document's record as merged from this node's hints, or None.
 
-        Like a quarantined copy, such a hint must not be served. A hint blocks a purge, but not once
-        its holder has been unresponsive for longer than the tombstone retention. The holder may not
-        know that yet, so it serves no hint of that age. Raises CorruptRecord.
+        Hints of a document that may have been purged are not served. A hint normally prevents a
+        purge, but not if this node was unresponsive for longer than the tombstone retention. The
+        node may not know that it was, so hints older than the retention are ignored. Raises
+        CorruptRecord.
         """
         held_after_ms = self.clock_guard.latest_ms() - self.lifecycle.retention_ms
         hint = self.hints.merged(document_id, held_after_ms)
@@ -251,7 +256,7 @@ class Replica:
         commit are listed in it as Overloaded until then.
 
         Args:
-            sender_purged: The sender's purge mark, if it vouches for the records.
+            sender_purged: The sender's purge mark, if it has compared the partition with this node.
             deferrable: See ``Engine.barrier``.
             checked: Skip verification, because this node has encoded or verified the records.
 
@@ -269,7 +274,7 @@ class Replica:
         return exceptions
 
     def _merge_step(self, batch: _Batch, positions: Sequence[int]) -> None:
-        """Merge up to MERGE_STEP_BYTES of records now, and the rest after that commit."""
+        """Merge up to MERGE_STEP_BYTES of a batch now, and the remainder after the next commit."""
         engine, exceptions = self._engine, batch.exceptions
         stop_bytes = engine.pending_bytes + MERGE_STEP_BYTES
         for number, index in enumerate(positions):
@@ -444,7 +449,7 @@ class Replica:
             self._votes.end(document_id, self.lifecycle.last_vote_ms(lifetime))
 
     def erase(self, document_id: bytes, tombstone: Tombstone) -> list[str]:
-        """Apply an operator's erasing tombstone, even to a partition that is fenced or has moved.
+        """Erase a document for an operator, even if its partition is fenced or has moved away.
 
         Returns the kinds of rows that held content or a fingerprint. The caller must handle copies
         for other nodes (``kvnode.replica.copies``). Raises UnsupportedFormat.
@@ -481,13 +486,18 @@ class Replica:
         return ours.create is not None
 
     def drop_moved_votes(self) -> bool:
-        """Drop a batch of votes of partitions that moved away. Returns whether it found any."""
+        """Delete some idempotency votes of partitions that this node no longer owns.
+
+        Returns whether there were any.
+        """
         return self._votes.drop_moved(self._partitions, self._owned)
 
     async def expunge(self, slots: Sequence[bytes], stop: bytes) -> int:
-        """Remove dropped content from all files, from the first of ``slots`` up to ``stop``.
+        """Rewrite the database files of a key range, so that deleted content leaves the disk.
 
-        Returns the number of bytes written. Raises NotExpunged, in which case the marks remain.
+        The range runs from ``slots[0]`` to ``stop``. ``slots`` are the ranges in it that are marked
+        for rewriting (``kvnode.replica.residue``). Returns the number of bytes written. Raises
+        NotExpunged, in which case the ranges stay marked.
         """
         if LEAVES_PREFIX in slots:
             self.records.drop_digest_history()
@@ -555,7 +565,7 @@ class Replica:
         self._engine.put(layout_key(layout.region), layout.encoded)
 
     def purged_up_to(self, document_id: bytes) -> int:
-        """Return the purge mark of a document's partition."""
+        """Return the time bucket up to which tombstones are purged in a document's partition."""
         return self.lifecycle.purge_state(partition_of(document_id, self._partitions)).purged_up_to
 
     def set_fenced(self, partition: int, fenced: bool) -> None:
@@ -566,7 +576,7 @@ class Replica:
     def purges(self) -> list[list[int]]:
         """Return [partition, purged_up_to, newest_deleted_ms] for each partition that was purged.
 
-        Promises are omitted, because nothing has been purged on their account yet.
+        Purges that have only been agreed to, but not carried out, are omitted.
         """
         return [
             [partition, state.purged_up_to, state.newest_deleted_ms]
@@ -574,7 +584,10 @@ class Replica:
         ]
 
     def learn_purge(self, partition: int, bucket: int, newest_deleted_ms: int) -> None:
-        """Merge another owner's purge mark. Raises ValueError if a number is out of range."""
+        """Record that another replica has purged a partition's tombstones up to ``bucket``.
+
+        Raises ValueError if a number is out of range.
+        """
         check_bucket(bucket)
         check_time(newest_deleted_ms)
         lifecycle = self.lifecycle
@@ -585,7 +598,10 @@ class Replica:
         )
 
     def repair_purge_marks(self) -> int:
-        """Move back purge marks that lie in the future, and return how many there were."""
+        """Move back purge progress that lies in the future.
+
+        Returns how many partitions were changed.
+        """
         lifecycle, repaired = self.lifecycle, 0
         if lifecycle.is_future(lifecycle.promised_up_to):
             for partition in range(self._partitions):
@@ -635,7 +651,7 @@ class Replica:
     def vote(
         self, document_id: bytes, fingerprint: bytes, done: Callable[[bytes, bytes | None], None]
     ) -> None:
-        """Vote on which body an idempotency key gets (``kvnode.replica.votes``).
+        """Vote on which request body wins an idempotency key (``kvnode.replica.votes``).
 
         Args:
             done: Called when the vote is durable. It gets the fingerprint for which this replica
@@ -661,7 +677,7 @@ class Replica:
         self._engine.barrier(partial(done, voted, stored))
 
     def vote_for_new(self, pairs: Iterable[tuple[bytes, bytes]]) -> list[int]:
-        """Vote for the bodies of verified creates whose keys have no record here.
+        """Cast this replica's idempotency vote for each new record in ``pairs``.
 
         Returns the positions of the records that did not get this replica's vote. The votes must
         not leave this node before they are durable. Raises Overloaded, and then no vote was cast.
@@ -684,9 +700,9 @@ class Replica:
         return contested
 
     def vote_and_merge(self, pairs: list[tuple[bytes, bytes]], done: OnAllMerged) -> None:
-        """Store the records that win by this replica's vote (``kvnode.coordinator.fast_election``).
+        """Cast an idempotency vote for each record, and store those that get the vote.
 
-        ``done`` is called as by ``merge_all``.
+        ``done`` is called once they are durable. See ``kvnode.coordinator.fast_election``.
 
         Raises:
             Overloaded, CorruptRecord, UnsupportedFormat: no record was stored.
@@ -712,7 +728,7 @@ class Replica:
         return self._engine.out_of_space
 
     def require_space(self) -> None:
-        """Raise Overloaded on a full disk, where responses that wait for a commit would pile up."""
+        """Raise Overloaded if the disk is full, so that requests do not queue up behind it."""
         if self.out_of_space:
             raise Overloaded("the disk of this replica is full: free space on it")
 

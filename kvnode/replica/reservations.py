@@ -1,4 +1,7 @@
-"""The replica's side of a take (``kvnode.coordinator.take``): RESERVE, CONSUME and RELEASE.
+"""The replica's side of a take, which reads a document and deletes it for exactly one caller.
+
+The coordinator (``kvnode.coordinator.take``) reserves the document with RESERVE. It then stores a
+tombstone with CONSUME, or gives up with RELEASE.
 
 Rules
 -----
@@ -43,7 +46,7 @@ class _Reservation(NamedTuple):
 
 
 class Reservations:
-    """The documents that this replica has reserved.
+    """The documents that this replica has reserved for takes (read-once requests).
 
     Args:
         epoch: Returns the epoch of this region's layout.
@@ -59,7 +62,9 @@ class Reservations:
     def reserve(
         self, document_id: bytes, token: bytes, epoch: int, header: bytes | None, for_s: float
     ) -> tuple[Reserved, bytes | None]:
-        """Try to reserve a document. Also returns its record, unless that matches ``header``.
+        """Try to reserve a document for a take, and return the outcome and the stored record.
+
+        The record is omitted if its header equals ``header``.
 
         Raises:
             NotOwner, Fenced, Overloaded: Nothing was reserved.
@@ -107,7 +112,10 @@ class Reservations:
         done(is_held and may_vote and self._is_deleted(document_id))
 
     def _is_deleted(self, document_id: bytes) -> bool:
-        """Return whether a tombstone is durable. A replica ignores one that is dated too early."""
+        """Return whether the document has a durable tombstone.
+
+        A take's tombstone may have been ignored because its timestamp was too early.
+        """
         try:
             held = self._replica.get(document_id)
         except (CorruptRecord, UnsupportedFormat):

@@ -1,4 +1,4 @@
-"""``Residue`` records which key ranges may still have dropped content in the database's files.
+"""``Residue`` tracks the key ranges whose deleted content may still be in the database's files.
 
 LevelDB never overwrites: a deleted or replaced value stays in its log or table until that file is
 rewritten. ``kvnode.services.removal.erasure`` compacts the marked ranges before the erasure
@@ -6,9 +6,9 @@ deadline.
 
 Rules
 -----
-1. Code that drops content, a checksum or a fingerprint marks its *slot* in the same batch, so a
-   crash cannot lose the mark. A slot is a sixteenth of a partition's records, or all rows of
-   another kind.
+1. A *slot* is a key range: a sixteenth of a partition's records, or all rows of another kind. Code
+   that deletes (*drops*) content, a checksum or a fingerprint marks the slot in the same batch, so
+   a crash cannot lose the mark.
 2. A mark holds the time of the slot's oldest drop, from which the deadline counts. A drop that this
    node learns of late is backdated by at most half the deadline, which makes it due immediately.
 3. Dropping a record also marks the Merkle trees. An old digest may be that of a single record, and
@@ -57,7 +57,7 @@ _NUMBER_BYTES: Final = 8
 
 
 class Residue:
-    """The durable marks on key ranges that must be rewritten to complete an erasure."""
+    """The durable set of key ranges (slots) that must be rewritten to erase deleted content."""
 
     def __init__(self, engine: Engine, clock: Clock, partitions: int, deadline_s: float) -> None:
         self._engine = engine
@@ -70,7 +70,10 @@ class Residue:
         self._claimed: dict[bytes, int] = {}
 
     def mark(self, slot: bytes, dropped_ms: int | None = None) -> None:
-        """Mark a slot in the current batch. ``dropped_ms`` is the drop's time; None means now."""
+        """Record that content was deleted from the key range ``slot``, which must be rewritten.
+
+        ``dropped_ms`` is the time of the deletion; None means now.
+        """
         marked_ms = self._marks.get(slot)
         if marked_ms is not None and (dropped_ms is None or marked_ms <= dropped_ms):
             return
@@ -82,7 +85,10 @@ class Residue:
             self._store(slot)
 
     def mark_record(self, document_id: bytes, dropped_ms: int | None = None) -> None:
-        """Mark the slot of a record whose content was dropped, and the Merkle trees (rule 3)."""
+        """Mark for rewriting the key range of a record whose content was deleted.
+
+        The Merkle trees are marked too, because an old digest could reveal the content (rule 3).
+        """
         tail = int.from_bytes(document_id[14:], "big")
         self.mark(tail_key(tail - tail % self._slot_tails), dropped_ms)
         self.mark(LEAVES_PREFIX, dropped_ms)
@@ -92,11 +98,11 @@ class Residue:
         return slot in self._marks or slot in self._claimed
 
     def slots(self) -> list[bytes]:
-        """Return the marked slots in key order."""
+        """Return the key ranges that must be rewritten, each as its first key, in key order."""
         return sorted(self._marks | self._claimed)
 
     def oldest_ms(self) -> int | None:
-        """Return the time of the oldest drop whose content may still be in a file."""
+        """Return the time of the oldest deletion whose content may still be in a file."""
         return min((*self._marks.values(), *self._claimed.values()), default=None)
 
     def stop_of(self, slot: bytes) -> bytes:
@@ -107,7 +113,7 @@ class Residue:
         return prefix_stop(RECORDS_KEY if slot == LEAVES_PREFIX else slot)
 
     def claim(self, slots: Iterable[bytes]) -> None:
-        """Record the start of a rewrite of these slots, superseding any failed earlier attempt."""
+        """Record that a rewrite of these key ranges is starting, perhaps after a failed one."""
         for slot in slots:
             since_ms = self._since_ms(slot)
             if since_ms is not None:
@@ -115,13 +121,17 @@ class Residue:
                 self._marks.pop(slot, None)
 
     def clear(self, slots: Iterable[bytes]) -> None:
-        """Record that the rewrite of these claimed slots has succeeded (rule 4)."""
+        """Unmark key ranges after their rewrite, unless more was deleted from them meanwhile."""
         for slot in slots:
             if self._claimed.pop(slot, None) is not None:
                 self._store(slot)
 
     def restore(self) -> None:
-        """Load the marks, and apply rule 5. Call this once, at start-up."""
+        """Load the marked key ranges from the database.
+
+        Call this once, at start-up. If the previous run was a release that set no marks, all ranges
+        are marked (rule 5).
+        """
         gaps: list[tuple[bytes, bytes]] = []
         rows = {
             key.removeprefix(RESIDUE_PREFIX): int.from_bytes(value, "big")

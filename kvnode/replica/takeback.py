@@ -1,4 +1,4 @@
-"""Merges back databases that were set aside only because a power cut had torn a write.
+"""Recovers the data of databases that were mistaken for corrupt and set aside after a power cut.
 
 Version 0.1.0 mistook a torn write for corruption, and its nodes continued with empty databases. If
 all replicas of a document did so, the document exists only in the set-aside directories.
@@ -191,7 +191,10 @@ async def merge_databases(
 async def _merge_records(
     old: Engine, new: Engine, replica: Replica, partition: int, before: PurgeState
 ) -> bool:
-    """Merge a partition's records. Returns whether other nodes have purged since (rule 3)."""
+    """Merge a partition's records from the old database into the new one.
+
+    Returns whether other nodes have purged tombstones since the old one was set aside (rule 3).
+    """
     current = replica.lifecycle.purge_state(partition)
     # A fenced replica may have learned of a purge that it never promised.
     purged = current.purged_up_to > (0 if before.fenced else before.promised)

@@ -1,4 +1,6 @@
-"""This replica's votes on which body an idempotency key gets (``kvnode.coordinator.idempotency``).
+"""Stores this replica's votes on which request body wins an idempotency key.
+
+See ``kvnode.coordinator.idempotency`` for the election.
 
 Rules
 -----
@@ -6,9 +8,9 @@ Rules
    document may exist. Otherwise two bodies could both be elected.
 2. A vote is dropped when its document is removed, so that the key can be reused.
 3. An obsolete record may arrive, or be removed, after the next election for its key has started. A
-   vote is therefore kept if it may have counted after the document's lifetime. A vote counts only
-   if the replica has no record to report with it, and the last such time is stored in a second row.
-   A vote without that row, such as one from an older release, belongs to the obsolete document.
+   vote is therefore kept if that next election may have counted it. An election counts a vote only
+   if the replica has no record for the key, and a second row stores when that last happened. A vote
+   without that row, such as one from an older release, belongs to the obsolete document.
 4. A vote is a fingerprint of the content, so it is dropped as soon as its document is erased. From
    then on, the tombstone decides every election.
 5. The votes of a partition that has moved away are dropped, because deletes no longer reach them.
@@ -31,7 +33,7 @@ _DROPPED_MAX: Final = 500
 
 
 class Votes:
-    """The durable store of this replica's votes."""
+    """The durable store of this replica's votes on which body wins an idempotency key."""
 
     def __init__(self, engine: Engine, residue: Residue, guard: ClockGuard) -> None:
         self._engine = engine
@@ -39,7 +41,11 @@ class Votes:
         self._guard = guard
 
     def cast(self, document_id: bytes, fingerprint: bytes, *, counts: bool) -> bytes:
-        """Vote for a body unless there is an earlier vote, and return the vote that stands."""
+        """Vote for the body with ``fingerprint``, and return the fingerprint that has the vote.
+
+        An earlier vote for the document is never changed. If ``counts`` is true, the current time
+        is stored as the vote's last use in an election.
+        """
         key = vote_key(document_id)
         voted = self._engine.latest(key)
         if voted is None:
@@ -50,7 +56,10 @@ class Votes:
         return voted
 
     def drop_moved(self, partitions: int, owned: Callable[[int], bool]) -> bool:
-        """Drop a batch of votes of partitions that moved away. Returns whether it found any."""
+        """Delete some votes of partitions that are no longer ``owned``.
+
+        Returns whether there were any.
+        """
         start, stop = VOTE_PREFIX, prefix_stop(VOTE_PREFIX)
         while first := self._engine.salvage(start, stop, 1).pairs:
             partition = int.from_bytes(first[0][0][1:3], "big") * partitions // LEAVES
@@ -65,9 +74,10 @@ class Votes:
         return False
 
     def end(self, document_id: bytes, until_ms: int) -> bool:
-        """Drop the vote on an obsolete document, unless the vote counted after ``until_ms``.
+        """Delete the vote for a removed or erased document, and return whether one was deleted.
 
-        Returns whether a vote was dropped.
+        A vote that an election used after ``until_ms`` is kept, because it belongs to the next
+        document with the same key.
         """
         if minted_ms(document_id):
             # The id is not derived from a key, so it has no vote.

@@ -20,7 +20,7 @@ from kvnode.topology.rings import Rings
 
 
 class Watermarks:
-    """The replication watermarks of all other regions, and of each of their nodes."""
+    """For each other region and its nodes, the time up to which their writes have arrived here."""
 
     def __init__(self, rings: Rings, node: NodeId) -> None:
         self.regions = rings.other_regions(node)
@@ -33,10 +33,11 @@ class Watermarks:
         self._combined: dict[str, RegionWatermark] = {}
 
     def review(self) -> None:
-        """Apply membership changes in other regions. A new member starts at its region's watermark.
+        """Update the tracked nodes after the members of another region have changed.
 
-        It has coordinated nothing before that time (``kvnode.services.layout.phases``, rule 5), and
-        all writes of departed members have arrived.
+        A new member starts at its region's watermark, because it has coordinated no earlier writes
+        (``kvnode.services.layout.phases``, rule 5). Departed members are dropped, because all their
+        writes have arrived.
         """
         for region, told_ms in self._reported_ms.items():
             since_ms = self.of(region)
@@ -68,7 +69,7 @@ class Watermarks:
             self._combined[reported.region] = msgspec.structs.replace(reported, until_ms=until_ms)
 
     def rewind(self, limit_ms: int) -> None:
-        """Drop watermarks after the future time ``limit_ms``, which came from fast clocks."""
+        """Discard watermarks later than ``limit_ms``, which only a fast clock can have produced."""
         for told_ms in self._reported_ms.values():
             told_ms.update({node: 0 for node, ms in told_ms.items() if ms > limit_ms})
         self._combined = {

@@ -305,7 +305,7 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._flush_tick)
 
     def close(self, reason: str) -> None:
-        """Flush and close. The listener's ``closed`` follows, if the connection was open."""
+        """Send the queued messages and close. An open connection then notifies its listener."""
         self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._flush()
@@ -324,7 +324,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def abandon(self) -> None:
-        """Detach from the socket of a cancelled dial, which the event loop has already closed.
+        """Release the socket of a cancelled connection attempt, which the event loop has closed.
 
         The dial may have connected in the same tick. uvloop then never calls ``connection_lost``,
         and raises on the write of the queued HELLO.
@@ -463,7 +463,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_quiet(self) -> bool:
-        """Whether the link uses probes instead of heartbeats, which requires two nodes."""
+        """Whether the link sends no periodic heartbeats, as is the case between two nodes."""
         return self.handshake.features & self.handshake.peer_features >= {*NODE_FEATURES}
 
     def _new_liveness_monitor(self) -> LivenessMonitor:
@@ -484,7 +484,7 @@ class Connection(asyncio.Protocol):
             self._liveness.doubt()
 
     def _on_requests_late(self, timed_out: bool) -> None:
-        """Probe a peer with requests in flight if it has missed a deadline or has sent nothing."""
+        """Probe the peer if a request has ``timed_out``, or the peer has sent nothing recently."""
         is_silent = self._clock.monotonic_s() - self.heard_s >= HEARTBEAT_S
         if self._liveness is not None and (timed_out or is_silent):
             self._liveness.doubt(report=True)

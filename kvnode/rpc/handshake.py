@@ -212,13 +212,16 @@ def _printable_field(fields: Sequence[Any], index: int, length_max: int) -> str:
 
 
 def _embed_features(nonce: bytes, features: Sequence[str]) -> bytes:
-    """Embed feature flags in a nonce (rule 4)."""
+    """Encode feature flags in a nonce, where older releases ignore them."""
     bits = sum(_BITS.get(feature, 0) for feature in features)
     return MARK + bytes([bits]) + nonce[len(MARK) + 1 :] if bits else nonce
 
 
 def _extract_features(nonce: bytes) -> frozenset[str]:
-    """Extract the feature flags from a nonce. A random nonce has MARK once in 2 ** 48 times."""
+    """Return the features that are encoded in a nonce; none if it does not start with MARK.
+
+    A random nonce starts with MARK only once in 2 ** 48 times.
+    """
     bits = nonce[len(MARK)] if nonce.startswith(MARK) else 0
     return frozenset(feature for feature, bit in _BITS.items() if bits & bit)
 

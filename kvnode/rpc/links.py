@@ -9,11 +9,11 @@ Rules
 2. The other node waits. If it waits too long, it *knocks*: it opens a connection only to request a
    call back. The dialling node then probes its existing link, which may be dead, and opens a new
    one.
-3. A peer whose link may rest is dialled later and less often than others, but immediately when a
-   request is waiting for it.
+3. A peer that may become idle (rule 5) is dialled later and less often than others, but immediately
+   when a request is waiting for it.
 4. All delays have jitter, so that nodes that lost the same peer do not redial it simultaneously.
-5. A link may *rest* (stay closed) while other nodes report that the peer is up
-   (``kvnode.services.membership.gossip``). Such an idle peer still counts as connected.
+5. A peer is *idle* if its link is closed but other nodes report that it is up
+   (``kvnode.services.membership.gossip``). An idle peer still counts as connected.
 6. A request to an idle peer waits for a connection for at most WAKE_S, and never past its deadline.
    If the connection fails, the peer counts as disconnected.
 7. A link that has been unused for REST_S is closed. The dialling node proposes this. The other node
@@ -102,7 +102,7 @@ class Dialer:
         return sorted(nodes, key=lambda node: (node < self._transport.name, node))
 
     def begin(self, node: NodeId) -> None:
-        """Start dialling a new or formerly idle peer, after a delay if it may rest (rule 3)."""
+        """Start dialling a peer, after a delay if gossip may make the connection unnecessary."""
         if self._transport.may_rest(node):
             pause_s = self._transport.entropy.uniform(1.0, 2.0) * DIAL_DELAY_S
             self._loop.call_later(pause_s, self.dial, node)
@@ -148,7 +148,7 @@ class Dialer:
             backoff_s = min(backoff_max_s, backoff_s * 2)
 
     async def _await_dial(self, node: NodeId, at_once: bool) -> None:
-        """Wait for ``node`` to dial this process, and knock periodically (rule 2)."""
+        """Wait for ``node`` to dial this process, and periodically ask it to do so."""
         CURRENT.set(None)
         pause_s = DIAL_BACK_S
         while self._transport.resting.is_needed(node):
@@ -183,7 +183,7 @@ class QueuedRequest(msgspec.Struct):
 
 
 class IdlePeers:
-    """The peers that count as connected without a link, and the requests queued for them."""
+    """Tracks the peers that are up but have no open connection, and queues requests for them."""
 
     def __init__(self, transport: LinkOwner) -> None:
         self._loop = asyncio.get_running_loop()
@@ -238,7 +238,7 @@ class IdlePeers:
             self._loop.call_later(index * _DIAL_SPACING_S, self.need, node)
 
     def review(self) -> None:
-        """Disconnect the idle peers for which ``may_talk`` has become false."""
+        """Disconnect the idle peers with which communication is no longer allowed."""
         for node in list(self._peers):
             # On a new link, the two nodes may still exchange the state that permits talking.
             if node not in self._links and not self._transport.may_talk(node):
@@ -331,7 +331,7 @@ class IdlePeers:
         self._peers[node] = None
 
     def _on_rest_response(self, node: NodeId, link: Connection, outcome: Outcome) -> None:
-        """Handle the response to REST: close the link, or resume using it if the peer declined."""
+        """Close an idle link if the peer agreed to that, or resume using it if it declined."""
         self._closing.pop(link, None)
         if outcome == [False] and node in self._peers and node not in self._links:
             self._links[node] = self._transport.peers[node] = link

@@ -65,7 +65,7 @@ class MonitoredConnection(Protocol):
 
 
 class LivenessMonitor:
-    """The base class for the two ways of monitoring a connection.
+    """The base class of the monitors that detect an unresponsive peer on a connection.
 
     Args:
         probes_first: Whether this end sends the probes when both ends watch a quiet link.
@@ -113,7 +113,10 @@ class LivenessMonitor:
         return due_s if self._coalescing is None else self._coalescing.before(due_s)
 
     def _abort_if_stalled(self, now_s: float) -> bool:
-        """Abort the connection if a frame has stalled (rule 5), and return whether it had."""
+        """Abort the connection if a frame is still incomplete after FRAME_S.
+
+        Returns whether it was aborted.
+        """
         if self._connection.in_frame and now_s - self._connection.began_s > FRAME_S:
             self._connection.abort(f"a frame is still incomplete after {FRAME_S:g} s")
             return True
@@ -121,7 +124,7 @@ class LivenessMonitor:
 
 
 class HeartbeatMonitor(LivenessMonitor):
-    """Monitors a link with heartbeats (rule 1). It needs no probes, as every check is complete."""
+    """Detects an unresponsive peer through periodic heartbeats in both directions."""
 
     def _check(self) -> None:
         connection, now_s = self._connection, self._clock.monotonic_s()
@@ -148,7 +151,7 @@ class HeartbeatMonitor(LivenessMonitor):
 
 
 class ProbeMonitor(LivenessMonitor):
-    """Monitors a quiet link between nodes with on-demand probes (rules 2 to 4)."""
+    """Detects an unresponsive peer by sending probes on demand, without periodic heartbeats."""
 
     _watched = False
     #: Silence before this time is ignored.
@@ -215,7 +218,10 @@ class ProbeMonitor(LivenessMonitor):
         return probed_s + PROBE_RESPONSE_S
 
     def _disconnect_due_s(self) -> float:
-        """Return when a suspect peer is disconnected. The request may have had a short deadline."""
+        """Return when a suspected peer is disconnected if it does not respond.
+
+        The peer gets the full time even if the suspicion came from a request with a short deadline.
+        """
         assert self._suspected_s is not None
         return PROBE_S + max(self._suspected_s, self._connection.heard_s + PROBE_RESPONSE_S)
 

@@ -4,10 +4,10 @@ Under load, most of the cost of a merge is that of its message: an open request,
 header and a response. A batch pays for each of these only once. The receiver puts all records of a
 batch in one group commit, and responds when all of them are durable.
 
-A batch is sent at the end of the tick. Under load ticks are short, and hold only one record each.
-So a batch that follows soon after another waits briefly for more records. Without that pause, and
-with 32 connections, a third of the coordinator's CPU time went into sending single records, and as
-much into receiving them.
+A batch is sent at the end of the tick (event loop iteration). Under load, ticks are so short that
+each produces only one record. So a batch that follows soon after another waits briefly for more
+records. Without that pause, and with 32 connections, a third of the coordinator's CPU time went
+into sending single records, and as much into receiving them.
 
 PROTOCOL.md has the fields of MERGE and VOTE_MERGE, and of their responses.
 """
@@ -168,10 +168,10 @@ class Merges:
             self._schedule()
 
     def flush(self) -> None:
-        """Send all batches now. To be called before a write is acknowledged.
+        """Send all batches now. Call this before acknowledging a write.
 
-        So an acknowledged record has been sent to every replica, even if this process is killed in
-        the next moment.
+        An acknowledged record has then been sent to every replica, even if this process is killed
+        immediately afterwards.
         """
         if self._flush_due is not None:
             self._flush_due.cancel()
@@ -214,7 +214,10 @@ class Merges:
 
 
 def _parse(response: Fields) -> Exceptions:
-    """Return the records that a response lists, by index. Raises TypeError or ValueError."""
+    """Return the stored record or the error for each index that a MERGE response lists.
+
+    Raises TypeError or ValueError.
+    """
     (rows,) = response
     exceptions: dict[int, bytes | Lost] = {}
     for index, held, code, detail in rows or ():

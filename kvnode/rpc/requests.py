@@ -76,7 +76,7 @@ def _end_span(child: OpenSpan, on_outcome: OnOutcome, outcome: Outcome) -> None:
 
 
 class Answer(NamedTuple):
-    """The result of ``request_in_turn``."""
+    """The outcome of a request that was tried on several nodes in turn."""
 
     #: The first response, or else the last node's failure.
     outcome: Outcome

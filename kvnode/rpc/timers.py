@@ -21,7 +21,7 @@ COALESCING_S: Final = 0.1
 
 
 class Coalescing:
-    """Aligns timers to a grid of ``Clock.monotonic_s`` readings, COALESCING_S apart.
+    """Aligns timers to multiples of COALESCING_S, so that they fire together.
 
     Args:
         phase_s: The grid's offset. It differs between processes, so that those on one machine do

@@ -6,10 +6,10 @@ Rules
    here) to each node. ``kvnode.rpc.links`` decides which end dials, and when idle links are closed.
 2. A newer connection from a peer replaces the older one, which is left over from before a restart.
 3. A request to a disconnected peer fails immediately. The failure is a value, not an exception.
-4. ``may_talk`` can forbid communication with a peer. Such a peer is *linked* but not *connected*:
-   it is sent only the state that could lift the ban (``tell``), and its other requests are
-   rejected. If a connected peer is banned, its connection is closed, so that no request in flight
-   arrives later.
+4. ``may_talk`` can forbid communication with a peer. Such a peer is *linked* (it has a connection)
+   but not *connected* (usable for requests). It is sent only the state that could lift the ban
+   (``broadcast``), and its other requests are rejected. If a connected peer is banned, its
+   connection is closed, so that no request in flight arrives later.
 5. The node at a peer's address must prove that it is that peer. A rejected peer is sent the reason,
    and both ends report it (``kvnode.rpc.rejections``).
 6. In a secure cluster, a peer's certificate determines its identity, and its HELLO must match. A
@@ -164,7 +164,10 @@ class Transport:
         self.protocol_errors = 0
 
     def as_client(self, on_peer_change: OnPeerChange) -> "Transport":
-        """Create a document service's transport to the same nodes. It has not dialled them yet."""
+        """Create a second transport to the same nodes, for a document service.
+
+        It does not connect until ``dial_all`` is called.
+        """
         return Transport(
             name=CLIENT_PREFIX + self.name,
             cluster_id=self._cluster_id,
@@ -233,7 +236,7 @@ class Transport:
         }
 
     def reject_replaced_hosts(self) -> None:
-        """Recheck all linked peers with ``outdated``, and reject former hosts (rule 7)."""
+        """Close the links to hosts whose node has since been replaced on another host."""
         for node, link in list(self.links.items()):
             if reason := self.outdated(node, link):
                 link.refuse(Refusal(reason, Rejection.HOST_REPLACED))
@@ -349,7 +352,7 @@ class Transport:
             link.request(op, deadline_s, fields, size_bytes, partial(_close_on_failure, link))
 
     def review(self) -> None:
-        """Recheck ``may_talk`` for all linked peers, and connect or disconnect them (rule 4)."""
+        """Connect or disconnect each linked peer, according to whether ``may_talk`` allows it."""
         for node, link in list(self.links.items()):
             connected = self.peers.get(node) is link
             if connected == self.may_talk(node):
@@ -422,14 +425,20 @@ class Transport:
             self.on_peer_change(node, False, "replaced by a newer connection")
 
     def _reject_if_too_old(self, connection: Connection, peer: str) -> bool:
-        """Reject a peer that lacks the cluster format (rule 8). Returns whether it was rejected."""
+        """Reject a peer whose release does not support the cluster format.
+
+        Returns whether it was rejected.
+        """
         supported = connection.handshake.peer_format
         if supported < self._required_format:
             connection.refuse(outdated_release(peer, supported, self._required_format))
         return supported < self._required_format
 
     def _reject_if_duplicate(self, node: NodeId, connection: Connection) -> bool:
-        """Reject a peer whose name is in use elsewhere (rule 7), and return whether it was."""
+        """Reject a connection if another host or process has taken the name ``node``.
+
+        Returns whether it was rejected.
+        """
         reason, link = self.outdated(node, connection), self.links.get(node)
         code = Rejection.HOST_REPLACED
         if not reason and link is not None:
@@ -443,7 +452,7 @@ class Transport:
         return bool(reason)
 
     def request_received(self, connection: Connection, message: Message) -> None:
-        """Pass a request to ``on_request``, or reject it if the peer is banned (rule 4)."""
+        """Pass a request to ``on_request``, or reject it if ``may_talk`` excludes the peer."""
         peer = self._names[connection]
         is_allowed = (
             peer.startswith(CLIENT_PREFIX)
@@ -541,7 +550,7 @@ class Transport:
         return connection
 
     def _handle_knock(self, node: NodeId, knock: Connection) -> None:
-        """Handle a knock, which is a connection that only requests a call back, and close it."""
+        """Handle a connection that was opened only to ask for a call back, and close it."""
         if self.dialling.dials(node):
             self.doubt([node])
             self.resting.need(node)

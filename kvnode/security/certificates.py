@@ -82,7 +82,7 @@ class Certificates:
 
     @property
     def fingerprint(self) -> bytes:
-        """The SHA-256 of the HTTP API's certificate, which the console pins."""
+        """The SHA-256 of the certificate that the HTTP API presents, which the console verifies."""
         seen = self._presented.certificate or self._presented.own.certificate
         return x509.load_pem_x509_certificate(seen.encode()).fingerprint(SHA256())
 

@@ -47,7 +47,7 @@ class NodeContexts:
             context.sni_callback = partial(self._use_newest, index)
 
     def renew(self, own: Credentials, certificate: str = "", key: str = "") -> None:
-        """Switch to new certificates. Raises like the constructor, and then changes nothing."""
+        """Switch to new certificates. If they are invalid, it raises and keeps the old ones."""
         *self._newest, self.dial_nodes = self._build(own, certificate, key)
 
     def _use_newest(

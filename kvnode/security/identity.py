@@ -85,7 +85,7 @@ def subject_of(peer: Mapping[str, Any] | None) -> Subject | None:
 
 
 class Place(NamedTuple):
-    """A node's addresses and issue time, according to its certificate.
+    """The host names and the issue time in a node's certificate.
 
     A node that is replaced on another host gets a new certificate. If the lost host comes back, its
     old certificate is still valid, and only these two facts distinguish it from its successor.

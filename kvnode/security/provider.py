@@ -34,7 +34,7 @@ _RSA_BITS_MIN: Final = 2048
 
 
 class UnusableKeys(Exception):
-    """The key set has no usable key. The message is a sentence."""
+    """The identity provider's key set has no usable key."""
 
 
 class _Key(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ class IdentityProvider:
 
     @property
     def warning(self) -> str:
-        """A warning for operators, phrased to follow the node's name; empty if all is well."""
+        """A warning that the provider's keys cannot be fetched; empty if they can."""
         if not self.trouble:
             return ""
         effect = "using the cached keys" if self._keys else "its tokens cannot be verified"

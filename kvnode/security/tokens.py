@@ -107,7 +107,7 @@ class Rejected(Exception):
 
 
 class Unverifiable(Exception):
-    """The token cannot be verified at the moment. The message says why, without a full stop."""
+    """The token cannot be verified now, because the identity provider's keys are unavailable."""
 
 
 class _Claims(msgspec.Struct):
@@ -124,7 +124,7 @@ class ExternalIssuer(Protocol):
     changed: list[Callable[[], None]]
 
     def verify(self, token: str, header: Mapping[str, Any], now_s: float) -> Grant:
-        """Return a token's grant. Raises Rejected or Unchecked."""
+        """Verify a token, and return the permissions it grants. Raises Rejected or Unverifiable."""
 
 
 class Signer:

@@ -6,19 +6,20 @@ in a thread, and the simulation's engine after a timer.
 Rules
 -----
 1. One commit is in flight at a time. All writes that arrive meanwhile form the next batch. An idle
-   engine commits at the end of the tick.
+   engine commits at the end of the tick (event loop iteration).
 2. Under concurrent load, commits start at least PAUSE_S apart, because a commit of one record takes
-   ten times as much CPU time per record as a commit of sixteen. Only writes that a client waits for
-   count as load: one arrived while another was being committed, or a commit had several. So a lone
-   client is never delayed. Neither is a large batch of creates, which has waited already.
+   ten times as much CPU time per record as a commit of sixteen. Load counts as concurrent if a
+   client's write arrived while another was being committed, or if a commit held several clients'
+   writes. A single client is therefore never delayed. Neither is a large batch of creates, which
+   has already waited.
 3. Commits for which no client waits start at least DEFERRED_PAUSE_S apart, at any load. A replica
-   whose copy is not needed for W can so put more records under one fsync. With three nodes and 32
+   whose copy is not needed for W can thus put more records under one fsync. With three nodes and 32
    connections at W=1, the fsyncs of the two other replicas were half of the cost of a create.
 4. ``latest`` sees writes that are not durable yet, because read-merge-write must build on them.
    ``get`` reads the database, and never sees a value that a crash could lose.
-5. A barrier fires when everything put before it is durable, never earlier. Barriers fire in order.
-   All changes of one synchronous stretch of code are in one batch, so a crash can't separate keys
-   that belong together, such as a record and its hint.
+5. A *barrier* is a callback that fires when all earlier writes are durable. Barriers fire in order.
+   Changes that are made without an ``await`` between them are in one batch, so a crash can't
+   separate keys that belong together, such as a record and its hint.
 6. After a failed commit ``failed`` is called, no barrier fires, and nothing more is written. The
    kernel may drop the dirty pages after a failed fsync, so a second fsync would "succeed" without
    them.
@@ -111,7 +112,9 @@ class Engine(ABC):
 
     @abstractmethod
     def salvage(self, start: bytes, stop: bytes, limit: int, bytes_max: float = inf) -> Salvage:
-        """Return pairs as ``scan`` does, but skip unreadable pairs and report the gaps.
+        """Return the readable key-value pairs from ``start`` to ``stop``, and the unreadable gaps.
+
+        The scan ends after ``limit`` pairs, or once the values add up to ``bytes_max``.
 
         If neither limit is reached, the pairs cover the whole range. Otherwise the caller continues
         after the last key.
@@ -126,12 +129,10 @@ class Engine(ABC):
 
     @abstractmethod
     async def expunge(self, start: bytes, stop: bytes) -> int:
-        """Remove from all files the values deleted or replaced so far, with start <= key < stop.
+        """Rewrite files so that no deleted or replaced value with start <= key < stop is on disk.
 
-        Unlike ``compact``, this is a guarantee. Returns how many bytes were written for it.
-
-        Raises:
-            NotExpunged: it could not be done now.
+        Unlike ``compact``, this guarantees the removal. Returns the number of bytes written. Raises
+        NotExpunged if the values cannot be removed now.
         """
 
     @abstractmethod
@@ -151,22 +152,26 @@ class Engine(ABC):
         return None
 
     def set_aside(self) -> list[str]:
-        """Return the directories with earlier databases, which ``expunge`` does not reach."""
+        """Return the directories of this node's earlier databases, which are never erased."""
         return []
 
     def prepare_to_close(self) -> None:  # noqa: B027 - most engines have nothing to do
-        """Stop waiting for anything but the disk, because a shutdown waits for the engine."""
+        """Stop any throttling and any wait for free space, so that shutdown is not delayed."""
 
     def barrier_or_note(self, note: Note | None, done: Callable[[], None]) -> None:
-        """Call ``done`` like ``barrier``, or on a full disk as soon as ``note`` is durable.
+        """Call ``done`` once all writes so far are durable, even if the disk is full.
 
-        The note must capture all changes that ``done`` relies on. It is None if there are none.
+        On a full disk, ``note`` is saved outside the database instead (``kvnode.storage.notes``).
+        It must describe all changes that ``done`` relies on, and is None if there are none.
         """
         del note
         self.barrier(done)
 
     def replay_notes(self, kind: str, put: Callable[[bytes], None]) -> None:  # noqa: B027 - the same
-        """Call ``put`` with each note from earlier runs, to add it to the pending batch."""
+        """Call ``put`` with each note of this ``kind`` that was saved while the disk was full.
+
+        ``put`` must add the note's information to the pending batch.
+        """
 
     # Reading.
 
@@ -293,14 +298,14 @@ class Engine(ABC):
             done()
 
     def _reschedule(self) -> None:
-        """Choose the pause again, because a client now waits for the pending batch."""
+        """Recompute the delay of the next commit, because a client is now waiting for it."""
         assert self._start_due is not None
         self._start_due.cancel()
         self._is_paused = False
         self._start_due = self._loop.call_soon(self._start_or_pause)
 
     def _start_or_pause(self) -> None:
-        """Start the next commit, or wait for more writes by rules 2 and 3."""
+        """Start the next commit, or delay it briefly so that more writes can join the batch."""
         now_s, pause_s = self._loop.time(), 0.0
         is_large = self._pending_bytes >= _NO_PAUSE_BYTES or (
             self._urgent and len(self._pending) >= _NO_PAUSE_KEYS

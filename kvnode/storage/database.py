@@ -115,7 +115,7 @@ def can_open_read_only() -> bool:
 
 
 def _sync_logs(directory: Path) -> None:
-    """Fsync the logs that a killed process left in the page cache, as reads will return them."""
+    """Fsync LevelDB's logs, so that reads never return writes that a power cut could still lose."""
     for log in directory.glob("*.log"):
         with log.open("rb") as opened:
             os.fsync(opened.fileno())
@@ -182,7 +182,10 @@ def create_database(directory: Path, first: Changes) -> None:
 
 
 def check_key(directory: Path, key: bytes) -> None:
-    """Check that a database opens and has a readable key. Raises as ``open_database`` does."""
+    """Check that a database opens and that ``key`` can be read.
+
+    Raises DatabaseCorrupt or CannotStart.
+    """
     try:
         database = open_database(directory)
     except CannotStart as error:

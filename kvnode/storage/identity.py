@@ -123,7 +123,7 @@ def begin_incarnation(
 
 
 def take_replaced(engine: Engine) -> Replaced | None:
-    """Return and delete the ``Replaced`` marker; None if there is none.
+    """Return and delete the marker that says this database replaces a lost one; None if absent.
 
     The caller must fence all partitions in the same batch.
     """
@@ -137,7 +137,7 @@ def take_replaced(engine: Engine) -> Replaced | None:
 def raise_incarnation(
     engine: Engine, identity: Identity, incarnation_id: bytes, count: int
 ) -> None:
-    """Store a higher incarnation, because peers know one that this database lacks."""
+    """Set the node's start count to ``count``, because peers know starts that this disk lacks."""
     # The format may have been raised since ``identity`` was read.
     raised = msgspec.structs.replace(identity, incarnation=count, format=stored_format(engine))
     _put(engine, raised, incarnation_id)

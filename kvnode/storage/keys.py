@@ -61,7 +61,7 @@ def record_key(document_id: bytes) -> bytes:
 
 
 def vote_key(document_id: bytes) -> bytes:
-    """Return the key of this replica's vote on which body an idempotency key gets."""
+    """Return the key of this replica's vote on which body wins a document's idempotency key."""
     return VOTE_PREFIX + document_id[14:] + document_id[:14]
 
 
@@ -96,7 +96,7 @@ def hint_target_of(hint_key: bytes) -> NodeId:
 
 
 def hint_tails(target: NodeId, start: bytes, stop: bytes) -> range:
-    """Return the id tails of all hints for a target that may lie between two keys."""
+    """Return the possible last 16 id bits of the hints for ``target`` between two keys."""
     prefix = hint_prefix(target)
     tail_at = slice(len(prefix), len(prefix) + 2)
     if stop <= prefix or start >= prefix_stop(prefix):
@@ -123,7 +123,10 @@ def quarantine_key(document_id: bytes) -> bytes:
 
 
 def tail_key(tail: int) -> bytes:
-    """Return the first record key with an id tail. ``LEAVES`` gives the end of all records."""
+    """Return the first key of the records whose ids end in the 16 bits ``tail``.
+
+    For ``tail == LEAVES`` it returns the key after all records.
+    """
     return RECORD_PREFIX + tail.to_bytes(2, "big") if tail < LEAVES else prefix_stop(RECORD_PREFIX)
 
 

@@ -50,7 +50,7 @@ _T = TypeVar("_T")
 
 
 class ClosedWhileFull(Exception):
-    """The engine had to close while it was out of space, and dropped unacknowledged writes."""
+    """The engine was closed while the disk was full, and dropped unacknowledged writes."""
 
 
 class LevelDBEngine(Engine):
@@ -190,8 +190,8 @@ class LevelDBEngine(Engine):
     async def expunge(self, start: bytes, stop: bytes) -> int:
         """Rewrite every table that overlaps with the range, and check that the old files are gone.
 
-        LevelDB's ``CompactRange`` reports no errors and promises too little (1.23, db_impl.cc), so
-        each step is checked and repeated:
+        LevelDB's ``CompactRange`` reports no errors and may leave old values on disk (1.23,
+        db_impl.cc), so each step is checked and repeated:
 
         1. Its flush is skipped if a commit takes the request into its own group.
         2. A flush writes all versions of a key into one table, and the deepest level is rewritten

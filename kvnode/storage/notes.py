@@ -1,4 +1,4 @@
-"""Notes: a few bytes that must become durable while the database can't be written.
+"""Saves a few bytes durably, as a *note* outside the database, while the disk is full.
 
 A node may talk to its peers only after its start is durable, and confirms a peer's start only after
 that is durable. Without notes, a node on a full disk could neither start nor let its peers start.
@@ -15,7 +15,7 @@ from kvnode.storage.disk import sync_directory
 
 
 class Note(NamedTuple):
-    """A few bytes that are stored in a file name."""
+    """A few bytes that are stored as the name of an empty file, which works on a full disk."""
 
     kind: str
     content: bytes

@@ -2,11 +2,11 @@
 
 Theory
 ------
-Nodes may share a partition if at most d of them are on one host and at most c in one zone. d is the
-lowest limit under which ``copies`` nodes can be found at all, and c is then the lowest for that d.
-With enough zones c is 1. With fewer zones but enough hosts, d is 1 and no zone holds more than it
-must. Such groups are the independent sets of a laminar matroid, which splits the problem into three
-parts that can be solved exactly, in sequence:
+A partition's replicas are spread as widely as possible. At most ``host_max`` of them share a host,
+which is the lowest limit that still allows ``copies`` nodes. At most ``zone_max`` share a zone,
+which is the lowest limit given ``host_max``. Both are 1 if there are enough zones. The groups of
+nodes that satisfy both limits are the independent sets of a laminar matroid, which splits the
+problem into three parts that can be solved exactly, in sequence:
 
 1. *Quotas*: the number of partitions for each node. Each replica in turn goes to the node whose
    load per weight stays lowest, as long as its host and zone have room (the D'Hondt method). Greedy
@@ -127,10 +127,10 @@ def _shape(nodes: Sequence[NodeSettings]) -> _Shape:
 
 @lru_cache(maxsize=8)
 def _first_claim(shape: _Shape, partitions: int, copies: int) -> Places:
-    """Return the assignment for a new region.
+    """Return the initial assignment of partitions to nodes for a new region.
 
-    It is cached by shape. Names do not affect the result, and most regions of a cluster have the
-    same shape, so a starting node computes it only once.
+    The result is cached. It depends on the nodes' zones, hosts and weights (``shape``) but not on
+    their names, and most regions of a cluster have the same shape.
     """
     return _claim(shape, copies, ((),) * partitions)
 
@@ -179,7 +179,7 @@ def _in_order(old: Sequence[int], new: Sequence[int]) -> list[int]:
 
 
 def _limits(shape: _Shape, owners: int) -> _Limits:
-    """Return the tightest limits that still allow ``owners`` nodes, spreading hosts first."""
+    """Return the lowest replica limits per host, then per zone, that allow ``owners`` replicas."""
     nodes_by_host = Counter((place.zone, place.host) for place in shape)
 
     def places(zone_max: int, host_max: int) -> int:
@@ -338,7 +338,7 @@ class _Assignment:
         return known[source]
 
     def _one_step_away(self, sinks: _Nodes, cost: int) -> _Nodes:
-        """Return the nodes in ``sinks`` that can take an empty slot directly at this cost."""
+        """Return the nodes in ``sinks`` that can directly fill an empty slot at ``cost``."""
         if cost not in _COSTS:
             return 0
         if cost != self._cost:
@@ -367,7 +367,9 @@ class _Assignment:
     def _cheapest_paths(
         self, sinks: _Nodes
     ) -> tuple[dict[_Source, tuple[int, int]], dict[int, tuple[_Source, int]]]:
-        """Find the cheapest paths from an empty slot to the nearest sinks (Bellman-Ford).
+        """Find the cheapest chains of moves that give a replica to a node in ``sinks``.
+
+        Each chain starts at an empty slot. The algorithm is Bellman-Ford.
 
         Returns:
             For each node, its path's cost and length, and its path's last step: the node whose slot

@@ -24,7 +24,7 @@ Readiness = Literal["ready", "outdated", "down"]
 
 
 class Participant(msgspec.Struct, frozen=True):
-    """A member of the cluster, or another connected process such as a document service."""
+    """The upgrade status of one node or document service."""
 
     id: str
     #: Empty for a document service.

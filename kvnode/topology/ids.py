@@ -2,7 +2,7 @@
 
 Rules
 -----
-1. The last 16 bits of an id select its partition, so routing needs no lookup.
+1. The last 16 bits of an id (its *tail*) select its partition, so routing needs no lookup.
 2. Ids are pure functions of their inputs (time, random bytes, key), so they are the same on any
    node in any region.
 3. Ids are written as canonical lower-case UUIDs, and parsed in either case.
@@ -100,7 +100,7 @@ def uuid8_of_key(cluster_id: bytes, tenant: str, idempotency_key: str) -> Docume
 
 
 def mask_of_tenant(secret: bytes, tenant: str) -> int:
-    """Return a tenant's id mask, for ``masked``. It is 0 for the default tenant, named "".
+    """Return the bits that are XORed into a tenant's document ids; 0 for the default tenant.
 
     Args:
         secret: The cluster secret. If it changes, the tenant's documents can no longer be found.
@@ -112,7 +112,7 @@ def mask_of_tenant(secret: bytes, tenant: str) -> int:
 
 
 def masked(document_id: bytes, mask: int) -> DocumentId:
-    """Convert a client's id into the stored id, or back. XOR is its own inverse."""
+    """XOR an id with a tenant's mask, which converts a client's id to the stored id or back."""
     number = int.from_bytes(document_id, "big") ^ mask
     return DocumentId(number.to_bytes(DOCUMENT_ID_BYTES, "big"))
 

@@ -1,14 +1,17 @@
-"""Online rebalancing: the phases of a layout change, and why it is safe.
+"""Defines how partitions move between a region's nodes while the cluster keeps serving.
 
-A region's *layout* lists its members, the owners (replicas) of each partition, and the progress of
-any change. It is a value: any node that sees all members finish a phase computes the next layout,
-and all compute the same one. So there is no leader, and an interrupted change simply resumes.
+A region's *layout* lists its members, the *owners* (replicas) of each partition, and the progress
+of any rebalancing. Its version number is the *epoch*. When all members have finished a phase, any
+node can compute the next layout, and all get the same result. Rebalancing therefore needs no
+leader, and resumes after an interruption. Below, N is the replication factor and W the write
+quorum.
 
 Rules
 -----
 1. Each step of a change replaces at most one owner of each partition, so a larger change takes
    several steps. N is the same before and after.
-2. Each step passes through four phases, each with its own epoch:
+2. Each step has four phases, each with its own epoch. "Old" and "new" are the owners before and
+   after the step, and "W counts" says which acknowledgements a write needs:
 
        phase    the new owner                   writes go to       W counts     reads go to
        FILL     is rebuilt                      old and new        old          old
@@ -18,10 +21,10 @@ Rules
                  its data, then drops it)
 
    W + 1 acknowledgements from N + 1 holders include at least W old and W new owners.
-3. A phase ends when every member has done its part and has *settled*: it has no request in flight
-   from an earlier phase. So concurrent requests are at most one phase apart, and the quorums of
-   adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and RETIRE starts only
-   after all members have settled, so it covers every acknowledged write.
+3. A phase ends when every member has done its work and has *settled*, which means that its requests
+   from earlier phases have finished. So concurrent requests are at most one phase apart, and the
+   quorums of adjacent phases overlap (``tests/unit/test_layout.py``). The work of LEVEL and RETIRE
+   starts only after all members have settled, so it covers every acknowledged write.
 4. Every member must take part, including those that are leaving. So a change waits for a member
    that is down, and a member whose disk is lost must be replaced first.
 5. Layouts are ordered by epoch, then by digest. Only the first member starts a change, so two
@@ -54,7 +57,7 @@ _Index = Annotated[int, Meta(ge=0)]
 
 
 class Phase(IntEnum):
-    """The phases of a rebalancing step (rule 2). The numbers are used on the wire and on disk."""
+    """The phases of one rebalancing step. The numbers are used on the wire and on disk."""
 
     STABLE = 0
     FILL = 1
@@ -204,7 +207,7 @@ def decode_layout(encoded: bytes) -> Layout:
 
 
 def _check_owners(layout: Layout) -> None:
-    """Raise ValueError if the quorums of a layout's ring might not overlap (rules 1 and 2)."""
+    """Raise ValueError if a layout's owner lists are invalid, so that quorums might not overlap."""
     rows = zip(layout.old, layout.new, layout.target, strict=True)
     for partition, (old, new, target) in enumerate(rows):
         for replicas in (old, new, target):
@@ -279,7 +282,10 @@ def changed(
 
 
 def advanced(layout: Layout, done: Container[NodeId]) -> Layout | None:
-    """Return the next phase's layout; None if the layout is stable or a member is not done."""
+    """Return the layout of the next rebalancing phase once all members are in ``done``.
+
+    Returns None if a member is missing, or if no rebalancing is in progress.
+    """
     if layout.is_stable or not all(node in done for node in layout.ids):
         return None
     if layout.phase is Phase.RETIRE:
@@ -307,7 +313,10 @@ def _next_step(layout: Layout) -> Layout:
 
 
 def _move_one_owner(replicas: tuple[NodeId, ...], target: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-    """Replace one owner with a target owner. Returns the target if only the order differs."""
+    """Return ``replicas`` with one departing node replaced by a new node from ``target``.
+
+    If both have the same nodes, ``target`` is returned.
+    """
     gained = next((node for node in target if node not in replicas), None)
     if gained is None:
         return target

@@ -70,7 +70,7 @@ class Status(IntEnum):
 
 
 class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A query whether any node has a later heartbeat of this member."""
+    """A gossip query that asks whether any node has a newer heartbeat of an unresponsive member."""
 
     node: _Name
     #: The number of times that the member has started; 0 if it has never been seen.
@@ -84,7 +84,7 @@ class Doubt(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unkno
 
 
 class Version(Doubt, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
-    """A row of a digest: the version of the sender's state of one member."""
+    """One row of a gossip digest: how recent the sender's information about a member is."""
 
     status: Status
 
@@ -158,10 +158,10 @@ class Membership:
         return tuple(self._members.values())
 
     def own(self) -> Member:
-        """Return this node's own state.
+        """Return this node's own membership state.
 
-        If peers know a later incarnation, the result is above the one given at start-up, which
-        means that this node's directory is an old copy.
+        Its incarnation is higher than the one given at start-up if peers know a later one. This
+        node's data directory is then an old copy.
         """
         return self._members[self.node]
 
@@ -228,14 +228,14 @@ class Membership:
         )
 
     def newer_than(self, doubts: Iterable[Doubt]) -> tuple[Member, ...]:
-        """Return the states that refute any of these doubts with a later heartbeat."""
+        """Return the state of each member in ``doubts`` whose heartbeat is newer on this node."""
         known = [(doubt, self._members.get(doubt.node)) for doubt in doubts]
         return tuple(
             member for doubt, member in known if member is not None and member.beat > doubt.beat
         )
 
     def greeting(self, peer: NodeId) -> tuple[Member, ...]:
-        """Return the rows that a new peer gets first: this node's and the peer's own."""
+        """Return the states of this node and of ``peer``, to send when ``peer`` connects."""
         return tuple(
             member for member in map(self._members.get, (self.node, peer)) if member is not None
         )
@@ -262,7 +262,10 @@ class Membership:
         return changes
 
     def _note_heartbeat(self, row: Member, known: Member, now_s: float) -> bool:
-        """Reset a member's silence on a new heartbeat. Returns whether that refutes a doubt."""
+        """Restart a member's failure timeout if ``row`` has a newer heartbeat than ``known``.
+
+        Returns whether that heartbeat answers an open query about whether the member is alive.
+        """
         is_doubted = row.node in self._doubted
         is_beat = row.beat > known.beat
         since_s = now_s
@@ -275,7 +278,7 @@ class Membership:
         return is_beat and is_doubted
 
     def refute(self, incarnation: int, heartbeat: int) -> None:
-        """Refute a doubt about this node by exceeding the heartbeat that others know."""
+        """Announce that this node is alive, with a heartbeat newer than the one given."""
         own = self.own()
         if (incarnation, heartbeat) >= own.beat:
             own = msgspec.structs.replace(own, incarnation=incarnation, heartbeat=heartbeat + 1)
@@ -288,7 +291,7 @@ class Membership:
         return rows
 
     def doubt(self, doubt: Doubt, now_s: float) -> bool:
-        """Record a doubt about another node, in any region.
+        """Record a query about whether another node, in any region, is still alive.
 
         Returns:
             Whether the doubt is new, and so must be forwarded.
@@ -304,7 +307,7 @@ class Membership:
         return True
 
     def due_doubts(self, now_s: float) -> tuple[Doubt, ...]:
-        """Return new doubts about the members that have been silent for too long."""
+        """Return a liveness query for each member that has newly been unresponsive for too long."""
         limit_s = DOUBT_INTERVALS * self._interval_s
         return self.doubts_of(
             node

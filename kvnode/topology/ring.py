@@ -78,9 +78,9 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return tuple(node for node in self.owners[partition] if node not in filling)
 
     def extra_acks(self, partition: PartitionId) -> int:
-        """Return how many acknowledgements a write needs beyond W while its partition moves.
+        """Return how many acknowledgements beyond W a write needs while its partition is moving.
 
-        The extra ones ensure that both the old and the new readers include W that have the write.
+        With them, the write reaches W of the old replicas and also W of the new ones.
         """
         move = self.moves.get(partition)
         return 0 if move is None else len(self.voters(partition)) - len(move.readers)
@@ -97,7 +97,7 @@ class Ring(msgspec.Struct, frozen=True, dict=True):
         return found
 
     def quorum_share(self, required: int, is_up: Callable[[NodeId], bool]) -> float:
-        """Return the fraction of partitions that have ``required`` readers up."""
+        """Return the fraction of partitions with at least ``required`` readable replicas up."""
         served = 0
         for partition, primaries in enumerate(self.owners):
             move = self.moves.get(partition)

@@ -43,7 +43,7 @@ def may_rest(nodes: int) -> bool:
 
 
 def neighbours(node: NodeId, others: Collection[NodeId]) -> tuple[NodeId, ...]:
-    """Return the nodes before and after ``node`` in each circle (rule 1)."""
+    """Return the nodes that ``node`` monitors: those next to it in each of several hash orders."""
     found: dict[NodeId, None] = {}
     for circle in range(CIRCLES):
         position = _position(node, circle)

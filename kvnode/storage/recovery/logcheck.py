@@ -56,7 +56,7 @@ _LOG_NUMBER_TAG, _REMOVED_TAG, _ADDED_TAG = 2, 6, 7
 
 
 class Break(NamedTuple):
-    """The first invalid batch in a log."""
+    """The position and kind of the first invalid batch in a LevelDB log file."""
 
     #: The offset at which the invalid batch starts.
     at: int
@@ -117,7 +117,10 @@ def _is_preallocated(rest: bytes, log: BinaryIO) -> bool:
 
 
 def _next_number(earlier: bytes, latest: bytes) -> int | None:
-    """Return the sequence number that follows the latest batch; None if the log has none."""
+    """Return the sequence number expected after the batch ``latest``; None if unknown.
+
+    ``earlier`` and ``latest`` are the headers of the last two valid batches.
+    """
     if len(earlier) < _BATCH.size or len(latest) < _BATCH.size:
         return None
     number, count = _BATCH.unpack(latest)

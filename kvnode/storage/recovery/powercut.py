@@ -41,7 +41,7 @@ from kvnode.storage.recovery.logcheck import (
 
 
 class Cut(NamedTuple):
-    """The truncation of a file of ``size_bytes`` at the offset ``at``."""
+    """A torn write to remove: ``file``, of ``size_bytes``, is truncated at offset ``at``."""
 
     file: Path
     at: int
@@ -52,7 +52,7 @@ class Cut(NamedTuple):
 
 
 class Inspection(NamedTuple):
-    """The result of ``inspect_files``."""
+    """The corruption or the torn writes that were found in a database's files."""
 
     #: A description of the corruption; None if there is none.
     damage: str | None
@@ -98,7 +98,7 @@ def inspect_files(directory: Path, *, synced: bool = True) -> Inspection:
 
 
 def truncate_torn(directory: Path, *, synced: bool) -> Sequence[Cut]:
-    """Truncate a database's torn writes, and return the cuts. Raises OSError."""
+    """Truncate a database's torn writes, and return the truncations. Raises OSError."""
     cuts = inspect_files(directory, synced=synced).cuts
     for cut in cuts:
         with cut.file.open("r+b") as opened:
@@ -129,7 +129,7 @@ def _is_unfinished(broken: Break, *, is_last: bool, synced: bool) -> bool:
 
 
 def _is_followed(log: Path, later: Sequence[Path]) -> bool:
-    """Return whether an intact log is followed by the next one without a gap (rule 2)."""
+    """Return whether the first of the ``later`` logs continues ``log``'s sequence numbers."""
     if not later:
         return True
     before, after = changes_in(log.read_bytes()), changes_in(later[0].read_bytes())

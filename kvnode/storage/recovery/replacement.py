@@ -60,7 +60,7 @@ def replace_if_corrupt(directory: Path, identity: Identity, now_ms: int) -> Repl
 
 
 def truncate_torn_writes(directory: Path, *, synced: bool) -> Sequence[Cut]:
-    """Truncate writes that a crash left incomplete, and return the cuts. Raises CannotStart."""
+    """Truncate writes that a crash left incomplete, and list them. Raises CannotStart."""
     if not (directory / "CURRENT").exists() or (directory / MARK_NAME).exists():
         return ()
     try:
